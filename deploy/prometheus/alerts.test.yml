@@ -139,6 +139,20 @@ tests:
         exp_samples:
           - {labels: '{alertname="HovercraftDiskSlow"}', value: 1}
 
+  - name: DiskDamaged
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_snapshots_damaged_total{job="hovercraft", node="1"}'
+        values: 0x19 1x20
+      - series: 'hovercraft_node_journal_damaged_total{job="hovercraft", node="2"}'
+        values: 0x19 1x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftDiskDamaged"}', value: 2}
+
   - name: DiskNearlyFull
     interval: 1m
     input_series:

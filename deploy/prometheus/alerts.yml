@@ -108,6 +108,15 @@ groups:
           summary: 'The disk of n{{ $labels.node }} has {{ humanizePercentage $value }} left.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#disknearlyfull'
 
+      - alert: HovercraftDiskDamaged
+        expr: |
+          increase(hovercraft_node_snapshots_damaged_total[1h]) > 0
+          or increase(hovercraft_node_journal_damaged_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'n{{ $labels.node }} has found damaged data on its disk.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#diskdamaged'
+
       # An overloaded cluster is healthy. Its clients wait, so the alert is about capacity.
       - alert: HovercraftOverloaded
         expr: |

@@ -34,7 +34,7 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let mut findings = Vec::from_iter(two_clusters(interval.nodes.iter().map(|node| &node.now)));
     findings.extend(without_leader(interval));
     for node in &interval.nodes {
-        let rules = [diverged, halted, slow_disk, full_disk, clock_jump, clock, wrong_key];
+        let rules = [diverged, halted, slow_disk, full_disk, damaged_disk, clock_jump, clock, wrong_key];
         findings.extend(rules.iter().filter_map(|rule| rule(node)));
         findings.extend(missed_requests(interval, node));
         findings.extend(interval.leader().and_then(|_| behind(node)));
@@ -155,6 +155,14 @@ fn full_disk(node: &Activity) -> Option<Finding> {
     let what = format!("the disk of n{} has {} of {} left", node.now.node, short_bytes(available), short_bytes(size));
     let todo = "Make room before the node stops. Delete nothing in its data directory.";
     is_nearly_full(available, size).then(|| Warning.of("DiskNearlyFull", what).todo(todo))
+}
+
+fn damaged_disk(node: &Activity) -> Option<Finding> {
+    let times = node.value("node.snapshots_damaged") + node.value("node.journal_damaged");
+    let what =
+        format!("n{} has found damaged data on its disk {} since its start", node.now.node, counted(times, "time"));
+    let todo = "The node replaces the data by itself. Read its log and `dmesg`, and replace a failing disk.";
+    (times > 0).then(|| Warning.of("DiskDamaged", what).todo(todo))
 }
 
 fn clock_jump(node: &Activity) -> Option<Finding> {

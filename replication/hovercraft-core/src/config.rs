@@ -193,6 +193,9 @@ pub struct Timing {
     pub arm_retry_min: Duration,
     /// Maximum time before a leader tries to arm the aggregator again.
     pub arm_retry_max: Duration,
+    /// Minimum pause between two passes in which a durable node checks its disk (§7.5). Within a
+    /// pass it reads 256 KiB in a fiftieth of this time.
+    pub scrub_pause: Duration,
 }
 
 impl Timing {
@@ -227,6 +230,7 @@ impl Default for Timing {
             aggregate_min: Duration::from_millis(2),
             arm_retry_min: Duration::from_millis(10),
             arm_retry_max: Duration::from_secs(1),
+            scrub_pause: Duration::from_secs(5),
         }
     }
 }

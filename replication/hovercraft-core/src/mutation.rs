@@ -274,6 +274,12 @@ mutations! {
         "A snapshot contains the service's state but no sessions";
     CompactedBeforeSafe "compacted-before-safe" "§7.4"
         "A node compacts its journal before the snapshot is synced";
+    JournalKeptInMemory "journal-kept-in-memory" "§7.4" "A restarted node keeps its whole journal in memory";
+    NeverScrubbed "never-scrubbed" "§7.5" "A node does not search its disk for damage";
+    DamagedSnapshotStays "damaged-snapshot-stays" "§7.5" "A node takes no snapshot in place of a damaged one";
+    DamagedJournalStays "damaged-journal-stays" "§7.5" "A node takes no snapshot in place of a damaged journal";
+    DamagedJournalOffered "damaged-journal-offered" "§7.5"
+        "A leader lets a follower wait for entries that it cannot read from its journal";
     SnapshotWithoutVersion "snapshot-without-version" "§7.11"
         "A snapshot does not contain the service version that is in force";
     BehindIgnored "behind-ignored" "§7.4" "A follower that needs a snapshot does not fetch one";
@@ -641,6 +647,8 @@ impl Mutation {
         !matches!(
             self,
             Self::CopiesBegun
+                | Self::JournalKeptInMemory
+                | Self::DamagedJournalOffered
                 | Self::CopiesOvertake
                 | Self::WaitingReadsOvertaken
                 | Self::TimersAcrossOvertaken

@@ -50,11 +50,13 @@ fn measure(directory: &Path, body: usize) {
     let on_disk = read_raw(directory);
     let read = clock.now();
     let store = DiskStorage::open(directory, GroupId(1), member.node(), Safety::Synced).expect("the store is readable");
-    let stored = store.expect("the store exists").load().expect("the store is undamaged");
-    assert_eq!(stored.records.len() as u64, entries);
+    let mut store = store.expect("the store exists");
+    let stored = store.load().expect("the store is undamaged");
+    assert_eq!(stored.log.last(), entries);
     let loaded = clock.now();
     let config = NodeConfig { durable: true, ..NodeConfig::new(member, membership) };
-    let node = Node::restart(loaded, config, |_, _| Class::Write, stored).expect("the stored log is valid");
+    let node = Node::restart(loaded, config, |_, _| Class::Write, stored, &mut store.journal())
+        .expect("the stored log is valid");
     let checked = clock.now();
     println!(
         "{body:>6} {entries:>9} {:>8}M {:>9} {:>9} {:>9} {:>9} {:>11}M",
@@ -95,6 +97,7 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
         starts: Default::default(),
         hashes: Default::default(),
         compacted: None,
+        starts_afresh: false,
         first: 1,
         records: vec![record; per_batch as usize],
     };

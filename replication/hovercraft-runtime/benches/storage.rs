@@ -52,6 +52,7 @@ fn measure(directory: &Path, entries: u64) {
         starts: Default::default(),
         hashes: Default::default(),
         compacted: None,
+        starts_afresh: false,
         first: 1,
         records: vec![record; entries as usize],
     };

@@ -81,6 +81,8 @@ pub enum FaultKind {
     WrongDate,
     /// A node has no room for snapshots for a while.
     ArchiveFull,
+    /// A bit flips in the newest snapshot of a running node, or in a record of its journal.
+    BitRot,
 }
 
 /// The name of a kind of fault, and how often such faults happen.
@@ -142,6 +144,7 @@ pub(super) const PROFILES: &[Profile] = &[
     kind(FaultKind::SlowService, "slowservice", (4, 5), |o| any(o.slow_services)),
     kind(FaultKind::WrongDate, "wrongdate", (5, 0), |o| any(o.wrong_dates)),
     kind(FaultKind::ArchiveFull, "archivefull", (6, 5), |o| any(o.disk_faults)),
+    kind(FaultKind::BitRot, "bitrot", (2, 0), |o| any(o.disk_faults && o.disk.is_some())),
 ];
 
 impl FaultKind {

@@ -338,6 +338,7 @@ impl Options {
             tick: self.tick,
             order_age_max: self.order_age_max,
             stuck_after: self.stuck_after,
+            scrub_pause: self.tick * 50,
             ..Timing::default()
         };
         node.limits.unordered.age_max = self.order_age_max * 3;

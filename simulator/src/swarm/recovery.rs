@@ -138,6 +138,9 @@ pub(super) fn unfinished(options: &Options, world: &World, workload: &Workload, 
                 first
             ));
         }
+        if world.host(id).volume().is_damaged() && !injector.affected().contains(&id) {
+            return Some(format!("{:?} has not replaced the damaged data on its disk", node.me()));
+        }
         together.insert(node.me());
     }
     (!members.is_quorum(|id| together.contains(&id)))

@@ -13,7 +13,7 @@ use hovercraft_core::applier::Frozen;
 use hovercraft_core::snapshot::{
     Archive as _, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, SnapshotInfo, SnapshotWanted, carry_out, keep,
 };
-use hovercraft_core::storage::StorageError;
+use hovercraft_core::storage::{MemoryJournal, StorageError};
 use hovercraft_core::{LogIndex, Term};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -33,6 +33,8 @@ pub(super) struct Archive {
     kept: MemoryArchive,
     /// Pending jobs; the first one is in progress.
     work: VecDeque<Job>,
+    /// Id of the snapshot and number of the chunk that [`Archive::damage`] has damaged last.
+    damaged: Option<(u64, u64)>,
     is_full: bool,
     /// Additional time for the check of a received snapshot.
     seal_delay: Duration,
@@ -54,6 +56,7 @@ impl Archive {
             rng,
             kept: MemoryArchive::new(),
             work: VecDeque::new(),
+            damaged: None,
             is_full: false,
             seal_delay: Duration::ZERO,
         }
@@ -66,14 +69,15 @@ impl Archive {
         if self.work.len() == 1 { self.begin() } else { None }
     }
 
-    /// Ends the current job on a disk with this fault. Returns the event for the node, and the
+    /// Ends the current job on a disk with this fault and this journal. Returns the event for the node, and the
     /// duration of the next job.
     pub(super) fn end(
         &mut self,
         fault: Option<DiskFault>,
+        journal: &mut MemoryJournal,
     ) -> Result<(Option<ArchiveEvent>, Option<Duration>), StorageError> {
         let event = match self.work.pop_front() {
-            Some(job) => self.carry_out(job, fault.or(self.is_full.then_some(DiskFault::Full)))?,
+            Some(job) => self.carry_out(job, journal, fault.or(self.is_full.then_some(DiskFault::Full)))?,
             None => None,
         };
         Ok((event, self.begin()))
@@ -84,13 +88,21 @@ impl Archive {
         self.work.front().map(|job| match job {
             // Caches make these fast.
             Job::Work(ArchiveWork::Read { .. } | ArchiveWork::Receive(_)) => whole / 16,
+            Job::Work(ArchiveWork::ReadJournal { .. } | ArchiveWork::Scrub { .. } | ArchiveWork::ScrubJournal) => {
+                whole / 16
+            }
             Job::Take(..) => (whole * 8).min(HANGS_FOR_MAX),
             Job::Work(ArchiveWork::Seal) => whole + self.seal_delay,
             Job::Work(_) => whole,
         })
     }
 
-    fn carry_out(&mut self, job: Job, fault: Option<DiskFault>) -> Result<Option<ArchiveEvent>, StorageError> {
+    fn carry_out(
+        &mut self,
+        job: Job,
+        journal: &mut MemoryJournal,
+        fault: Option<DiskFault>,
+    ) -> Result<Option<ArchiveEvent>, StorageError> {
         match (fault, job) {
             (Some(DiskFault::Broken), _) => Err(StorageError::Io("simulated I/O error".to_owned())),
             (Some(DiskFault::Full), Job::Take(wanted, _)) => Ok(Some(ArchiveEvent::NotTaken(wanted.index))),
@@ -103,7 +115,7 @@ impl Archive {
                 assert_eq!(frozen.applied(), wanted.index, "a snapshot is taken at its index");
                 keep(&mut self.kept, &wanted, frozen).map(Some)
             }
-            (_, Job::Work(work)) => carry_out(&mut self.kept, work),
+            (_, Job::Work(work)) => carry_out(&mut self.kept, journal, work),
         }
     }
 
@@ -113,7 +125,7 @@ impl Archive {
             && durable
             && self.rng.random_bool(0.5)
         {
-            _ = self.carry_out(job, None);
+            _ = self.carry_out(job, &mut MemoryJournal::default(), None);
         }
         self.work.clear();
         if durable {
@@ -126,6 +138,7 @@ impl Archive {
     /// Returns a copy of the complete snapshots.
     pub(super) fn copy(&self) -> MemoryArchive {
         let mut copy = self.kept.clone();
+        undo_damage(&mut copy, self.damaged);
         copy.abandon().expect("an archive in memory has no I/O errors");
         copy
     }
@@ -133,6 +146,24 @@ impl Archive {
     /// Replaces all snapshots by a copy.
     pub(super) fn put_back(&mut self, copy: MemoryArchive) {
         self.kept = copy;
+    }
+
+    /// Flips a bit of the newest snapshot, in the chunk that `choice` selects. Earlier damage is
+    /// taken back. Returns whether there is a snapshot.
+    pub(super) fn damage(&mut self, choice: u64) -> bool {
+        self.undo_damage();
+        self.damaged = self.kept.list().last().map(|info| (info.id, choice % info.chunks()));
+        self.damaged.inspect(|(id, number)| self.kept.damage(*id, *number, 0)).is_some()
+    }
+
+    /// Whether the damaged snapshot has been neither replaced nor removed.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.damaged.is_some_and(|(id, number)| self.kept.clone().read(id, number).is_err())
+    }
+
+    /// Takes back [`Archive::damage`].
+    pub(super) fn undo_damage(&mut self) {
+        undo_damage(&mut self.kept, self.damaged.take());
     }
 
     /// Sets whether the archive has no room, independent of the disk's fault.
@@ -157,6 +188,10 @@ impl Archive {
 
     /// Opens a snapshot for reading.
     pub(super) fn open(&mut self, info: &SnapshotInfo) -> Result<Option<Opened>, StorageError> {
+        // A node that needs a damaged snapshot itself stops; see `Volume::damage_snapshot`.
+        if self.damaged.is_some_and(|(id, _)| id == info.id) {
+            self.undo_damage();
+        }
         self.kept.open(info.id)
     }
 
@@ -170,5 +205,12 @@ impl Archive {
     /// snapshot.
     pub(super) fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.kept.list().iter().find(|info| info.index == index).map(|info| info.term)
+    }
+}
+
+/// Flips the damaged bit back, unless its snapshot was replaced or removed.
+fn undo_damage(archive: &mut MemoryArchive, damaged: Option<(u64, u64)>) {
+    if let Some((id, number)) = damaged.filter(|(id, number)| archive.read(*id, *number).is_err()) {
+        archive.damage(id, number, 0);
     }
 }

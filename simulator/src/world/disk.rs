@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use hovercraft_core::storage::hashes::ConfirmedHashes;
 use hovercraft_core::storage::starts::Starts;
-use hovercraft_core::storage::{HardState, PeerStorage, Persist, Storage, StorageError, Stored, StoredRecord};
+use hovercraft_core::storage::{
+    HardState, MemoryJournal, PeerStorage, Persist, Storage, StorageError, Stored, StoredRecord,
+};
 use hovercraft_core::{LogIndex, MemberId, Term};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -49,6 +51,8 @@ pub(super) struct Disk {
     /// Boot id of this storage. Every process that starts on it has the same boot id for its peers.
     boot_id: u64,
     synced: Stored,
+    /// The records whose terms are in `synced`.
+    journal: MemoryJournal,
     written: VecDeque<Part>,
     /// Batches that wait for the current sync to end.
     queue: VecDeque<Persist>,
@@ -78,6 +82,7 @@ impl Disk {
             rng: SmallRng::seed_from_u64(boot_id ^ 0xd15c),
             boot_id,
             synced: Stored::default(),
+            journal: MemoryJournal::default(),
             written: VecDeque::new(),
             queue: VecDeque::new(),
             syncing: None,
@@ -130,9 +135,19 @@ impl Disk {
         &self.synced
     }
 
+    /// Returns the records that survive any crash now.
+    pub(super) fn journal(&self) -> &MemoryJournal {
+        &self.journal
+    }
+
+    /// Returns the same records, to read or to damage them.
+    pub(super) fn journal_mut(&mut self) -> &mut MemoryJournal {
+        &mut self.journal
+    }
+
     /// Replaces the contents by a copy.
-    pub(super) fn put_back(&mut self, copy: Stored) {
-        self.synced = copy;
+    pub(super) fn put_back(&mut self, copy: Stored, journal: MemoryJournal) {
+        (self.synced, self.journal) = (copy, journal);
         self.written.clear();
     }
 
@@ -154,14 +169,21 @@ impl Disk {
     fn take_written(&mut self) {
         for part in self.written.drain(..) {
             match part {
-                Part::HardState(hard_state) => self.synced.put_hard_state(hard_state),
+                Part::HardState(hard_state) => self.synced.hard_state = hard_state,
                 Part::BootIds(boot_ids) => self.synced.boot_ids.extend(boot_ids),
                 Part::Peers(peers) => PeerStorage::update(&mut self.synced.peers, &peers),
                 Part::Starts(starts) => self.synced.starts = starts,
                 Part::Hashes(hashes) => self.synced.hashes.update(&hashes),
                 Part::End(number) => self.synced.number = number,
-                Part::Compacted(compacted) => self.synced.put_compacted(compacted),
-                Part::Record(index, record) => self.synced.put_record(index, record),
+                Part::Compacted(compacted) => {
+                    self.synced.hashes.remove_up_to(compacted.0);
+                    self.synced.log.compact(compacted);
+                    self.journal.put_compacted(compacted);
+                }
+                Part::Record(index, record) => {
+                    self.synced.log.put(index, [record.term]);
+                    self.journal.put_record(index, record);
+                }
             }
         }
     }
@@ -222,6 +244,7 @@ mod tests {
             starts: Default::default(),
             hashes: Default::default(),
             compacted: None,
+            starts_afresh: false,
             first,
             records: terms.iter().map(|term| record(*term)).collect(),
         }
@@ -238,11 +261,11 @@ mod tests {
         assert_eq!(disk.submit(batch(1, 1, &[1])), Ok(sync));
         assert_eq!(disk.submit(batch(2, 2, &[1])), Ok(None));
         assert_eq!(disk.submit(batch(3, 3, &[1])), Ok(None));
-        assert_eq!(disk.synced().term_at(1), None, "nothing is synced yet");
+        assert_eq!(disk.synced().log.term_at(1), None, "nothing is synced yet");
         assert_eq!(disk.end_sync(), Ok((1, sync)));
-        assert_eq!((disk.synced().term_at(1), disk.synced().term_at(2)), (Some(1), None));
+        assert_eq!((disk.synced().log.term_at(1), disk.synced().log.term_at(2)), (Some(1), None));
         assert_eq!(disk.end_sync(), Ok((3, None)));
-        assert_eq!((disk.synced().term_at(3), disk.synced().hard_state.term), (Some(1), 3));
+        assert_eq!((disk.synced().log.term_at(3), disk.synced().hard_state.term), (Some(1), 3));
     }
 
     #[test]
@@ -256,7 +279,10 @@ mod tests {
             disk.submit(batch(3, 4, &[2])).unwrap();
             disk.crash();
             let stored = disk.load().unwrap();
-            kept.insert((stored.hard_state.term, stored.records.iter().map(|record| record.term).collect::<Vec<_>>()));
+            kept.insert((
+                stored.hard_state.term,
+                (1..=stored.log.last()).filter_map(|at| stored.log.term_at(at)).collect::<Vec<_>>(),
+            ));
         }
         let expected =
             [(1, vec![1, 1, 1]), (2, vec![1, 1, 1]), (2, vec![1, 2]), (2, vec![1, 2, 2])].into_iter().collect();

@@ -402,8 +402,10 @@ impl Host {
             ..world.node.clone()
         };
         let clock = Clock::start(now, world.clocks, &mut stream(world.seed, "clock", number));
-        let node =
-            Node::restart(clock.local(now), config, program.classifier(), stored).expect("synced data is complete");
+        let node = self
+            .volume
+            .with_journal(|_, journal| Node::restart(clock.local(now), config, program.classifier(), stored, journal))
+            .expect("synced data is complete");
         let config = ApplierConfig {
             settings,
             forwarders: world.node.forwarders.clone(),
@@ -461,13 +463,10 @@ impl Host {
                 node.handle_persisted(now, number);
                 next
             }),
-            (Notice::Archived, disk) => {
-                let fault = disk.and_then(|disk| disk.fault());
-                self.volume.archive().end(fault).map(|(event, next)| {
-                    event.into_iter().for_each(|event| node.handle_archive(now, event));
-                    next
-                })
-            }
+            (Notice::Archived, _) => self.volume.end_job().map(|(event, next)| {
+                event.into_iter().for_each(|event| node.handle_archive(now, event));
+                next
+            }),
         };
         match next {
             Ok(next) => self.schedule_storage_work(notice, next, timeline),

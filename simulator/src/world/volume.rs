@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use hovercraft_core::message::{AppendAck, Envelope, Message};
-use hovercraft_core::snapshot::MemoryArchive;
-use hovercraft_core::storage::{Storage, Stored};
+use hovercraft_core::snapshot::{ArchiveEvent, MemoryArchive};
+use hovercraft_core::storage::{MemoryJournal, Storage, StorageError, Stored};
 use hovercraft_core::{Destination, LogIndex, Node};
 use rand::Rng;
 
@@ -18,6 +18,7 @@ use crate::streams::stream;
 #[derive(Clone, Debug)]
 pub struct DataCopy {
     stored: Stored,
+    journal: MemoryJournal,
     snapshots: MemoryArchive,
 }
 
@@ -47,10 +48,30 @@ impl Volume {
     /// # Panics
     /// If there is no disk.
     pub fn copy(&self) -> DataCopy {
-        DataCopy {
-            stored: self.stored().expect("only durable nodes have data").clone(),
-            snapshots: self.archive.copy(),
-        }
+        let disk = self.disk.as_ref().expect("only durable nodes have data");
+        let mut journal = disk.journal().clone();
+        journal.undo_damage();
+        DataCopy { stored: disk.synced().clone(), journal, snapshots: self.archive.copy() }
+    }
+
+    /// Flips a bit of the newest snapshot, in the chunk that `choice` selects. Returns whether there
+    /// is a disk with a snapshot.
+    ///
+    /// A node cannot start from damaged data, or install it. The bit is flipped back before the node
+    /// would do that.
+    pub fn damage_snapshot(&mut self, choice: u64) -> bool {
+        self.disk.is_some() && self.archive.damage(choice)
+    }
+
+    /// Makes the record of the entry at `index` unreadable until the process ends. Returns whether
+    /// there is a disk with that record.
+    pub fn damage_record(&mut self, index: LogIndex) -> bool {
+        self.disk.as_mut().is_some_and(|disk| disk.journal_mut().damage(index))
+    }
+
+    /// Returns whether the disk still has damaged data.
+    pub fn is_damaged(&self) -> bool {
+        self.archive.is_damaged() || self.disk.as_ref().is_some_and(|disk| disk.journal().is_damaged())
     }
 
     /// Changes the speed of the disk and of the archive.
@@ -84,9 +105,20 @@ impl Volume {
         &mut self.archive
     }
 
+    /// Calls `read` with the journal, which is empty if there is no disk.
+    pub(super) fn with_journal<R>(&mut self, read: impl FnOnce(&mut Archive, &mut MemoryJournal) -> R) -> R {
+        read(&mut self.archive, self.disk.as_mut().map_or(&mut MemoryJournal::default(), Disk::journal_mut))
+    }
+
+    /// Ends the current job of the archive; see [`Archive::end`].
+    pub(super) fn end_job(&mut self) -> Result<(Option<ArchiveEvent>, Option<Duration>), StorageError> {
+        let fault = self.disk.as_ref().and_then(Disk::fault);
+        self.with_journal(|archive, journal| archive.end(fault, journal))
+    }
+
     /// Replaces the data by a copy.
     pub(super) fn put_back(&mut self, copy: DataCopy) {
-        self.disk.as_mut().expect("only durable nodes have data").put_back(copy.stored);
+        self.disk.as_mut().expect("only durable nodes have data").put_back(copy.stored, copy.journal);
         self.archive.put_back(copy.snapshots);
     }
 
@@ -100,8 +132,10 @@ impl Volume {
 
     /// Handles the end of the process. Any part of the data that is not synced is lost.
     pub(super) fn crash(&mut self) {
+        self.archive.undo_damage();
         self.archive.crash(self.disk.is_some());
         if let Some(disk) = &mut self.disk {
+            disk.journal_mut().undo_damage();
             disk.crash();
         }
     }
@@ -110,7 +144,7 @@ impl Volume {
     pub(super) fn check_persisted(&self, node: &Node, index: LogIndex) -> checkers::Result {
         let Some(stored) = self.stored() else { return Ok(()) };
         // Entries in a snapshot may be missing from the log on disk.
-        let safe = self.archive.term_at(index).or_else(|| stored.term_at(index));
+        let safe = self.archive.term_at(index).or_else(|| stored.log.term_at(index));
         persisted::counted(node.me().node(), index, node.consensus().log().term_at(index), safe)
     }
 

@@ -9,7 +9,7 @@ use crate::common::{Cluster, call, cluster_of, converge, drain};
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message, Vote, Welcome};
-use hovercraft_core::storage::{HardState, Stored, StoredRecord};
+use hovercraft_core::storage::{HardState, MemoryJournal, Stored, StoredRecord};
 use hovercraft_core::{
     GroupId, Incarnation, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, StateMachine, Term,
 };
@@ -261,13 +261,18 @@ impl Core {
     fn new(hard_state: HardState, terms: &[Term]) -> Self {
         let mut config = NodeConfig::new(voter(1), Membership::of_voters((1..=3).map(|id| (voter(id), addresses(id)))));
         config.durable = true;
-        let records = terms
+        let records: Vec<_> = terms
             .iter()
             .map(|term| StoredRecord { term: *term, entry: Entry::term_start().to_bytes(), body: Bytes::new() })
             .collect();
-        let stored = Stored { hard_state, records, ..Stored::default() };
+        let mut journal = MemoryJournal::default();
+        (1..).zip(records).for_each(|(index, record)| journal.put_record(index, record));
+        let stored = Stored { hard_state, log: journal.terms().clone(), ..Stored::default() };
         let welcome = Welcome { boot_id: config.boot_id, process: config.process() };
-        Self { node: Node::restart(Instant::ZERO, config, Registers::classify_in, stored).unwrap(), welcome }
+        Self {
+            node: Node::restart(Instant::ZERO, config, Registers::classify_in, stored, &mut journal).unwrap(),
+            welcome,
+        }
     }
 
     fn receive(&mut self, from: u16, term: Term, message: &Message) {

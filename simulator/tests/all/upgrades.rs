@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use hovercraft_core::message::{CommitNotice, Envelope, Message};
 use hovercraft_core::node::StopReason;
-use hovercraft_core::storage::Stored;
 use hovercraft_core::{GroupId, Incarnation, MemberId, Membership, Node, NodeConfig, NodeId, StateMachine};
 use r2p2::message::write_packets;
 use r2p2::wire::{Extensions, MessageType, Policy};
@@ -277,7 +276,7 @@ impl tracing::Subscriber for Warnings {
 fn a_peer_with_another_message_version_is_reported_once() {
     let membership = Membership::of_voters((1..=3).map(|id| (member(id), addresses(id))));
     let config = NodeConfig::new(member(1), membership);
-    let mut node = Node::restart(Instant::ZERO, config, Registers::classify_in, Stored::default()).expect("a new node");
+    let mut node = Node::new(Instant::ZERO, config, Registers::classify_in);
     let warnings = Arc::new(AtomicU64::new(0));
     let guard = tracing::subscriber::set_default(Warnings(Arc::clone(&warnings)));
     let mut said = Vec::new();

@@ -1,5 +1,6 @@
 //! Durable nodes that are killed and restart with everything that they had acknowledged.
 
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
@@ -89,6 +90,44 @@ fn kill_all_nodes_repeatedly(change: impl FnOnce(&mut ClusterConfig)) -> Nodes {
     let (answered, _) = load.finish();
     assert!(answered >= 6 * 3 * 200, "{answered}");
     cluster
+}
+
+#[test]
+fn a_running_node_replaces_damaged_files_and_starts_again() {
+    let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
+    (config.fan_out, config.durability) = (FanOut::Unicast, Durability::Os);
+    config.client.operation_timeout_ms = 600_000;
+    let mut cluster = Nodes::new(config);
+    (1..=3).for_each(|id| cluster.start(id));
+    let load = Load::pipelined(&cluster.config.client_options(), 3, 1);
+    load.answered(200);
+    until("node 1 has executed writes", || cluster.counter(1, "applier.writes_applied") > 0);
+    let flip = |path: &Path| {
+        let file = std::fs::File::options().read(true).write(true).open(path).expect("the file exists");
+        let mut byte = [0];
+        file.read_exact_at(&mut byte, 100).expect("the file is long enough");
+        file.write_all_at(&[byte[0] ^ 1], 100).expect("the file can be written");
+    };
+    let data = cluster.directory().join("data/node-1");
+    let segment = data.join("segment-0000000001");
+    flip(&segment);
+    until("the damaged segment is gone", || cluster.counter(1, "node.journal_damaged") > 0 && !segment.exists());
+
+    let files = std::fs::read_dir(data.join("snapshots")).expect("the directory exists");
+    let paths = files.map(|file| file.expect("the directory can be read").path());
+    let snapshot = paths.filter(|path| path.extension().is_some_and(|end| end == "snapshot")).max();
+    let snapshot = snapshot.expect("a snapshot has replaced the segment");
+    flip(&snapshot);
+    let damaged = std::fs::read(&snapshot).ok();
+    until("the damaged snapshot is gone", || {
+        cluster.counter(1, "node.snapshots_damaged") > 0 && std::fs::read(&snapshot).ok() != damaged
+    });
+
+    // A majority needs node 1.
+    cluster.kill_all();
+    (1..=2).for_each(|id| cluster.start(id));
+    load.answered(200);
+    load.finish();
 }
 
 #[test]

@@ -56,10 +56,9 @@ impl<T> ConfigHistory<T> {
         }
     }
 
-    /// Makes the value permanent if the first entry of the log, at `index`, had set it. Called when
-    /// that entry is removed.
+    /// Makes the value at `index` permanent. Called when the entries up to there are removed.
     pub(crate) fn forget(&mut self, index: LogIndex) {
-        if self.changes.front().is_some_and(|(changed, _)| *changed == index)
+        while self.changes.front().is_some_and(|(changed, _)| *changed <= index)
             && let Some((_, value)) = self.changes.pop_front()
         {
             self.base = value;

@@ -1,4 +1,11 @@
-//! The log in memory: the newest entries with their bodies (protocol.md §7.4).
+//! The log: the newest entries with their bodies in memory, and the terms of the older ones that
+//! the journal still has (protocol.md §7.4).
+//!
+//! | entries | where | access |
+//! |---|---|---|
+//! | before [`Log::oldest`] | in a snapshot, or in the state | none |
+//! | from there to before [`Log::first`] | only in the journal; all are committed | [`Log::recall`] |
+//! | from there to [`Log::last`] | in memory | [`Log::get`] or [`Log::recall`] |
 //!
 //! [`Log`] is also the storage of the `raft` crate, which sees only the terms of the entries and
 //! not their contents.
@@ -6,6 +13,7 @@
 mod config_history;
 pub mod entry;
 pub mod pending_appends;
+pub(crate) mod recalled;
 pub(crate) mod request_index;
 pub mod settings;
 pub mod upkeep;
@@ -21,11 +29,16 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::config_history::ConfigHistory;
 use crate::log::entry::{ENTRY_LEN, Entry, EntryKind};
+use crate::log::recalled::Recalled;
 use crate::log::request_index::RequestIndex;
 use crate::log::settings::Settings;
 use crate::membership::Membership;
 use crate::service::Descriptor;
-use crate::storage::HardState;
+use crate::storage::{self, HardState, StoredRecord, Terms};
+
+/// Maximum number of entries that the `raft` crate gets at once. It asks for all unapplied ones
+/// before an election, only to look for changes of the membership, which it never sees in entries.
+const RAFT_ENTRIES_MAX: u64 = 1024;
 
 /// Limits on the applied entries that stay in memory. Beyond either limit the oldest are removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,13 +69,16 @@ pub struct LogRecord {
     pub at: Instant,
 }
 
-/// The log in memory.
+/// The log. See the [module](self).
 #[derive(Debug)]
 pub struct Log {
     records: VecDeque<LogRecord>,
-    /// Index and term of the last entry that was removed from the front of the log.
-    compacted: (LogIndex, Term),
-    /// Log time at that entry.
+    /// Terms of the entries that only the journal has. They end before the first of `records`.
+    journaled: Terms,
+    /// The journal has the entries behind this index; [`LogIndex::MAX`] if there is no journal.
+    journal_base: LogIndex,
+    recalled: Recalled,
+    /// Log time at the last entry before `records`.
     compacted_time: Instant,
     bytes: usize,
     request_index: RequestIndex,
@@ -83,7 +99,9 @@ impl Log {
     pub fn after(compacted: (LogIndex, Term), base: Membership) -> Self {
         Self {
             records: VecDeque::new(),
-            compacted,
+            journaled: Terms::after(compacted),
+            journal_base: LogIndex::MAX,
+            recalled: Recalled::default(),
             compacted_time: Instant::ZERO,
             bytes: 0,
             request_index: RequestIndex::default(),
@@ -96,7 +114,7 @@ impl Log {
     /// Sets the term, vote and commit index with which the `raft` crate starts when it is created
     /// again.
     pub fn resume_from(&mut self, hard_state: HardState, commit: LogIndex) {
-        self.initial = (hard_state, commit.max(self.compacted.0));
+        self.initial = (hard_state, commit.max(self.journaled.last()));
     }
 
     /// Sets the settings that are in force at the start of the log.
@@ -104,12 +122,18 @@ impl Log {
         Self { settings: ConfigHistory::new(base), ..self }
     }
 
+    /// Sets whether a journal gets all entries of this empty log.
+    pub fn with_journal(self, has_journal: bool) -> Self {
+        Self { journal_base: if has_journal { self.last() } else { LogIndex::MAX }, ..self }
+    }
+
     /// Sets log time at the start of the log.
     pub fn with_time(self, compacted_time: Instant) -> Self {
         Self { compacted_time, ..self }
     }
 
-    /// Log time at `index`. The first entry of a term has no time of its own.
+    /// Log time at `index`, which must be in memory or just before. The first entry
+    /// of a term has no time of its own.
     ///
     /// Replaced entries must not count. They may be far ahead of the log that has replaced them,
     /// and a leader that continued from there would end all leases at once.
@@ -132,7 +156,7 @@ impl Log {
     /// Index of the entry that set the current settings, or of the last removed entry if none in
     /// the log did.
     pub fn settings_since(&self) -> LogIndex {
-        self.settings.since().unwrap_or(self.compacted.0)
+        self.settings.since().unwrap_or(self.oldest() - 1)
     }
 
     /// Whether the first version of the service comes into force only behind `index`. Until then each
@@ -143,7 +167,7 @@ impl Log {
 
     /// The versions of the service that a node needs to execute this log, the oldest first.
     pub fn services(&self) -> Vec<Arc<Descriptor>> {
-        let all = self.settings.from(0, self.compacted.0).map(|(_, settings)| &settings.service);
+        let all = self.settings.from(0, self.oldest() - 1).map(|(_, settings)| &settings.service);
         let mut services: Vec<_> = all.filter(|service| service.version() > 0).cloned().collect();
         services.dedup();
         services
@@ -161,24 +185,30 @@ impl Log {
 
     /// The membership at `index` and all later ones, each with the index of the entry that set it.
     pub fn memberships_from(&self, index: LogIndex) -> impl Iterator<Item = (LogIndex, &Membership)> {
-        self.memberships.from(index, self.compacted.0)
+        self.memberships.from(index, self.oldest() - 1)
     }
 
     /// Index of the entry that set the current membership, or of the last removed entry if none in
     /// the log did.
     pub fn membership_since(&self) -> LogIndex {
-        self.memberships.since().unwrap_or(self.compacted.0)
+        self.memberships.since().unwrap_or(self.oldest() - 1)
+    }
+
+    /// Index of the first entry in the journal or in memory. If there is none, the index that the
+    /// next entry will have.
+    pub fn oldest(&self) -> LogIndex {
+        self.journaled.base().0 + 1
     }
 
     /// Index of the first entry in memory. If there is none, the index that the next entry will
     /// have.
     pub fn first(&self) -> LogIndex {
-        self.compacted.0 + 1
+        self.journaled.last() + 1
     }
 
     /// Index of the last entry; 0 if the log has never had one.
     pub fn last(&self) -> LogIndex {
-        self.compacted.0 + self.records.len() as u64
+        self.journaled.last() + self.records.len() as u64
     }
 
     /// The entry at `index`, if it is in memory.
@@ -187,9 +217,21 @@ impl Log {
         self.records.get(usize::try_from(at).ok()?)
     }
 
-    /// Term of the entry at `index`, if it is in memory or is the last one that was removed.
+    /// The entry at `index`, if it is in memory or was read back from the journal. Otherwise, if
+    /// the journal has it, the node reads it, and a later call finds it.
+    #[inline]
+    pub fn recall(&self, index: LogIndex) -> Option<&LogRecord> {
+        self.get(index).or_else(|| self.is_only_in_journal(index).then(|| self.recalled.get(index)).flatten())
+    }
+
+    /// Whether the journal has the entry at `index`, and the log in memory does not.
+    pub fn is_only_in_journal(&self, index: LogIndex) -> bool {
+        (self.oldest()..self.first()).contains(&index)
+    }
+
+    /// Term of the entry at `index`, from the one before [`Self::oldest`] on.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
-        if index == self.compacted.0 { Some(self.compacted.1) } else { self.get(index).map(|record| record.term) }
+        if index < self.first() { self.journaled.term_at(index) } else { self.get(index).map(|record| record.term) }
     }
 
     /// Index of the latest entry for this request.
@@ -256,7 +298,13 @@ impl Log {
         removed
     }
 
-    /// Removes the oldest entries beyond the limits of `retention`, but none after `applied`.
+    /// Whether entries up to `applied` may leave the memory. A follower that lacks them may need a
+    /// snapshot, and none can be taken before the first version.
+    pub fn may_compact(&self, applied: LogIndex) -> bool {
+        self.first() > 1 || !self.precedes_version(applied)
+    }
+
+    /// Removes the oldest entries beyond the limits of `retention` from memory, but none after `applied`.
     /// Returns how many.
     ///
     /// [`Self::find`] forgets requests only here, so its results stay valid until the next call.
@@ -268,18 +316,99 @@ impl Log {
         {
             let index = self.first();
             let Some(record) = self.records.pop_front() else { break };
-            self.compacted = (index, record.term);
+            if index > self.journal_base {
+                self.journaled.put(index, [record.term]);
+            } else {
+                self.forget_up_to((index, record.term));
+            }
             self.compacted_time = self.compacted_time.max(record.entry.time);
-            self.memberships.forget(index);
-            self.settings.forget(index);
             self.bytes -= record.bytes();
             forgotten += 1;
         }
         forgotten
     }
+
+    #[inline]
+    fn forget_up_to(&mut self, (index, term): (LogIndex, Term)) {
+        self.journaled.compact((index, term));
+        self.memberships.forget(index);
+        self.settings.forget(index);
+    }
+}
+
+/// Entries that only the journal has.
+impl Log {
+    /// Notes that the entries up to `index` can no longer be read from the journal.
+    pub(crate) fn forget_journal_up_to(&mut self, index: LogIndex) {
+        self.journal_base = self.journal_base.max(index);
+        let index = index.min(self.first() - 1);
+        if let Some(term) = self.journaled.term_at(index) {
+            self.forget_up_to((index, term));
+        }
+    }
+
+    /// Takes the index of an entry that [`Self::recall`] has missed.
+    pub(crate) fn take_wish(&mut self) -> Option<LogIndex> {
+        let readable = self.oldest()..self.first();
+        self.recalled.take_wish(|index| readable.contains(&index))
+    }
+
+    /// Takes the records that the journal has returned from the index `first` on.
+    ///
+    /// # Errors
+    /// [`storage::StorageError::Damaged`] if they are not those that were written.
+    pub(crate) fn put_recalled(
+        &mut self,
+        now: Instant,
+        first: LogIndex,
+        records: Vec<StoredRecord>,
+    ) -> Result<(), storage::StorageError> {
+        // Later records may not be committed.
+        let records =
+            (first..self.first()).zip(records).map(|(index, record)| LogRecord::of_stored(now, index, record));
+        let records: Vec<_> = records.collect::<Result<_, _>>()?;
+        if records.is_empty() || (first..).zip(&records).any(|(at, record)| self.term_at(at) != Some(record.term)) {
+            return Err(storage::StorageError::Damaged(format!(
+                "the entries from {first} on are not those that were written"
+            )));
+        }
+        self.recalled.insert(first, records);
+        Ok(())
+    }
+
+    /// Frees the entries that were read back, if none was used since the last call with this
+    /// counter.
+    pub(crate) fn drop_recalled_if_idle(&mut self, uses_before: &mut u64) {
+        self.recalled.drop_if_idle(uses_before);
+    }
+
+    /// Number of runs of entries that were read back and are still in memory.
+    pub(crate) fn recalled_runs(&self) -> usize {
+        self.recalled.len()
+    }
 }
 
 impl LogRecord {
+    /// Checks and decodes the stored record of the entry at `index`.
+    pub(crate) fn of_stored(
+        now: Instant,
+        index: LogIndex,
+        record: StoredRecord,
+    ) -> Result<Self, storage::StorageError> {
+        let StoredRecord { term, entry, body } = record;
+        let damaged = |what: &str| storage::StorageError::Damaged(format!("entry {index} {what}"));
+        let entry = Entry::parse(&entry).ok_or_else(|| damaged("does not parse"))?;
+        let has_body = entry.needs_body() || entry.brings_body();
+        let body_len = if has_body { entry.request.body_len as usize } else { 0 };
+        if body.len() != body_len {
+            return Err(damaged(&format!("has a body of {} bytes instead of {body_len}", body.len())));
+        }
+        if !entry.fits_body(&body) {
+            return Err(damaged("has a body that does not parse"));
+        }
+        Ok(Self { term, entry, body, at: now })
+    }
+
     fn bytes(&self) -> usize {
         ENTRY_LEN + self.body.len()
     }
@@ -314,27 +443,27 @@ impl Storage for Log {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<RaftEntry>> {
-        if low < self.first() {
+        if low < self.oldest() {
             return Err(StorageError::Compacted.into());
         }
         assert!(high <= self.last() + 1, "the raft crate asks only for entries up to the last one");
         // The trait demands at least one entry.
         let fit = max_size.into().map_or(u64::MAX, |bytes| (bytes / ENTRY_LEN as u64).max(1));
-        let high = high.min(low.saturating_add(fit));
-        let entry = |index| Some(RaftEntry { term: self.get(index)?.term, index, ..RaftEntry::default() });
+        let high = high.min(low.saturating_add(fit.min(RAFT_ENTRIES_MAX)));
+        let entry = |index| Some(RaftEntry { term: self.term_at(index)?, index, ..RaftEntry::default() });
         Ok((low..high).filter_map(entry).collect())
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         match self.term_at(index) {
             Some(term) => Ok(term),
-            None if index < self.first() => Err(StorageError::Compacted.into()),
+            None if index < self.oldest() => Err(StorageError::Compacted.into()),
             None => Err(StorageError::Unavailable.into()),
         }
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.first())
+        Ok(self.oldest())
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -378,6 +507,26 @@ mod tests {
         assert_eq!(log.term_at(1), Some(7), "the term before the first entry is known");
         assert_eq!(log.term_at(0), None);
         assert_eq!(log.find(&Digest(1)), None);
+    }
+
+    #[test]
+    fn entries_that_leave_the_memory_stay_in_reach_until_the_journal_drops_them() {
+        let mut log = Log { journal_base: 0, ..log_of(&[1, 2, 3, 4]) };
+        let stored =
+            |record: &LogRecord| StoredRecord { term: 7, entry: record.entry.to_bytes(), body: record.body.clone() };
+        let records: Vec<_> = log.records.iter().map(stored).collect();
+        log.compact(4, &Retention { entries_max: 2, bytes_max: usize::MAX });
+        assert_eq!((log.oldest(), log.first(), log.term_at(1), log.recall(1)), (1, 3, Some(7), None));
+        assert_eq!(log.take_wish(), Some(1));
+        for wrong in [vec![], vec![StoredRecord { term: 6, ..records[0].clone() }]] {
+            assert!(log.put_recalled(Instant::ZERO, 1, wrong).is_err());
+        }
+        log.put_recalled(Instant::ZERO, 1, records).unwrap();
+        assert_eq!(log.recall(2).map(|record| record.entry.request.identity), Some(Digest(2)));
+        log.forget_journal_up_to(3);
+        assert_eq!((log.oldest(), log.recall(2)), (3, None));
+        log.compact(4, &Retention { entries_max: 0, bytes_max: usize::MAX });
+        assert_eq!((log.oldest(), log.first()), (4, 5));
     }
 
     #[test]

@@ -439,7 +439,7 @@ impl Changes<'_> {
             return Ok(Change::None);
         }
         let refused = |reason: String| Err(CommandError::CannotSkip { index, reason });
-        let record = self.raft().log().get(index).filter(|_| index <= self.raft().commit());
+        let record = self.raft().log().recall(index).filter(|_| index <= self.raft().commit());
         if index > 0 && self.raft().log().settings_at(index).version_since == index && !mutated!(ChangeSkipped) {
             let why = "it changes the version of the service; restart the nodes one by one with a corrected program";
             return refused(why.to_owned());
@@ -462,8 +462,12 @@ impl Changes<'_> {
         if !self.can_restore_before(index) {
             return refused("no state from before it is left, so all nodes would stop".to_owned());
         }
-        if record.is_none_or(|record| record.entry.kind != EntryKind::Request && self.execution.halted() != Some(index))
-        {
+        let is_in_journal = self.raft().log().is_only_in_journal(index);
+        let is_halted_there = self.execution.halted() == Some(index) && (record.is_some() || is_in_journal);
+        if !is_halted_there && record.is_none() && is_in_journal {
+            return Err(CommandError::NotNow);
+        }
+        if !is_halted_there && record.is_none_or(|record| record.entry.kind != EntryKind::Request) {
             return refused("it is no committed request".to_owned());
         }
         for peer in self.peers.members() {

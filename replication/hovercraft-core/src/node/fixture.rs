@@ -64,14 +64,18 @@ impl Parts {
         configure(&mut config);
         let (config, stored) = (Arc::new(config), Stored::default());
         let mut out = Outbox::new(&config);
-        let mut replica =
-            Replica::new(&config, Log::new(group()).with_settings(settings()), &stored, Starts::default());
+        let mut replica = Replica::new(
+            &config,
+            Log::new(group()).with_settings(settings()).with_journal(config.durable),
+            &stored,
+            Starts::default(),
+        );
         let mut peers = Peers::new(START, &config, &stored, Starts::default(), &mut replica, &mut out);
         peers.follow_membership(replica.raft(), &mut out);
         while out.pop().is_some() {}
         Self {
             peers,
-            snapshots: Snapshots::new(START, &config, None, 0, replica.raft().log()),
+            snapshots: Snapshots::new(START, &config, None, 0, Default::default()),
             intake: Intake::new(START, &config, |_, body| if body == b"read" { Class::Read } else { Class::Write }),
             execution: Execution::new(&config, replica.raft().log()),
             bodies: Bodies::new(&config, SessionlessDedup::new(config.limits.plain)),
@@ -145,7 +149,7 @@ impl Parts {
 
     /// Writes the next batch, and reports it persisted.
     pub(super) fn persist(&mut self) {
-        self.replica.persist(&mut self.snapshots, &mut self.out);
+        self.replica.persist(&mut self.snapshots, &self.execution, &mut self.out);
         let Some(Output::Persist(batch)) = self.outputs().pop() else { panic!("no batch is written") };
         if let Some((index, term)) = self.replica.persisted_up_to(batch.number, &mut self.out) {
             self.step(|raft| raft.persisted_up_to(index, term));

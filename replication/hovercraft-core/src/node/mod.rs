@@ -42,8 +42,9 @@
 //!   another thread. Entries are reported to [`Node::handle_applied`] and [`Node::handle_agenda`]
 //!   after their answers have been sent. Hashes of the state are reported to
 //!   [`Node::handle_checkpoint`], and snapshots to [`Node::handle_archive`].
-//! - [`Output::Archive`] is work for an [`Archive`](crate::snapshot::Archive), which may be slow
-//!   and must not block the network. It is reported to [`Node::handle_archive`].
+//! - [`Output::Archive`] is work for an [`Archive`](crate::snapshot::Archive) or for the
+//!   [`Journal`], which may be slow and must not block the network.
+//!   It is reported to [`Node::handle_archive`].
 //!
 //! # Invariants
 //! - Equal inputs at equal times lead to equal outputs. All randomness comes from the seed in the
@@ -67,6 +68,8 @@
 //! | `leader` | ordering, replication, the aggregator; exists only while the node leads |
 //! | `election` | suspicion of the leader, and turns to stand for election |
 //! | `peers` | which processes may speak, their addresses, the id of the cluster |
+//! | `recall` | reads of old entries from the journal |
+//! | `scrubber` | the search for damage on the disk |
 //! | `replica` | Raft, its log, and their persistence |
 //! | `snapshots` | taking, keeping, serving and receiving snapshots |
 //! | `intake` | requests of clients, refusals, reports to gateways |
@@ -94,8 +97,10 @@ mod load;
 mod output;
 mod peers;
 mod reads;
+mod recall;
 mod replica;
 mod report;
+mod scrubber;
 mod snapshots;
 mod status;
 #[cfg(test)]
@@ -121,8 +126,10 @@ use self::load::{Load, Progress};
 use self::output::Outbox;
 use self::peers::{Peers, Received};
 use self::reads::{PlaceNeed, Reads};
+use self::recall::Recall;
 use self::replica::{Duty, Replica, Restored};
 use self::report::Report;
+use self::scrubber::Scrubber;
 use self::snapshots::{Meta, Snapshots, Transfer};
 use self::time::Timekeeper;
 use crate::admin::{AdminCommand, MembersReport, SnapshotsReport};
@@ -141,7 +148,7 @@ use crate::requests::unordered::{Arrival, UnorderedSet};
 use crate::service::{Class, UnixTime};
 use crate::snapshot::{ArchiveEvent, Sealed, SnapshotInfo};
 use crate::storage::starts::{Start, Starts};
-use crate::storage::{StorageError, Stored};
+use crate::storage::{Journal, MemoryJournal, StorageError, Stored};
 
 pub use changes::CommandError;
 pub use clocks::CLOCK_JUMP_MAX;
@@ -166,6 +173,8 @@ pub struct Node {
     leader: Option<Leader>,
     election: Election,
     peers: Peers,
+    recall: Recall,
+    scrubber: Scrubber,
     replica: Replica,
     snapshots: Snapshots,
     transfer: Transfer,
@@ -182,10 +191,11 @@ impl Node {
     /// Creates a node with an empty log that has not heard any other node. `classify` is
     /// the [classifier](crate::service::Machine::classifier) of the service.
     pub fn new(now: Instant, config: NodeConfig, classify: fn(u32, &[u8]) -> Class) -> Self {
-        Self::restart(now, config, classify, Stored::default()).expect("an empty store is valid")
+        Self::restart(now, config, classify, Stored::default(), &mut MemoryJournal::default())
+            .expect("an empty store is valid")
     }
 
-    /// Creates a node that continues from its storage.
+    /// Creates a node that continues from its storage, whose records it reads from `journal`.
     ///
     /// The applier must begin with an empty service. If there is a snapshot, the first work for it
     /// is to install that ([`Work::Install`]). Then the applier executes the entries of the log
@@ -204,8 +214,9 @@ impl Node {
         config: NodeConfig,
         classify: fn(u32, &[u8]) -> Class,
         stored: Stored,
+        journal: &mut dyn Journal,
     ) -> Result<Self, StorageError> {
-        let Restored { log, sessionless } = replica::restore(now, &config, &stored)?;
+        let Restored { log, sessionless, written } = replica::restore(now, &config, &stored, journal)?;
         let config = &Arc::new(config);
         let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info);
         let start = Start { process: config.process(), loaded: stored.number };
@@ -222,7 +233,9 @@ impl Node {
             leader: None,
             election: Election::new(config),
             peers: Peers::new(now, config, &stored, starts, &mut replica, &mut out),
-            snapshots: Snapshots::new(now, config, snapshot, stored.base.0, replica.raft().log()),
+            recall: Recall::new(now, config),
+            scrubber: Scrubber::new(now, config),
+            snapshots: Snapshots::new(now, config, snapshot, stored.log.base().0, written),
             transfer: Transfer::new(config),
             intake: Intake::new(now, config, classify),
             execution: Execution::new(config, replica.raft().log()),
@@ -294,7 +307,8 @@ impl Node {
         let reads = if may_read { self.reads.dispatch(self.execution.dispatched(), raft, &mut self.out) } else { 0 };
         self.execution.end_round(now, reads);
         self.snapshots.take_if_due(now, raft, &self.execution, &self.bodies, &mut self.out);
-        self.replica.persist(&mut self.snapshots, &mut self.out);
+        self.replica.persist(&mut self.snapshots, &self.execution, &mut self.out);
+        self.recall.read_if_wished(&mut self.replica, &mut self.out);
     }
 
     /// Tells the part `load` how far entries and requests have come with the last batch.
@@ -373,6 +387,8 @@ impl Node {
             self.repair_state(now);
         }
         self.snapshots.tick(now, &self.execution, &mut self.out);
+        self.scrubber.tick(now, self.snapshots.kept().last(), &mut self.out);
+        self.recall.tick(now, &mut self.replica);
         self.intake.set_acknowledging(self.acknowledges_handshakes(now));
     }
 
@@ -1243,6 +1259,23 @@ impl Node {
             ArchiveEvent::NotWritten(index, reason) => self.snapshots.handle_not_written(now, index, &reason, out),
             ArchiveEvent::Read { to, info, chunk } => self.snapshots.send_chunk(to, info, chunk, raft, execution, out),
             ArchiveEvent::NotHere { to, id, .. } => self.snapshots.refuse_chunk(to, id, raft, out),
+            ArchiveEvent::Unreadable { to, id, error } => {
+                self.snapshots.handle_damaged(id, &error, out);
+                self.snapshots.refuse_chunk(to, id, raft, out);
+            }
+            ArchiveEvent::Scrubbed(id, result) => {
+                self.scrubber.handle_step(now, false, out);
+                result.unwrap_or_else(|error| self.snapshots.handle_damaged(id, &error, out));
+            }
+            ArchiveEvent::JournalScrubbed(result) => {
+                self.scrubber.handle_step(now, result != Ok(false), out);
+                result.map(drop).unwrap_or_else(|error| self.replace_journal(&error));
+            }
+            ArchiveEvent::JournalRead(first, read) => {
+                let taken = self.recall.handle_read(now, (first, read), &mut self.replica, execution, out);
+                taken.unwrap_or_else(|error| self.replace_journal(&error));
+                self.bodies.answer_deferred(self.replica.raft(), &mut self.out);
+            }
             ArchiveEvent::Received { number, received } => {
                 self.transfer.handle_written(now, number, received, raft, execution, out)
             }
@@ -1261,6 +1294,13 @@ impl Node {
                 self.execution.handle_installed(info.index);
                 self.handle_applied(now, info.index);
             }
+        }
+    }
+
+    /// Replaces all that a damaged journal has so far by a snapshot.
+    fn replace_journal(&mut self, error: &StorageError) {
+        if self.snapshots.handle_damaged_journal(self.replica.raft().log().last(), error, &mut self.out) {
+            self.replica.start_journal_afresh();
         }
     }
 
@@ -1667,6 +1707,7 @@ impl Node {
     pub fn queues(&self) -> impl Iterator<Item = Queue> {
         [self.replica.queue(), self.transfer.queue(), self.reads.queue(), self.time.queue()]
             .into_iter()
+            .chain([Recall::queue(self.replica.raft().log())])
             .chain(self.follower.queues())
             .chain(self.bodies.queues())
             .chain(self.intake.queues())

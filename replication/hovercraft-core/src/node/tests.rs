@@ -22,6 +22,7 @@ use crate::message::{
 use crate::node::output::{Destination, Output};
 use crate::service::Class;
 use crate::snapshot::{Archive, ArchiveEvent, ArchiveWork, MemoryArchive, SnapshotInfo, carry_out};
+use crate::storage::MemoryJournal;
 use crate::storage::{HardState, Persist, StorageError, Stored, StoredRecord};
 
 /// Address of a sessionless client.
@@ -81,8 +82,7 @@ fn requests_from_before_a_restart_are_not_ordered_again_after_a_snapshot() {
     let entry = Entry { kind: EntryKind::Request, request: head, ..Entry::term_start() };
     let old = StoredRecord { term: 1, entry: entry.to_bytes(), body: Bytes::from_static(b"x") };
     let hard_state = HardState { term: 2, vote: None };
-    let stored = Stored { hard_state, records: vec![old; 3], ..Stored::default() };
-    let node = Node::restart(Instant::ZERO, config(group()), |_, _| Class::Write, stored).unwrap();
+    let node = restarted(config(group()), Stored { hard_state, ..Stored::default() }, (0, 0), vec![old; 3]).unwrap();
     let mut core = Core { node, archive: MemoryArchive::new(), now: Instant::ZERO };
     core.receive(
         2,
@@ -125,7 +125,7 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
     for _ in 0..100 {
         for output in core.outputs() {
             let Output::Archive(work) = output else { continue };
-            match carry_out(&mut core.archive, work).unwrap() {
+            match carry_out(&mut core.archive, &mut MemoryJournal::default(), work).unwrap() {
                 Some(sealed @ ArchiveEvent::Sealed { .. }) => held.push(sealed),
                 Some(event) => core.node.handle_archive(core.now, event),
                 None => {}
@@ -234,8 +234,7 @@ fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
     let hard_state = HardState { term: 3, vote: Some(member(2)) };
     let restart = |base, terms: &[Term], has_snapshot: bool| {
         let snapshot = has_snapshot.then(|| (info, meta.clone()));
-        let stored = Stored { hard_state, base, records: records(terms), snapshot, ..Stored::default() };
-        Node::restart(Instant::ZERO, config(group()), |_, _| Class::Write, stored)
+        restarted(config(group()), Stored { hard_state, snapshot, ..Stored::default() }, base, records(terms))
     };
     // Entry before the journal, terms of its records, whether there is a snapshot of entry 3; first
     // and last index of the restored log.
@@ -279,6 +278,25 @@ fn an_unreplicated_node_takes_no_snapshot_of_another_node() {
     assert_eq!(core.node.consensus().leader(), None);
 }
 
+/// Starts a node whose journal has these records behind the entry `base`.
+fn restarted(
+    config: NodeConfig,
+    stored: Stored,
+    base: (LogIndex, Term),
+    records: Vec<StoredRecord>,
+) -> Result<Node, StorageError> {
+    let mut journal = MemoryJournal::default();
+    journal.put_compacted(base);
+    (base.0 + 1..).zip(records).for_each(|(index, record)| journal.put_record(index, record));
+    Node::restart(
+        Instant::ZERO,
+        config,
+        |_, _| Class::Write,
+        Stored { log: journal.terms().clone(), ..stored },
+        &mut journal,
+    )
+}
+
 /// Node 1 with its archive.
 struct Core {
     node: Node,
@@ -305,8 +323,7 @@ impl Core {
 
     fn with(config: NodeConfig, terms: &[Term], term: Term) -> Self {
         let hard_state = HardState { term, vote: None };
-        let stored = Stored { hard_state, records: records(terms), ..Stored::default() };
-        let node = Node::restart(Instant::ZERO, config, |_, _| Class::Write, stored).unwrap();
+        let node = restarted(config, Stored { hard_state, ..Stored::default() }, (0, 0), records(terms)).unwrap();
         Self { node, archive: MemoryArchive::new(), now: Instant::ZERO }
     }
 
@@ -359,7 +376,8 @@ impl Core {
             for output in self.outputs() {
                 match output {
                     Output::Archive(work) => {
-                        if let Some(event) = carry_out(&mut self.archive, work).unwrap() {
+                        if let Some(event) = carry_out(&mut self.archive, &mut MemoryJournal::default(), work).unwrap()
+                        {
                             self.node.handle_archive(self.now, event);
                         }
                     }

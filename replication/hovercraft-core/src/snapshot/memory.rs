@@ -83,6 +83,10 @@ impl Archive for MemoryArchive {
         }
     }
 
+    fn scrub(&mut self, id: u64, first: u64, count: u64) -> Result<(), StorageError> {
+        (first..first + count).try_for_each(|number| self.read(id, number).map(drop))
+    }
+
     fn open(&mut self, id: u64) -> Result<Option<Opened>, StorageError> {
         let Some(kept) = self.find(id).cloned() else { return Ok(None) };
         let info = kept.info;
@@ -141,6 +145,11 @@ impl Archive for MemoryArchive {
 
     fn abandon(&mut self) -> Result<(), StorageError> {
         self.receiving = None;
+        Ok(())
+    }
+
+    fn remove(&mut self, id: u64) -> Result<(), StorageError> {
+        self.kept.retain(|(_, kept), _| *kept != id);
         Ok(())
     }
 

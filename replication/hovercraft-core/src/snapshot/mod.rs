@@ -46,7 +46,7 @@ use crate::storage::error::StorageError;
 pub use memory::MemoryArchive;
 pub use stream::{chunk_checksum, chunks_of};
 pub use window::ChunkWindow;
-pub use work::{ArchiveEvent, ArchiveWork, Reader, SnapshotWanted, carry_out, keep};
+pub use work::{ArchiveEvent, ArchiveWork, Reader, SCRUB_STEP_CHUNKS, SnapshotWanted, carry_out, keep};
 
 /// Length of every chunk but the last, in bytes.
 pub const CHUNK_LEN: usize = 8 << 10;
@@ -163,10 +163,10 @@ pub enum Sealed {
 ///
 /// After an error, the snapshot that was being written or received is lost, and the listed ones are
 /// unchanged. The node must stop after every error but [`StorageError::Full`] and
-/// [`StorageError::State`].
+/// [`StorageError::State`], and those of [`Archive::read`] and [`Archive::scrub`].
 pub trait Archive: Send {
     /// Writes a snapshot and returns its identification. It blocks until the snapshot is safe. If
-    /// the archive already has the same snapshot, nothing changes.
+    /// the archive already has the same snapshot, this copy replaces it, because it may be damaged.
     ///
     /// # Errors
     /// See the trait. An error of `state`, which writes the state, is returned too.
@@ -186,6 +186,14 @@ pub trait Archive: Send {
     /// # Errors
     /// See the trait.
     fn read(&mut self, id: u64, number: u64) -> Result<Option<Chunk>, StorageError>;
+
+    /// Checks `count` chunks from the number `first` on, as the disk has them. With the first chunk
+    /// it checks all other parts that a restart would read. Missing snapshots and chunks beyond the
+    /// end are no error.
+    ///
+    /// # Errors
+    /// See the trait.
+    fn scrub(&mut self, id: u64, first: u64, count: u64) -> Result<(), StorageError>;
 
     /// Opens a snapshot; `None` if there is no such snapshot. Reading its state does not need the
     /// archive any longer.
@@ -225,6 +233,12 @@ pub trait Archive: Send {
     /// # Errors
     /// See the trait.
     fn abandon(&mut self) -> Result<(), StorageError>;
+
+    /// Removes a snapshot, if the archive has it.
+    ///
+    /// # Errors
+    /// See the trait.
+    fn remove(&mut self, id: u64) -> Result<(), StorageError>;
 
     /// Removes all snapshots with an index below `index`.
     ///

@@ -1,4 +1,5 @@
-//! Work that the node core has for a snapshot archive, and its results, as plain data.
+//! Work that the node core has for a snapshot archive and for the reader of its journal, and the
+//! results, as plain data.
 //!
 //! The driver does the work in the order in which it was handed out, and reports every
 //! [`ArchiveEvent`]. The work may take any time, so it must not run on the network thread.
@@ -7,10 +8,14 @@ use bytes::Bytes;
 use r2p2::Address;
 use r2p2::wire::ClientKey;
 
-use super::{Archive, Chunk, Received, Sealed, SnapshotInfo};
+use super::{Archive, CHUNK_LEN, Chunk, Received, Sealed, SnapshotInfo};
 use crate::id::{LogIndex, NodeId, Term};
 use crate::service::SnapshotView;
-use crate::storage::error::StorageError;
+use crate::storage::journal::SCRUB_STEP_BYTES;
+use crate::storage::{Journal, StorageError, StoredRecord};
+
+/// Number of chunks that one [`ArchiveWork::Scrub`] checks.
+pub const SCRUB_STEP_CHUNKS: u64 = (SCRUB_STEP_BYTES / CHUNK_LEN) as u64;
 
 /// The receiver of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,7 +41,8 @@ pub enum Reader {
 /// execution. See [`crate::applier::Work`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ArchiveWork {
-    /// Read a chunk. Results in [`ArchiveEvent::Read`] or [`ArchiveEvent::NotHere`].
+    /// Read a chunk. Results in [`ArchiveEvent::Read`], [`ArchiveEvent::NotHere`] or
+    /// [`ArchiveEvent::Unreadable`].
     Read {
         /// Receiver of the chunk.
         to: Reader,
@@ -55,6 +61,24 @@ pub enum ArchiveWork {
     Abandon,
     /// Remove all snapshots with a smaller index. Has no result.
     RemoveBefore(LogIndex),
+    /// Remove the snapshot with this id. Has no result.
+    Remove(u64),
+    /// Check [`SCRUB_STEP_CHUNKS`] chunks of a snapshot. Results in [`ArchiveEvent::Scrubbed`].
+    Scrub {
+        /// Id of the snapshot.
+        id: u64,
+        /// Number of the first chunk.
+        first: u64,
+    },
+    /// Read records; see [`Journal::read`]. Results in [`ArchiveEvent::JournalRead`].
+    ReadJournal {
+        /// Index of the first record.
+        first: LogIndex,
+        /// Length in bytes after which no further record is wanted.
+        bytes_max: usize,
+    },
+    /// Check the next part of the journal. Results in [`ArchiveEvent::JournalScrubbed`].
+    ScrubJournal,
 }
 
 /// Result of an archive's work.
@@ -80,6 +104,21 @@ pub enum ArchiveEvent {
         /// Number of the requested chunk.
         number: u64,
     },
+    /// A chunk could not be read.
+    Unreadable {
+        /// The node or operator that requested the chunk.
+        to: Reader,
+        /// Id of the snapshot.
+        id: u64,
+        /// The reason.
+        error: StorageError,
+    },
+    /// Chunks of the snapshot with this id were checked.
+    Scrubbed(u64, Result<(), StorageError>),
+    /// The records from this index on were read.
+    JournalRead(LogIndex, Result<Vec<StoredRecord>, StorageError>),
+    /// A part of the journal was checked; see [`Journal::scrub`].
+    JournalScrubbed(Result<bool, StorageError>),
     /// A received chunk was stored or refused.
     Received {
         /// Number of the chunk.
@@ -120,11 +159,16 @@ pub struct SnapshotWanted {
 /// Does a piece of work.
 ///
 /// # Errors
-/// The node must stop after any error. A full disk is not an error here, but an event.
-pub fn carry_out(archive: &mut dyn Archive, work: ArchiveWork) -> Result<Option<ArchiveEvent>, StorageError> {
+/// The node must stop after any error. A full disk and a failed read are not errors here, but
+/// events.
+pub fn carry_out(
+    archive: &mut dyn Archive,
+    journal: &mut dyn Journal,
+    work: ArchiveWork,
+) -> Result<Option<ArchiveEvent>, StorageError> {
     let receiving = archive.receiving();
     let event = match work {
-        ArchiveWork::Read { to, id, number } => Ok(Some(read(archive, to, id, number)?)),
+        ArchiveWork::Read { to, id, number } => Ok(Some(read(archive, to, id, number))),
         ArchiveWork::Begin(info) => match archive.begin(info) {
             Err(StorageError::Full(_)) => Ok(Some(ArchiveEvent::NotReceived(info))),
             begun => begun.map(|()| None),
@@ -135,6 +179,14 @@ pub fn carry_out(archive: &mut dyn Archive, work: ArchiveWork) -> Result<Option<
         ArchiveWork::Seal => seal(archive).map(Some),
         ArchiveWork::Abandon => archive.abandon().map(|()| None),
         ArchiveWork::RemoveBefore(index) => archive.remove_before(index).map(|()| None),
+        ArchiveWork::Remove(id) => archive.remove(id).map(|()| None),
+        ArchiveWork::Scrub { id, first } => {
+            Ok(Some(ArchiveEvent::Scrubbed(id, archive.scrub(id, first, SCRUB_STEP_CHUNKS))))
+        }
+        ArchiveWork::ReadJournal { first, bytes_max } => {
+            Ok(Some(ArchiveEvent::JournalRead(first, journal.read(first, bytes_max))))
+        }
+        ArchiveWork::ScrubJournal => Ok(Some(ArchiveEvent::JournalScrubbed(journal.scrub()))),
     };
     match (event, receiving) {
         (Err(StorageError::Full(_)), Some(info)) => Ok(Some(ArchiveEvent::NotReceived(info))),
@@ -161,13 +213,13 @@ pub fn keep(
     }
 }
 
-fn read(archive: &mut dyn Archive, to: Reader, id: u64, number: u64) -> Result<ArchiveEvent, StorageError> {
+fn read(archive: &mut dyn Archive, to: Reader, id: u64, number: u64) -> ArchiveEvent {
     let info = archive.list().into_iter().find(|info| info.id == id);
-    let chunk = if info.is_some() { archive.read(id, number)? } else { None };
-    Ok(match (info, chunk) {
-        (Some(info), Some(chunk)) => ArchiveEvent::Read { to, info, chunk },
-        _ => ArchiveEvent::NotHere { to, id, number },
-    })
+    match info.map(|info| (info, archive.read(id, number))) {
+        Some((info, Ok(Some(chunk)))) => ArchiveEvent::Read { to, info, chunk },
+        Some((_, Err(error))) => ArchiveEvent::Unreadable { to, id, error },
+        Some((_, Ok(None))) | None => ArchiveEvent::NotHere { to, id, number },
+    }
 }
 
 fn seal(archive: &mut dyn Archive) -> Result<ArchiveEvent, StorageError> {

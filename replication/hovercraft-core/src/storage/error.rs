@@ -69,6 +69,16 @@ pub enum StorageError {
     NotAStore(PathBuf),
 }
 
+impl StorageError {
+    /// What has happened, without the advice for a node that stops.
+    pub fn detail(&self) -> String {
+        match self {
+            Self::Full(detail) | Self::Io(detail) | Self::Damaged(detail) => detail.clone(),
+            other => other.to_string(),
+        }
+    }
+}
+
 /// Converts an error of the operating system.
 pub fn io_error(error: &io::Error) -> StorageError {
     if error.kind() == io::ErrorKind::StorageFull {

@@ -22,10 +22,14 @@
 //! later it may return any *prefix*, in the order: hard state, starts, hashes, compaction, the
 //! records one by one, and then the number. A store that cannot keep this order must make its
 //! batches atomic.
+//!
+//! Loading returns only the terms of the records. The node reads the records from a [`Journal`].
 
 pub(crate) mod error;
 pub mod hashes;
+pub mod journal;
 pub mod starts;
+mod terms;
 
 use bytes::Bytes;
 
@@ -34,7 +38,9 @@ use crate::log::entry::ENTRY_LEN;
 use crate::snapshot::SnapshotInfo;
 pub use crate::storage::error::{StorageError, io_error};
 use crate::storage::hashes::ConfirmedHashes;
+pub use crate::storage::journal::{Journal, MemoryJournal};
 use crate::storage::starts::Starts;
+pub use crate::storage::terms::Terms;
 
 /// Term and vote, which Raft must never forget. They always change together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -99,6 +105,10 @@ pub struct Persist {
     /// Index and term of the last entry of a snapshot that is safe. The log up to there may be
     /// removed. If the stored entry at this index has another term, the whole log must be removed.
     pub compacted: Option<(LogIndex, Term)>,
+    /// Whether the journal is damaged. The storage then keeps this batch and all later ones apart
+    /// from the earlier ones. Once the records of the earlier ones are compacted, a restart reads
+    /// nothing of them. The flag itself is not stored.
+    pub starts_afresh: bool,
     /// Index of the first record. The records replace everything stored from there on.
     pub first: LogIndex,
     /// The records in log order. If there are none, the log stays as it is.
@@ -120,56 +130,11 @@ pub struct Stored {
     pub starts: Starts,
     /// The hashes that a quorum has confirmed.
     pub hashes: ConfirmedHashes,
-    /// Index and term of the last entry before the first record, up to which a snapshot contains
-    /// the state. (0, 0) if nothing was removed.
-    pub base: (LogIndex, Term),
-    /// The log after `base`.
-    pub records: Vec<StoredRecord>,
+    /// The terms of the records. A snapshot contains the state up to their base.
+    pub log: Terms,
     /// The newest snapshot and its metadata. The storage leaves this empty, and the driver fills it
     /// in from the archive.
     pub snapshot: Option<(SnapshotInfo, Bytes)>,
-}
-
-impl Stored {
-    /// Term of the entry at `index`, also for the last entry before the first record.
-    pub fn term_at(&self, index: LogIndex) -> Option<Term> {
-        let at = index.checked_sub(self.base.0)?;
-        let record = usize::try_from(at).ok()?.checked_sub(1).map(|at| self.records.get(at).map(|record| record.term));
-        record.unwrap_or(Some(self.base.1))
-    }
-
-    /// Removes the log up to the entry with this index and term. If the stored entry at this index
-    /// has another term, the whole log is removed. An index that was already removed has no effect.
-    pub fn put_compacted(&mut self, (index, term): (LogIndex, Term)) {
-        self.hashes.remove_up_to(index);
-        if index <= self.base.0 {
-            return;
-        }
-        if self.term_at(index) == Some(term) {
-            self.records.drain(..(index - self.base.0) as usize);
-        } else {
-            self.records.clear();
-        }
-        self.base = (index, term);
-    }
-
-    /// Replaces term and vote.
-    pub fn put_hard_state(&mut self, hard_state: HardState) {
-        self.hard_state = hard_state;
-    }
-
-    /// Stores a record at `index`, and removes all records from there on.
-    ///
-    /// # Panics
-    /// If the record before it is missing, or if `index` was already removed.
-    pub fn put_record(&mut self, index: LogIndex, record: StoredRecord) {
-        let at = index.checked_sub(self.base.0 + 1).and_then(|at| usize::try_from(at).ok());
-        let at = at.filter(|at| *at <= self.records.len());
-        let last = self.base.0 + self.records.len() as u64;
-        let at = at.unwrap_or_else(|| panic!("record {index} must follow the records {} to {last}", self.base.0));
-        self.records.truncate(at);
-        self.records.push(record);
-    }
 }
 
 /// Keeps the durable state of a node. See the module documentation for the contract.

@@ -165,7 +165,21 @@ pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Persist, Bytes), St
     if flags & !(FLAG_HARD_STATE | FLAG_COMPACTED | FLAG_STARTS | FLAG_HASHES) != 0 || first == 0 {
         return Err(damaged());
     }
-    Ok((Persist { number, hard_state, boot_ids, peers, starts, hashes, compacted, first, records }, from))
+    Ok((
+        Persist {
+            number,
+            hard_state,
+            boot_ids,
+            peers,
+            starts,
+            hashes,
+            compacted,
+            starts_afresh: false,
+            first,
+            records,
+        },
+        from,
+    ))
 }
 
 fn take(from: &mut Bytes, len: usize) -> Option<Bytes> {
@@ -208,6 +222,7 @@ pub(super) mod tests {
                 starts,
                 hashes,
                 compacted,
+                starts_afresh: false,
                 first,
                 records,
             },

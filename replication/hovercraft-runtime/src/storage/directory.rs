@@ -2,12 +2,14 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use hovercraft_core::storage::{StorageError, io_error};
 
 use super::Safety;
+use super::window::PAGE;
 use crate::trusted::{self, Untrusted};
 
 /// Prefix of the names of segment files.
@@ -118,6 +120,18 @@ pub(crate) fn sync_directory(path: &Path) -> Result<(), StorageError> {
     match File::open(path).and_then(|directory| directory.sync_all()) {
         Err(error) if error.raw_os_error() != Some(libc::EINVAL) => Err(io_error(&error)),
         _ => Ok(()),
+    }
+}
+
+/// Asks the system to drop its copy of these bytes of a file, so that the next read shows what the
+/// disk has. A page that continues behind them stays. If the system refuses, the read sees the copy.
+pub(super) fn bypass_cache(file: &File, offsets: Range<u64>) {
+    let (from, to) = (offsets.start - offsets.start % PAGE, offsets.end - offsets.end % PAGE);
+    let (Ok(from), Ok(len @ 1..)) = (from.try_into(), libc::off_t::try_from(to.saturating_sub(from))) else { return };
+    // Pages that the system reads ahead would be dropped and read again by the next step.
+    for advice in [libc::POSIX_FADV_RANDOM, libc::POSIX_FADV_DONTNEED] {
+        // SAFETY: the descriptor is open, and the call accesses no memory.
+        unsafe { libc::posix_fadvise(file.as_raw_fd(), from, len, advice) };
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! The store is a journal: it contains all batches in the order in which they were written,
 //! including hard states and compactions. So none of them can be ahead of another. Loading the
-//! store replays the journal, including records that later batches replace.
+//! store replays the journal, including records that later batches replace. It keeps only their
+//! terms and a sparse index (`index.rs`), with which a [`DiskJournal`] finds them later.
 //!
 //! | file | contents |
 //! |---|---|
@@ -14,7 +15,8 @@
 //! The journal consists of segments, and compacted entries are deleted one segment at a time. Each
 //! segment begins with a batch that repeats everything except the records: term and vote, boot ids,
 //! starts, hashes, and the last compacted entry. So a segment can be removed once a safe batch has
-//! compacted all entries in it and all earlier segments are gone.
+//! compacted all entries in it and all earlier segments are gone. A batch that starts afresh begins
+//! a new segment, so that a damaged one can be removed.
 //!
 //! A new segment is synced before the registers include it. A segment is removed from the registers
 //! before its file is deleted. So it is damage if a segment in the registers has no file, or if a
@@ -34,27 +36,30 @@
 pub mod archive;
 pub mod backups;
 mod codec;
+mod cursor;
 mod directory;
 mod identity;
+mod index;
+mod reader;
 mod record;
 mod registers;
 mod replay;
 mod safety;
 mod segment;
 mod steps;
-mod terms;
 #[cfg(test)]
 mod tests;
 mod window;
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
 use crate::system::entropy;
 pub(crate) use codec::checksum;
+use cursor::Cursor;
 pub(crate) use directory::{
     OLD_COPY, check_trusted, create_directory, is_of_volume, names_in as data_in, parent, sync_directory,
 };
@@ -63,15 +68,16 @@ use hovercraft_core::id::{GroupId, LogIndex, MemberId, NodeId};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::storage::hashes::ConfirmedHashes;
 use hovercraft_core::storage::starts::Starts;
-use hovercraft_core::storage::{HardState, PeerStorage, Persist, Storage, StorageError, Stored, io_error};
+use hovercraft_core::storage::{HardState, PeerStorage, Persist, Storage, StorageError, Stored, Terms, io_error};
 pub use identity::Identity;
-use record::{SEGMENT_HEADER_LEN, SegmentHeader};
+use index::IndexWriter;
+pub use reader::DiskJournal;
+use record::SegmentHeader;
 use registers::{LOG_FILE, Register, Registers, ScratchCopy};
 use replay::Replay;
 pub use safety::Safety;
 use segment::{BUFFER_MAX, Segment};
 use steps::Steps;
-use terms::Terms;
 
 /// Size at which a segment is full, in bytes.
 const SEGMENT_BYTES: u64 = 64 << 20;
@@ -116,6 +122,7 @@ pub struct DiskStorage {
     starts: Starts,
     hashes: ConfirmedHashes,
     log: Terms,
+    index: IndexWriter,
     steps: Steps,
     /// Lock on the directory. It is the last field, so it is released after sled has closed its
     /// files.
@@ -126,7 +133,7 @@ pub struct DiskStorage {
 #[derive(Debug)]
 struct SealedSegment {
     number: u64,
-    /// Highest log index in the segment.
+    /// Highest index of an entry in the segment that no later batch has replaced.
     highest: LogIndex,
 }
 
@@ -158,12 +165,16 @@ impl DiskStorage {
     ///
     /// # Errors
     /// See [`StorageError`].
-    pub fn inspect(path: &Path, group: GroupId, node: NodeId) -> Result<Option<(Identity, Stored)>, StorageError> {
+    pub fn inspect(
+        path: &Path,
+        group: GroupId,
+        node: NodeId,
+    ) -> Result<Option<(Identity, Stored, DiskJournal)>, StorageError> {
         let scratch = ScratchCopy::default();
         let of_copy = |registers: &Path| Registers::open(scratch.fill(registers)?, Safety::Written);
         let Some(mut store) = Self::open_with(path, group, node, Safety::Written, of_copy)? else { return Ok(None) };
         let (stored, _) = store.read_journal()?;
-        Ok(Some((store.identity.clone(), stored)))
+        Ok(Some((store.identity.clone(), stored, store.journal())))
     }
 
     fn open_with(
@@ -194,8 +205,7 @@ impl DiskStorage {
         }
         // The store has no identity, so a process died while it created it. Then the journal can
         // contain nothing but the header and first batch of the first segment.
-        let is_incomplete = segments.is_empty()
-            || segments == [FIRST_SEGMENT] && !is_used(&segment_path(path, FIRST_SEGMENT), FIRST_SEGMENT, None)?;
+        let is_incomplete = segments.is_empty() || segments == [FIRST_SEGMENT] && !is_used(path, FIRST_SEGMENT, None)?;
         if has_registers && is_incomplete {
             Ok(None)
         } else {
@@ -222,7 +232,7 @@ impl DiskStorage {
         let registers = Registers::open(&registers_path(path), safety)?;
         segments_in(path)?.into_iter().try_for_each(|number| remove_segment(path, number))?;
         let mut store = Self::new(path, safety, identity, registers, lock);
-        let mut current = store.new_segment(FIRST_SEGMENT, None)?;
+        let (_, mut current) = store.new_segment(FIRST_SEGMENT, None)?;
         current.make_safe()?;
         sync_directory(path)?;
         let numbers = [(Register::First, FIRST_SEGMENT), (Register::Last, FIRST_SEGMENT), (Register::Safe, store.next)];
@@ -240,12 +250,15 @@ impl DiskStorage {
         let (first, last) = (self.registers.number(Register::First)?, self.registers.number(Register::Last)?);
         let safe = self.registers.number(Register::Safe)?;
         let mut replay = Replay::default();
-        let mut bytes = Vec::new();
         let mut current = None;
         for number in first..=last {
-            let path = segment_path(&self.path, number);
-            read_segment(&path, number, self.safety, &mut bytes)?;
-            let header = SegmentHeader::parse(&bytes, number, self.identity.boot_id)?;
+            let mut cursor = Cursor::open(&self.path, number, 0..u64::MAX)?;
+            if self.safety == Safety::Synced {
+                // The batches of a killed process may be only in the memory of the operating
+                // system, but from now on the node relies on them.
+                cursor.file().sync_all().map_err(|error| io_error(&error))?;
+            }
+            let header = SegmentHeader::parse(&cursor.header()?, number, self.identity.boot_id)?;
             if number > first && header.first != self.next {
                 return Err(StorageError::Damaged(format!("batch {} is missing", self.next)));
             }
@@ -253,28 +266,38 @@ impl DiskStorage {
             if header.resets_log {
                 self.sealed.iter_mut().for_each(|sealed| sealed.highest = 0);
             }
+            self.index.add_segment(header, cursor.at());
             let mut highest = 0;
-            let end = segment::read(&bytes, &header, &mut |batch| {
-                highest = replay.apply(batch)?.max(highest);
+            self.next = segment::read(&mut cursor, &header, &mut |batch, offsets| {
+                if let last @ 1.. = replay.apply(batch)? {
+                    if highest == 0 || batch.first <= highest {
+                        replace_from(&mut self.sealed, batch.first);
+                    }
+                    highest = last;
+                }
+                self.index.add_batch(batch, offsets);
                 Ok(())
             })?;
-            self.next = end.next;
+            let at = cursor.at();
             if number < last {
                 self.sealed.push_back(SealedSegment { number, highest });
+                self.index.publish(at, &Terms::default());
                 continue;
             }
-            let is_torn = segment::is_torn(&bytes, &header, end)?;
-            if end.next < safe {
-                return Err(StorageError::Damaged(format!("batch {} is missing", end.next)));
+            let is_torn = segment::is_torn(&mut cursor, &header, self.next)?;
+            if self.next < safe {
+                return Err(StorageError::Damaged(format!("batch {} is missing", self.next)));
             }
-            current = Some((header.salt, end.at as u64, is_torn));
+            current = Some((header.salt, at, is_torn));
             self.highest = highest;
         }
         self.number = last;
         let (salt, at, is_torn) =
             current.ok_or_else(|| StorageError::Damaged("the journal has no segments".to_owned()))?;
         let unregistered = self.unregistered(first, last)?;
-        Ok((replay.finish()?, JournalEnd { salt, at, is_torn, safe, unregistered }))
+        let stored = replay.finish()?;
+        self.index.publish(at, &stored.log);
+        Ok((stored, JournalEnd { salt, at, is_torn, safe, unregistered }))
     }
 
     /// Loads the store. After that, it can be written.
@@ -296,8 +319,7 @@ impl DiskStorage {
         self.starts.clone_from(&stored.starts);
         self.hashes.clone_from(&stored.hashes);
         (self.batch, self.peers) = (stored.number, stored.peers.clone());
-        self.log = Terms::after(stored.base);
-        self.log.put(stored.base.0 + 1, stored.records.iter().map(|record| record.term));
+        self.log.clone_from(&stored.log);
         self.safe = self.next;
         if self.safe > safe {
             self.registers.put(Register::Safe, self.safe)?;
@@ -313,8 +335,7 @@ impl DiskStorage {
         let mut numbers = segments_in(&self.path)?;
         numbers.retain(|number| !(first..=last).contains(number));
         for &number in &numbers {
-            let path = segment_path(&self.path, number);
-            if number > last && is_used(&path, number, Some(self.identity.boot_id))? {
+            if number > last && is_used(&self.path, number, Some(self.identity.boot_id))? {
                 return Err(StorageError::Damaged(format!(
                     "segment {number} contains batches, but the registers do not include it"
                 )));
@@ -350,6 +371,7 @@ impl DiskStorage {
             starts: Starts::default(),
             hashes: ConfirmedHashes::default(),
             log: Terms::default(),
+            index: IndexWriter::default(),
             steps: Steps::default(),
             _lock: lock,
         }
@@ -363,6 +385,17 @@ impl DiskStorage {
     /// Identity of the node that owns the store.
     pub fn identity(&self) -> &Identity {
         &self.identity
+    }
+
+    /// Returns a reader of the records. It finds none before the store is loaded.
+    pub fn journal(&self) -> DiskJournal {
+        DiskJournal::new(self.path.clone(), self.index.index())
+    }
+
+    /// Lets readers see all batches. Call it only when they are safe.
+    fn publish(&mut self) {
+        let end = self.current_mut().len();
+        self.index.publish(end, &self.log);
     }
 
     /// Writes an empty batch, which states that all batches before it are safe, unless the journal
@@ -384,7 +417,7 @@ impl DiskStorage {
     /// With `batch`, the segment starts a new log, because `batch` compacts an entry that the log
     /// does not contain. The segment's first batch then includes everything in `batch` except its
     /// records.
-    fn new_segment(&mut self, number: u64, batch: Option<&Persist>) -> Result<Segment, StorageError> {
+    fn new_segment(&mut self, number: u64, batch: Option<&Persist>) -> Result<(SegmentHeader, Segment), StorageError> {
         let file = match self.prepared.take() {
             Some(prepared) => prepared.join().unwrap_or_else(|_| {
                 Err(io::Error::other(
@@ -404,6 +437,7 @@ impl DiskStorage {
             starts: self.starts.clone(),
             hashes: self.hashes.clone(),
             compacted: Some(compacted).filter(|(index, _)| *index > 0),
+            starts_afresh: false,
             first: last + 1,
             records: Vec::new(),
         };
@@ -424,7 +458,7 @@ impl DiskStorage {
         self.next += 1;
         (self.safe, self.known_safe) = (self.next, self.next);
         self.steps.step();
-        Ok(segment)
+        Ok((header, segment))
     }
 
     /// Makes the current segment safe and continues with the next one. See [`Self::new_segment`]
@@ -432,10 +466,12 @@ impl DiskStorage {
     fn begin_next(&mut self, batch: Option<&Persist>) -> Result<(), StorageError> {
         self.steps.step();
         self.current_mut().make_safe()?;
-        let segment = self.new_segment(self.number + 1, batch)?;
+        self.publish();
+        let (header, segment) = self.new_segment(self.number + 1, batch)?;
         // From here on, the segment is part of the journal.
         self.registers.put(Register::Last, self.number + 1)?;
         self.steps.step();
+        self.index.add_segment(header, segment.len());
         self.current = Some(segment);
         let highest = if batch.is_some() { 0 } else { self.highest };
         if batch.is_some() {
@@ -453,26 +489,24 @@ impl DiskStorage {
     ///
     /// A separate thread does this, because it takes a while and no other work depends on it.
     fn remove_compacted(&mut self) -> Result<(), StorageError> {
-        if self.removing.as_ref().is_some_and(JoinHandle::is_finished)
-            && let Some(removing) = self.removing.take()
-        {
-            removing.join().unwrap_or_else(|_| {
-                Err(StorageError::Io(
-                    "the thread that removes journal segments panicked; its message is on standard error".to_owned(),
-                ))
-            })?;
+        if self.removing.as_ref().is_some_and(JoinHandle::is_finished) {
+            await_removal(self.removing.take())?;
         }
         let base = self.log.base().0;
         let count = self.sealed.iter().take_while(|sealed| sealed.highest <= base).count();
-        if count == 0 || self.removing.is_some() {
+        if count == 0 {
             return Ok(());
         }
         let numbers: Vec<u64> = self.sealed.drain(..count).map(|sealed| sealed.number).collect();
+        self.index.remove_segments(count);
+        // An idle node has no later sync, so this removal cannot be left to one.
+        let earlier = self.removing.take();
         if self.steps.is_watched() {
+            await_removal(earlier)?;
             return remove(&self.path, &self.registers, &numbers, || self.steps.step());
         }
         let (path, registers) = (self.path.clone(), self.registers.clone());
-        let removal = move || remove(&path, &registers, &numbers, || ());
+        let removal = move || await_removal(earlier).and_then(|()| remove(&path, &registers, &numbers, || ()));
         let removing = thread::Builder::new().name("journal".to_owned()).spawn(removal);
         self.removing = Some(removing.map_err(|error| io_error(&error))?);
         Ok(())
@@ -497,23 +531,26 @@ impl DiskStorage {
     }
 
     fn write_batch(&mut self, batch: &Persist) -> Result<(), StorageError> {
-        if self.current_mut().len() >= self.segment_bytes {
+        if batch.starts_afresh || self.current_mut().len() >= self.segment_bytes {
             self.begin_next(None)?;
         }
         if batch.compacted.is_some_and(|compacted| self.log.is_replaced_by(compacted)) {
             self.begin_next(Some(batch))?;
         }
         self.steps.step();
-        let (number, safe) = (self.next, self.safe);
+        let (number, safe, at) = (self.next, self.safe, self.current_mut().len());
         self.current_mut().put(number, safe, batch)?;
         self.known_safe = safe;
         self.next += 1;
-        self.apply(batch);
+        self.apply(batch, at);
         self.prepare_next()
     }
 
-    /// Updates the state in memory to that of the journal with this batch.
-    fn apply(&mut self, batch: &Persist) {
+    /// Updates the state in memory to that of the journal with this batch, which was just written
+    /// at the offset `at`.
+    fn apply(&mut self, batch: &Persist, at: u64) {
+        let end = self.current_mut().len();
+        self.index.add_batch(batch, at..end);
         self.batch = self.batch.max(batch.number);
         self.hard_state = batch.hard_state.unwrap_or(self.hard_state);
         PeerStorage::update(&mut self.peers, &batch.peers);
@@ -528,26 +565,30 @@ impl DiskStorage {
             self.hashes.remove_up_to(compacted.0);
             self.log.compact(compacted);
         }
-        self.log.put(batch.first, batch.records.iter().map(|record| record.term));
         if !batch.records.is_empty() {
-            self.highest = self.highest.max(self.log.last());
+            if batch.first <= self.log.last() {
+                replace_from(&mut self.sealed, batch.first);
+            }
+            self.log.put(batch.first, batch.records.iter().map(|record| record.term));
+            self.highest = self.log.last();
         }
     }
 
     fn write_batch_at_once(&mut self, batch: &Persist) -> Result<bool, StorageError> {
-        // A compaction may start a new segment, which blocks.
-        if batch.compacted.is_some() {
+        // These batches may start a new segment, which blocks.
+        if batch.compacted.is_some() || batch.starts_afresh {
             return Ok(false);
         }
         self.steps.step();
         let last = batch.records.len().checked_sub(1).map_or(self.log.last(), |more| batch.first + more as u64);
-        let number = self.next;
+        let (number, at) = (self.next, self.current_mut().len());
         if !self.current_mut().write_nonblocking(number, batch, &empty_batch(last))? {
             return Ok(false);
         }
         self.next += 1;
         (self.safe, self.known_safe) = (self.next, self.next);
-        self.apply(batch);
+        self.apply(batch, at);
+        self.publish();
         self.steps.step();
         Ok(true)
     }
@@ -556,6 +597,7 @@ impl DiskStorage {
         self.steps.step();
         self.current_mut().make_safe()?;
         self.safe = self.next;
+        self.publish();
         self.steps.step();
         self.remove_compacted()
     }
@@ -639,30 +681,32 @@ fn remove(path: &Path, registers: &Registers, numbers: &[u64], mut step: impl Fn
     removed.map_err(|error| io_error(&error))
 }
 
-/// Reads the file of a segment in the registers and syncs it if the policy requires that.
-///
-/// The batches of a killed process may be only in the memory of the operating system, but from now
-/// on the node relies on them.
-fn read_segment(path: &Path, number: u64, safety: Safety, bytes: &mut Vec<u8>) -> Result<(), StorageError> {
-    bytes.clear();
-    let mut read = || {
-        let mut file = File::open(path)?;
-        file.read_to_end(bytes)?;
-        if safety == Safety::Synced { file.sync_all() } else { Ok(()) }
-    };
-    read().map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => StorageError::Damaged(format!("segment {number} is missing")),
-        _ => io_error(&error),
+/// Waits for a thread that removes segments.
+fn await_removal(removing: Option<JoinHandle<Result<(), StorageError>>>) -> Result<(), StorageError> {
+    removing.map_or(Ok(Ok(())), JoinHandle::join).unwrap_or_else(|_| {
+        Err(StorageError::Io(
+            "the thread that removes journal segments panicked; its message is on standard error".to_owned(),
+        ))
     })
+}
+
+/// Notes that a later segment has replaced the entries from `first` on. They do not delay the
+/// removal of these segments, because the log may never reach their indexes again.
+fn replace_from(sealed: &mut VecDeque<SealedSegment>, first: LogIndex) {
+    for sealed in sealed {
+        sealed.highest = sealed.highest.min(first - 1);
+    }
 }
 
 /// Whether a segment that is not in the registers contains more than its first batch. Checks that
 /// it belongs to the store with `boot_id`, if that is known.
 fn is_used(path: &Path, number: u64, boot_id: Option<u64>) -> Result<bool, StorageError> {
-    let bytes = fs::read(path).map_err(|error| io_error(&error))?;
+    let mut cursor = Cursor::open(path, number, 0..u64::MAX)?;
+    let bytes = cursor.header()?;
     let boot_id = boot_id.or_else(|| SegmentHeader::boot_id_in(&bytes)).unwrap_or(0);
     let Ok(header) = SegmentHeader::parse(&bytes, number, boot_id) else { return Ok(false) };
-    let used = record::find(&bytes[SEGMENT_HEADER_LEN..], header.salt).any(|record| record.number > header.first);
+    let mut used = false;
+    cursor.find(header.salt, |record| used |= record.number > header.first)?;
     Ok(used)
 }
 

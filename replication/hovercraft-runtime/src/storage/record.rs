@@ -47,9 +47,9 @@ pub(super) const SEGMENT_HEADER_LEN: usize = 64;
 /// Offset of the boot id in the header.
 const BOOT_ID_OFFSET: usize = 28;
 /// Length of a record without its batch.
-const RECORD_HEADER_LEN: usize = 32;
+pub(super) const RECORD_HEADER_LEN: usize = 32;
 /// Records begin at multiples of this offset.
-const ALIGNMENT: usize = 8;
+pub(super) const ALIGNMENT: usize = 8;
 /// Offset of the first byte behind the checksum.
 const CHECKED_OFFSET: usize = 12;
 
@@ -148,6 +148,14 @@ pub(super) struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
+    /// Returns the length of the record at the start of `bytes` according to its header, if it has
+    /// this salt.
+    pub(super) fn stated_len(bytes: &[u8], salt: u64) -> Option<usize> {
+        let mut head = bytes.get(..RECORD_HEADER_LEN)?;
+        let (found, _sum, len) = (head.get_u64(), head.get_u32(), head.get_u32());
+        RECORD_HEADER_LEN.checked_add(len as usize).filter(|_| found == salt)
+    }
+
     /// Returns the record at the start of `bytes`, if it is valid.
     pub(super) fn at(bytes: &'a [u8], salt: u64) -> Option<Self> {
         let mut head = bytes.get(..RECORD_HEADER_LEN)?;
@@ -177,13 +185,6 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Finds all valid records, whatever is between them.
-pub(super) fn find(bytes: &[u8], salt: u64) -> impl Iterator<Item = Record<'_>> {
-    let wanted = salt.to_be_bytes();
-    let starts = bytes.chunks_exact(ALIGNMENT).zip((0..).step_by(ALIGNMENT));
-    starts.filter(move |(word, _)| *word == wanted).filter_map(move |(_, at)| Record::at(&bytes[at..], salt))
-}
-
 fn checksum(record: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&record[..8]);
@@ -197,6 +198,7 @@ mod tests {
 
     use super::*;
     use crate::storage::codec::tests::batches;
+    use crate::storage::cursor::Cursor;
 
     fn header() -> SegmentHeader {
         SegmentHeader { number: 3, first: 40, resets_log: true, boot_id: 0x0102_0304_0506_0708, salt: 99 }
@@ -238,13 +240,17 @@ mod tests {
                 bytes.resize(bytes.len() + gap * ALIGNMENT, 0xa5);
                 put(&mut bytes, 99, number, number - 1, batch).unwrap();
             }
-            let found: Vec<_> = find(&bytes, 99).collect();
-            prop_assert_eq!(found.len(), batches.len());
-            for ((record, batch), number) in found.iter().zip(batches).zip(7..) {
-                prop_assert_eq!((record.number, record.safe), (number, number - 1));
-                prop_assert_eq!(record.batch(), Ok(batch));
-            }
-            prop_assert!(find(&bytes, 98).next().is_none());
+            let directory = crate::storage::tests::TempStore::new();
+            std::fs::create_dir(&directory.0).unwrap();
+            std::fs::write(directory.segment(1), bytes).unwrap();
+            let find = |salt| {
+                let (mut cursor, mut found) = (Cursor::open(&directory.0, 1, 0..u64::MAX).unwrap(), Vec::new());
+                cursor.find(salt, |record| found.push((record.number, record.safe, record.batch()))).unwrap();
+                found
+            };
+            let expected = batches.into_iter().zip(7..).map(|(batch, number)| (number, number - 1, Ok(batch)));
+            prop_assert_eq!(find(99), expected.collect::<Vec<_>>());
+            prop_assert!(find(98).is_empty());
         }
 
         #[test]

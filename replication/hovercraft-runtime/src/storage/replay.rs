@@ -1,11 +1,9 @@
 //! Reconstruction of a store's contents from its journal.
 
-use std::collections::VecDeque;
-
 use hovercraft_core::id::{LogIndex, MemberId, Term};
 use hovercraft_core::storage::hashes::ConfirmedHashes;
 use hovercraft_core::storage::starts::Starts;
-use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, Stored, StoredRecord};
+use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, Stored, Terms};
 
 /// Contents of the journal as far as it has been read.
 ///
@@ -22,9 +20,8 @@ pub(super) struct Replay {
     starts: Starts,
     hashes: ConfirmedHashes,
     base: (LogIndex, Term),
-    /// Log index of the first record.
-    first: LogIndex,
-    records: VecDeque<StoredRecord>,
+    /// Terms of the records. Their base is the entry before the first record, with any term.
+    records: Terms,
     has_records: bool,
 }
 
@@ -32,99 +29,78 @@ impl Replay {
     /// Starts the next segment. With `resets_log`, earlier records are obsolete.
     pub(super) fn start_segment(&mut self, resets_log: bool) {
         if resets_log {
-            self.records.clear();
+            self.records = Terms::default();
         }
         self.has_records = self.has_records && !resets_log;
     }
 
     /// Applies the next batch. Returns the highest log index in it, or 0 without records.
-    pub(super) fn apply(&mut self, batch: Persist) -> Result<LogIndex, StorageError> {
-        let Persist { number, hard_state, boot_ids, peers, starts, hashes, compacted, first, records } = batch;
-        self.number = self.number.max(number);
-        PeerStorage::update(&mut self.peers, &peers);
-        self.starts.update(&starts);
-        self.hashes.update(&hashes);
+    pub(super) fn apply(&mut self, batch: &Persist) -> Result<LogIndex, StorageError> {
+        let Persist { number, hard_state, boot_ids, peers, starts, hashes, compacted, first, records, .. } = batch;
+        self.number = self.number.max(*number);
+        PeerStorage::update(&mut self.peers, peers);
+        self.starts.update(starts);
+        self.hashes.update(hashes);
         self.hard_state = hard_state.unwrap_or(self.hard_state);
         for boot_id in boot_ids {
-            if !self.boot_ids.contains(&boot_id) {
-                self.boot_ids.push(boot_id);
+            if !self.boot_ids.contains(boot_id) {
+                self.boot_ids.push(*boot_id);
             }
         }
-        if let Some(compacted) = compacted {
+        if let Some(compacted) = *compacted {
             self.hashes.remove_up_to(compacted.0);
             self.compact(compacted);
         }
-        let highest = if records.is_empty() { 0 } else { first + records.len() as u64 - 1 };
-        for (record, index) in records.into_iter().zip(first..) {
-            self.put(index, record, number)?;
+        if records.is_empty() {
+            return Ok(0);
         }
-        Ok(highest)
+        self.continue_at(*first, *number)?;
+        self.records.put(*first, records.iter().map(|record| record.term));
+        Ok(self.records.last())
     }
 
     /// Returns the contents after the last batch.
     pub(super) fn finish(self) -> Result<Stored, StorageError> {
-        let Self { number, hard_state, boot_ids, peers, starts, hashes, base, first, records, .. } = self;
-        if !records.is_empty() && first != base.0 + 1 {
-            return Err(StorageError::Damaged(format!("entries {} to {} are missing", base.0 + 1, first - 1)));
-        }
-        Ok(Stored {
-            number,
-            hard_state,
-            boot_ids,
-            peers,
-            starts,
-            hashes,
-            base,
-            records: records.into(),
-            snapshot: None,
-        })
-    }
-
-    fn compact(&mut self, (index, term): (LogIndex, Term)) {
-        if index <= self.base.0 {
-            return;
-        }
-        self.base = (index, term);
-        let Some(gone) = index.checked_sub(self.first).filter(|_| !self.records.is_empty()) else { return };
-        let at = usize::try_from(gone).unwrap_or(usize::MAX);
-        if self.records.get(at).is_some_and(|record| record.term == term) {
-            self.records.drain(..=at);
-            self.first = index + 1;
-        } else {
-            self.records.clear();
-        }
-    }
-
-    fn put(&mut self, index: LogIndex, record: StoredRecord, number: u64) -> Result<(), StorageError> {
-        let missing = || {
-            StorageError::Damaged(format!(
-                "batch {number} continues at entry {index}, but the entries before it are missing"
-            ))
-        };
-        if index <= self.base.0 {
-            return Err(missing());
-        }
-        if self.records.is_empty() {
-            // Only the start of the journal may have a gap.
-            if self.has_records && index != self.base.0 + 1 {
-                return Err(missing());
+        let (first, mut log) = (self.first(), Terms::after(self.base));
+        let Self { number, hard_state, boot_ids, peers, starts, hashes, base, records, .. } = self;
+        if let Some(first) = first {
+            if first != base.0 + 1 {
+                return Err(StorageError::Damaged(format!("entries {} to {} are missing", base.0 + 1, first - 1)));
             }
-            self.first = index;
+            log.put(first, (first..).map_while(|index| records.term_at(index)));
+        }
+        Ok(Stored { number, hard_state, boot_ids, peers, starts, hashes, log, snapshot: None })
+    }
+
+    /// Log index of the first record, if there is one.
+    fn first(&self) -> Option<LogIndex> {
+        Some(self.records.base().0 + 1).filter(|first| *first <= self.records.last())
+    }
+
+    fn compact(&mut self, compacted: (LogIndex, Term)) {
+        if compacted.0 > self.base.0 {
+            self.base = compacted;
+            self.records.compact(compacted);
+        }
+    }
+
+    /// Prepares for the records of batch `number`, which begin at `index`.
+    fn continue_at(&mut self, index: LogIndex, number: u64) -> Result<(), StorageError> {
+        let follows = match self.first() {
+            Some(_) => index <= self.records.last() + 1,
+            // Only the start of the journal may have a gap.
+            None => !self.has_records || index == self.base.0 + 1,
+        };
+        if index <= self.base.0 || !follows {
+            return Err(StorageError::Damaged(format!(
+                "batch {number} continues at entry {index}, but the entries before it are missing"
+            )));
+        }
+        // A record that replaces entries in the gap makes all later records obsolete.
+        if self.first().is_none_or(|first| index < first) {
+            self.records = Terms::after((index - 1, 0));
         }
         self.has_records = true;
-        let Some(at) = index.checked_sub(self.first) else {
-            // The record replaces entries in the gap, so all later records are obsolete.
-            self.records.clear();
-            self.first = index;
-            self.records.push_back(record);
-            return Ok(());
-        };
-        let at = usize::try_from(at).unwrap_or(usize::MAX);
-        if at > self.records.len() {
-            return Err(missing());
-        }
-        self.records.truncate(at);
-        self.records.push_back(record);
         Ok(())
     }
 }

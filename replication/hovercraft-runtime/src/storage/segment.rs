@@ -17,13 +17,15 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use hovercraft_core::storage::{Persist, StorageError, io_error};
 use r2p2_udp::Clock;
 
-use super::record::{self, Record, SEGMENT_HEADER_LEN, SegmentHeader};
+use super::cursor::Cursor;
+use super::record::{self, SegmentHeader};
 use super::safety::Safety;
 use super::window::{PAGE, Pace, WINDOW_BYTES, Window};
 
@@ -279,48 +281,35 @@ fn put_zeros(file: &File, mut from: u64, to: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// End of the valid records in a segment.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct End {
-    /// Number of the next batch.
-    pub(super) next: u64,
-    /// Offset of the next batch.
-    pub(super) at: usize,
-}
-
-/// Passes the batches of a segment to `take`, in order.
+/// Passes the batches of a segment to `take` with their offsets, in order. Returns the number of the
+/// next batch, and leaves the cursor where that would be.
 pub(super) fn read(
-    bytes: &[u8],
+    cursor: &mut Cursor,
     header: &SegmentHeader,
-    take: &mut dyn FnMut(Persist) -> Result<(), StorageError>,
-) -> Result<End, StorageError> {
-    let mut end = End { next: header.first, at: SEGMENT_HEADER_LEN };
-    while let Some(record) = Record::at(&bytes[end.at..], header.salt).filter(|record| record.number == end.next) {
-        take(record.batch()?)?;
-        end.next += 1;
-        end.at += record.len();
+    take: &mut dyn FnMut(&Persist, Range<u64>) -> Result<(), StorageError>,
+) -> Result<u64, StorageError> {
+    let (mut next, mut at) = (header.first, cursor.at());
+    while let Some(record) = cursor.take(header.salt, |number| number == next)? {
+        take(&record.batch()?, at..cursor.at())?;
+        (next, at) = (next + 1, cursor.at());
     }
-    Ok(end)
+    Ok(next)
 }
 
-/// Returns whether incompletely written batches follow the end of the last segment. They must be
-/// overwritten.
+/// Returns whether incompletely written batches follow the end of the last segment, where the
+/// cursor is and the batch `next` would be. They must be overwritten.
 ///
 /// # Errors
 /// [`StorageError::Damaged`] if a safe batch is missing at the end.
-pub(super) fn is_torn(bytes: &[u8], header: &SegmentHeader, end: End) -> Result<bool, StorageError> {
-    let damaged =
-        || Err(StorageError::Damaged(format!("batch {} is missing or does not match its checksum", end.next)));
-    if end.next == header.first {
-        // A segment becomes part of the journal only with its first batch.
-        return damaged();
-    }
-    let mut is_torn = false;
-    for record in record::find(&bytes[end.at..], header.salt) {
-        if record.safe > end.next {
-            return damaged();
-        }
+pub(super) fn is_torn(cursor: &mut Cursor, header: &SegmentHeader, next: u64) -> Result<bool, StorageError> {
+    // A segment becomes part of the journal only with its first batch.
+    let (mut is_damaged, mut is_torn) = (next == header.first, false);
+    cursor.find(header.salt, |record| {
+        is_damaged |= record.safe > next;
         is_torn |= record.number != record::SAFETY_MARKER;
+    })?;
+    if is_damaged {
+        return Err(StorageError::Damaged(format!("batch {next} is missing or does not match its checksum")));
     }
     Ok(is_torn)
 }

@@ -56,8 +56,9 @@ impl Window {
         // causes an error here and not when the page is used.
         file.write_all_at(&vec![0; (from + WINDOW_BYTES - end) as usize], end)?;
         // SAFETY: the file is in a directory that this process has locked, so other processes do
-        // not change it. This process does not read the file while it is being written, does not
-        // shorten it, and does not write this part in any other way while the window exists.
+        // not change it. This process does not shorten it, and does not write this part in any other
+        // way while the window exists. Other threads read only bytes that are no longer written, and
+        // do so through system calls.
         let map = unsafe { MmapOptions::new().offset(from).len(WINDOW_BYTES as usize).map_mut(file)? };
         map.advise(Advice::PopulateWrite)?;
         Ok(Self { map, from, until: now + FRESH_FOR })

@@ -6,14 +6,22 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
-    aggregator, bodies, callers, changes, client_keys, clients, clusters, congestion, divergence, elections, forgetful,
-    introductions, leaders, leases, members, messages, moves, multicast, old_copies, overload, paths, plain, reads,
-    recordings, replay, routers, timers_and_messages,
+    aggregator, bodies, callers, changes, client_keys, clients, clusters, congestion, disks, divergence, elections,
+    forgetful, introductions, leaders, leases, members, messages, moves, multicast, old_copies, overload, paths, plain,
+    reads, recordings, replay, routers, timers_and_messages,
 };
 use crate::{durability, normal_path};
 
 pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::FenceIgnored, clients::an_abandoned_write_is_fenced_by_the_next_one),
+    (Mutation::JournalKeptInMemory, disks::a_restart_keeps_no_more_entries_in_memory_than_running),
+    (Mutation::NeverScrubbed, disks::a_damaged_snapshot_is_found_and_replaced),
+    (Mutation::DamagedSnapshotStays, disks::a_damaged_snapshot_is_found_and_replaced),
+    (Mutation::DamagedJournalStays, disks::a_damaged_journal_is_found_and_replaced),
+    (
+        Mutation::DamagedJournalOffered,
+        disks::a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_journal,
+    ),
     (Mutation::OldCopyAccepted, old_copies::a_node_with_an_old_copy_elects_no_leader),
     (Mutation::StartUncounted, old_copies::an_old_copy_that_lacks_only_a_start_is_noticed),
     (Mutation::WelcomeBeforeDisk, old_copies::an_old_copy_that_lacks_only_a_start_is_noticed),

@@ -180,6 +180,7 @@ mod clients;
 mod clusters;
 mod congestion;
 mod desk;
+mod disks;
 mod divergence;
 mod elections;
 mod following;

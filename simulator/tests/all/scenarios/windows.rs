@@ -94,6 +94,14 @@ fn miss(s: &mut Scenario, id: u16, count: usize, len: usize, one_way: Duration) 
     s.start(id);
 }
 
+/// Does as [`miss`], but a snapshot removes the missed entries from the journal of the `leader`.
+fn miss_a_snapshot(s: &mut Scenario, leader: u16, id: u16, count: usize, one_way: Duration) {
+    s.kill(id);
+    write(s, count, 0);
+    assert!(s.take_snapshot(leader));
+    miss(s, id, 0, 0, one_way);
+}
+
 /// Loses a hundredth of the datagrams from other nodes to this one, at random.
 fn lose_some(s: &mut Scenario, id: u16) {
     use rand::{Rng, SeedableRng};
@@ -274,7 +282,7 @@ pub(crate) fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers(
 #[test]
 pub(crate) fn a_snapshot_leaves_room_for_clients() {
     let (mut s, [leader, _, away]) = cluster(2 << 20, |config| config.node.limits.retention.entries_max = 100);
-    miss(&mut s, away, 200, 0, Duration::ZERO);
+    miss_a_snapshot(&mut s, leader, away, 200, Duration::ZERO);
     share_a_narrow_link(&mut s, leader, away);
     assert_eq!(s.counters(away).snapshots_installed, 1);
 }
@@ -284,7 +292,7 @@ pub(crate) fn a_snapshot_leaves_room_for_clients() {
 pub(crate) fn a_snapshot_fills_a_long_path() {
     for (is_lossy, millis, sent_max) in [(false, 900, 1050), (true, 2200, 1150)] {
         let (mut s, [leader, near, far]) = cluster(8 << 20, |config| config.node.limits.retention.entries_max = 20);
-        miss(&mut s, far, 50, 0, 30 * MS);
+        miss_a_snapshot(&mut s, leader, far, 50, 30 * MS);
         if is_lossy {
             lose_some(&mut s, far);
         }

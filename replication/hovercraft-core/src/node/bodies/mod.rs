@@ -6,6 +6,7 @@
 
 mod return_paths;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,10 @@ use crate::requests::fetcher::{Fetched, Fetcher, Missing};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::requests::unordered::{Arrival, UnorderedSet, Waiting};
 
+/// Maximum number of pieces that other members have asked for, and that wait for the journal.
+/// Further ones count as lost, and are asked for again.
+const DEFERRED_MAX: usize = 256;
+
 /// The bodies that a node has outside its log, and those that it misses.
 pub(super) struct Bodies {
     config: Arc<NodeConfig>,
@@ -35,6 +40,8 @@ pub(super) struct Bodies {
     /// Sessionless requests that were ordered lately.
     sessionless: SessionlessDedup,
     return_paths: ReturnPaths,
+    /// The pieces that members have asked for, until their entries are read from the journal.
+    deferred: BTreeMap<MemberId, Vec<FetchItem>>,
 }
 
 /// Whether a node has seen a request before.
@@ -70,6 +77,7 @@ impl Bodies {
             fetcher: Fetcher::new(config.limits.fetch, config.seed ^ 0xf37c),
             sessionless,
             return_paths: ReturnPaths::default(),
+            deferred: BTreeMap::new(),
         }
     }
 
@@ -350,6 +358,10 @@ impl Bodies {
         let mut len = 0;
         for item in &fetch.items {
             let Some(piece) = self.find(item, raft.log()) else {
+                if raft.log().is_only_in_journal(item.index) && raft.log().recall(item.index).is_none() {
+                    self.defer(to, *item);
+                    continue;
+                }
                 if answer.missing.last() != Some(&item.identity) {
                     out.counters_mut().bodies_unavailable += 1;
                     answer.missing.push(item.identity);
@@ -376,6 +388,23 @@ impl Bodies {
         }
     }
 
+    fn defer(&mut self, to: MemberId, item: FetchItem) {
+        if self.deferred_len() < DEFERRED_MAX && !self.deferred.get(&to).is_some_and(|items| items.contains(&item)) {
+            self.deferred.entry(to).or_default().push(item);
+        }
+    }
+
+    fn deferred_len(&self) -> usize {
+        self.deferred.values().map(Vec::len).sum()
+    }
+
+    /// Answers the questions that have waited for a read from the journal, as far as that has come.
+    pub(super) fn answer_deferred(&mut self, raft: &Consensus, out: &mut Outbox) {
+        for (to, items) in std::mem::take(&mut self.deferred) {
+            self.handle_fetch(to, &Fetch { items }, raft, out);
+        }
+    }
+
     /// Notes the bodies that the member `from` does not have, so that another one is asked.
     pub(super) fn note_unavailable(&mut self, now: Instant, from: MemberId, identities: &[Digest]) {
         for identity in identities {
@@ -392,7 +421,8 @@ impl Bodies {
     /// Looks for a piece that another member asks for, in the log and in the unordered set.
     fn find(&self, item: &FetchItem, log: &Log) -> Option<Piece> {
         let in_log = |index| {
-            log.get(index).filter(|record| record.entry.request.identity == item.identity && !mutated!(LogNotSearched))
+            log.recall(index)
+                .filter(|record| record.entry.request.identity == item.identity && !mutated!(LogNotSearched))
         };
         if let Some(record) = in_log(item.index).or_else(|| in_log(log.find(&item.identity)?)) {
             return Some(Piece::of(record.entry.request, &record.body, item.piece));
@@ -402,11 +432,12 @@ impl Bodies {
     }
 
     /// The missing bodies and the remembered requests, with their limits.
-    pub(super) fn queues(&self) -> [Queue; 3] {
+    pub(super) fn queues(&self) -> [Queue; 4] {
         let limits = &self.config.limits;
         [
             Queue::new("missing bodies", self.fetcher.len(), limits.fetch.wanted_max),
             Queue::new("pieces of bodies asked for", self.fetcher.in_flight(), limits.fetch.in_flight_max),
+            Queue::new("pieces that wait for the journal", self.deferred_len(), DEFERRED_MAX),
             Queue::new("remembered sessionless requests", self.sessionless.len(), limits.plain.count_max),
         ]
     }

@@ -67,6 +67,9 @@ pub(super) struct Execution {
     /// Entries given to the applier and not reported applied yet, of which this node is the
     /// replier.
     owed: VecDeque<LogIndex>,
+    /// Index and body length of the unapplied entries that were read from the journal, and the sum
+    /// of these lengths. The limits of the log do not cover them.
+    recalled: (VecDeque<(LogIndex, usize)>, usize),
     backlog: Backlog,
     reads_alone: ReadsAlone,
     lag: Lag,
@@ -82,7 +85,7 @@ impl Execution {
     pub(super) fn new(config: &Arc<NodeConfig>, log: &Log) -> Self {
         Self {
             config: Arc::clone(config),
-            dispatched: log.first() - 1,
+            dispatched: log.oldest() - 1,
             applied: 0,
             restored: log.last(),
             reached: 0,
@@ -92,6 +95,7 @@ impl Execution {
             skipped: BTreeSet::new(),
             installing: None,
             owed: VecDeque::new(),
+            recalled: (VecDeque::new(), 0),
             backlog: Backlog::new(config),
             reads_alone: ReadsAlone::default(),
             lag: Lag::default(),
@@ -187,6 +191,10 @@ impl Execution {
         self.handle_installed(index);
         self.backlog.applied(now, index);
         self.reads_alone.applied(index);
+        while let Some((_, len)) = self.recalled.0.front().copied().filter(|(at, _)| *at <= index) {
+            self.recalled.0.pop_front();
+            self.recalled.1 -= len;
+        }
         let mut answered = 0;
         while self.owed.front().is_some_and(|owed| *owed <= index) {
             self.owed.pop_front();
@@ -287,7 +295,12 @@ impl Execution {
         while self.dispatched < applicable {
             let index = self.dispatched + 1;
             let log = raft.log();
-            let record = log.get(index).expect("the log keeps entries until they are applied");
+            let Some(record) = log.recall(index) else {
+                return assert!(log.is_only_in_journal(index), "the log keeps entries until they are applied");
+            };
+            if index < log.first() && self.recalled.1 >= self.config.limits.window_bytes_max {
+                return;
+            }
             let replayed = index <= self.restored && !mutated!(ReplaysAnswered);
             if record.entry.kind == EntryKind::Settings
                 && !(self.can_change_at(index, log, out) && self.agrees_with_skips(index, log, out))
@@ -304,6 +317,10 @@ impl Execution {
                 }
             }
             let body = record.body.clone();
+            if index < log.first() {
+                self.recalled.0.push_back((index, body.len()));
+                self.recalled.1 += body.len();
+            }
             let committed = Committed { index, entry: record.entry, body, received: record.at, replayed };
             #[cfg(feature = "mutations")]
             let committed = mutate_dispatch(committed, applicable, self.config.me, raft);
@@ -356,11 +373,13 @@ impl Execution {
     fn may_execute(&mut self, raft: &Consensus, kept: impl Iterator<Item = SnapshotInfo>, out: &mut Outbox) -> bool {
         let log = raft.log();
         // If the log begins after the entry, a snapshot from behind it has replaced the state.
-        let is_open = |at: &LogIndex| *at >= log.first() && self.revived != Some(skip_decision(*at, raft));
+        let is_open = |at: &LogIndex| *at >= log.oldest() && self.revived != Some(skip_decision(*at, raft));
         let Some(at) = self.halted.filter(is_open) else { return true };
         if !raft.committed_settings().skips(at) {
             return false;
         }
+        // The applier reports no progress below the entries that it had reached, so no window could
+        // limit a replay from the journal.
         let snapshot = self.trusted(kept).filter(|info| info.index < at && info.index + 1 >= log.first()).last();
         if snapshot.is_none() && log.first() > 1 {
             out.stop(StopReason::CannotSkip { index: at });
@@ -646,6 +665,29 @@ mod tests {
         assert!(parts.execution.is_window_full());
         parts.execution.handle_applied(START, 1);
         assert_eq!(entries(parts.commit()), [(3, false)]);
+    }
+
+    #[test]
+    fn the_applier_gets_at_most_a_window_of_bytes_from_the_journal() {
+        let mut parts = Parts::following(|config| {
+            config.durable = true;
+            (config.limits.retention.entries_max, config.limits.window_bytes_max) = (0, 1);
+        });
+        (1..=2).for_each(|number| parts.log_request(number, 2));
+        parts.persist();
+        let log = parts.replica.raft().log();
+        let stored = |record: &crate::log::LogRecord| crate::storage::StoredRecord {
+            term: record.term,
+            entry: record.entry.to_bytes(),
+            body: record.body.clone(),
+        };
+        let records = (1..=2).filter_map(|index| log.get(index)).map(stored).collect();
+        parts.replica.compact(2, None);
+        assert_eq!(entries(parts.commit()), []);
+        parts.replica.journaled_log().put_recalled(START, 1, records).unwrap();
+        assert_eq!(entries(parts.commit()), [(1, false)]);
+        parts.execution.handle_applied(START, 1);
+        assert_eq!(entries(parts.commit()), [(2, false)]);
     }
 
     #[test]

@@ -425,7 +425,7 @@ impl Leader {
     /// Notes that a follower receives the snapshot of `index`, and will need the log behind it. If
     /// the log begins later, the follower will be told to receive a newer snapshot.
     pub(super) fn handle_receiving(&mut self, from: MemberId, index: LogIndex, raft: &Consensus) {
-        if index + 1 >= raft.log().first() {
+        if index + 1 >= raft.log().oldest() {
             self.replicator.hold(from, index);
         }
     }
@@ -444,7 +444,7 @@ impl Leader {
         if raft.log().term_at(installed.index) == Some(installed.term) || mutated!(InstalledBelieved) {
             return Some(AppendAck { matched: installed.index, applied, ..AppendAck::default() });
         }
-        if installed.index < raft.log().first() {
+        if installed.index < raft.log().oldest() {
             self.replicator.send_behind(from, raft, out);
         } else {
             out.counters_mut().snapshot_reports_ignored += 1;

@@ -5,6 +5,7 @@
 //! receive new entries by one shared Append. Any other follower is brought into step by unicast:
 //! Raft first finds the last entry that both logs share, then entries follow as fast as the window
 //! of [`CatchUp`] allows. A follower reports the gaps in what it receives, and gets only those again.
+//! Entries that only the journal has are sent when the node has read them back.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -143,7 +144,8 @@ impl Replicator {
     pub(super) fn lagging(&self, now: Instant, log: &Log) -> impl Iterator<Item = Lagging> + Clone {
         let timeout = self.config.timing.election_min();
         let is_lagging = move |follower: &&Progress| {
-            let is_late = log.get(follower.matched + 1).is_some_and(|record| now.since(record.at) >= timeout * 2);
+            let next = follower.matched + 1;
+            let is_late = log.get(next).map_or(next < log.first(), |record| now.since(record.at) >= timeout * 2);
             (!follower.in_step || is_late) && !follower.needs_snapshot && follower.is_fresh(now, timeout * 4)
         };
         self.followers.iter().filter(is_lagging).map(move |follower| {
@@ -310,7 +312,7 @@ impl Replicator {
     ) {
         let Some((matched, is_replicating)) = raft.peer(from) else { return };
         let next = raft.next(from);
-        let first = if next == Some(1) { self.snapshot_min(raft) + 1 } else { raft.log().first() };
+        let first = if next == Some(1) { self.snapshot_min(raft) + 1 } else { raft.log().oldest() };
         // The log no longer has the entries that the follower needs next, or that the next probe
         // would need.
         let is_out_of_reach = next.is_some_and(|next| next < first);
@@ -552,7 +554,7 @@ impl Replicator {
 
     /// Sends each fresh follower that is not in step as many entries as its window has room for.
     fn catch_up(&mut self, now: Instant, raft: &Consensus, out: &mut Outbox) {
-        let (first, last) = (raft.log().first(), raft.log().last());
+        let (first, last) = (raft.log().oldest(), raft.log().last());
         for at in 0..self.followers.len() {
             let (follower, limits) = (&mut self.followers[at], &self.config.limits);
             if follower.in_step || !follower.is_fresh(now, self.config.timing.fresh) {
@@ -609,7 +611,7 @@ impl Replicator {
         if !follower.in_step {
             appends.iter().for_each(|append| follower.catch_up.lost(now, append));
         }
-        if prev + 1 < log.first() || appends.last().map(Append::last) != Some(end) || mutated!(GapRepeatsAll) {
+        if prev + 1 < log.oldest() || appends.last().map(Append::last) != Some(end) || mutated!(GapRepeatsAll) {
             return follower.fall_out_of_step();
         }
         if prev == follower.matched {
@@ -627,7 +629,7 @@ impl Replicator {
         raft: &Consensus,
         out: &mut Outbox,
     ) {
-        let (first, count_max) = (raft.log().first(), self.config.limits.catch_up_entries_max);
+        let (first, count_max) = (raft.log().oldest(), self.config.limits.catch_up_entries_max);
         let fresh = self.config.timing.fresh;
         if mutated!(AppendNotRepeated) {
             self.followers.iter_mut().for_each(|follower| follower.repeat_at = None);
@@ -725,7 +727,8 @@ impl Replicator {
         let (follower, kept_for) = (&self.followers[at], self.config.bodies_kept_for());
         let mut fetched = follower.fetched;
         let brings_body = |index, record: &LogRecord| {
-            let is_missed = record.at < follower.present_since || now.since(record.at) >= kept_for;
+            let is_old = raft.log().is_only_in_journal(index);
+            let is_missed = is_old || record.at < follower.present_since || now.since(record.at) >= kept_for;
             if record.body.len() > PIECE_LEN && !mutated!(LongBodiesPushed) {
                 fetched = if is_missed { fetched.max(index) } else { fetched };
                 return false;
@@ -763,8 +766,8 @@ impl Replicator {
         let log = raft.log();
         let mut appends: Vec<Append> = Vec::new();
         let (mut len, mut total) = (0, 0);
-        for index in log.first().max(*range.start())..=*range.end() {
-            let Some(record) = log.get(index) else { break };
+        for index in log.oldest().max(*range.start())..=*range.end() {
+            let Some(record) = log.recall(index) else { break };
             let has_body = record.entry.needs_body() && brings_body(index, record) || record.entry.brings_body();
             let body = has_body.then(|| record.body.clone());
             let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);

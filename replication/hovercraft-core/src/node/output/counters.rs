@@ -173,6 +173,14 @@ r2p2::counters! {
     snapshots_out_of_space,
     /// Snapshots not taken, because the service could not write its state.
     snapshots_failed,
+    /// Snapshots in the archive that could not be read. The node replaces each by a new one.
+    snapshots_damaged,
+    /// Times that a part of the journal could not be read. The node replaces it by a snapshot.
+    journal_damaged,
+    /// Runs of entries read from the journal, after a restart or for a follower that catches up.
+    journal_reads,
+    /// Complete checks of the newest snapshot and the journal.
+    scrub_passes,
     /// Snapshots received, complete and checked.
     snapshots_received,
     /// Snapshots received that contained nothing new.

@@ -43,7 +43,7 @@ impl Belonging {
         // A joining node was told the cluster, and a restored one knows the origin from its
         // snapshot.
         let (log, told) = (replica.raft().log(), config.settings.cluster);
-        let known = if told == ClusterId::UNKNOWN { log.settings_at(log.first() - 1).cluster } else { told };
+        let known = if told == ClusterId::UNKNOWN { log.settings_at(log.oldest() - 1).cluster } else { told };
         if stored.is_none() && told.is_complete() {
             replica.store_boot_id(CLUSTER, told.0);
         }
@@ -166,7 +166,7 @@ mod tests {
     fn a_cluster_that_a_node_has_founded_outlasts_a_restart_and_the_settings_in_its_log() {
         let mut parts = Parts::new(|config| config.durable = true);
         parts.peers.belonging.found(&mut parts.replica, &mut parts.out);
-        parts.replica.persist(&mut parts.snapshots, &mut parts.out);
+        parts.replica.persist(&mut parts.snapshots, &parts.execution, &mut parts.out);
         let Some(Output::Persist(batch)) = parts.out.pop() else { panic!("the id is not stored") };
         let stored = Stored { boot_ids: batch.boot_ids, ..Stored::default() };
         let mut restarted = Belonging::new(&parts.config, &stored, &mut parts.replica, &mut parts.out);

@@ -234,7 +234,7 @@ impl Replica {
     pub(super) fn restore(&mut self, log: Log, known_in: Term) -> Vec<LogRecord> {
         let commit = self.raft.commit();
         let replaced = self.raft.log_mut().truncate(commit + 1);
-        self.raft.restore(log, known_in);
+        self.raft.restore(log.with_journal(self.config.durable), known_in);
         self.persistence.log_replaced();
         self.has_new_membership = true;
         replaced
@@ -294,7 +294,7 @@ impl Replica {
     /// snapshot needs the entries behind `held`, so those have higher limits.
     pub(super) fn compact(&mut self, applied: LogIndex, held: Option<LogIndex>) {
         let (limits, log) = (&self.config.limits, self.raft.log_mut());
-        if log.first() == 1 && log.precedes_version(applied) {
+        if !log.may_compact(applied) {
             return;
         }
         log.compact(held.map_or(applied, |held| held.min(applied)), &limits.retention);
@@ -309,8 +309,29 @@ impl Replica {
 /// The disk.
 impl Replica {
     /// Gives the driver everything that has changed since the last call, as one batch.
-    pub(super) fn persist(&mut self, snapshots: &mut Snapshots, out: &mut Outbox) {
-        self.persistence.persist(&self.raft, snapshots, out);
+    pub(super) fn persist(&mut self, snapshots: &mut Snapshots, execution: &Execution, out: &mut Outbox) {
+        if !self.config.durable {
+            return;
+        }
+        // The journal must keep the entries that are neither executed nor in memory.
+        let (log, applied) = (self.raft.log(), execution.applied());
+        let is_replaying = applied + 1 < log.first();
+        let limit = if is_replaying { applied.max(log.oldest() - 1) } else { LogIndex::MAX };
+        let compacted = snapshots.compaction(self.raft.persisted().min(limit));
+        if let Some((index, _)) = compacted {
+            self.raft.log_mut().forget_journal_up_to(index);
+        }
+        self.persistence.persist(&self.raft, compacted, snapshots, out);
+    }
+
+    /// Lets the next batch begin a fresh part of the journal, because the present one is damaged.
+    pub(super) fn start_journal_afresh(&mut self) {
+        self.persistence.start_afresh();
+    }
+
+    /// The log, for changes of the part that only the journal has.
+    pub(super) fn journaled_log(&mut self) -> &mut Log {
+        self.raft.log_mut()
     }
 
     /// Notes that the batches up to `number` are persisted. Returns index and term of the last
@@ -436,6 +457,21 @@ mod tests {
             parts.extend(blanks(6));
             parts.replica.compact(applied, held);
             assert_eq!(parts.replica.raft().log().first(), first, "{applied} {held:?}");
+        }
+    }
+
+    #[test]
+    fn a_replay_keeps_the_journal_although_a_received_snapshot_contains_it() {
+        let mut parts = Parts::following(|config| (config.durable, config.limits.retention.entries_max) = (true, 2));
+        parts.extend(blanks(6));
+        parts.persist();
+        parts.commit();
+        parts.replica.compact(6, None);
+        parts.snapshots.keep(START, crate::snapshot::SnapshotInfo { id: 9, index: 6, term: 1, len: 9 });
+        for (applied, oldest) in [(3, 1), (4, 5)] {
+            parts.execution.handle_applied(START, applied);
+            parts.replica.persist(&mut parts.snapshots, &parts.execution, &mut parts.out);
+            assert_eq!((parts.replica.raft().log().oldest(), parts.outputs().is_empty()), (oldest, oldest == 1));
         }
     }
 

@@ -64,6 +64,8 @@ pub(super) struct Persistence {
     hashes: ConfirmedHashes,
     /// Whether `peers` or `hashes` have waited long enough, and get a batch of their own.
     is_overdue: bool,
+    /// See [`Persist::starts_afresh`].
+    starts_afresh: bool,
     /// Batches with records that are not persisted yet.
     in_flight: VecDeque<Written>,
     /// Messages that wait for term and vote.
@@ -107,6 +109,7 @@ impl Persistence {
             peers: Vec::new(),
             hashes: ConfirmedHashes::default(),
             is_overdue: false,
+            starts_afresh: false,
             in_flight: VecDeque::new(),
             promises: VecDeque::new(),
         }
@@ -167,6 +170,11 @@ impl Persistence {
         self.is_overdue |= !self.hashes.is_empty();
     }
 
+    /// Lets the next batch begin a fresh part of the journal, even if it has nothing else.
+    pub(super) fn start_afresh(&mut self) {
+        self.starts_afresh = true;
+    }
+
     /// Number of the last batch of this process on which other nodes rely; 0 until its start is
     /// persisted. The storage must still have that batch after a restart.
     ///
@@ -217,8 +225,15 @@ impl Persistence {
         }
     }
 
-    /// Gives the driver everything that has changed, as one batch.
-    pub(super) fn persist(&mut self, raft: &Consensus, snapshots: &mut Snapshots, out: &mut Outbox) {
+    /// Gives the driver everything that has changed, as one batch, with the compaction
+    /// `compacted`.
+    pub(super) fn persist(
+        &mut self,
+        raft: &Consensus,
+        compacted: Option<(LogIndex, Term)>,
+        snapshots: &mut Snapshots,
+        out: &mut Outbox,
+    ) {
         let number = self.number + 1;
         let hard_state = (self.hard_state_in == number).then_some(self.hard_state);
         let hard_state = hard_state.map(|hard_state| HardState {
@@ -227,9 +242,8 @@ impl Persistence {
         });
         let changed = self.changed.take();
         let boot_ids = std::mem::take(&mut self.boot_ids);
-        let compacted = if self.durable { snapshots.compaction(raft.persisted()) } else { None };
         let is_promise = hard_state.is_some() || changed.is_some() || !boot_ids.is_empty() || self.start_in == number;
-        if !is_promise && compacted.is_none() && !self.is_overdue {
+        if !is_promise && compacted.is_none() && !self.is_overdue && !self.starts_afresh {
             return;
         }
         self.number = number;
@@ -257,7 +271,9 @@ impl Persistence {
             self.in_flight.push_back(Written { number, first, last, term });
         }
         out.counters_mut().batches_persisted += 1;
-        let batch = Persist { number, hard_state, boot_ids, peers, starts, hashes, compacted, first, records };
+        let starts_afresh = std::mem::take(&mut self.starts_afresh);
+        let batch =
+            Persist { number, hard_state, boot_ids, peers, starts, hashes, compacted, starts_afresh, first, records };
         out.push(Output::Persist(batch));
     }
 
@@ -323,7 +339,7 @@ mod tests {
 
     /// Returns whether a batch was written.
     fn write(persistence: &mut Persistence, parts: &mut Parts) -> bool {
-        persistence.persist(parts.replica.raft(), &mut parts.snapshots, &mut parts.out);
+        persistence.persist(parts.replica.raft(), None, &mut parts.snapshots, &mut parts.out);
         !parts.outputs().is_empty()
     }
 

@@ -11,6 +11,9 @@
 //! tries again later. The group should not lose a member while its journal still has room. When the
 //! journal is full too, the node stops ([`crate::storage`]).
 //!
+//! A running node also replaces damaged data by a snapshot, because its memory has the whole state.
+//! A damaged snapshot is offered to nobody, and stays on the disk until its successor is safe.
+//!
 //! A received snapshot replaces the log, the state of the service, and the remembered sessionless
 //! requests. The archive has it safely before that. So a crash at any moment leaves either the old
 //! state or the snapshot, and a restart continues from the newer one.
@@ -42,6 +45,7 @@ use crate::log::entry::ENTRY_LEN;
 use crate::log::{Log, LogRecord};
 use crate::message::{Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 use crate::snapshot::{ArchiveWork, Chunk, Reader, SnapshotInfo, SnapshotWanted};
+use crate::storage::StorageError;
 
 pub(super) use self::meta::Meta;
 pub use self::meta::{cluster_of_snapshot, for_new_group, service_of_snapshot};
@@ -61,6 +65,10 @@ pub(super) struct Snapshots {
     config: Arc<NodeConfig>,
     /// The snapshots in the archive, by index.
     kept: Vec<Kept>,
+    /// The snapshots that could not be read, until a new one replaces them.
+    damaged: Vec<SnapshotInfo>,
+    /// The journal is damaged until it is compacted up to this index.
+    journal_damaged: LogIndex,
     /// Index and term of the snapshot that is being taken.
     taking: Option<(LogIndex, Term)>,
     /// Minimum index of a snapshot that another node or an operator wants.
@@ -89,13 +97,14 @@ struct Kept {
 
 /// Growth of the journal.
 #[derive(Clone, Copy, Debug, Default)]
-struct Growth {
+pub(super) struct Growth {
     bytes: usize,
     entries: u64,
 }
 
 impl Growth {
-    fn add(&mut self, record: &LogRecord) {
+    /// Counts a record.
+    pub(super) fn add(&mut self, record: &LogRecord) {
         self.bytes += ENTRY_LEN + record.body.len();
         self.entries += 1;
     }
@@ -110,19 +119,19 @@ impl Growth {
 /// The snapshots in the archive.
 impl Snapshots {
     /// State after a start. `kept` is the snapshot in the archive, if there is one. The journal
-    /// begins after `compacted`, and `log` was restored from it.
+    /// begins after `compacted`, and has `written` behind that snapshot.
     pub(super) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
         kept: Option<SnapshotInfo>,
         compacted: LogIndex,
-        log: &Log,
+        written: Growth,
     ) -> Self {
-        let mut written = Growth::default();
-        (log.first()..=log.last()).filter_map(|index| log.get(index)).for_each(|record| written.add(record));
         Self {
             config: Arc::clone(config),
             kept: kept.into_iter().map(|info| Kept { info, used: now, is_read: false }).collect(),
+            damaged: Vec::new(),
+            journal_damaged: 0,
             taking: None,
             wanted: None,
             written,
@@ -143,9 +152,11 @@ impl Snapshots {
         self.kept.last().map_or(0, |kept| kept.info.index)
     }
 
-    /// Index of the newest snapshot, including one that is being taken; 0 if there is none.
+    /// Index of the newest snapshot, including a damaged one and one that is being taken; 0 if there
+    /// is none.
     pub(super) fn newest_begun(&self) -> LogIndex {
-        self.newest().max(self.taking.map_or(0, |(index, _)| index))
+        let others = self.damaged.iter().map(|info| info.index).chain(self.taking.map(|(index, _)| index));
+        others.fold(self.newest(), LogIndex::max)
     }
 
     /// Notes that the archive has a snapshot.
@@ -163,15 +174,15 @@ impl Snapshots {
     }
 
     /// Index and term up to which the journal may now drop its entries; `None` if it was told
-    /// before. `persisted` is the last persisted index: a batch must not bring entries that it
-    /// drops.
-    pub(super) fn compaction(&mut self, persisted: LogIndex) -> Option<(LogIndex, Term)> {
+    /// before. It drops no entry behind `limit`, which must be persisted: a batch must not bring
+    /// entries that it drops.
+    pub(super) fn compaction(&mut self, limit: LogIndex) -> Option<(LogIndex, Term)> {
         if mutated!(CompactedBeforeSafe)
             && let Some(taking) = self.taking
         {
             return Some(taking);
         }
-        let info = self.kept.iter().rev().map(|kept| kept.info).find(|info| info.index <= persisted)?;
+        let info = self.kept.iter().rev().map(|kept| kept.info).find(|info| info.index <= limit)?;
         let is_news = info.index > self.compacted;
         self.compacted = self.compacted.max(info.index);
         is_news.then_some((info.index, info.term))
@@ -192,6 +203,13 @@ impl Snapshots {
 
     /// Removes the snapshots that are no longer needed.
     pub(super) fn remove_unused(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
+        let newest = self.newest();
+        for replaced in self.damaged.extract_if(.., |damaged| damaged.index <= newest) {
+            // An equal snapshot has overwritten the damaged one.
+            if self.kept.iter().all(|kept| kept.info != replaced) {
+                out.archive(ArchiveWork::Remove(replaced.id));
+            }
+        }
         if let Some(before) = self.removable(now, execution.installing().is_some()) {
             self.kept.retain(|kept| kept.info.index >= before);
             out.archive(ArchiveWork::RemoveBefore(before));
@@ -248,8 +266,8 @@ impl Snapshots {
         is_new
     }
 
-    /// Takes a snapshot if the journal has grown enough, if a restart would need the previous
-    /// version of the service, or if another node or an operator wants one.
+    /// Takes a snapshot if the journal has grown enough or is damaged, if a restart would need the
+    /// previous version of the service, or if another node or an operator wants one.
     pub(super) fn take_if_due(
         &mut self,
         now: Instant,
@@ -266,7 +284,10 @@ impl Snapshots {
         let times = if self.is_read(now, limits) { GROWTH_WHILE_READ } else { 1 };
         let has_changed =
             || (newest + 1..=index).contains(&log.settings().version_since) && !mutated!(NoSnapshotAtChange);
-        let is_due = self.config.durable && (self.written.reaches(limits, times) || has_changed());
+        // Another leader may have replaced the end of the log by fewer entries.
+        self.journal_damaged = self.journal_damaged.min(log.last());
+        let replaces_journal = (newest + 1..=index).contains(&self.journal_damaged) && !mutated!(DamagedJournalStays);
+        let is_due = self.config.durable && (self.written.reaches(limits, times) || has_changed() || replaces_journal);
         if !(is_wanted || is_due) || !self.may_take(now, log, execution) {
             return;
         }
@@ -290,7 +311,15 @@ impl Snapshots {
         let knows_skips = log.settings().skipped.is_empty() || log.settings_since() <= index;
         // A snapshot removes the entries from which the previous program could restore the state.
         let is_verified = execution.is_verified() || mutated!(UnverifiedSnapshot);
-        index > self.newest() && has_room && is_sound && is_verified && knows_skips && !log.precedes_version(index)
+        // The metadata needs the entries around the index, which a replay may not have in memory.
+        let is_in_memory = index + 1 >= log.first();
+        index > self.newest()
+            && is_in_memory
+            && has_room
+            && is_sound
+            && is_verified
+            && knows_skips
+            && !log.precedes_version(index)
     }
 
     /// Whether other nodes or operators have read any of the snapshots lately.
@@ -333,6 +362,41 @@ impl Snapshots {
     /// Notes that the applier does not take the snapshot that it was asked for.
     pub(super) fn forget_taking(&mut self) {
         self.taking = None;
+    }
+}
+
+/// Damage on the disk.
+impl Snapshots {
+    /// Stops using a snapshot that cannot be read, and takes another one in its place.
+    pub(super) fn handle_damaged(&mut self, id: u64, error: &StorageError, out: &mut Outbox) {
+        let Some(at) = self.kept.iter().position(|kept| kept.info.id == id) else { return };
+        let info = self.kept.remove(at).info;
+        tracing::warn!(
+            node = %self.config.me.node(), index = info.index, reason = error.detail(),
+            "a snapshot on the disk cannot be read. The state in memory is intact, and a new snapshot replaces the \
+             file. Do not restart this node before that is done, and check its disk"
+        );
+        out.counters_mut().snapshots_damaged += 1;
+        self.damaged.push(info);
+        if !mutated!(DamagedSnapshotStays) {
+            self.want(info.index);
+        }
+    }
+
+    /// Takes a snapshot in place of a damaged journal, whose log ends at `last`. Returns whether
+    /// the damage is news, so that the journal must start afresh.
+    pub(super) fn handle_damaged_journal(&mut self, last: LogIndex, error: &StorageError, out: &mut Outbox) -> bool {
+        if self.compacted < self.journal_damaged {
+            return false;
+        }
+        tracing::warn!(
+            node = %self.config.me.node(), reason = error.detail(),
+            "a part of the journal cannot be read. The state in memory is intact, and a new snapshot replaces that \
+             part. Do not restart this node before that is done, and check its disk"
+        );
+        out.counters_mut().journal_damaged += 1;
+        self.journal_damaged = last;
+        true
     }
 }
 
@@ -438,7 +502,8 @@ impl Snapshots {
         }
     }
 
-    /// Tells a reader that the snapshot was removed before the archive could read its chunk.
+    /// Tells a reader that the snapshot was removed before the archive could read its chunk, or that
+    /// it is damaged.
     pub(super) fn refuse_chunk(&mut self, to: Reader, id: u64, raft: &Consensus, out: &mut Outbox) {
         self.reads = self.reads.saturating_sub(1);
         match to {
@@ -447,8 +512,10 @@ impl Snapshots {
                 out.send(to, raft.term(), &Message::SnapshotMissing(missing));
             }
             Reader::Operator { from, rid, key, nonce } => {
-                let refused =
-                    AdminReply::refused(RefusalReason::Other, "the snapshot was removed; start the backup again");
+                let refused = AdminReply::refused(
+                    RefusalReason::Other,
+                    "the snapshot was removed or is damaged; start the backup again",
+                );
                 let request = AdminRequest { from, rid, key, nonce, body: Bytes::new() };
                 out.respond_to_admin(&request, raft.committed_membership().epoch, &refused.encode());
             }

@@ -4,6 +4,9 @@
 //! It does one job at a time. The node core limits the number of waiting jobs, because it has only
 //! a limited number of chunks in flight.
 //!
+//! A durable node reads its journal on a second thread, because execution and followers wait for
+//! these reads, and taking a snapshot may last minutes.
+//!
 //! Only taking a snapshot has a low priority. On a busy machine such a thread may wait for seconds,
 //! and a node that receives a snapshot would fall behind again meanwhile.
 
@@ -17,14 +20,15 @@ use hovercraft_core::applier::{Applier, Frozen, RestoreError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{
-    Archive, ArchiveEvent, ArchiveWork, Opened, Received, SnapshotInfo, SnapshotWanted, carry_out, keep,
+    Archive, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, Received, SnapshotInfo, SnapshotWanted, carry_out, keep,
 };
-use hovercraft_core::storage::StorageError;
+use hovercraft_core::storage::{Journal, MemoryJournal, StorageError};
 use r2p2_udp::Waker;
 
 use crate::metrics::{ArchiveCounters, ArchiveGauges, of_part};
 use crate::node::NodeError;
 use crate::node::failure::Failure;
+use crate::storage::DiskJournal;
 
 /// Niceness of the thread that takes a snapshot; see `nice(2)`.
 const NICE: libc::c_int = 10;
@@ -36,6 +40,8 @@ pub(super) struct ArchiveThread {
     node: NodeId,
     /// The thread, until it has been joined.
     thread: Option<JoinHandle<()>>,
+    /// The thread that reads the journal, and its jobs.
+    reader: Option<(JoinHandle<()>, Sender<Job>)>,
 }
 
 /// A sender of jobs to the archive thread. The network thread and the thread that executes requests
@@ -72,14 +78,23 @@ struct Shared {
 }
 
 impl ArchiveThread {
-    pub(super) fn spawn(archive: Box<dyn Archive>, waker: Waker, node: NodeId) -> io::Result<Self> {
+    pub(super) fn spawn(
+        archive: Box<dyn Archive>,
+        journal: Option<DiskJournal>,
+        waker: Waker,
+        node: NodeId,
+    ) -> io::Result<Self> {
         let (jobs, to_do) = unbounded();
         let (to_network, events) = unbounded();
         let handle = ArchiveHandle { jobs, to_network, waker, shared: Arc::new(Shared::default()) };
-        let own = handle.clone();
-        let work = move || own.shared.failure.watch(&own.waker, || run_jobs(archive, &to_do, &own));
-        let thread = thread::Builder::new().name(format!("{node}-archive")).spawn(work)?;
-        Ok(Self { handle, events, node, thread: Some(thread) })
+        let thread = handle.spawn(format!("{node}-archive"), archive, MemoryJournal::default(), to_do)?;
+        let mut spawned = Self { handle, events, node, thread: Some(thread), reader: None };
+        if let Some(journal) = journal {
+            let (jobs, to_do) = unbounded();
+            let (name, no_archive) = (format!("{node}-reader"), Box::new(MemoryArchive::new()));
+            spawned.reader = Some((spawned.handle.spawn(name, no_archive, journal, to_do)?, jobs));
+        }
+        Ok(spawned)
     }
 
     /// Returns a handle for the code that executes requests.
@@ -89,7 +104,12 @@ impl ArchiveThread {
 
     /// Queues work of the node core.
     pub(super) fn push(&self, work: ArchiveWork) {
-        self.handle.push(Job::Work(work));
+        match (&work, &self.reader) {
+            (ArchiveWork::ReadJournal { .. } | ArchiveWork::ScrubJournal, Some((_, jobs))) => {
+                self.handle.push_to(jobs, Job::Work(work));
+            }
+            _ => self.handle.push(Job::Work(work)),
+        }
     }
 
     /// Returns the next event.
@@ -105,8 +125,10 @@ impl ArchiveThread {
     pub(super) fn finish(&mut self) -> Result<(), NodeError> {
         self.handle.shared.stop.store(true, Ordering::Relaxed);
         self.handle.push(Job::End);
-        let Some(thread) = self.thread.take() else { return Ok(()) };
-        thread.join().map_err(|_| NodeError::Panicked { node: self.node, thread: "archive" })
+        // The reader ends when its channel is closed.
+        let reader = self.reader.take().map(|(thread, _)| thread);
+        let joined = [self.thread.take(), reader].map(|thread| thread.is_none_or(|thread| thread.join().is_ok()));
+        if joined.contains(&false) { Err(NodeError::Panicked { node: self.node, thread: "archive" }) } else { Ok(()) }
     }
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
@@ -181,10 +203,27 @@ impl ArchiveHandle {
         self.shared.stop.load(Ordering::Relaxed)
     }
 
+    /// Starts a thread that does the `jobs` and reports through this handle.
+    fn spawn(
+        &self,
+        name: String,
+        archive: Box<dyn Archive>,
+        mut journal: impl Journal + 'static,
+        jobs: Receiver<Job>,
+    ) -> io::Result<JoinHandle<()>> {
+        let own = self.clone();
+        let work = move || own.shared.failure.watch(&own.waker, || run_jobs(archive, &mut journal, &jobs, &own));
+        thread::Builder::new().name(name).spawn(work)
+    }
+
     fn push(&self, job: Job) {
+        self.push_to(&self.jobs, job);
+    }
+
+    fn push_to(&self, jobs: &Sender<Job>, job: Job) {
         self.shared.pushed.fetch_add(1, Ordering::Relaxed);
         // The send fails only if the thread has ended, which `next_event` reports.
-        _ = self.jobs.send(job);
+        _ = jobs.send(job);
     }
 
     fn report(&self, event: ArchiveEvent) {
@@ -193,13 +232,18 @@ impl ArchiveHandle {
     }
 }
 
-fn run_jobs(mut archive: Box<dyn Archive>, jobs: &Receiver<Job>, handle: &ArchiveHandle) -> Result<(), StorageError> {
+fn run_jobs(
+    mut archive: Box<dyn Archive>,
+    journal: &mut dyn Journal,
+    jobs: &Receiver<Job>,
+    handle: &ArchiveHandle,
+) -> Result<(), StorageError> {
     while let Ok(job) = jobs.recv() {
         if handle.is_stopping() {
             break;
         }
         let event = match job {
-            Job::Work(work) => carry_out(&mut *archive, work),
+            Job::Work(work) => carry_out(&mut *archive, journal, work),
             Job::Take(wanted, frozen) => {
                 let view = Interruptible { view: frozen, shared: Arc::clone(&handle.shared) };
                 with_low_priority(|| keep(&mut *archive, &wanted, Box::new(view))).map(Some)
@@ -341,7 +385,8 @@ mod tests {
         let mut builder = UdpDatapath::builder(Clock::new());
         builder.socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
         let datapath = builder.build().unwrap();
-        let mut archive = ArchiveThread::spawn(Box::new(MemoryArchive::new()), datapath.waker(), NodeId(1)).unwrap();
+        let mut archive =
+            ArchiveThread::spawn(Box::new(MemoryArchive::new()), None, datapath.waker(), NodeId(1)).unwrap();
         let handle = archive.handle();
         let mut applier = Applier::new(EmptyService, ApplierConfig::new(NodeId(1)));
         let info = SnapshotInfo { id: 1, index: 9, term: 1, len: 100 };

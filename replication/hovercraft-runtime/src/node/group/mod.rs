@@ -18,8 +18,7 @@ use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::MemberId;
 use hovercraft_core::node::{CounterValue, Destination, Node, Output, StatusReport, StopReason};
 use hovercraft_core::service::{Machine, UnixTime, Versions};
-use hovercraft_core::snapshot::Archive;
-use hovercraft_core::storage::Stored;
+use hovercraft_core::storage::{Journal, MemoryJournal};
 use prost::Message as _;
 use r2p2::Instant;
 use r2p2::server::Via;
@@ -75,7 +74,7 @@ impl Group {
     pub(super) fn start(
         config: &ClusterConfig,
         startup: Startup,
-        (stored, archive): (Stored, Box<dyn Archive>),
+        (stored, archive, mut journal): crate::node::startup::Data,
         (mut service, versions, stamp): (Box<dyn Machine>, Arc<Versions>, Option<Stamp>),
         publisher: Publisher,
         endpoint: &mut Endpoint,
@@ -106,13 +105,17 @@ impl Group {
         (node_config.settings.cluster, applier_config.settings.cluster) = (cluster, cluster);
         applier_config.settings.service = Arc::new(node_config.service.own().with_version(0));
         let resignation = node_config.timing.election_min();
-        let mut node = Node::restart(clock.now(), node_config, service.classifier(), stored)?;
+        let records: &mut dyn Journal = match &mut journal {
+            Some(journal) => journal,
+            None => &mut MemoryJournal::default(),
+        };
+        let mut node = Node::restart(clock.now(), node_config, service.classifier(), stored, records)?;
         for entry in &config.nodes {
             node.handle_address(entry.node(), &[entry.addresses()]);
         }
         node.set_host_name(config.names.host_of(id));
 
-        let archive = ArchiveThread::spawn(archive, endpoint.waker(), id).map_err(StartError::Thread)?;
+        let archive = ArchiveThread::spawn(archive, journal, endpoint.waker(), id).map_err(StartError::Thread)?;
         let record = markers.map(|markers| MembershipRecord::spawn(markers, id));
         let record = record.transpose().map_err(StartError::Thread)?;
         let directory = (config.durability != Durability::Memory).then(|| config.node_dir(id)).transpose()?;

@@ -332,6 +332,7 @@ mod tests {
             starts: Default::default(),
             hashes: Default::default(),
             compacted: None,
+            starts_afresh: false,
             first: 1,
             records,
         }

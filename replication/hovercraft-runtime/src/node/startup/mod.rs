@@ -24,8 +24,8 @@ pub use restore::{RestoreNodeError, check_restore, restore};
 
 use super::error::StartError;
 use crate::config::{ClusterConfig, NodeEntry};
-use crate::storage::DiskStorage;
 use crate::storage::archive::FileArchive;
+use crate::storage::{DiskJournal, DiskStorage};
 
 /// Checks the configuration for the start of `node`, and returns its entry.
 pub(super) fn own_entry(config: &ClusterConfig, node: NodeId) -> Result<NodeEntry, StartError> {
@@ -42,17 +42,19 @@ fn with_snapshot(mut stored: Stored, archive: &mut FileArchive) -> Result<Stored
     Ok(stored)
 }
 
-/// Returns the log and the newest snapshot of a node, and the archive of its snapshots. Without a
-/// journal, both are empty, and the archive is in memory.
+/// What a node has stored, the archive of its snapshots, and the reader of its journal.
+pub(super) type Data = (Stored, Box<dyn Archive>, Option<DiskJournal>);
+
+/// Loads the data of a node. Without a journal, it is empty, and the archive is in memory.
 pub(super) fn load(
     config: &ClusterConfig,
     node: NodeId,
     journal: Option<&mut DiskStorage>,
-) -> Result<(Stored, Box<dyn Archive>), StartError> {
-    let Some(journal) = journal else { return Ok((Stored::default(), Box::new(MemoryArchive::new()))) };
+) -> Result<Data, StartError> {
+    let Some(journal) = journal else { return Ok((Stored::default(), Box::new(MemoryArchive::new()), None)) };
     let mut archive = FileArchive::open(&config.node_dir(node)?.join(restore::SNAPSHOTS), journal.safety())?;
     let stored = with_snapshot(journal.load()?, &mut archive)?;
     let snapshot = stored.snapshot.as_ref().map_or(0, |(info, _)| info.index);
-    tracing::info!(%node, entries = stored.records.len(), snapshot, "loaded the stored log");
-    Ok((stored, Box::new(archive)))
+    tracing::info!(%node, entries = stored.log.last() - stored.log.base().0, snapshot, "loaded the stored log");
+    Ok((stored, Box::new(archive), Some(journal.journal())))
 }

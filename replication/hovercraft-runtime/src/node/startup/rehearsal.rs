@@ -69,7 +69,7 @@ impl StoredState {
     /// Reads the data of a durable node, and changes no file.
     pub(super) fn of_node(config: &ClusterConfig, node: NodeId) -> Result<Self, StartError> {
         let path = config.node_dir(node)?;
-        let Some((identity, stored)) = DiskStorage::inspect(&path, GroupId(config.group), node)? else {
+        let Some((identity, stored, mut journal)) = DiskStorage::inspect(&path, GroupId(config.group), node)? else {
             return Ok(Self::default());
         };
         let mut snapshots = FileArchive::inspect(&path.join(SNAPSHOTS))?;
@@ -77,7 +77,7 @@ impl StoredState {
         let membership = identity.membership.unwrap_or_else(|| config.first_membership());
         let node_config = config.node_config(identity.member, identity.boot_id, membership);
         // The core only restores its log. It gets no request, so it classifies none.
-        let core = Node::restart(Clock::new().now(), node_config, |_, _| Class::Write, stored)?;
+        let core = Node::restart(Clock::new().now(), node_config, |_, _| Class::Write, stored, &mut journal)?;
         Ok(Self { snapshots: Some(snapshots), stored: core.consensus().log().services(), running: None })
     }
 

@@ -25,6 +25,7 @@ use hovercraft_core::storage::{StorageError, io_error};
 use self::format::{HEADER_LEN, SLOT_LEN, SUFFIX, header, identify, read_chunk, read_error, trailer};
 pub(crate) use self::format::{SUFFIX as SNAPSHOT_SUFFIX, file_name};
 use self::writer::{GradualWriter, SYNC_EVERY};
+use crate::storage::directory::bypass_cache;
 use crate::storage::{Safety, create_directory, data_in, parent};
 
 const PART_SUFFIX: &str = ".part";
@@ -135,13 +136,9 @@ impl FileArchive {
         Ok(info)
     }
 
-    /// Moves a complete file to its final name. Discards the file if the archive already has that
-    /// snapshot.
+    /// Moves a complete file to its final name. It replaces an earlier copy of that snapshot, which
+    /// may be damaged.
     fn keep(&mut self, path: &Path, file: &File, info: SnapshotInfo) -> Result<(), StorageError> {
-        if self.find(info.id).is_some() {
-            self.steps.step()?;
-            return fs::remove_file(path).map_err(|error| io_error(&error));
-        }
         if self.safety == Safety::Synced {
             self.steps.step()?;
             file.sync_all().map_err(|error| io_error(&error))?;
@@ -149,6 +146,10 @@ impl FileArchive {
         self.steps.step()?;
         fs::rename(path, self.path.join(file_name(&info))).map_err(|error| io_error(&error))?;
         let path = self.path.clone();
+        if self.find(info.id).is_some() {
+            self.close(&info);
+            return self.sync_directory(&path);
+        }
         self.sync_directory(&path).inspect_err(|_| {
             _ = self.discard(&file_name(&info));
         })?;
@@ -167,6 +168,18 @@ impl FileArchive {
 
     fn find(&self, id: u64) -> Option<SnapshotInfo> {
         self.kept.iter().copied().find(|info| info.id == id)
+    }
+
+    /// Closes the file of a snapshot if it is open for reading.
+    fn close(&mut self, info: &SnapshotInfo) {
+        self.reading.take_if(|(read, _)| read == info);
+    }
+
+    fn remove_kept(&mut self, info: SnapshotInfo) -> Result<(), StorageError> {
+        self.close(&info);
+        self.discard(&file_name(&info))?;
+        self.kept.retain(|kept| *kept != info);
+        Ok(())
     }
 
     fn file(&self, info: &SnapshotInfo) -> Result<File, StorageError> {
@@ -240,6 +253,16 @@ fn identify_named(file: &Path) -> Result<SnapshotInfo, StorageError> {
     }
 }
 
+/// Reads a chunk and compares it with its checksum.
+fn checked_chunk(file: &File, info: &SnapshotInfo, number: u64) -> Result<Chunk, StorageError> {
+    let chunk = read_chunk(file, info, number).map_err(|error| read_error(info, &error))?;
+    if chunk_checksum(number, &chunk.bytes) == chunk.checksum {
+        return Ok(chunk);
+    }
+    let name = file_name(info);
+    Err(StorageError::Damaged(format!("chunk {number} of the snapshot {name} does not match its checksum")))
+}
+
 impl Archive for FileArchive {
     fn put(
         &mut self,
@@ -261,16 +284,26 @@ impl Archive for FileArchive {
 
     fn read(&mut self, id: u64, number: u64) -> Result<Option<Chunk>, StorageError> {
         let Some(info) = self.find(id).filter(|info| number < info.chunks()) else { return Ok(None) };
-        if self.reading.as_ref().is_none_or(|(read, _)| *read != info) {
-            self.reading = Some((info, self.file(&info)?));
+        let file = match self.reading.take().filter(|(read, _)| *read == info) {
+            Some((_, file)) => file,
+            None => self.file(&info)?,
+        };
+        let chunk = checked_chunk(&file, &info, number)?;
+        self.reading = Some((info, file));
+        Ok(Some(chunk))
+    }
+
+    fn scrub(&mut self, id: u64, first: u64, count: u64) -> Result<(), StorageError> {
+        let Some(info) = self.find(id) else { return Ok(()) };
+        // A file that is still open would hide that its name is gone.
+        let file = self.file(&info)?;
+        let (first_read, end) = (first.min(info.chunks()), first.saturating_add(count).min(info.chunks()));
+        // One slot more covers the pages that the chunks share with the header and the trailer.
+        bypass_cache(&file, first_read * SLOT_LEN..(end + 1) * SLOT_LEN);
+        if first == 0 {
+            identify_named(&self.path_of(&info))?;
         }
-        let Some((_, file)) = &self.reading else { return Ok(None) };
-        let chunk = read_chunk(file, &info, number).map_err(|error| read_error(&info, &error))?;
-        if chunk_checksum(number, &chunk.bytes) == chunk.checksum {
-            return Ok(Some(chunk));
-        }
-        let name = file_name(&info);
-        Err(StorageError::Damaged(format!("chunk {number} of the snapshot {name} does not match its checksum")))
+        (first_read..end).try_for_each(|number| checked_chunk(&file, &info, number).map(drop))
     }
 
     fn open(&mut self, id: u64) -> Result<Option<Opened>, StorageError> {
@@ -334,13 +367,16 @@ impl Archive for FileArchive {
         Ok(())
     }
 
+    fn remove(&mut self, id: u64) -> Result<(), StorageError> {
+        let Some(info) = self.find(id) else { return Ok(()) };
+        self.remove_kept(info)?;
+        // A damaged file that came back after a power loss would stop the next start.
+        self.sync_directory(&self.path.clone())
+    }
+
     fn remove_before(&mut self, index: LogIndex) -> Result<(), StorageError> {
         while let Some(info) = self.kept.first().copied().filter(|info| info.index < index) {
-            if self.reading.as_ref().is_some_and(|(read, _)| *read == info) {
-                self.reading = None;
-            }
-            self.discard(&file_name(&info))?;
-            self.kept.remove(0);
+            self.remove_kept(info)?;
         }
         Ok(())
     }

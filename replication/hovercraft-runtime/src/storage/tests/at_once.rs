@@ -4,13 +4,13 @@ use super::super::window::WINDOW_BYTES;
 use super::*;
 
 /// Opens or creates the store of a node with durability `os`, and loads it.
-fn load(directory: &TempStore) -> Result<(DiskStorage, Stored), StorageError> {
+fn load(directory: &TempStore) -> Result<(DiskStorage, Contents), StorageError> {
     let store = DiskStorage::open(&directory.0, GroupId(1), N1.node(), Safety::Written)?;
     let mut store = match store {
         Some(store) => store,
         None => DiskStorage::create(&directory.0, GroupId(1), N1, &membership(), Safety::Written)?,
     };
-    let stored = store.load()?;
+    let stored = Contents::load(&mut store)?;
     Ok((store, stored))
 }
 
@@ -166,6 +166,6 @@ fn windows_are_opened_under_load() {
         assert!(safety == Safety::Written || at_once == 0);
         let copy = directory.copy();
         drop(store);
-        assert_eq!(load(&copy).unwrap().1.records.len(), 1000);
+        assert_eq!(load(&copy).unwrap().1.records().len(), 1000);
     }
 }

@@ -7,13 +7,13 @@ use super::*;
 fn a_partly_created_store_is_created_again() {
     let directory = TempStore::new();
     drop(Registers::open(&registers_path(&directory.0), Safety::Synced).unwrap());
-    assert_eq!(directory.copy().try_load(), Ok(Stored::default()));
+    assert_eq!(directory.copy().try_load(), Ok(Contents::default()));
     fs::write(directory.segment(1), "half").unwrap();
-    assert_eq!(directory.copy().try_load(), Ok(Stored::default()));
+    assert_eq!(directory.copy().try_load(), Ok(Contents::default()));
     let whole = TempStore::new();
     drop(whole.open().unwrap());
     fs::copy(whole.segment(1), directory.segment(1)).unwrap();
-    assert_eq!(directory.try_load(), Ok(Stored::default()));
+    assert_eq!(directory.try_load(), Ok(Contents::default()));
 }
 
 /// Simulates a crash at any moment with copies of the directory made before and after every change.

@@ -17,7 +17,7 @@ fn any_changed_byte_is_detected() {
     let directory = TempStore::new();
     three_segments(&directory);
     let expected = directory.load().1;
-    assert_eq!((expected.base, terms(&expected)), ((1, 1), vec![1, 1, 2, 2, 3, 3]));
+    assert_eq!((expected.log.base(), terms(&expected)), ((1, 1), vec![1, 1, 2, 2, 3, 3]));
     for number in 1..=3 {
         let path = directory.segment(number);
         let end = *records_in(&path).1.last().unwrap();

@@ -8,11 +8,11 @@ use super::*;
 fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
     let step = (0..10u8, 0..4u64, prop::collection::vec(0..2u64, 1..4), 0..1200usize, any::<bool>());
     prop::collection::vec(step, 1..14).prop_map(|steps| {
-        let (mut stored, mut term) = (Stored::default(), 1);
+        let (mut stored, mut term) = (Contents::default(), 1);
         let one = |(kind, back, rises, len, sync): (u8, u64, Vec<u64>, usize, bool)| {
-            let last = stored.base.0 + stored.records.len() as u64;
+            let last = stored.log.last();
             let batch = if kind < 8 {
-                let first = (last + 1).saturating_sub(back).max(stored.base.0 + 1);
+                let first = (last + 1).saturating_sub(back).max(stored.log.base().0 + 1);
                 let terms: Vec<u64> = rises
                     .iter()
                     .map(|rise| {
@@ -23,7 +23,7 @@ fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
                 batch(first, &terms, len)
             } else {
                 let index = if kind == 8 { last.saturating_sub(back) } else { last + back };
-                compaction(index.max(stored.base.0), stored.term_at(index).unwrap_or(term))
+                compaction(index.max(stored.log.base().0), stored.log.term_at(index).unwrap_or(term))
             };
             if let Some(compacted) = batch.compacted {
                 stored.put_compacted(compacted);
@@ -31,7 +31,7 @@ fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
             for (record, index) in batch.records.iter().zip(batch.first..) {
                 stored.put_record(index, record.clone());
             }
-            (batch, sync)
+            (Persist { starts_afresh: len % 11 == 0, ..batch }, sync)
         };
         steps.into_iter().map(one).collect()
     })
@@ -39,7 +39,7 @@ fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
 
 /// Writes a history. Returns the contents after each step, the positions that are safe now and that
 /// were safe before the last group, and a copy of the store that was not closed.
-fn play(directory: &TempStore, history: &[(Persist, bool)]) -> (Vec<Stored>, usize, usize, TempStore) {
+fn play(directory: &TempStore, history: &[(Persist, bool)]) -> (Vec<Contents>, usize, usize, TempStore) {
     let batches: Vec<Persist> = history.iter().map(|(batch, _)| batch.clone()).collect();
     let (states, after) = model(&batches);
     let (mut store, _) = directory.load();
@@ -48,11 +48,17 @@ fn play(directory: &TempStore, history: &[(Persist, bool)]) -> (Vec<Stored>, usi
     store.steps.hook = Some(Box::new(|| ()));
     // Positions that are safe now and that were safe before the last group.
     let (mut safe, mut before) = (0, 0);
+    let mut journal = store.journal();
     for (n, (batch, sync)) in history.iter().enumerate() {
         store.write(batch).unwrap();
         if *sync {
             store.sync().unwrap();
             (safe, before) = (after[n + 1], safe);
+            let mut expected = states[safe].journal.clone();
+            for first in 1..=expected.terms().last() + 1 {
+                assert_eq!(journal.read(first, usize::MAX), expected.read(first, usize::MAX), "from {first}");
+            }
+            journal.scrub().unwrap();
         }
     }
     let copy = directory.copy();
@@ -129,7 +135,7 @@ proptest! {
         model.number = 7;
         let mut may = vec![model.clone()];
         for (count, len) in last {
-            let first = model.base.0 + model.records.len() as u64 + 1;
+            let first = model.log.last() + 1;
             let batch = batch(first, &vec![99; count as usize], len);
             let batch = Persist { boot_ids: Vec::new(), hard_state: None, ..batch };
             store.write(&batch).unwrap();

@@ -2,6 +2,7 @@ mod at_once;
 mod crashes;
 mod damage;
 mod histories;
+mod reading;
 mod versions;
 
 use std::sync::{Arc, Mutex};
@@ -10,7 +11,7 @@ use bytes::Bytes;
 use hovercraft_core::id::{GroupId, Incarnation, NodeId};
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::membership::{Addresses, Membership};
-use hovercraft_core::storage::StoredRecord;
+use hovercraft_core::storage::{Journal, MemoryJournal, StoredRecord};
 
 use super::directory::{names_in, registers_path, segments_in};
 use super::record::SEGMENT_HEADER_LEN;
@@ -20,11 +21,59 @@ use hovercraft_core::storage::starts::Start;
 
 const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
 
+/// The contents of a store with all its records.
+#[derive(Clone, PartialEq, Debug, Default)]
+struct Contents {
+    stored: Stored,
+    journal: MemoryJournal,
+}
+
+impl Contents {
+    /// Loads a store and reads its records.
+    fn load(store: &mut DiskStorage) -> Result<Self, StorageError> {
+        let (stored, mut reader, mut journal) = (store.load()?, store.journal(), MemoryJournal::default());
+        journal.put_compacted(stored.log.base());
+        while let records @ [_, ..] = &reader.read(journal.terms().last() + 1, 4000)?[..] {
+            records.iter().for_each(|record| journal.put_record(journal.terms().last() + 1, record.clone()));
+        }
+        assert_eq!(journal.terms(), &stored.log);
+        Ok(Self { stored, journal })
+    }
+
+    fn records(&self) -> Vec<StoredRecord> {
+        self.journal.clone().read(self.log.base().0 + 1, usize::MAX).unwrap()
+    }
+
+    fn put_compacted(&mut self, compacted: (LogIndex, u64)) {
+        self.journal.put_compacted(compacted);
+        self.stored.log.compact(compacted);
+    }
+
+    fn put_record(&mut self, index: LogIndex, record: StoredRecord) {
+        self.stored.log.put(index, [record.term]);
+        self.journal.put_record(index, record);
+    }
+}
+
+impl std::ops::Deref for Contents {
+    type Target = Stored;
+
+    fn deref(&self) -> &Stored {
+        &self.stored
+    }
+}
+
+impl std::ops::DerefMut for Contents {
+    fn deref_mut(&mut self) -> &mut Stored {
+        &mut self.stored
+    }
+}
+
 /// A directory that is removed when this value is dropped.
-struct TempStore(PathBuf);
+pub(super) struct TempStore(pub(super) PathBuf);
 
 impl TempStore {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self(std::env::temp_dir().join(format!("hovercraft-store-{:016x}", entropy::draw())))
     }
 
@@ -36,19 +85,19 @@ impl TempStore {
     }
 
     /// Opens the store with small segments and loads it.
-    fn load(&self) -> (DiskStorage, Stored) {
+    fn load(&self) -> (DiskStorage, Contents) {
         let mut store = self.open().unwrap();
         store.segment_bytes = 4 << 10;
-        let stored = store.load().unwrap();
+        let stored = Contents::load(&mut store).unwrap();
         (store, stored)
     }
 
     /// Opens and loads the store, or returns the error.
-    fn try_load(&self) -> Result<Stored, StorageError> {
-        self.open().and_then(|mut store| store.load())
+    fn try_load(&self) -> Result<Contents, StorageError> {
+        self.open().and_then(|mut store| Contents::load(&mut store))
     }
 
-    fn segment(&self, number: u64) -> PathBuf {
+    pub(super) fn segment(&self, number: u64) -> PathBuf {
         segment_path(&self.0, number)
     }
 
@@ -93,6 +142,7 @@ fn batch(first: u64, terms: &[u64], len: usize) -> Persist {
         starts: Default::default(),
         hashes: Default::default(),
         compacted: None,
+        starts_afresh: false,
         first,
         records,
     }
@@ -102,8 +152,8 @@ fn compaction(index: LogIndex, term: u64) -> Persist {
     Persist { compacted: Some((index, term)), hard_state: None, boot_ids: Vec::new(), ..batch(index + 1, &[], 0) }
 }
 
-fn terms(stored: &Stored) -> Vec<u64> {
-    stored.records.iter().map(|record| record.term).collect()
+fn terms(stored: &Contents) -> Vec<u64> {
+    stored.records().iter().map(|record| record.term).collect()
 }
 
 fn change_file(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
@@ -128,7 +178,7 @@ fn records_in(path: &Path) -> (u64, Vec<usize>) {
 fn synced_batches_are_there_after_reopening() {
     let directory = TempStore::new();
     let (mut store, stored) = directory.load();
-    assert_eq!(stored, Stored::default());
+    assert_eq!(stored, Contents::default());
     let boot_id = store.identity().boot_id;
     for batch in [batch(1, &[1, 1, 1], 10), batch(2, &[2, 2], 30_000), batch(4, &[2], 0)] {
         store.write(&batch).unwrap();
@@ -138,7 +188,7 @@ fn synced_batches_are_there_after_reopening() {
     let (mut store, stored) = directory.load();
     assert_eq!((terms(&stored), store.identity().boot_id), (vec![1, 2, 2, 2], boot_id));
     assert_eq!(stored.hard_state, HardState { term: 2, vote: Some(N1) });
-    assert_eq!(stored.records[1].body.len(), 30_000);
+    assert_eq!(stored.records()[1].body.len(), 30_000);
     assert_eq!(stored.boot_ids, [(N1, 1), (N1, 2), (N1, 4)]);
     store.write(&batch(5, &[3], 0)).unwrap();
     store.sync().unwrap();
@@ -211,7 +261,7 @@ fn an_endless_log_needs_limited_disk_space() {
             drop(store);
             let stored;
             (store, stored) = directory.load();
-            assert_eq!((stored.base.0, stored.records.len()), (n - 5, 5));
+            assert_eq!((stored.log.base().0, stored.records().len()), (n - 5, 5));
         }
     }
     // Segments with the remaining entries, the current segment, a prepared one, a spare file and
@@ -220,7 +270,7 @@ fn an_endless_log_needs_limited_disk_space() {
     assert!(store.number > 20);
     drop(store);
     let stored = directory.load().1;
-    assert_eq!((stored.base, stored.records.len()), ((185, 3), 14));
+    assert_eq!((stored.log.base(), stored.records().len()), ((185, 3), 14));
     assert_eq!(stored.boot_ids.len(), 199);
 }
 
@@ -302,14 +352,13 @@ fn syncs_do_not_change_the_length_of_files() {
 
 /// Returns the valid contents of a store after each part of each batch, and the position in that
 /// list after each whole batch.
-fn model(batches: &[Persist]) -> (Vec<Stored>, Vec<usize>) {
-    let (mut states, mut after) = (vec![Stored::default()], vec![0]);
-    let mut stored = Stored::default();
+fn model(batches: &[Persist]) -> (Vec<Contents>, Vec<usize>) {
+    let (mut states, mut after) = (vec![Contents::default()], vec![0]);
+    let mut stored = Contents::default();
     for batch in batches {
         stored.hard_state = batch.hard_state.unwrap_or(stored.hard_state);
-        stored.boot_ids.extend(
-            batch.boot_ids.iter().filter(|boot_id| !stored.boot_ids.contains(boot_id)).copied().collect::<Vec<_>>(),
-        );
+        let new: Vec<_> = batch.boot_ids.iter().filter(|boot_id| !stored.boot_ids.contains(boot_id)).collect();
+        stored.boot_ids.extend(new);
         states.push(stored.clone());
         if let Some(compacted) = batch.compacted {
             stored.put_compacted(compacted);

@@ -6,7 +6,7 @@ use super::*;
 fn a_newer_format_is_refused() {
     let directory = TempStore::new();
     drop(directory.load());
-    let refused = |found: Result<Stored, StorageError>| {
+    let refused = |found: Result<Contents, StorageError>| {
         assert!(matches!(found, Err(StorageError::Version { found: 9, .. })), "{found:?}");
     };
     for key in ["identity", "first", "last", "safe"] {

@@ -1,4 +1,5 @@
 use hovercraft_core::snapshot::{ArchiveEvent, ArchiveWork, CHUNK_LEN, MemoryArchive, carry_out};
+use hovercraft_core::storage::MemoryJournal;
 
 use super::super::format::VERSION;
 use super::super::*;
@@ -167,11 +168,15 @@ fn a_full_disk_is_reported_as_an_event() {
     let info = source.put(3, 1, b"", Box::new(state(10))).unwrap();
     let full = || Some((0, StorageError::Full("no space".to_owned()), false));
     archive.steps.failing = full();
-    let begun = carry_out(&mut archive, ArchiveWork::Begin(info));
+    let begun = carry_out(&mut archive, &mut MemoryJournal::default(), ArchiveWork::Begin(info));
     assert_eq!(begun, Ok(Some(ArchiveEvent::NotReceived(info))));
     archive.begin(info).unwrap();
     archive.steps.failing = full();
-    let received = carry_out(&mut archive, ArchiveWork::Receive(source.read(info.id, 0).unwrap().unwrap()));
+    let received = carry_out(
+        &mut archive,
+        &mut MemoryJournal::default(),
+        ArchiveWork::Receive(source.read(info.id, 0).unwrap().unwrap()),
+    );
     assert_eq!((received, archive.receiving()), (Ok(Some(ArchiveEvent::NotReceived(info))), None));
 }
 
@@ -179,3 +184,29 @@ const VERSION_1: &[u8] = b"\
     hcraftsn\0\x01\0\0\0\0\x20\0\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x03w\xbbSvg)\xd5\xbc\
     \0\0\0\x04metastateU\xf3+\xfd\xdcYqj\
     \x87\xb8\x1d\xc3\xd4\x91\xfdK\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x0d\x0e\xa33(t<\xc1\xbc";
+
+#[test]
+fn a_scrub_finds_damage_and_an_equal_snapshot_repairs_it() {
+    let directory = TempArchive::new();
+    let mut archive = directory.open();
+    let put = |archive: &mut FileArchive| archive.put(7, 3, b"meta", Box::new(state(CHUNK_LEN + 20))).unwrap();
+    let info = put(&mut archive);
+    let file = archive.path_of(&info);
+    let good = fs::read(&file).unwrap();
+    for at in [3, HEADER_LEN + CHUNK_LEN + 10, good.len() - 1] {
+        let mut bytes = good.clone();
+        bytes[at] ^= 1;
+        fs::write(&file, bytes).unwrap();
+        assert!(matches!(archive.scrub(info.id, 0, 9), Err(StorageError::Damaged(_))), "byte {at}");
+        assert!(archive.read(info.id, 0).is_ok(), "the first chunk is whole, and its file stays open");
+        assert_eq!(put(&mut archive), info);
+        assert_eq!((archive.scrub(info.id, 0, 9), archive.list()), (Ok(()), vec![info]));
+        assert!(archive.read(info.id, 1).is_ok());
+    }
+    assert_eq!(archive.scrub(info.id, 5, 9), Ok(()));
+    fs::remove_file(&file).unwrap();
+    assert!(matches!(archive.scrub(info.id, 1, 1), Err(StorageError::Damaged(_))));
+    put(&mut archive);
+    archive.remove(info.id).unwrap();
+    assert_eq!((archive.scrub(info.id, 0, 9), archive.list(), file.exists()), (Ok(()), vec![], false));
+}

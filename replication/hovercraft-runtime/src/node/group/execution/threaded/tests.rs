@@ -112,7 +112,7 @@ fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
     let config = ClusterConfig::local(1, &LocalPorts::default());
     let answers = sockets.answers(&config, &config.nodes[0], None);
     let applier = Applier::new(Gated { gate }, ApplierConfig::new(NodeId(1)));
-    let archive = ArchiveThread::spawn(Box::new(MemoryArchive::new()), sockets.waker(), NodeId(1)).unwrap();
+    let archive = ArchiveThread::spawn(Box::new(MemoryArchive::new()), None, sockets.waker(), NodeId(1)).unwrap();
     let execution = Threaded::spawn(
         applier,
         archive.handle(),

@@ -1,0 +1,156 @@
+//! Entries that were read back from the journal, because the log in memory no longer has them
+//! (protocol.md §7.4).
+//!
+//! A lookup that misses leaves a wish, for which the node reads a run of entries. The caller tries
+//! again when that has come. Lookups need only a shared reference, because all parts of a node see
+//! the log that way.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+
+use super::{LogRecord, Retention};
+use crate::id::LogIndex;
+use crate::log::entry::ENTRY_LEN;
+
+/// Maximum number of wishes. Further ones are made again after the next read.
+const WISHES_MAX: usize = 16;
+
+/// Maximum number of runs: two for the node itself and for each follower, and some to spare.
+pub(crate) const RUNS_MAX: usize = 32;
+
+/// Number of runs that are kept however long their bodies are.
+const RUNS_MIN: usize = 4;
+
+/// Maximum length of the entries and bodies of a run, apart from its last entry.
+const RUN_BYTES_MAX: usize = 256 << 10;
+
+/// The runs of entries that were read lately, and the wishes for others.
+#[derive(Debug, Default)]
+pub(super) struct Recalled {
+    runs: Vec<Run>,
+    wishes: RefCell<VecDeque<LogIndex>>,
+    /// Number of uses so far, which orders the runs by their last use.
+    uses: Cell<u64>,
+}
+
+#[derive(Debug)]
+struct Run {
+    first: LogIndex,
+    records: Vec<LogRecord>,
+    bytes: usize,
+    used: Cell<u64>,
+}
+
+impl Run {
+    fn end(&self) -> LogIndex {
+        self.first + self.records.len() as u64
+    }
+}
+
+/// The length in bytes of one read from the journal, for a log with these limits.
+pub(crate) fn run_bytes(retention: &Retention) -> usize {
+    let kept = retention.bytes_max.min(retention.entries_max.saturating_mul(ENTRY_LEN));
+    (kept / 8).min(RUN_BYTES_MAX)
+}
+
+impl Recalled {
+    /// The entry at `index`. In the second half of a run this wishes for the next run, so that a
+    /// reader in sequence does not wait for the disk.
+    pub(super) fn get(&self, index: LogIndex) -> Option<&LogRecord> {
+        let Some(run) = self.run_of(index) else {
+            self.wish(index);
+            return None;
+        };
+        run.used.set(self.uses.replace(self.uses.get() + 1));
+        let at = (index - run.first) as usize;
+        if at > 0 && at == run.records.len() / 2 {
+            self.wish(run.end());
+        }
+        run.records.get(at)
+    }
+
+    /// Takes the oldest wish for an entry that is still missing and that `is_readable`.
+    pub(super) fn take_wish(&mut self, is_readable: impl Fn(LogIndex) -> bool) -> Option<LogIndex> {
+        while let Some(index) = self.wishes.get_mut().pop_front() {
+            if is_readable(index) && self.run_of(index).is_none() {
+                return Some(index);
+            }
+        }
+        None
+    }
+
+    /// Adds a run, in place of those that were used longest ago.
+    pub(super) fn insert(&mut self, first: LogIndex, records: Vec<LogRecord>) {
+        let bytes = records.iter().map(LogRecord::bytes).sum();
+        self.runs.sort_by_key(|run| std::cmp::Reverse(run.used.get()));
+        self.runs.insert(0, Run { first, records, bytes, used: Cell::new(self.uses.replace(self.uses.get() + 1)) });
+        let mut total = 0;
+        let fit = self.runs.iter().take_while(|run| {
+            total += run.bytes;
+            total <= RUNS_MAX * RUN_BYTES_MAX
+        });
+        self.runs.truncate(fit.count().clamp(RUNS_MIN, RUNS_MAX));
+    }
+
+    /// Drops all runs if none was used since the last call.
+    pub(super) fn drop_if_idle(&mut self, uses_before: &mut u64) {
+        if std::mem::replace(uses_before, self.uses.get()) == self.uses.get() {
+            self.runs = Vec::new();
+        }
+    }
+
+    /// Number of runs.
+    pub(super) fn len(&self) -> usize {
+        self.runs.len()
+    }
+
+    fn run_of(&self, index: LogIndex) -> Option<&Run> {
+        self.runs.iter().find(|run| (run.first..run.end()).contains(&index))
+    }
+
+    fn wish(&self, index: LogIndex) {
+        let mut wishes = self.wishes.borrow_mut();
+        if wishes.len() < WISHES_MAX && !wishes.contains(&index) {
+            wishes.push_back(index);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use r2p2::Instant;
+
+    use super::*;
+    use crate::log::entry::Entry;
+
+    fn run(count: usize, body_len: usize) -> Vec<LogRecord> {
+        vec![
+            LogRecord { term: 1, entry: Entry::term_start(), body: vec![0; body_len].into(), at: Instant::ZERO };
+            count
+        ]
+    }
+
+    #[test]
+    fn a_miss_and_the_middle_of_a_run_leave_a_wish() {
+        let mut recalled = Recalled::default();
+        assert!(recalled.get(5).is_none() && recalled.get(6).is_none());
+        assert_eq!(recalled.take_wish(|_| true), Some(5));
+        recalled.insert(5, run(4, 0));
+        assert!(recalled.get(6).is_some());
+        assert_eq!(recalled.take_wish(|_| true), None, "the run has fulfilled the second wish");
+        assert!(recalled.get(7).is_some());
+        assert_eq!(recalled.take_wish(|_| true), Some(9));
+    }
+
+    #[test]
+    fn the_runs_that_were_used_last_stay_within_both_limits() {
+        for (body_len, kept) in [(0, RUNS_MAX), (4 * RUN_BYTES_MAX - ENTRY_LEN, RUNS_MAX / 4), (8 << 20, RUNS_MIN)] {
+            let (mut recalled, records) = (Recalled::default(), run(1, body_len));
+            for first in 1..100 {
+                recalled.insert(first, records.clone());
+                assert!(recalled.get(1).is_some());
+            }
+            assert_eq!(recalled.len(), kept);
+        }
+    }
+}

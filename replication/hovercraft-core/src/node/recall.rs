@@ -1,0 +1,96 @@
+//! Reads old entries back from the journal (protocol.md §7.4): for the replay after a restart, and
+//! for followers that catch up.
+//!
+//! The parts ask the log for an entry ([`Log::recall`]), and try again in a later batch if it is
+//! missing. This part turns the wishes that they leave into reads, one at a time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use super::execution::Execution;
+use super::output::Outbox;
+use super::replica::Replica;
+use super::status::Queue;
+use crate::config::NodeConfig;
+use crate::id::LogIndex;
+use crate::log::{Log, recalled};
+use crate::snapshot::ArchiveWork;
+use crate::storage::{StorageError, StoredRecord};
+
+/// Time after which entries that were read back and are no longer used leave the memory, at the
+/// earliest.
+const IDLE_AFTER: Duration = Duration::from_secs(2);
+
+/// The reads from the journal.
+#[derive(Debug)]
+pub(super) struct Recall {
+    config: Arc<NodeConfig>,
+    is_reading: bool,
+    /// When to look next whether the entries are still used, and their uses at the last look.
+    idle_check: (Instant, u64),
+}
+
+impl Recall {
+    /// Creates the part without a read.
+    pub(super) fn new(now: Instant, config: &Arc<NodeConfig>) -> Self {
+        Self { config: Arc::clone(config), is_reading: false, idle_check: (now, 0) }
+    }
+
+    /// Begins the next read, if an entry is wished for and no read is under way.
+    #[inline]
+    pub(super) fn read_if_wished(&mut self, replica: &mut Replica, out: &mut Outbox) {
+        if self.config.durable
+            && !self.is_reading
+            && let Some(first) = replica.journaled_log().take_wish()
+        {
+            self.is_reading = true;
+            out.counters_mut().journal_reads += 1;
+            let bytes_max = recalled::run_bytes(&self.config.limits.retention);
+            out.archive(ArchiveWork::ReadJournal { first, bytes_max });
+        }
+    }
+
+    /// Gives the log the records that were read from the index `first` on.
+    ///
+    /// # Errors
+    /// The damage, if the journal does not return an entry that it must have. If this node has yet
+    /// to execute the entry, it stops. Otherwise its followers get a snapshot instead.
+    pub(super) fn handle_read(
+        &mut self,
+        now: Instant,
+        (first, read): (LogIndex, Result<Vec<StoredRecord>, StorageError>),
+        replica: &mut Replica,
+        execution: &Execution,
+        out: &mut Outbox,
+    ) -> Result<(), StorageError> {
+        self.is_reading = false;
+        let log = replica.journaled_log();
+        if !log.is_only_in_journal(first) {
+            return Ok(());
+        }
+        let Err(error) = read.and_then(|records| log.put_recalled(now, first, records)) else { return Ok(()) };
+        if first > execution.applied() {
+            out.stop(error.into());
+            return Ok(());
+        }
+        if !mutated!(DamagedJournalOffered) {
+            log.forget_journal_up_to(execution.applied().min(log.first() - 1));
+        }
+        Err(error)
+    }
+
+    /// Frees the entries that are no longer used, at every tick.
+    pub(super) fn tick(&mut self, now: Instant, replica: &mut Replica) {
+        if now >= self.idle_check.0 {
+            self.idle_check.0 = now + IDLE_AFTER;
+            replica.journaled_log().drop_recalled_if_idle(&mut self.idle_check.1);
+        }
+    }
+
+    /// The runs of entries that were read back, and their limit.
+    pub(super) fn queue(log: &Log) -> Queue {
+        Queue::new("runs of entries read from the journal", log.recalled_runs(), recalled::RUNS_MAX)
+    }
+}

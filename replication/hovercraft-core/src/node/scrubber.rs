@@ -1,0 +1,99 @@
+//! Finds damage on the disk before the data is needed (protocol.md §7.5).
+//!
+//! A *pass* reads everything that a restart would read: the newest snapshot, then the journal. It
+//! takes one small step at a time, so it leaves the disk to the writes. While a node runs, its
+//! memory has the whole state, and a new snapshot replaces whatever is damaged.
+
+use std::sync::Arc;
+
+use r2p2::Instant;
+
+use super::output::Outbox;
+use crate::config::NodeConfig;
+use crate::snapshot::{ArchiveWork, SCRUB_STEP_CHUNKS, SnapshotInfo};
+
+/// Number of steps in the time of the shortest pause between two passes.
+const STEPS_PER_PAUSE: u32 = 50;
+
+/// Minimum ratio between a pause and the pass before it, without the waits for the disk.
+const PAUSE_RATIO: u32 = 10;
+
+/// The progress of the present pass.
+#[derive(Debug)]
+pub(super) struct Scrubber {
+    config: Arc<NodeConfig>,
+    /// When the next step is due; `None` while one is under way, and on a node without a disk.
+    due: Option<Instant>,
+    /// The number of steps in the present pass so far, and what its next step checks.
+    pass: Option<(u32, Step)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    /// The chunks of a snapshot from this number on.
+    Snapshot(SnapshotInfo, u64),
+    Journal,
+}
+
+impl Scrubber {
+    /// Creates the part. The first pass begins after a pause, because a start reads everything.
+    pub(super) fn new(now: Instant, config: &Arc<NodeConfig>) -> Self {
+        let due = (config.durable && !mutated!(NeverScrubbed)).then(|| now + config.timing.scrub_pause);
+        Self { config: Arc::clone(config), due, pass: None }
+    }
+
+    /// Takes the next step if it is due, at every tick. `newest` is the newest snapshot.
+    pub(super) fn tick(&mut self, now: Instant, newest: Option<SnapshotInfo>, out: &mut Outbox) {
+        if self.due.take_if(|due| now >= *due).is_none() {
+            return;
+        }
+        let (steps, step) = self.pass.get_or_insert((0, newest.map_or(Step::Journal, |info| Step::Snapshot(info, 0))));
+        *steps += 1;
+        if matches!(*step, Step::Snapshot(info, first) if first >= info.chunks() || newest != Some(info)) {
+            *step = Step::Journal;
+        }
+        out.archive(match step {
+            Step::Snapshot(info, next) => {
+                ArchiveWork::Scrub { id: info.id, first: std::mem::replace(next, *next + SCRUB_STEP_CHUNKS) }
+            }
+            Step::Journal => ArchiveWork::ScrubJournal,
+        });
+    }
+
+    /// Handles the end of a step. `ends_pass` says that it was the last one in the journal.
+    pub(super) fn handle_step(&mut self, now: Instant, ends_pass: bool, out: &mut Outbox) {
+        let pause = self.config.timing.scrub_pause;
+        self.due = Some(now + pause / STEPS_PER_PAUSE);
+        if let Some((steps, _)) = self.pass.take_if(|_| ends_pass) {
+            out.counters_mut().scrub_passes += 1;
+            self.due = Some(now + pause.max(pause / STEPS_PER_PAUSE * steps * PAUSE_RATIO));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+    use crate::node::output::Output;
+
+    #[test]
+    fn a_pass_checks_the_snapshot_and_the_journal_in_steps_and_then_pauses() {
+        let mut parts = Parts::new(|config| config.durable = true);
+        let mut scrubber = Scrubber::new(START, &parts.config);
+        let info = SnapshotInfo { id: 9, index: 3, term: 1, len: 300 << 10 };
+        let mut steps = Vec::new();
+        for millis in (0..=10_200).step_by(50) {
+            scrubber.tick(at(millis), Some(info), &mut parts.out);
+            if let Some(Output::Archive(work)) = parts.outputs().pop() {
+                scrubber.handle_step(at(millis), work == ArchiveWork::ScrubJournal, &mut parts.out);
+                steps.push((millis, work));
+            }
+        }
+        let chunks = |first| ArchiveWork::Scrub { id: 9, first };
+        assert_eq!(
+            steps,
+            [(5000, chunks(0)), (5100, chunks(32)), (5200, ArchiveWork::ScrubJournal), (10_200, chunks(0))]
+        );
+    }
+}

@@ -1,0 +1,125 @@
+//! Reading the records that a [`Storage`](super::Storage) has (protocol.md §7.4).
+//!
+//! # Contract
+//! A node keeps only the end of its log in memory. It reads older entries from its [`Journal`], to
+//! execute them after a restart or to send them to a follower.
+//!
+//! - A record can be read from the moment its batch is safe, until the storage is given a batch
+//!   that compacts it. The node relies only on committed records, which no batch replaces.
+//! - Reads run beside the storage's writes, on another thread, and never make a write wait for the
+//!   disk.
+//! - Each read checks the checksums. It returns what was written, or an error.
+//! - The memory used does not depend on the number of records, except for [`MemoryJournal`], and
+//!   for a sparse index.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use super::{StorageError, StoredRecord, Terms};
+use crate::id::{LogIndex, Term};
+use crate::log::entry::ENTRY_LEN;
+
+/// Number of bytes that one step of a scrub reads, approximately.
+pub const SCRUB_STEP_BYTES: usize = 256 << 10;
+
+/// The records in a storage. See the [module](self) for the contract.
+pub trait Journal: Send {
+    /// Reads the records from the index `first` on. It ends at the latest with the record that
+    /// brings the length of entries and bodies to `bytes_max`. The result is empty only if the
+    /// journal does not have the record `first`.
+    ///
+    /// # Errors
+    /// [`StorageError::Damaged`] or [`StorageError::Io`] if the record `first` cannot be read.
+    /// Damage behind it only ends the result early.
+    fn read(&mut self, first: LogIndex, bytes_max: usize) -> Result<Vec<StoredRecord>, StorageError>;
+
+    /// Checks the next [`SCRUB_STEP_BYTES`] of the journal. Returns whether that has ended a pass.
+    ///
+    /// A pass covers everything that was safe when it began and that a restart would read, also
+    /// compacted records and batches without records. The call after its end begins the next one.
+    ///
+    /// # Errors
+    /// [`StorageError::Damaged`] or [`StorageError::Io`] if a part cannot be read. That ends the
+    /// pass.
+    fn scrub(&mut self) -> Result<bool, StorageError>;
+}
+
+/// A journal in memory, for simulated nodes. An empty one serves a node without a disk.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct MemoryJournal {
+    terms: Terms,
+    /// The records behind the base of `terms`.
+    records: VecDeque<StoredRecord>,
+    /// Indexes of the records that cannot be read.
+    damaged: BTreeSet<LogIndex>,
+}
+
+impl MemoryJournal {
+    /// The terms of the records.
+    pub fn terms(&self) -> &Terms {
+        &self.terms
+    }
+
+    /// Stores a record at `index`, and removes all records from there on.
+    ///
+    /// # Panics
+    /// If the record before it is missing, or if `index` was already removed.
+    pub fn put_record(&mut self, index: LogIndex, record: StoredRecord) {
+        let (base, last) = (self.terms.base().0, self.terms.last());
+        assert!((base + 1..=last + 1).contains(&index), "record {index} must follow the records {base} to {last}");
+        self.terms.put(index, [record.term]);
+        self.records.truncate((index - base - 1) as usize);
+        self.records.push_back(record);
+        self.damaged.retain(|damaged| *damaged < index);
+    }
+
+    /// Removes the records up to the entry with this index and term, as [`Terms::compact`] does.
+    pub fn put_compacted(&mut self, compacted: (LogIndex, Term)) {
+        self.terms.compact(compacted);
+        let kept = self.terms.base().0 + 1..=self.terms.last();
+        self.records.drain(..self.records.len() - kept.clone().count());
+        self.damaged.retain(|damaged| kept.contains(damaged));
+    }
+
+    /// Makes the record at `index` unreadable, to simulate a bad disk. Returns whether it exists.
+    pub fn damage(&mut self, index: LogIndex) -> bool {
+        let exists = index > self.terms.base().0 && index <= self.terms.last();
+        self.damaged.extend(exists.then_some(index));
+        exists
+    }
+
+    /// Whether a record is unreadable.
+    pub fn is_damaged(&self) -> bool {
+        !self.damaged.is_empty()
+    }
+
+    /// Takes back all calls of [`Self::damage`].
+    pub fn undo_damage(&mut self) {
+        self.damaged.clear();
+    }
+}
+
+impl Journal for MemoryJournal {
+    fn read(&mut self, first: LogIndex, bytes_max: usize) -> Result<Vec<StoredRecord>, StorageError> {
+        if self.damaged.contains(&first) {
+            return Err(unreadable(first));
+        }
+        let Some(at) = first.checked_sub(self.terms.base().0 + 1) else { return Ok(Vec::new()) };
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for (record, index) in self.records.range(self.records.len().min(at as usize)..).zip(first..) {
+            if index > first && bytes >= bytes_max || self.damaged.contains(&index) {
+                break;
+            }
+            bytes += ENTRY_LEN + record.body.len();
+            records.push(record.clone());
+        }
+        Ok(records)
+    }
+
+    fn scrub(&mut self) -> Result<bool, StorageError> {
+        self.damaged.first().map_or(Ok(true), |index| Err(unreadable(*index)))
+    }
+}
+
+fn unreadable(index: LogIndex) -> StorageError {
+    StorageError::Damaged(format!("entry {index} does not match its checksum"))
+}

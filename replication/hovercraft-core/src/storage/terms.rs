@@ -1,0 +1,115 @@
+//! Terms of consecutive log entries.
+
+use crate::id::{LogIndex, Term};
+
+/// Terms of the entries behind a base, stored as runs of equal terms, which are few however long
+/// the log is.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Terms {
+    /// Index and term of the last compacted entry.
+    base: (LogIndex, Term),
+    /// Index and term of the first entry of each run. All are behind the base.
+    runs: Vec<(LogIndex, Term)>,
+    last: LogIndex,
+}
+
+impl Terms {
+    /// Creates the terms of an empty log that starts after the entry with this index and term.
+    pub fn after(base: (LogIndex, Term)) -> Self {
+        Self { base, runs: Vec::new(), last: base.0 }
+    }
+
+    /// Index and term of the last compacted entry; (0, 0) if nothing was removed.
+    pub fn base(&self) -> (LogIndex, Term) {
+        self.base
+    }
+
+    /// Index of the last entry, or of the base if there is none.
+    #[inline]
+    pub fn last(&self) -> LogIndex {
+        self.last
+    }
+
+    /// Term of the entry at `index`, also for the base.
+    pub fn term_at(&self, index: LogIndex) -> Option<Term> {
+        let run = self.runs.partition_point(|(first, _)| *first <= index).checked_sub(1);
+        (self.base.0..=self.last).contains(&index).then(|| run.map_or(self.base.1, |at| self.runs[at].1))
+    }
+
+    /// Appends entries with these terms at `first`, and removes all entries that were there or
+    /// behind. `first` must be behind the base, and at most one behind the last entry.
+    pub fn put(&mut self, first: LogIndex, terms: impl IntoIterator<Item = Term>) {
+        for (index, term) in (first..).zip(terms) {
+            if index <= self.last {
+                self.runs.truncate(self.runs.partition_point(|(run, _)| *run < index));
+            }
+            if self.runs.last().is_none_or(|(_, last)| *last != term) {
+                self.runs.push((index, term));
+            }
+            self.last = index;
+        }
+    }
+
+    /// Returns whether a compaction up to this entry makes the whole log obsolete, because the log
+    /// does not contain the entry.
+    pub fn is_replaced_by(&self, (index, term): (LogIndex, Term)) -> bool {
+        index > self.base.0 && self.term_at(index) != Some(term)
+    }
+
+    /// Compacts the entries up to this one, or the whole log if it does not contain this entry. An
+    /// index that was already compacted has no effect.
+    pub fn compact(&mut self, (index, term): (LogIndex, Term)) {
+        if index <= self.base.0 {
+            return;
+        }
+        if index == self.last || self.is_replaced_by((index, term)) {
+            *self = Self::after((index, term));
+        } else {
+            self.base = (index, term);
+            // Run of the first remaining entry.
+            let at = self.runs.partition_point(|(first, _)| *first <= index + 1) - 1;
+            self.runs.drain(..at);
+            self.runs[0].0 = index + 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn terms_match_those_of_a_plain_list(
+            steps in prop::collection::vec((any::<bool>(), 0..20u64, prop::collection::vec(0..2u64, 1..5)), 0..30),
+        ) {
+            // The list begins with the term of the base.
+            let (mut terms, mut base, mut list, mut term) = (Terms::default(), 0, vec![0], 1);
+            for (compacts, at, rises) in steps {
+                if compacts {
+                    let known = list.get(at as usize).copied();
+                    let compacted = (base + at, known.filter(|_| at % 5 != 4).unwrap_or(term));
+                    let is_replaced = known != Some(compacted.1);
+                    prop_assert_eq!(terms.is_replaced_by(compacted), is_replaced);
+                    terms.compact(compacted);
+                    list = if is_replaced { vec![compacted.1] } else { list.split_off(at as usize) };
+                    base += at;
+                } else {
+                    list.truncate(1 + at as usize);
+                    let new: Vec<u64> = rises.iter().map(|rise| { term += rise; term }).collect();
+                    terms.put(base + list.len() as u64, new.iter().copied());
+                    list.extend(new);
+                }
+                let mut plain = Terms::after((base, list[0]));
+                plain.put(base + 1, list[1..].iter().copied());
+                prop_assert_eq!(&terms, &plain);
+                for index in 0..=terms.last() + 1 {
+                    let expected = index.checked_sub(base).and_then(|at| list.get(at as usize));
+                    prop_assert_eq!(terms.term_at(index), expected.copied());
+                }
+            }
+        }
+    }
+}

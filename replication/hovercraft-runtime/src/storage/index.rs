@@ -1,0 +1,158 @@
+//! A sparse index of the journal, which its writer shares with its readers.
+//!
+//! It contains only batches that are safe and segments that are in the registers. Its lock is never
+//! held during a system call.
+//!
+//! A point names a batch with records. From there on, the batches of the same segment have the
+//! entries up to the next point, in order and each once. So there is a point at the first records
+//! of a segment and wherever entries are replaced. Further points limit what a reader must skip.
+
+use std::collections::VecDeque;
+use std::ops::{Range, RangeInclusive};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use hovercraft_core::id::LogIndex;
+use hovercraft_core::storage::{Persist, Terms};
+
+use super::record::SegmentHeader;
+
+/// Number of bytes of the journal after which a batch gets a point.
+pub(super) const POINT_EVERY: u64 = 64 << 10;
+
+/// A handle of the index. See the [module](self).
+#[derive(Clone, Debug, Default)]
+pub(super) struct Index(Arc<Mutex<Contents>>);
+
+#[derive(Debug, Default)]
+struct Contents {
+    /// Consecutive segments.
+    segments: VecDeque<Extent>,
+    /// Ordered by log index.
+    points: VecDeque<Point>,
+    /// Index of the last compacted entry, and of the last entry.
+    base: LogIndex,
+    last: LogIndex,
+}
+
+/// A segment, and the offset behind its last safe batch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Extent {
+    pub(super) header: SegmentHeader,
+    pub(super) end: u64,
+}
+
+/// The place of a batch whose first record has the log index `first`.
+#[derive(Clone, Copy, Debug)]
+struct Point {
+    first: LogIndex,
+    segment: u64,
+    at: u64,
+}
+
+/// Entries that follow each other in a segment, in the batches from the offset `at` on.
+#[derive(Debug)]
+pub(super) struct Span {
+    pub(super) entries: RangeInclusive<LogIndex>,
+    pub(super) segment: Extent,
+    pub(super) at: u64,
+}
+
+impl Index {
+    /// Returns at most `count` consecutive spans, of which the first begins with the entry `first`.
+    pub(super) fn spans(&self, first: LogIndex, count: usize) -> Vec<Span> {
+        let mut spans = Vec::with_capacity(count);
+        let contents = self.lock();
+        let Contents { points, base, last, .. } = &*contents;
+        let start = points.partition_point(|point| point.first <= first).checked_sub(1);
+        let Some(start) = start.filter(|_| first > *base) else { return spans };
+        spans.extend((start..points.len()).take(count).map_while(|n| {
+            let until = points.get(n + 1).map_or(*last, |next| (next.first - 1).min(*last));
+            let (entries, segment) = (points[n].first.max(first)..=until, contents.segment(points[n].segment)?);
+            (!entries.is_empty()).then_some(Span { entries, segment, at: points[n].at })
+        }));
+        spans
+    }
+
+    /// Returns segment `number`, unless it is removed.
+    pub(super) fn segment(&self, number: u64) -> Option<Extent> {
+        self.lock().segment(number)
+    }
+
+    /// Returns the first and the last segment.
+    pub(super) fn ends(&self) -> Option<(Extent, Extent)> {
+        let contents = self.lock();
+        contents.segments.front().copied().zip(contents.segments.back().copied())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Contents> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Contents {
+    fn segment(&self, number: u64) -> Option<Extent> {
+        let at = number.checked_sub(self.segments.front()?.header.number)?;
+        self.segments.get(usize::try_from(at).ok()?).copied()
+    }
+}
+
+/// The writer's side of the index.
+#[derive(Debug, Default)]
+pub(super) struct IndexWriter {
+    index: Index,
+    /// Points of the batches that are not safe yet.
+    pending: Vec<Point>,
+    /// Number of the last segment, and the offset of its last point.
+    segment: u64,
+    pointed: Option<u64>,
+    /// Log index behind the last record.
+    next: LogIndex,
+}
+
+impl IndexWriter {
+    pub(super) fn index(&self) -> Index {
+        self.index.clone()
+    }
+
+    /// Adds a segment that is safe up to the offset `end`. Further batches are in this segment.
+    pub(super) fn add_segment(&mut self, header: SegmentHeader, end: u64) {
+        (self.segment, self.pointed) = (header.number, None);
+        self.index.lock().segments.push_back(Extent { header, end });
+    }
+
+    /// Notes a batch at these offsets. Readers find it after the next [`Self::publish`].
+    pub(super) fn add_batch(&mut self, batch: &Persist, offsets: Range<u64>) {
+        if batch.records.is_empty() {
+            return;
+        }
+        if batch.first != self.next || self.pointed.is_none_or(|at| offsets.end - at > POINT_EVERY) {
+            self.pending.push(Point { first: batch.first, segment: self.segment, at: offsets.start });
+            self.pointed = Some(offsets.start);
+        }
+        self.next = batch.first + batch.records.len() as u64;
+    }
+
+    /// States that all batches are safe, and that they end at the offset `end` with this log.
+    pub(super) fn publish(&mut self, end: u64, log: &Terms) {
+        let mut contents = self.index.lock();
+        let Contents { segments, points, base, last } = &mut *contents;
+        for point in self.pending.drain(..) {
+            while points.back().is_some_and(|replaced| replaced.first >= point.first) {
+                points.pop_back();
+            }
+            points.push_back(point);
+        }
+        (*base, *last) = (log.base().0, log.last());
+        while points.get(1).is_some_and(|second| second.first <= *base + 1) {
+            points.pop_front();
+        }
+        if let Some(segment) = segments.back_mut() {
+            segment.end = end;
+        }
+    }
+
+    /// Removes the first `count` segments. Call it before their files change.
+    pub(super) fn remove_segments(&self, count: usize) {
+        self.index.lock().segments.drain(..count);
+    }
+}

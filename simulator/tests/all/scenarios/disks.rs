@@ -1,0 +1,152 @@
+//! The journal as a part of the log (protocol.md §7.4), and damage on the disk of a running node
+//! (§7.5).
+
+use std::time::Duration;
+
+use hovercraft_core::node::Counters;
+use r2p2::client::Kind;
+use simulator::registers::Request;
+use simulator::{Registers, World};
+
+use crate::common::{Cluster, call, config_of, converge, drain};
+
+/// Maximum number of applied entries in memory.
+const KEPT: usize = 40;
+
+/// Three durable nodes that take no snapshot by themselves, and their leader.
+fn durable() -> (Cluster, u16) {
+    let mut config = config_of(1, 3);
+    config.node.durable = true;
+    config.node.limits.retention.entries_max = KEPT;
+    let mut world = World::new(config, Registers::default);
+    let leader = world.elect();
+    (world, leader)
+}
+
+/// Adds 1 to the register 1 so many times, with requests of at least `len` bytes.
+fn add(world: &mut Cluster, times: usize, len: usize) {
+    for _ in 0..times / 20 {
+        for _ in 0..20 {
+            let mut request = Request::Add(1, 1).encode().to_vec();
+            request.resize(len.max(request.len()), 0);
+            world.submit(0, Kind::Write, request);
+        }
+        drain(world, 0, 20);
+    }
+}
+
+fn counters(world: &Cluster, id: u16) -> &Counters {
+    world.node(id).expect("the node runs").counters()
+}
+
+fn take_snapshot(world: &mut Cluster, id: u16) {
+    converge(world);
+    assert!(world.take_snapshot(id));
+    assert!(world.run_until(Duration::from_secs(1), |world| counters(world, id).snapshots_taken > 0));
+}
+
+/// Lets a quorum confirm a hash of everything so far, and stores it.
+fn confirm(world: &mut Cluster) {
+    world.run_for(Duration::from_secs(2));
+    call(world, 0, Request::Add(2, 1));
+    world.run_for(Duration::from_secs(1));
+}
+
+#[test]
+fn a_follower_catches_up_from_the_journal() {
+    // Short bodies travel with their entries, and long ones are fetched.
+    for len in [0, 10_000] {
+        let (mut world, leader) = durable();
+        let away = leader % 3 + 1;
+        add(&mut world, 20, len);
+        world.kill(away);
+        add(&mut world, 400, len);
+        world.start(away);
+        converge(&mut world);
+        assert_eq!(counters(&world, away).snapshots_received, 0, "{len} bytes");
+        assert!(counters(&world, leader).journal_reads > 0);
+        assert_eq!(call(&mut world, 0, Request::Get(1)), 420);
+    }
+}
+
+#[test]
+pub(super) fn a_restart_keeps_no_more_entries_in_memory_than_running() {
+    let (mut world, _) = durable();
+    add(&mut world, 1000, 0);
+    confirm(&mut world);
+    (1..=3).for_each(|id| world.kill(id));
+    for id in 1..=3 {
+        // A replay would free the memory too, so it must not be over at once.
+        world.host_mut(id).settings_mut().service_delay = Duration::from_micros(10);
+        world.start(id);
+        let log = world.node(id).unwrap().consensus().log();
+        assert!(log.last() > 1000 && log.len() <= KEPT, "{} of {} entries are in memory", log.len(), log.last());
+    }
+    world.elect();
+    assert_eq!(call(&mut world, 0, Request::Get(1)), 1000);
+    converge(&mut world);
+}
+
+#[test]
+pub(super) fn a_damaged_snapshot_is_found_and_replaced() {
+    // An idle node takes the same snapshot again, and a busy one a newer one.
+    for later in [0, 20] {
+        let (mut world, leader) = durable();
+        add(&mut world, 100, 0);
+        take_snapshot(&mut world, leader);
+        add(&mut world, later, 0);
+        assert!(world.host_mut(leader).volume_mut().damage_snapshot(0));
+        world.run_for(Duration::from_secs(6));
+        assert!(!world.host(leader).volume().is_damaged());
+        assert_eq!(
+            (counters(&world, leader).snapshots_damaged, world.node(leader).unwrap().snapshots().count()),
+            (1, 1)
+        );
+        world.kill(leader);
+        world.start(leader);
+        converge(&mut world);
+    }
+}
+
+#[test]
+fn a_follower_catches_up_although_the_snapshots_of_all_sources_are_damaged() {
+    let (mut world, leader) = durable();
+    let (away, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    world.kill(away);
+    add(&mut world, 100, 0);
+    for id in [leader, other] {
+        take_snapshot(&mut world, id);
+        assert!(world.host_mut(id).volume_mut().damage_snapshot(0));
+    }
+    world.start(away);
+    converge(&mut world);
+    assert_eq!((world.running().len(), counters(&world, other).snapshots_damaged), (3, 1));
+}
+
+#[test]
+pub(super) fn a_damaged_journal_is_found_and_replaced() {
+    let (mut world, leader) = durable();
+    add(&mut world, 100, 0);
+    assert!(world.host_mut(leader).volume_mut().damage_record(30));
+    world.run_for(Duration::from_secs(11));
+    assert!(!world.host(leader).volume().is_damaged());
+    assert_eq!((counters(&world, leader).journal_damaged, counters(&world, leader).scrub_passes), (1, 2));
+    world.kill(leader);
+    world.start(leader);
+    converge(&mut world);
+}
+
+#[test]
+pub(super) fn a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_journal() {
+    let (mut world, leader) = durable();
+    let away = leader % 3 + 1;
+    add(&mut world, 20, 0);
+    world.kill(away);
+    add(&mut world, 200, 0);
+    let volume = world.host_mut(leader).volume_mut();
+    volume.set_archive_full(true);
+    assert!(volume.damage_record(100));
+    world.start(away);
+    converge(&mut world);
+    assert_eq!((counters(&world, leader).journal_damaged, counters(&world, away).snapshots_installed), (1, 1));
+}
