@@ -132,8 +132,8 @@ impl Log {
         Self { compacted_time, ..self }
     }
 
-    /// Log time at `index`, which must be in memory or just before. The first entry
-    /// of a term has no time of its own.
+    /// Log time at `index`, which must be in memory or just before. The first entry of a term
+    /// has no time of its own.
     ///
     /// Replaced entries must not count. They may be far ahead of the log that has replaced them,
     /// and a leader that continued from there would end all leases at once.
@@ -304,8 +304,8 @@ impl Log {
         self.first() > 1 || !self.precedes_version(applied)
     }
 
-    /// Removes the oldest entries beyond the limits of `retention` from memory, but none after `applied`.
-    /// Returns how many.
+    /// Removes the oldest entries beyond the limits of `retention` from memory, but none after
+    /// `applied`. Returns how many.
     ///
     /// [`Self::find`] forgets requests only here, so its results stay valid until the next call.
     pub fn compact(&mut self, applied: LogIndex, retention: &Retention) -> usize {

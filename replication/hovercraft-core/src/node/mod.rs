@@ -43,8 +43,8 @@
 //!   after their answers have been sent. Hashes of the state are reported to
 //!   [`Node::handle_checkpoint`], and snapshots to [`Node::handle_archive`].
 //! - [`Output::Archive`] is work for an [`Archive`](crate::snapshot::Archive) or for the
-//!   [`Journal`], which may be slow and must not block the network.
-//!   It is reported to [`Node::handle_archive`].
+//!   [`Journal`], which may be slow and must not block the network. It is reported
+//!   to [`Node::handle_archive`].
 //!
 //! # Invariants
 //! - Equal inputs at equal times lead to equal outputs. All randomness comes from the seed in the

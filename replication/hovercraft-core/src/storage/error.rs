@@ -70,7 +70,7 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// What has happened, without the advice for a node that stops.
+    /// The description of the error, without the advice for a node that stops.
     pub fn detail(&self) -> String {
         match self {
             Self::Full(detail) | Self::Io(detail) | Self::Damaged(detail) => detail.clone(),

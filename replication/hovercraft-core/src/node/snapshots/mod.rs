@@ -12,7 +12,7 @@
 //! journal is full too, the node stops ([`crate::storage`]).
 //!
 //! A running node also replaces damaged data by a snapshot, because its memory has the whole state.
-//! A damaged snapshot is offered to nobody, and stays on the disk until its successor is safe.
+//! A damaged snapshot is no longer offered, and stays on the disk until its successor is safe.
 //!
 //! A received snapshot replaces the log, the state of the service, and the remembered sessionless
 //! requests. The archive has it safely before that. So a crash at any moment leaves either the old
