@@ -286,7 +286,7 @@ fn put_zeros(file: &File, mut from: u64, to: u64) -> io::Result<()> {
 pub(super) fn read(
     cursor: &mut Cursor,
     header: &SegmentHeader,
-    take: &mut dyn FnMut(&Persist, Range<u64>) -> Result<(), StorageError>,
+    take: &mut impl FnMut(&Persist, Range<u64>) -> Result<(), StorageError>,
 ) -> Result<u64, StorageError> {
     let (mut next, mut at) = (header.first, cursor.at());
     while let Some(record) = cursor.take(header.salt, |number| number == next)? {
