@@ -639,206 +639,230 @@ impl FromStr for Mutation {
 
 /// Which deliberate mistakes the swarm has to find.
 impl Mutation {
-    /// Whether runs of the swarm find the mutation quickly.
-    ///
-    /// The service of the swarm has no schemas. Some mistakes need a schedule that is very
-    /// unlikely at random, or only cost time. Other tests cover those.
+    /// Whether runs of the swarm find the mutation quickly. Written schedules find the others.
     pub const fn shows_in_swarm(self) -> bool {
-        !matches!(
-            self,
+        self.exemption().is_none()
+    }
+
+    /// The reason why the swarm need not find the mutation; `None` if it must.
+    pub const fn exemption(self) -> Option<&'static str> {
+        Some(match self {
+            Self::JournalKeptInMemory
+            | Self::GapRepeatsAll
+            | Self::TimeoutsIgnoreDistance
+            | Self::RepliesUnpaced
+            | Self::LongBodiesPushed
+            | Self::LongRequestsRepeated
+            | Self::OldBodiesFetched
+            | Self::HintsOfOld
+            | Self::HintsBehindLog
+            | Self::HintsNeverEnd
+            | Self::OverloadHinted
+            | Self::OvertakenReadHinted
+            | Self::GivenUpOrdered
+            | Self::GivenUpHinted
+            | Self::RefusalAnswered
+            | Self::LocateEndless
+            | Self::EveryNodeAcknowledges
+            | Self::ReplaysAnswered
+            | Self::WaitingReadRepeated
+            | Self::DropsTakenForLostMulticast
+            | Self::RepairUnlimited
+            | Self::RoomIgnored
+            | Self::BacklogRepeated
+            | Self::SilentClientsFlooded => {
+                "It only costs memory or traffic, and no checker has a bound that it breaks."
+            }
+            Self::FlowWindowFixed
+            | Self::FlowIgnoresQueue
+            | Self::BodiesStayBehind
+            | Self::FetchesOneAppend
+            | Self::BodiesSearchedOnce
+            | Self::LackingPeerAsked
+            | Self::AbsentBodyAwaited
+            | Self::QueueNeverGrows
+            | Self::QueueGrowsWhenSlow
+            | Self::HelpNeverWidens
+            | Self::LaggingFollowerIgnored
+            | Self::GapsUntold => "It only lowers a rate, and the runs move too little data to miss a deadline.",
+            Self::MarksIgnored
+            | Self::NetworkDelayIgnored
+            | Self::SocketTimeIgnored
+            | Self::CommittedQueueIgnored
+            | Self::TimeoutsPause
+            | Self::BacklogUnlimited
+            | Self::LateRequestsExecuted
+            | Self::FollowersWaitsIgnored => {
+                "It only weakens congestion control, which still meets the bounds that hold for every seed."
+            }
+            Self::TurnsIgnored
+            | Self::NobodyInherits
+            | Self::NoticesOmitted
+            | Self::DeadLeaderBelieved
+            | Self::SilenceTolerated
+            | Self::WaitingRequestsIgnored
+            | Self::StallsRoundedUp
+            | Self::AnyPacketLeads
+            | Self::HeartbeatsQueued
+            | Self::AggregatorWaitedFor
+            | Self::AnswerAtLoggedAddress
+            | Self::RouterBelievesOldProcess => {
+                "It only delays an answer or a failover, until a timeout or a retransmission makes up for it."
+            }
+            Self::OldProcessAccused
+            | Self::FollowersNotExcused
+            | Self::StallsForgotten
+            | Self::OwnStallsIgnored
+            | Self::OnlyHeartbeatsHeard
+            | Self::OnlyAcknowledgementsHeard
+            | Self::DeposedLeaderForgets
+            | Self::BusyTakenForStuck
+            | Self::OverloadTakenForDeafness
+            | Self::HeartbeatCopiesLate
+            | Self::DeafTransfersNeverPause
+            | Self::DeafTransfersUntold
+            | Self::SlowDisksTakenForHang => {
+                "It only causes a needless change of the leader, which the swarm permits during faults."
+            }
+            Self::DeafLeaderStays
+            | Self::StuckLeaderStays
+            | Self::SlowLeaderStays
+            | Self::MulticastTrusted
+            | Self::AggregatorNeedsMulticast
+            | Self::DamagedJournalOffered => {
+                "The cluster only stays slow under a lasting fault, and still answers within the swarm's bounds."
+            }
+            Self::UpdatesWait
+            | Self::SilentSessionDropped
+            | Self::UpdatesNotPassed
+            | Self::RepeatedUpdatesNotPassed
+            | Self::UpdatesWaitForReplier
+            | Self::KeepAliveBacksOff
+            | Self::LostContactUntold => {
+                "It only ends a session or delays a notice to its client, which the swarm permits during faults."
+            }
+            Self::OwnMoveForgotten
+            | Self::MoveUnproved
+            | Self::MovesNotRecorded
+            | Self::StrangersNotAsked
+            | Self::OwnRemovalTaken
+            | Self::LeaderRemovesItself
+            | Self::AggregatorCountsLearners
+            | Self::AggregatorBelowFirst
+            | Self::AggCommitOfAnyTerm
+            | Self::ReadPlaceOfAnyTerm
+            | Self::ReadPlaceOfAnyProcess
+            | Self::CopyIgnored
+            | Self::SilentProgramBelieved
+            | Self::AwaitedNodeLeftBehind => "It needs several faults in an order that runs hardly ever draw.",
+            Self::FollowersUnheard
+            | Self::OldCopyAccepted
+            | Self::StartUncounted
+            | Self::WritersNotCompared
+            | Self::UnintroducedHeard
+            | Self::WelcomeBeforeDisk
+            | Self::IntroducedOnce
+            | Self::ToldMembersUnasked
+            | Self::WelcomeInherited
+            | Self::EarlyCommitUnwelcome
+            | Self::AggregatedUnwelcome
+            | Self::RefusedCannotRefuse
+            | Self::RefusedLeftLost
+            | Self::VotesInherited => {
+                "It needs a process that has lost its promises, in a race that runs hardly ever draw."
+            }
+            Self::ReadyWithoutVote | Self::ReplacedNotAwaited | Self::ChangeWithoutQuorum => {
+                "The swarm's operator does not rely on this report or refusal."
+            }
+            Self::RecoveredTailAnswered
+            | Self::StaleTimeCorrected
+            | Self::TokensIgnoreClock
+            | Self::TokensFollowClockBack
+            | Self::EarlierLeasesForgotten
+            | Self::SessionsOutliveHistory => {
+                "It needs a recovery, a restore or `accept-time`, which the swarm's operator does not use."
+            }
+            Self::ClockJumpsFollowed
+            | Self::RepairedClockRefused
+            | Self::WitnessOfJumpIgnored
+            | Self::TimeOfDayFreezes => {
+                "It needs a time of day that is wrong by more than 30 s, for which the swarm has no check."
+            }
+            Self::LogTimeStops | Self::IdleTimeForgotten => {
+                "It only lets log time fall behind, for which the swarm has no bound."
+            }
+            Self::SessionsOfOthersUsed
+            | Self::ReadersWrite
+            | Self::RevocationIgnored
+            | Self::FirstComeFirstServed
+            | Self::OneClientBelieved
+            | Self::AnyClientOperates
+            | Self::IdempotencyKeysShared => "It needs clients with different keys, which the swarm lacks.",
+            Self::NoncesIgnored | Self::UpdateNumbersIgnored | Self::AggregatorTrusted => {
+                "It needs an attacker who replays or invents this message."
+            }
+            Self::PlainHintIgnored
+            | Self::PlainReadsRemembered
+            | Self::PlainCountedByPort
+            | Self::PlainReadsUncounted
+            | Self::AcknowledgedIdsKept
+            | Self::GatewayKeepsRefusedIds
+            | Self::RouterKeepsReplacedRequests => {
+                "It needs a sessionless client that uses its request ids again, which the swarm lacks."
+            }
+            Self::IntroductionIgnored
+            | Self::RefusedReadForgotten
+            | Self::SessionsNotJudgedAgain
+            | Self::DirectReadTrusted
+            | Self::DirectReadRefused
+            | Self::RefusedReadRepeated => "It needs a client of another service or interface, which the swarm lacks.",
+            Self::AnonymousSessionShown | Self::AbandonedClosed | Self::MessagesCounted => {
+                "It needs a client that is anonymous, abandons its session or takes no messages."
+            }
+            Self::ProbesIgnored => "It needs paths with different MTUs, which the swarm lacks.",
+            Self::NewFieldsKept
+            | Self::UnknownRequestExecuted
+            | Self::UndecodableIsRead
+            | Self::SnapshotOfProgram
+            | Self::MigrationSkipped
+            | Self::SchemasNotCompared => "It needs a service with schemas.",
+            Self::HoldIgnored | Self::StoredVersionsUnchecked | Self::NoSnapshotAtChange | Self::OldVersionReplayed => {
+                "No checker looks at this step of an upgrade."
+            }
+            Self::PanicFreesPartitions
+            | Self::PanicCancelsTimers
+            | Self::UndeclaredPartitionsGiven
+            | Self::AnsweredWriteSkipped
+            | Self::ExecutedSkipped
+            | Self::ChangeSkipped
+            | Self::FailedChangeCounts => "It needs a service that panics.",
             Self::CopiesBegun
-                | Self::JournalKeptInMemory
-                | Self::DamagedJournalOffered
-                | Self::CopiesOvertake
-                | Self::WaitingReadsOvertaken
-                | Self::TimersAcrossOvertaken
-                | Self::TimersAcrossOfJobsLost
-                | Self::CallbacksOvertaken
-                | Self::ExpiryOvertaken
-                | Self::PanicFreesPartitions
-                | Self::PanicCancelsTimers
-                | Self::UndeclaredPartitionsGiven
-                | Self::AnsweredWriteSkipped
-                | Self::FlowWindowFixed
-                | Self::FlowIgnoresQueue
-                | Self::TimeoutsIgnoreDistance
-                | Self::BodiesStayBehind
-                | Self::GapRepeatsAll
-                | Self::FetchesOneAppend
-                | Self::QueueNeverGrows
-                | Self::QueueGrowsWhenSlow
-                | Self::OwnMoveForgotten
-                | Self::MoveUnproved
-                | Self::MulticastTrusted
-                | Self::AggregatorNeedsMulticast
-                | Self::AnswerAtLoggedAddress
-                | Self::ProbesIgnored
-                | Self::MarksIgnored
-                | Self::NetworkDelayIgnored
-                | Self::SocketTimeIgnored
-                | Self::CommittedQueueIgnored
-                | Self::TimeoutsPause
-                | Self::UpdatesWait
-                | Self::SilentSessionDropped
-                | Self::BodiesSearchedOnce
-                | Self::RepliesUnpaced
-                | Self::LackingPeerAsked
-                | Self::AbsentBodyAwaited
-                | Self::LongBodiesPushed
-                | Self::LongRequestsRepeated
-                | Self::GivenUpOrdered
-                | Self::GivenUpHinted
-                | Self::MovesNotRecorded
-                | Self::NewFieldsKept
-                | Self::UnknownRequestExecuted
-                | Self::UndecodableIsRead
-                | Self::SnapshotOfProgram
-                | Self::MigrationSkipped
-                | Self::SilentProgramBelieved
-                | Self::SchemasNotCompared
-                | Self::AwaitedNodeLeftBehind
-                | Self::HoldIgnored
-                | Self::StoredVersionsUnchecked
-                | Self::NoSnapshotAtChange
-                | Self::OldVersionReplayed
-                | Self::FailedChangeCounts
-                | Self::ChangeSkipped
-                | Self::SessionsOfOthersUsed
-                | Self::PlainHintIgnored
-                | Self::IntroductionIgnored
-                | Self::RefusedReadForgotten
-                | Self::SessionsNotJudgedAgain
-                | Self::DirectReadTrusted
-                | Self::DirectReadRefused
-                | Self::RefusedReadRepeated
-                | Self::ReadersWrite
-                | Self::AnonymousSessionShown
-                | Self::AbandonedClosed
-                | Self::GapsUntold
-                | Self::RepairUnlimited
-                | Self::RoomIgnored
-                | Self::BacklogRepeated
-                | Self::SilentClientsFlooded
-                | Self::MessagesCounted
-                | Self::IdempotencyKeysShared
-                | Self::RevocationIgnored
-                | Self::FirstComeFirstServed
-                | Self::OneClientBelieved
-                | Self::AggregatorTrusted
-                | Self::AnyClientOperates
-                | Self::FollowersUnheard
-                | Self::OldCopyAccepted
-                | Self::StartUncounted
-                | Self::WritersNotCompared
-                | Self::UnintroducedHeard
-                | Self::WelcomeBeforeDisk
-                | Self::IntroducedOnce
-                | Self::ToldMembersUnasked
-                | Self::WelcomeInherited
-                | Self::EarlyCommitUnwelcome
-                | Self::AggregatedUnwelcome
-                | Self::RefusedCannotRefuse
-                | Self::RefusedLeftLost
-                | Self::RefusalAnswered
-                | Self::LocateEndless
-                | Self::StrangersNotAsked
-                | Self::HintsOfOld
-                | Self::HintsBehindLog
-                | Self::HintsNeverEnd
-                | Self::OverloadHinted
-                | Self::RepeatedUpdatesNotPassed
-                | Self::UpdatesWaitForReplier
-                | Self::OwnRemovalTaken
-                | Self::ReadyWithoutVote
-                | Self::ReplacedNotAwaited
-                | Self::AggregatorCountsLearners
-                | Self::AggregatorBelowFirst
-                | Self::AggCommitOfAnyTerm
-                | Self::AggregatorWaitedFor
-                | Self::TurnsIgnored
-                | Self::OldProcessAccused
-                | Self::NobodyInherits
-                | Self::FollowersNotExcused
-                | Self::ReadPlaceOfAnyTerm
-                | Self::ReadPlaceOfAnyProcess
-                | Self::ExecutedSkipped
-                | Self::HashesIgnored
-                | Self::RepliesNotCompared
-                | Self::HashesOfAnyVersion
-                | Self::OtherVersionsIgnored
-                | Self::ReplayUnchecked
-                | Self::UnverifiedAnswers
-                | Self::UnverifiedSnapshot
-                | Self::UnverifiedUpgrades
-                | Self::AnyChangeAccepted
-                | Self::AcceptanceForgotten
-                | Self::DisputeEndless
-                | Self::MinorityConvicts
-                | Self::DivergedAnswers
-                | Self::DivergedLeads
-                | Self::DivergedServes
-                | Self::DivergedStays
-                | Self::EveryNodeAcknowledges
-                | Self::CopyIgnored
-                | Self::ReplaysAnswered
-                | Self::NoticesOmitted
-                | Self::VotesInherited
-                | Self::DeadLeaderBelieved
-                | Self::LeaderRemovesItself
-                | Self::SilenceTolerated
-                | Self::WaitingRequestsIgnored
-                | Self::StallsForgotten
-                | Self::OwnStallsIgnored
-                | Self::OnlyHeartbeatsHeard
-                | Self::AnyPacketLeads
-                | Self::HeartbeatsQueued
-                | Self::OnlyAcknowledgementsHeard
-                | Self::BacklogUnlimited
-                | Self::LateRequestsExecuted
-                | Self::WaitingReadRepeated
-                | Self::HelpNeverWidens
-                | Self::LaggingFollowerIgnored
-                | Self::StallsRoundedUp
-                | Self::DeposedLeaderForgets
-                | Self::OldBodiesFetched
-                | Self::BusyTakenForStuck
-                | Self::OverloadTakenForDeafness
-                | Self::HeartbeatCopiesLate
-                | Self::DropsTakenForLostMulticast
-                | Self::KeepAliveBacksOff
-                | Self::RouterBelievesOldProcess
-                | Self::DeafTransfersNeverPause
-                | Self::DeafTransfersUntold
-                | Self::NoncesIgnored
-                | Self::UpdateNumbersIgnored
-                | Self::LostContactUntold
-                | Self::PlainReadsRemembered
-                | Self::OvertakenReadHinted
-                | Self::PlainCountedByPort
-                | Self::PlainReadsUncounted
-                | Self::AcknowledgedIdsKept
-                | Self::GatewayKeepsRefusedIds
-                | Self::RouterKeepsReplacedRequests
-                | Self::DeafLeaderStays
-                | Self::StuckLeaderStays
-                | Self::SlowLeaderStays
-                | Self::SlowDisksTakenForHang
-                | Self::FollowersWaitsIgnored
-                | Self::ChangeWithoutQuorum
-                | Self::LogTimeStops
-                | Self::IdleTimeForgotten
-                | Self::ClockJumpsFollowed
-                | Self::RepairedClockRefused
-                | Self::WitnessOfJumpIgnored
-                | Self::StaleTimeCorrected
-                | Self::RecoveredTailAnswered
-                | Self::TimeOfDayFreezes
-                | Self::TokensIgnoreClock
-                | Self::TokensFollowClockBack
-                | Self::EarlierLeasesForgotten
-                | Self::SessionsOutliveHistory
-                | Self::UpdatesNotPassed
-        )
+            | Self::CopiesOvertake
+            | Self::WaitingReadsOvertaken
+            | Self::TimersAcrossOvertaken
+            | Self::TimersAcrossOfJobsLost
+            | Self::CallbacksOvertaken
+            | Self::ExpiryOvertaken => {
+                "It needs requests that overtake each other in a way that the swarm's service does not show."
+            }
+            Self::HashesIgnored
+            | Self::RepliesNotCompared
+            | Self::HashesOfAnyVersion
+            | Self::OtherVersionsIgnored
+            | Self::MinorityConvicts
+            | Self::DivergedAnswers
+            | Self::DivergedLeads
+            | Self::DivergedServes
+            | Self::DivergedStays
+            | Self::DisputeEndless => "It needs a replica whose state diverges.",
+            Self::ReplayUnchecked
+            | Self::UnverifiedAnswers
+            | Self::UnverifiedSnapshot
+            | Self::UnverifiedUpgrades
+            | Self::AnyChangeAccepted
+            | Self::AcceptanceForgotten => "It needs a restart with a program that executes the old log differently.",
+            _ => return None,
+        })
     }
 }
 
