@@ -10,6 +10,7 @@ use hovercraft_runtime::client::{BackupError, Copied};
 use hovercraft_runtime::storage::Safety;
 use hovercraft_runtime::storage::archive::FileArchive;
 use hovercraft_runtime::storage::backups::{Backup, latest};
+use hovercraft_runtime::storage::files;
 use r2p2_udp::wall_time;
 use serde_json::json;
 
@@ -41,7 +42,7 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let mut archive = FileArchive::open(&args.directory, Safety::Synced).map_err(Failure::new)?;
+    let mut archive = FileArchive::open(&files(), &args.directory, Safety::Synced).map_err(Failure::new)?;
     let earlier = archive.list();
     let shows = std::io::stderr().is_terminal();
     let mut shown = 0;
@@ -65,10 +66,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let is_new = earlier.iter().all(|other| other.id != info.id);
     let path = archive.path_of(&info);
-    let backup = Backup::list(&path).map_err(Failure::new)?.pop();
+    let backup = Backup::list(&files(), &path).map_err(Failure::new)?.pop();
     let mut backup = backup.ok_or_else(|| Failure::new(format!("{} has disappeared", path.display())))?;
     if is_new {
-        backup.write_label(&status.service, wall_time()).map_err(Failure::new)?;
+        backup.write_label(&files(), &status.service, wall_time()).map_err(Failure::new)?;
     }
     if let Some(keys) = contact.config.key_source().load().map_err(Failure::new)? {
         if !keys.can_sign_backups() {
@@ -80,7 +81,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             keys.sign_backup(&args.directory, &info).map_err(Failure::new)?;
         }
     }
-    match Backup::list(&args.directory) {
+    match Backup::list(&files(), &args.directory) {
         Ok(all) if latest(&all).len() > 1 => tell(
             "note: the directory also has backups of another cluster or history, so `cluster restore` will ask which \
              one you mean",

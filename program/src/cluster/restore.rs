@@ -9,6 +9,7 @@ use hovercraft_runtime::keys::KeySource;
 use hovercraft_runtime::node::{self, RestoreNodeError, StoredState};
 use hovercraft_runtime::storage::archive::FileArchive;
 use hovercraft_runtime::storage::backups::{Backup, latest};
+use hovercraft_runtime::storage::files;
 use serde_json::json;
 
 use super::contact::parse_node;
@@ -74,7 +75,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if let Some(keys) = source.load().map_err(Failure::new)?.filter(|_| !args.trust) {
         keys.verify_backup(&args.backup).map_err(Failure::new)?;
     }
-    let all = Backup::list(&args.backup).map_err(Failure::new)?;
+    let all = Backup::list(&files(), &args.backup).map_err(Failure::new)?;
     let backup = choose(&all, args.latest)?;
     let nodes: Vec<NodeId> = match args.id {
         Some(id) => vec![id],
@@ -85,7 +86,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     for node in &nodes {
         node::check_restore(&config, *node).map_err(of_node(*node))?;
     }
-    let open = || FileArchive::inspect(&backup.path).map_err(Failure::new);
+    let open = || FileArchive::inspect(&files(), &backup.path).map_err(Failure::new);
     let mut service = backup.label.as_ref().map(|label| label.service.as_str());
     if !args.unchecked {
         service = Some(load(args.app.as_deref().or(service), &config, *first, open()?)?);

@@ -15,7 +15,7 @@ use hovercraft_core::config::NodeConfig;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::storage::{HardState, Persist, Storage, StoredRecord};
 use hovercraft_core::{Addresses, Class, GroupId, Incarnation, MemberId, Membership, Node, NodeId};
-use hovercraft_runtime::storage::{DiskStorage, Safety};
+use hovercraft_runtime::storage::{DiskStorage, Safety, store_config};
 use r2p2::{Digest, Instant};
 use r2p2_udp::Clock;
 
@@ -49,7 +49,8 @@ fn measure(directory: &Path, body: usize) {
     let began = clock.now();
     let on_disk = read_raw(directory);
     let read = clock.now();
-    let store = DiskStorage::open(directory, GroupId(1), member.node(), Safety::Synced).expect("the store is readable");
+    let store = DiskStorage::open(directory, GroupId(1), member.node(), &store_config(Safety::Synced))
+        .expect("the store is readable");
     let mut store = store.expect("the store exists");
     let stored = store.load().expect("the store is undamaged");
     assert_eq!(stored.log.last(), entries);
@@ -72,8 +73,8 @@ fn measure(directory: &Path, body: usize) {
 
 /// Fills a store and returns the number of entries in it.
 fn write(directory: &Path, member: MemberId, membership: &Membership, body: usize) -> u64 {
-    let mut store =
-        DiskStorage::create(directory, GroupId(1), member, membership, Safety::Synced).expect("the directory is empty");
+    let mut store = DiskStorage::create(directory, GroupId(1), member, membership, &store_config(Safety::Synced))
+        .expect("the directory is empty");
     store.load().expect("a new store can be loaded");
     let request = RequestHead {
         client: "127.0.0.1:9".parse().expect("the address is valid"),

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::storage::{Persist, Storage, StoredRecord};
 use hovercraft_core::{Addresses, GroupId, Incarnation, MemberId, Membership, NodeId};
-use hovercraft_runtime::storage::{DiskStorage, Safety};
+use hovercraft_runtime::storage::{DiskStorage, Safety, store_config};
 use r2p2_udp::Clock;
 
 /// Length of each request in bytes.
@@ -37,7 +37,7 @@ fn measure(directory: &Path, entries: u64) {
     let address = "127.0.0.1:1".parse().expect("the address is valid");
     let membership =
         Membership::of_voters([(member, Addresses { peers: address, requests: address, group_requests: None })]);
-    let mut store = DiskStorage::create(directory, GroupId(1), member, &membership, Safety::Synced)
+    let mut store = DiskStorage::create(directory, GroupId(1), member, &membership, &store_config(Safety::Synced))
         .expect("the directory is empty");
     store.load().expect("a new store can be loaded");
     let mut bare = File::create(directory.join("bare")).expect("the directory is writable");

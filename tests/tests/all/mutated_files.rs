@@ -15,7 +15,7 @@ use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::Keys;
 use hovercraft_runtime::node::restore;
 use hovercraft_runtime::storage::archive::FileArchive;
-use hovercraft_runtime::storage::{DiskStorage, Safety};
+use hovercraft_runtime::storage::{DiskStorage, Safety, files, store_config};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::fuzz::{mutate, with_seeds};
@@ -73,7 +73,7 @@ fn journal(rng: &mut SmallRng, config: &ClusterConfig, to: &Path) -> bool {
     let checksum = crc32fast::hash(&[&record[..8], &record[12..]].concat());
     record[8..12].copy_from_slice(&checksum.to_be_bytes());
     fs::write(path, bytes).unwrap();
-    let store = DiskStorage::open(to, GroupId(config.group), N1, Safety::Written).ok().flatten();
+    let store = DiskStorage::open(to, GroupId(config.group), N1, &store_config(Safety::Written)).ok().flatten();
     store.is_some_and(|mut store| store.load().is_ok()) && differs
 }
 
@@ -107,7 +107,7 @@ fn trusted_backup(rng: &mut SmallRng, config: &ClusterConfig, backup: &Path, to:
 }
 
 fn is_restored(config: &ClusterConfig, (position, meta, state): Contents, to: &Path) -> bool {
-    let open = || FileArchive::open(&to.join("trusted"), Safety::Written);
+    let open = || FileArchive::open(&files(), &to.join("trusted"), Safety::Written);
     open().unwrap().put(position.0, position.1, &meta, Box::new(state)).unwrap();
     let config = ClusterConfig { data_dir: Some(to.join("restored")), ..config.clone() };
     open().is_ok_and(|mut archive| restore(&config, N1, &mut archive).is_ok())
@@ -117,7 +117,7 @@ fn is_restored(config: &ClusterConfig, (position, meta, state): Contents, to: &P
 type Contents = ((u64, u64), Vec<u8>, Vec<u8>);
 
 fn contents(backup: &Path) -> Option<Contents> {
-    let mut archive = FileArchive::open(backup, Safety::Written).ok()?;
+    let mut archive = FileArchive::open(&files(), backup, Safety::Written).ok()?;
     let (mut opened, mut state) = (archive.open(archive.list().last()?.id).ok()??, Vec::new());
     opened.state.read_to_end(&mut state).ok()?;
     Some(((opened.info.index, opened.info.term), opened.meta.to_vec(), state))

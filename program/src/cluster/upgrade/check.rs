@@ -9,6 +9,7 @@ use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::node::StoredState;
 use hovercraft_runtime::storage::archive::FileArchive;
 use hovercraft_runtime::storage::backups::Backup;
+use hovercraft_runtime::storage::files;
 use serde_json::json;
 
 use crate::any_app::AnyApp;
@@ -92,8 +93,8 @@ fn of_backup(path: &Path, config: Option<&Path>) -> Result<(ClusterConfig, Store
         return Err(Failure::usage(format!("there is no directory {}", path.display())));
     }
     let config = config.map(ClusterConfig::load).transpose().map_err(Failure::usage)?.unwrap_or_default();
-    let all = Backup::list(path).map_err(Failure::new)?;
-    let archive = FileArchive::inspect(&restore::choose(&all, true)?.path).map_err(Failure::new)?;
+    let all = Backup::list(&files(), path).map_err(Failure::new)?;
+    let archive = FileArchive::inspect(&files(), &restore::choose(&all, true)?.path).map_err(Failure::new)?;
     Ok((config, StoredState::of_backup(archive).map_err(Failure::new)?))
 }
 

@@ -23,20 +23,18 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{Ordering, compiler_fence};
 use std::time::Duration;
 
+use hovercraft_storage::file_system::{PAGE, WINDOW_BYTES, Window};
 use memmap2::{Advice, MmapMut, MmapOptions};
 use r2p2::Instant;
+use r2p2_udp::Clock;
 
-/// Length of a window in bytes.
-pub(super) const WINDOW_BYTES: u64 = 256 << 10;
 /// Time for which a window may be written.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
-/// Size of a memory page in bytes. Everything written to a segment ends at a page boundary.
-pub(super) const PAGE: u64 = 4096;
-
 /// A mapped part of a file. See the [module](self).
 #[derive(Debug)]
-pub(super) struct Window {
+pub(super) struct MappedWindow {
+    clock: Clock,
     map: MmapMut,
     /// Offset of the window in the file.
     from: u64,
@@ -44,10 +42,10 @@ pub(super) struct Window {
     until: Instant,
 }
 
-impl Window {
+impl MappedWindow {
     /// Opens a window at `end`, behind which the file has nothing of value. Extends the file to the
     /// end of the window.
-    pub(super) fn open(file: &File, end: u64, now: Instant) -> io::Result<Self> {
+    pub(super) fn open(file: &File, end: u64) -> io::Result<Self> {
         if !overwrites_in_place(file)? {
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -61,20 +59,20 @@ impl Window {
         // do so through system calls.
         let map = unsafe { MmapOptions::new().offset(from).len(WINDOW_BYTES as usize).map_mut(file)? };
         map.advise(Advice::PopulateWrite)?;
-        Ok(Self { map, from, until: now + FRESH_FOR })
+        let clock = Clock::new();
+        Ok(Self { until: clock.now() + FRESH_FOR, clock, map, from })
     }
+}
 
-    /// Number of bytes from offset `at` to the end of the window.
-    pub(super) fn room_from(&self, at: u64) -> u64 {
+impl Window for MappedWindow {
+    fn room_from(&self, at: u64) -> u64 {
         (self.from + WINDOW_BYTES).saturating_sub(at)
     }
 
-    /// Writes a record at offset `at`, followed by a safety marker. Returns false if there is not
-    /// enough room or the window has expired.
-    pub(super) fn write(&mut self, now: Instant, at: u64, record: &[u8], marker: &[u8]) -> bool {
+    fn write(&mut self, at: u64, record: &[u8], marker: &[u8]) -> bool {
         let at = (at - self.from) as usize;
         match self.map.get_mut(at..at + record.len() + marker.len()) {
-            Some(place) if now < self.until => {
+            Some(place) if self.clock.now() < self.until => {
                 let (for_record, for_marker) = place.split_at_mut(record.len());
                 for_record.copy_from_slice(record);
                 // If the process is killed at any point, the marker must be there only if the whole

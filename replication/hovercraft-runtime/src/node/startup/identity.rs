@@ -35,7 +35,7 @@ use crate::client::{Operator, OperatorError};
 use crate::config::{ClusterConfig, Durability, NodeEntry};
 use crate::network::host;
 use crate::node::error::{JoinGroupError, StartError};
-use crate::storage::{DiskStorage, Safety};
+use crate::storage::{DiskStorage, Safety, store_config};
 use crate::system::entropy;
 use r2p2_seal::Secret;
 use r2p2_udp::Clock;
@@ -108,7 +108,8 @@ pub(crate) fn determine(
             let (replaced, old_copy) = replace_old_copy(config, entry, versions, &path, safety)?;
             let opened = match replaced {
                 Some(replaced) => Some(replaced),
-                None => DiskStorage::open(&path, group, node, safety)?.map(|storage| (storage, ClusterId::UNKNOWN)),
+                None => DiskStorage::open(&path, group, node, &store_config(safety))?
+                    .map(|storage| (storage, ClusterId::UNKNOWN)),
             };
             let (storage, cluster) = match opened {
                 Some(opened) => opened,
@@ -117,7 +118,7 @@ pub(crate) fn determine(
                         false => initial_member(config, entry, versions)?,
                         true => join(config, entry, versions)?,
                     };
-                    (DiskStorage::create(&path, group, member, &membership, safety)?, cluster)
+                    (DiskStorage::create(&path, group, member, &membership, &store_config(safety))?, cluster)
                 }
             };
             let identity = storage.identity();
@@ -250,7 +251,7 @@ fn replace_old_copy(
 ) -> Result<(Option<ClusterStore>, Option<OldCopy>), StartError> {
     let (group, node) = (GroupId(config.group), entry.node());
     let Some((last, proof)) = old_copy::read(path)? else { return Ok((None, None)) };
-    match DiskStorage::open(path, group, node, safety) {
+    match DiskStorage::open(path, group, node, &store_config(safety)) {
         Err(error @ StorageError::InUse(_)) => return Err(error.into()),
         // The process that has replaced the copy has died before it could remove the mark.
         Ok(Some(storage)) if storage.identity().member.incarnation() > last => {
@@ -279,7 +280,7 @@ fn replace_old_copy(
     };
     let aside = old_copy::set_aside(path, last, safety)?;
     tracing::warn!(%node, "the old copy of the node's data is in {}; nothing uses it any more", aside.display());
-    let storage = DiskStorage::create(path, group, member, &membership, safety)?;
+    let storage = DiskStorage::create(path, group, member, &membership, &store_config(safety))?;
     old_copy::remove(path).map_err(|error| io_error(&error))?;
     Ok((Some((storage, cluster)), None))
 }

@@ -52,7 +52,8 @@ pub(super) fn load(
     journal: Option<&mut DiskStorage>,
 ) -> Result<Data, StartError> {
     let Some(journal) = journal else { return Ok((Stored::default(), Box::new(MemoryArchive::new()), None)) };
-    let mut archive = FileArchive::open(&config.node_dir(node)?.join(restore::SNAPSHOTS), journal.safety())?;
+    let mut archive =
+        FileArchive::open(journal.files(), &config.node_dir(node)?.join(restore::SNAPSHOTS), journal.safety())?;
     let stored = with_snapshot(journal.load()?, &mut archive)?;
     let snapshot = stored.snapshot.as_ref().map_or(0, |(info, _)| info.index);
     tracing::info!(%node, entries = stored.log.last() - stored.log.base().0, snapshot, "loaded the stored log");

@@ -24,7 +24,7 @@ use crate::metrics::MetricsListener;
 use crate::node::StartError;
 use crate::node::process::{guards, open_sockets};
 use crate::storage::archive::FileArchive;
-use crate::storage::{DiskStorage, data_in};
+use crate::storage::{DiskStorage, data_in, files};
 use crate::trusted;
 
 /// A new copy of a service, which only tries to load a state.
@@ -69,10 +69,11 @@ impl StoredState {
     /// Reads the data of a durable node, and changes no file.
     pub(super) fn of_node(config: &ClusterConfig, node: NodeId) -> Result<Self, StartError> {
         let path = config.node_dir(node)?;
-        let Some((identity, stored, mut journal)) = DiskStorage::inspect(&path, GroupId(config.group), node)? else {
+        let Some((identity, stored, mut journal)) = DiskStorage::inspect(&files(), &path, GroupId(config.group), node)?
+        else {
             return Ok(Self::default());
         };
-        let mut snapshots = FileArchive::inspect(&path.join(SNAPSHOTS))?;
+        let mut snapshots = FileArchive::inspect(&files(), &path.join(SNAPSHOTS))?;
         let stored = with_snapshot(stored, &mut snapshots)?;
         let membership = identity.membership.unwrap_or_else(|| config.first_membership());
         let node_config = config.node_config(identity.member, identity.boot_id, membership);

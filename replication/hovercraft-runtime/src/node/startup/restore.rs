@@ -1,20 +1,16 @@
 //! Creation of a node's data from a backup, before the node is started for the first time.
 
-use std::io::{self, Write};
-
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::for_new_group;
-use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{Archive, Opened, SnapshotInfo};
-use hovercraft_core::storage::{HardState, Persist, Storage, StorageError};
+use hovercraft_core::storage::StorageError;
 use network_roles::message::NUMBER_MAX;
 
 use crate::config::{ClusterConfig, ConfigError, Durability};
 use crate::storage::archive::FileArchive;
-use crate::storage::{DiskStorage, Safety};
+use crate::storage::{DiskStorage, Safety, files, store_config};
 
-/// Subdirectory of a node's snapshots in its data directory.
-pub(super) const SNAPSHOTS: &str = "snapshots";
+pub(super) use hovercraft_storage::directory::SNAPSHOTS;
 
 /// Reason why a node's data cannot be restored from a backup.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +43,7 @@ pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), Restore
     config.validate()?;
     config.entry(node).filter(|entry| !entry.join).ok_or_else(|| config.no_such_node(node))?;
     let path = config.node_dir(node)?;
-    if path.join(SNAPSHOTS).exists() || DiskStorage::inspect(&path, GroupId(config.group), node)?.is_some() {
+    if path.join(SNAPSHOTS).exists() || DiskStorage::inspect(&files(), &path, GroupId(config.group), node)?.is_some() {
         return Err(RestoreNodeError::HasData(node));
     }
     Ok(())
@@ -85,29 +81,12 @@ pub fn restore(
     let (meta, membership, known_in) =
         for_new_group(&meta, &|old| old.for_new_group(nodes())).ok_or(RestoreNodeError::Version)?;
     let (member, _) = membership.of_node(node).ok_or_else(|| config.no_such_node(node))?;
-
-    // Write the snapshot first. If the process dies in between, a node refuses a directory without
-    // a journal. A journal without a snapshot would start from an empty state instead.
-    let mut archive = FileArchive::open(&path.join(SNAPSHOTS), safety)?;
-    let restored = archive.put(info.index, info.term, &meta, Box::new(CopiedState(state)))?;
-    let mut storage = DiskStorage::create(&path, group, member, &membership, safety)?;
-    storage.load()?;
-    storage.write(&Persist {
-        number: 1,
-        hard_state: Some(HardState { term: known_in.max(info.term), vote: None }),
-        compacted: Some((info.index, info.term)),
-        first: info.index + 1,
-        ..Persist::default()
-    })?;
-    storage.sync()?;
-    Ok(restored)
-}
-
-/// A snapshot's state, copied without change.
-struct CopiedState(Box<dyn io::Read + Send>);
-
-impl SnapshotView for CopiedState {
-    fn write(mut self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
-        io::copy(&mut self.0, to).map(|_| ())
-    }
+    let (snapshot, term) = (Opened { info, meta, state }, known_in.max(info.term));
+    Ok(hovercraft_storage::restore::restore(
+        &path,
+        (group, member, &membership),
+        term,
+        snapshot,
+        &store_config(safety),
+    )?)
 }

@@ -1,0 +1,160 @@
+//! [`FileSystem`] and its files, by system calls.
+
+use std::fmt::Debug;
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+
+use hovercraft_core::storage::{StorageError, io_error};
+use hovercraft_storage::file_system::{Access, Background, Database, File, FileSystem, Kind, PAGE, Window};
+use r2p2_udp::Clock;
+
+use super::database::Sled;
+use super::window::{MappedWindow, Pace};
+use crate::trusted::{self, Untrusted};
+
+/// The file system of this machine.
+#[derive(Debug)]
+pub(super) struct OsFileSystem;
+
+impl FileSystem for OsFileSystem {
+    fn kind(&self, path: &Path) -> Option<Kind> {
+        fs::metadata(path).ok().map(|found| if found.is_dir() { Kind::Directory } else { Kind::File })
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
+        fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    }
+
+    fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn File>> {
+        let mut options = OpenOptions::new();
+        match access {
+            Access::Read => options.read(true),
+            Access::Write => options.read(true).write(true).create(true).truncate(false),
+            Access::Replace => options.read(true).write(true).create(true).truncate(true).mode(0o600),
+        };
+        Ok(Box::new(OsFile { file: options.open(path)?, pace: None }))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        fs::remove_file(path)
+    }
+
+    fn create_directory(&self, path: &Path) -> Result<(), StorageError> {
+        trusted::create_directory(path).map_err(path_error)
+    }
+
+    /// Some network and user-space file systems cannot sync directories (`EINVAL`). They make such
+    /// changes safe by themselves or not at all.
+    fn sync_directory(&self, path: &Path) -> Result<(), StorageError> {
+        match fs::File::open(path).and_then(|directory| directory.sync_all()) {
+            Err(error) if error.raw_os_error() != Some(libc::EINVAL) => Err(io_error(&error)),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_trusted(&self, path: &Path) -> Result<(), StorageError> {
+        trusted::check_tree(path).map_err(path_error)
+    }
+
+    /// The lock is on the directory itself, so there is no lock file that could remain.
+    fn lock(&self, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
+        let directory = fs::File::open(path).map_err(|error| io_error(&error))?;
+        // SAFETY: the descriptor is open.
+        if unsafe { libc::flock(directory.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {
+            Ok(Box::new(directory))
+        } else {
+            Err(StorageError::InUse(path.to_owned()))
+        }
+    }
+
+    fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
+        Ok(Arc::new(Sled::open(directory)?))
+    }
+
+    fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
+        Ok(Arc::new(Sled::copy(directory)?))
+    }
+
+    fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>> {
+        Ok(Box::new(Thread(thread::Builder::new().name("journal".to_owned()).spawn(job)?)))
+    }
+}
+
+fn path_error(error: io::Error) -> StorageError {
+    error.downcast::<Untrusted>().map_or_else(|error| io_error(&error), |why| StorageError::Untrusted(why.to_string()))
+}
+
+#[derive(Debug)]
+struct OsFile {
+    file: fs::File,
+    /// The speed at which the file is written, once a window has been considered.
+    pace: Option<(Clock, Pace)>,
+}
+
+impl File for OsFile {
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.file.metadata()?.len())
+    }
+
+    fn read_exact_at(&self, to: &mut [u8], at: u64) -> io::Result<()> {
+        self.file.read_exact_at(to, at)
+    }
+
+    fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.file.write_all_at(bytes, at)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.file.sync_data()
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+
+    /// If the system refuses, the next read sees its copy.
+    fn bypass_cache(&self, offsets: Range<u64>) {
+        let (from, to) = (offsets.start - offsets.start % PAGE, offsets.end - offsets.end % PAGE);
+        let (Ok(from), Ok(len @ 1..)) = (from.try_into(), libc::off_t::try_from(to.saturating_sub(from))) else {
+            return;
+        };
+        // Pages that the system reads ahead would be dropped and read again by the next step.
+        for advice in [libc::POSIX_FADV_RANDOM, libc::POSIX_FADV_DONTNEED] {
+            // SAFETY: the descriptor is open, and the call accesses no memory.
+            unsafe { libc::posix_fadvise(self.file.as_raw_fd(), from, len, advice) };
+        }
+    }
+
+    fn is_window_worthwhile(&mut self, end: u64) -> bool {
+        let (clock, pace) = self.pace.get_or_insert_with(|| (Clock::new(), Pace::default()));
+        pace.is_fast(clock.now(), end)
+    }
+
+    fn open_window(&self, end: u64) -> io::Result<Box<dyn Window>> {
+        Ok(Box::new(MappedWindow::open(&self.file, end)?))
+    }
+}
+
+#[derive(Debug)]
+struct Thread(JoinHandle<()>);
+
+impl Background for Thread {
+    fn is_finished(&self) -> bool {
+        self.0.is_finished()
+    }
+
+    fn wait(self: Box<Self>) {
+        // After a panic the job has no result, which the store reports.
+        _ = self.0.join();
+    }
+}

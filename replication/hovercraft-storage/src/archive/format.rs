@@ -1,0 +1,118 @@
+//! Format of a snapshot file. All numbers are big-endian.
+//!
+//! | bytes | contents |
+//! |---|---|
+//! | 8, 2, 2, 4 | `hcraftsn`, version, 0, [`CHUNK_LEN`] |
+//! | 8, 8 | index, term |
+//! | 8 | checksum of the header |
+//! | [`CHUNK_LEN`] and 8 each | chunks with their checksums; the last chunk may be shorter |
+//! | 32, 8 | name ([`SnapshotInfo::emit`]) and its checksum |
+//!
+//! The position of a chunk follows from its number, so received chunks are written in place in any
+//! order.
+
+use std::io;
+use std::path::Path;
+
+use bytes::{BufMut, Bytes};
+use hovercraft_core::id::{LogIndex, Term};
+use hovercraft_core::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo};
+use hovercraft_core::storage::{StorageError, io_error};
+
+use crate::codec::checksum;
+use crate::file_system::{Access, File, Files};
+
+const MAGIC: &[u8; 8] = b"hcraftsn";
+/// Version of the format that this program writes.
+pub(super) const VERSION: u16 = 1;
+
+pub(super) const HEADER_LEN: usize = 40;
+const TRAILER_LEN: usize = SnapshotInfo::LEN + 8;
+/// Length of a full chunk with its checksum.
+pub(super) const SLOT_LEN: u64 = CHUNK_LEN as u64 + 8;
+
+/// End of the name of a snapshot file.
+pub const SUFFIX: &str = ".snapshot";
+
+/// Name of the file of a snapshot.
+pub fn file_name(info: &SnapshotInfo) -> String {
+    format!("{:020}-{:016x}{SUFFIX}", info.index, info.id)
+}
+
+pub(super) fn header(index: LogIndex, term: Term) -> Vec<u8> {
+    let mut to = Vec::with_capacity(HEADER_LEN);
+    to.put_slice(MAGIC);
+    to.put_u16(VERSION);
+    to.put_u16(0);
+    to.put_u32(CHUNK_LEN as u32);
+    to.put_u64(index);
+    to.put_u64(term);
+    let sum = checksum(&to);
+    to.put_u64(sum);
+    debug_assert_eq!(to.len(), HEADER_LEN);
+    to
+}
+
+pub(super) fn trailer(info: &SnapshotInfo) -> [u8; TRAILER_LEN] {
+    let mut bytes = [0; TRAILER_LEN];
+    let name = info.emit();
+    bytes[..SnapshotInfo::LEN].copy_from_slice(&name);
+    bytes[SnapshotInfo::LEN..].copy_from_slice(&checksum(&name).to_be_bytes());
+    bytes
+}
+
+/// Identifies the snapshot in a file by its header, trailer and length. Does not check the chunks.
+pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, StorageError> {
+    let damaged = |what: &str| StorageError::Damaged(format!("the snapshot {} {what}", path.display()));
+    let file = files.open(path, Access::Read).map_err(|error| io_error(&error))?;
+    let len = file.size().map_err(|error| io_error(&error))?;
+    if len < (HEADER_LEN + TRAILER_LEN) as u64 {
+        return Err(damaged("is too short"));
+    }
+    let mut head = [0; HEADER_LEN];
+    file.read_exact_at(&mut head, 0).map_err(|error| io_error(&error))?;
+    let u64_at = |bytes: &[u8], at: usize| bytes[at..at + 8].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
+    if !head.starts_with(MAGIC) || u64_at(&head, HEADER_LEN - 8) != checksum(&head[..HEADER_LEN - 8]) {
+        return Err(damaged("has an invalid header"));
+    }
+    let version = u16::from_be_bytes([head[8], head[9]]);
+    if version != VERSION {
+        return Err(StorageError::Version { found: version, known: VERSION });
+    }
+    let mut tail = [0; TRAILER_LEN];
+    file.read_exact_at(&mut tail, len - TRAILER_LEN as u64).map_err(|error| io_error(&error))?;
+    let (name, rest) = tail.split_first_chunk::<{ SnapshotInfo::LEN }>().ok_or_else(|| damaged("is too short"))?;
+    if u64_at(rest, 0) != checksum(name) {
+        return Err(damaged("has an invalid trailer"));
+    }
+    let info = SnapshotInfo::parse(name);
+    if header(info.index, info.term) != head {
+        return Err(damaged("has a header and a trailer of different snapshots"));
+    }
+    let expected = info.len.checked_add(8 * info.chunks()).and_then(|len| len.checked_add(TRAILER_LEN as u64));
+    if expected.and_then(|expected| expected.checked_add(HEADER_LEN as u64)) != Some(len) {
+        return Err(damaged("does not have the length that its trailer states"));
+    }
+    Ok(info)
+}
+
+/// Reads a chunk and its checksum, without comparing them.
+pub(super) fn read_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> io::Result<Chunk> {
+    let len = info.chunk_len(number);
+    let mut bytes = vec![0; len + 8];
+    file.read_exact_at(&mut bytes, HEADER_LEN as u64 + number * SLOT_LEN)?;
+    let checksum = bytes[len..].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
+    bytes.truncate(len);
+    Ok(Chunk { number, checksum, bytes: Bytes::from(bytes) })
+}
+
+/// Converts an error from reading a snapshot. Missing or invalid data means that the file is
+/// damaged.
+pub(super) fn read_error(info: &SnapshotInfo, error: &io::Error) -> StorageError {
+    match error.kind() {
+        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
+            StorageError::Damaged(format!("the snapshot {}: {error}", file_name(info)))
+        }
+        _ => io_error(error),
+    }
+}

@@ -1,0 +1,215 @@
+use hovercraft_core::snapshot::{ArchiveEvent, ArchiveWork, CHUNK_LEN, MemoryArchive, carry_out};
+use hovercraft_core::storage::MemoryJournal;
+
+use super::super::format::VERSION;
+use super::super::*;
+use super::{TestArchive, content, state};
+use crate::codec::checksum;
+use crate::simulated::{Loss, Trap};
+
+/// Reads all snapshots in a directory: their indexes and contents.
+fn read_all(directory: &TestArchive) -> Result<Vec<(LogIndex, Vec<u8>)>, StorageError> {
+    let mut archive = directory.try_open()?;
+    archive.list().iter().map(|info| Ok((info.index, content(&mut archive, info.id)?.1))).collect()
+}
+
+#[test]
+fn every_flipped_bit_is_detected() {
+    let directory = TestArchive::new();
+    // The state has two chunks, and the second one is shorter.
+    let info = directory.open().put(7, 3, b"meta", Box::new(state(CHUNK_LEN + 20))).unwrap();
+    let file = directory.file(&info);
+    let good = file.read();
+    // Flips bits everywhere except in most of the first chunk, where every 61st byte is enough.
+    let first = HEADER_LEN + 9..HEADER_LEN + CHUNK_LEN;
+    for at in (0..good.len()).filter(|at| !first.contains(at) || at % 61 == 0) {
+        let mut bytes = good.clone();
+        bytes[at] ^= 1 << (at % 8);
+        file.write(&bytes);
+        let found = read_all(&directory);
+        assert!(matches!(found, Err(StorageError::Damaged(_))), "byte {at}: {found:?}");
+    }
+    for len in [0, HEADER_LEN, good.len() / 2, good.len() - 1] {
+        file.write(&good[..len]);
+        assert!(matches!(read_all(&directory), Err(StorageError::Damaged(_))), "{len} bytes");
+    }
+    file.write([&good[..], &[0]].concat());
+    assert!(matches!(read_all(&directory), Err(StorageError::Damaged(_))));
+    file.write(&good);
+    assert_eq!(read_all(&directory), Ok(vec![(7, state(CHUNK_LEN + 20))]));
+    directory.0.files().rename(&file.1, &directory.file(&SnapshotInfo { index: 8, ..info }).1).unwrap();
+    assert!(matches!(read_all(&directory), Err(StorageError::Damaged(_))), "a file with the name of another snapshot");
+}
+
+#[test]
+fn a_newer_format_is_reported_with_its_version() {
+    let directory = TestArchive::new();
+    let info = directory.open().put(7, 3, b"meta", Box::new(state(20))).unwrap();
+    let file = directory.file(&info);
+    let mut bytes = file.read();
+    bytes[9] = 9;
+    let sum = checksum(&bytes[..HEADER_LEN - 8]).to_be_bytes();
+    bytes[HEADER_LEN - 8..HEADER_LEN].copy_from_slice(&sum);
+    file.write(bytes);
+    assert_eq!(read_all(&directory), Err(StorageError::Version { found: 9, known: VERSION }));
+}
+
+#[test]
+fn damaged_chunks_are_not_sent_to_other_nodes() {
+    let directory = TestArchive::new();
+    let mut archive = directory.open();
+    let info = archive.put(7, 3, b"meta", Box::new(state(3 * CHUNK_LEN))).unwrap();
+    let file = directory.0.files().open(&directory.file(&info).1, Access::Write).unwrap();
+    file.write_all_at(&[0xff; 2], HEADER_LEN as u64 + SLOT_LEN + 100).unwrap();
+    assert!(archive.read(info.id, 0).is_ok());
+    assert!(matches!(archive.read(info.id, 1), Err(StorageError::Damaged(_))));
+    directory.file(&info).remove();
+    assert!(matches!(archive.open(info.id), Err(StorageError::Damaged(_))));
+}
+
+#[test]
+fn the_file_format_does_not_change() {
+    // If the format changes, later versions must still read these bytes.
+    let directory = TestArchive::new();
+    let info = directory.open().put(7, 3, b"meta", Box::new(b"state".to_vec())).unwrap();
+    assert_eq!(directory.file(&info).read(), VERSION_1);
+}
+
+/// An operation on an archive that has a snapshot of index 1, and the indexes that the archive may
+/// have if the process dies at any point of it.
+type Operation = (&'static str, fn(&mut FileArchive) -> Result<(), StorageError>, &'static [&'static [LogIndex]]);
+
+const OPERATIONS: &[Operation] = &[
+    ("put", |archive| archive.put(2, 1, b"", Box::new(state(2 * CHUNK_LEN))).map(|_| ()), &[&[1], &[1, 2]]),
+    ("receive", receive, &[&[1], &[1, 3]]),
+    (
+        "put and remove",
+        |archive| {
+            archive.put(2, 1, b"", Box::new(state(CHUNK_LEN)))?;
+            archive.remove_before(2)
+        },
+        &[&[1], &[1, 2], &[2]],
+    ),
+    (
+        "abandon",
+        |archive| {
+            archive.begin(SnapshotInfo { id: 1, index: 3, term: 1, len: 100 })?;
+            archive.abandon()
+        },
+        &[&[1]],
+    ),
+];
+
+fn receive(archive: &mut FileArchive) -> Result<(), StorageError> {
+    let mut source = MemoryArchive::new();
+    let info = source.put(3, 1, b"", Box::new(state(2 * CHUNK_LEN))).unwrap();
+    archive.begin(info)?;
+    for number in 0..info.chunks() {
+        archive.receive(&source.read(info.id, number)?.unwrap())?;
+    }
+    archive.seal().map(|_| ())
+}
+
+/// Lets each change of each operation fail, and calls `check` with the archive and the operation
+/// after each failure.
+fn fail_everywhere(trap: Trap, check: fn(&TestArchive, FileArchive, Operation)) {
+    for operation @ (name, run, _) in OPERATIONS.iter().copied() {
+        let mut failed = 0;
+        for steps in 0.. {
+            let directory = TestArchive::new();
+            directory.open().put(1, 1, b"", Box::new(state(100))).unwrap();
+            let mut archive = directory.open();
+            directory.0.set_trap(Some((trap, steps)));
+            let (result, is_done) = (run(&mut archive), directory.0.has_trap());
+            directory.0.set_trap(None);
+            assert_eq!(result.is_ok(), is_done, "{name} after {steps} changes");
+            check(&directory, archive, operation);
+            if is_done {
+                break;
+            }
+            failed += 1;
+        }
+        assert!(failed >= 2, "{name} makes only {failed} changes");
+    }
+}
+
+#[test]
+fn a_crash_at_any_point_leaves_only_complete_snapshots() {
+    fail_everywhere(Trap::Crash, |directory, _, (name, _, allowed)| {
+        for seed in 0..16 {
+            let copy = TestArchive(directory.0.copy(seed));
+            if seed > 0 {
+                copy.0.lose_power(Loss::Random);
+            }
+            let found: Vec<LogIndex> = read_all(&copy).unwrap().into_iter().map(|(index, _)| index).collect();
+            assert!(allowed.contains(&&found[..]), "{name}: {found:?}");
+            assert_eq!(copy.count_files(), found.len(), "partial files must be removed");
+            copy.0.lose_power(Loss::Everything);
+            assert_eq!(read_all(&copy).unwrap().len(), found.len(), "{name}: the node relies on what it has found");
+        }
+    });
+}
+
+#[test]
+fn the_archive_remains_usable_after_the_disk_was_full() {
+    fail_everywhere(Trap::NoSpace, |directory, mut archive, (name, _, allowed)| {
+        let listed: Vec<LogIndex> = archive.list().iter().map(|info| info.index).collect();
+        assert!(allowed.contains(&&listed[..]), "{name}: {listed:?}");
+        archive.abandon().unwrap();
+        assert_eq!(archive.receiving(), None);
+        let info = archive.put(9, 1, b"", Box::new(state(5))).unwrap();
+        assert_eq!(content(&mut archive, info.id).unwrap().1, state(5));
+        let left = directory.count_files();
+        assert_eq!(left, archive.list().len());
+    });
+}
+
+#[test]
+fn a_full_disk_is_reported_as_an_event() {
+    let directory = TestArchive::new();
+    let mut archive = directory.open();
+    let mut source = MemoryArchive::new();
+    let info = source.put(3, 1, b"", Box::new(state(10))).unwrap();
+    directory.0.set_trap(Some((Trap::NoSpace, 0)));
+    let begun = carry_out(&mut archive, &mut MemoryJournal::default(), ArchiveWork::Begin(info));
+    assert_eq!(begun, Ok(Some(ArchiveEvent::NotReceived(info))));
+    archive.begin(info).unwrap();
+    directory.0.set_trap(Some((Trap::NoSpace, 0)));
+    let received = carry_out(
+        &mut archive,
+        &mut MemoryJournal::default(),
+        ArchiveWork::Receive(source.read(info.id, 0).unwrap().unwrap()),
+    );
+    assert_eq!((received, archive.receiving()), (Ok(Some(ArchiveEvent::NotReceived(info))), None));
+}
+
+const VERSION_1: &[u8] = b"\
+    hcraftsn\0\x01\0\0\0\0\x20\0\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x03w\xbbSvg)\xd5\xbc\
+    \0\0\0\x04metastateU\xf3+\xfd\xdcYqj\
+    \x87\xb8\x1d\xc3\xd4\x91\xfdK\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x0d\x0e\xa33(t<\xc1\xbc";
+
+#[test]
+fn a_scrub_finds_damage_and_an_equal_snapshot_repairs_it() {
+    let directory = TestArchive::new();
+    let mut archive = directory.open();
+    let put = |archive: &mut FileArchive| archive.put(7, 3, b"meta", Box::new(state(CHUNK_LEN + 20))).unwrap();
+    let info = put(&mut archive);
+    let file = directory.file(&info);
+    let good = file.read();
+    for at in [3, HEADER_LEN + CHUNK_LEN + 10, good.len() - 1] {
+        let mut bytes = good.clone();
+        bytes[at] ^= 1;
+        file.write(bytes);
+        assert!(matches!(archive.scrub(info.id, 0, 9), Err(StorageError::Damaged(_))), "byte {at}");
+        assert!(archive.read(info.id, 0).is_ok(), "the first chunk is whole, and its file stays open");
+        assert_eq!(put(&mut archive), info);
+        assert_eq!((archive.scrub(info.id, 0, 9), archive.list()), (Ok(()), vec![info]));
+        assert!(archive.read(info.id, 1).is_ok());
+    }
+    assert_eq!(archive.scrub(info.id, 5, 9), Ok(()));
+    file.remove();
+    assert!(matches!(archive.scrub(info.id, 1, 1), Err(StorageError::Damaged(_))));
+    put(&mut archive);
+    archive.remove(info.id).unwrap();
+    assert_eq!((archive.scrub(info.id, 0, 9), archive.list(), file.exists()), (Ok(()), vec![], false));
+}

@@ -1,0 +1,48 @@
+//! Writing of long files without delaying other writes to the same disk.
+
+use bytes::BufMut;
+use hovercraft_core::storage::{StorageError, io_error};
+
+use super::format::SLOT_LEN;
+use crate::file_system::File;
+
+/// Number of bytes after which a snapshot file is synced while it is written, whatever the
+/// durability policy.
+///
+/// File systems write all pending data, of any file, before they report a sync as done. Without
+/// these syncs, the log on the same disk would wait for a whole snapshot.
+pub(super) const SYNC_EVERY: usize = 256 << 10;
+/// Number of bytes that are collected before they are written.
+const BUFFER_LEN: usize = 64 << 10;
+
+/// Writes to a file in large pieces and syncs it every [`SYNC_EVERY`] bytes.
+pub(super) struct GradualWriter {
+    pub(super) file: Box<dyn File>,
+    buffer: Vec<u8>,
+    /// Length of the file.
+    written: u64,
+    unsynced: usize,
+}
+
+impl GradualWriter {
+    pub(super) fn new(file: Box<dyn File>) -> Self {
+        Self { file, buffer: Vec::with_capacity(BUFFER_LEN + SLOT_LEN as usize), written: 0, unsynced: 0 }
+    }
+
+    pub(super) fn put(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
+        self.buffer.put_slice(bytes);
+        if self.buffer.len() >= BUFFER_LEN { self.flush() } else { Ok(()) }
+    }
+
+    pub(super) fn flush(&mut self) -> Result<(), StorageError> {
+        self.file.write_all_at(&self.buffer, self.written).map_err(|error| io_error(&error))?;
+        self.written += self.buffer.len() as u64;
+        self.unsynced += self.buffer.len();
+        self.buffer.clear();
+        if self.unsynced >= SYNC_EVERY {
+            self.unsynced = 0;
+            self.file.sync_data().map_err(|error| io_error(&error))?;
+        }
+        Ok(())
+    }
+}

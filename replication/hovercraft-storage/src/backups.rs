@@ -1,0 +1,163 @@
+//! The backups in a directory, and which of them is the latest.
+//!
+//! A backup is a snapshot file with a label beside it. A log index orders only the states of one
+//! history. A cluster that was restored, recovered or started empty is another cluster, and counts
+//! on from another index. Its later backup may even be the worthless one. So [`latest`] chooses
+//! only within one history.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use hovercraft_core::id::ClusterId;
+use hovercraft_core::node::cluster_of_snapshot;
+use hovercraft_core::snapshot::{Archive as _, SnapshotInfo};
+use hovercraft_core::storage::{StorageError, io_error};
+use serde::{Deserialize, Serialize};
+
+use crate::archive::FileArchive;
+use crate::directory::parent;
+use crate::file_system::{Access, Files};
+
+/// Maximum length of a label in bytes.
+const LABEL_LEN_MAX: u64 = 4096;
+
+/// Facts about a backup that its snapshot does not contain. The file is TOML, for scripts.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Label {
+    /// Id of the cluster, in hexadecimal digits.
+    pub cluster: String,
+    /// Name of the service.
+    pub service: String,
+    /// Time at which the backup was written, in microseconds since 1970.
+    pub written_us: u64,
+}
+
+/// A backup in a directory: a snapshot file, and the label beside it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Backup {
+    /// Path of the snapshot file.
+    pub path: PathBuf,
+    /// Index and id of the snapshot.
+    pub info: SnapshotInfo,
+    /// The cluster that has taken the snapshot; unknown if another version of the program did.
+    pub cluster: ClusterId,
+    /// The label beside the snapshot file. Earlier versions of the program wrote none.
+    pub label: Option<Label>,
+}
+
+impl Backup {
+    /// Reads the backup in the snapshot file `path`, or all backups in the directory `path`,
+    /// ordered by index. Changes no file.
+    ///
+    /// # Errors
+    /// If a file cannot be read or is damaged.
+    pub fn list(files: &Files, path: &Path) -> Result<Vec<Self>, StorageError> {
+        let mut archive = FileArchive::inspect(files, path)?;
+        let mut all = Vec::new();
+        for info in archive.list() {
+            let cluster = archive.open(info.id)?.and_then(|opened| cluster_of_snapshot(&opened.meta));
+            let path = archive.path_of(&info);
+            all.push(Self {
+                info,
+                cluster: cluster.unwrap_or(ClusterId::UNKNOWN),
+                label: read_label(files, &path)?,
+                path,
+            });
+        }
+        Ok(all)
+    }
+
+    /// Writes the label of a new backup of `service`.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn write_label(&mut self, files: &Files, service: &str, written_us: u64) -> Result<(), StorageError> {
+        let label = Label { cluster: self.cluster.to_string(), service: service.to_owned(), written_us };
+        let (path, part) = (label_path(&self.path), self.path.with_extension("label.part"));
+        let write = || {
+            let file = files.open(&part, Access::Replace)?;
+            file.write_all_at(toml::to_string(&label).map_err(io::Error::other)?.as_bytes(), 0)?;
+            file.sync_all()?;
+            files.rename(&part, &path)
+        };
+        write().map_err(|error| io_error(&error))?;
+        files.sync_directory(parent(&path))?;
+        self.label = Some(label);
+        Ok(())
+    }
+
+    /// Time at which the backup was written, in microseconds since 1970, if it has a label.
+    pub fn written_us(&self) -> Option<u64> {
+        self.label.as_ref().map(|label| label.written_us)
+    }
+}
+
+/// Path of the label of a snapshot file.
+pub fn label_path(snapshot: &Path) -> PathBuf {
+    snapshot.with_extension("label")
+}
+
+fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageError> {
+    let (path, mut bytes) = (label_path(snapshot), Vec::new());
+    files.check_trusted(&path)?;
+    let read = files.open(&path, Access::Read).and_then(|file| {
+        bytes.resize(file.size()?.min(LABEL_LEN_MAX) as usize, 0);
+        file.read_exact_at(&mut bytes, 0)
+    });
+    match read {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(|error| io_error(&error))?,
+    };
+    let label = std::str::from_utf8(&bytes).ok().and_then(|text| toml::from_str(text).ok());
+    label.map(Some).ok_or_else(|| StorageError::Damaged(format!("the label {} cannot be parsed", path.display())))
+}
+
+/// The latest backup of each history, ordered by the time at which they were written.
+///
+/// A backup supersedes another one if it is of the same cluster, has a higher index, and was not
+/// written earlier. The last condition notices a cluster that has kept its id while all its data
+/// went back, as with snapshots of its machines.
+pub fn latest(all: &[Backup]) -> Vec<&Backup> {
+    let supersedes = |new: &Backup, old: &Backup| {
+        let is_earlier = new.written_us().zip(old.written_us()).is_some_and(|(new, old)| new < old);
+        new.cluster == old.cluster && new.info.index > old.info.index && !is_earlier
+    };
+    let is_copy = |at: usize, old: &Backup| {
+        // Two nodes write different files for the same entry.
+        let position = |backup: &Backup| (backup.cluster, backup.info.index, backup.info.term);
+        all.iter()
+            .enumerate()
+            .any(|(other, new)| position(new) == position(old) && (new.written_us(), other) > (old.written_us(), at))
+    };
+    let is_latest = |(at, old): &(usize, &Backup)| !is_copy(*at, old) && !all.iter().any(|new| supersedes(new, old));
+    let mut latest: Vec<&Backup> = all.iter().enumerate().filter(is_latest).map(|(_, backup)| backup).collect();
+    latest.sort_by_key(|backup| backup.written_us());
+    latest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Positions of the latest among backups with this cluster, index and time; 0 for no label.
+    fn latest_of(all: &[(u64, u64, u64)]) -> Vec<u64> {
+        let backup = |(id, &(cluster, index, written_us))| Backup {
+            path: PathBuf::new(),
+            info: SnapshotInfo { id, index, term: 1, len: 1 },
+            cluster: ClusterId(cluster),
+            label: (written_us > 0).then(|| Label { cluster: String::new(), service: String::new(), written_us }),
+        };
+        let all: Vec<Backup> = (0..).zip(all).map(backup).collect();
+        latest(&all).iter().map(|backup| backup.info.id).collect()
+    }
+
+    #[test]
+    fn an_index_orders_backups_only_within_one_history() {
+        assert_eq!(latest_of(&[(7, 5, 0), (7, 9, 1), (7, 30, 2)]), [2]);
+        assert_eq!(latest_of(&[(7, 5, 0), (7, 9, 0)]), [1], "without labels");
+        assert_eq!(latest_of(&[(7, 5, 2), (7, 5, 1)]), [0], "the same entry from two nodes");
+        assert_eq!(latest_of(&[(7, 5, 1), (8, 9, 3), (7, 30, 2)]), [2, 1], "after a restore");
+        assert_eq!(latest_of(&[(7, 5, 1), (8, 9, 2)]), [0, 1], "another cluster with a longer log");
+        assert_eq!(latest_of(&[(7, 9, 2), (7, 30, 1)]), [1, 0], "all machines went back");
+    }
+}

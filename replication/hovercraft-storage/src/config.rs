@@ -1,0 +1,63 @@
+//! [`StoreConfig`]: what a store needs from its caller.
+
+use std::hash::Hasher;
+
+use siphasher::sip::SipHasher13;
+
+use crate::Safety;
+use crate::file_system::Files;
+
+/// Size at which a segment is full, in bytes.
+const SEGMENT_BYTES: u64 = 64 << 20;
+
+/// The file system, the policy and the random seed of a [`DiskStorage`](crate::DiskStorage).
+#[derive(Clone, Debug)]
+pub struct StoreConfig {
+    files: Files,
+    safety: Safety,
+    seed: u64,
+    segment_bytes: u64,
+}
+
+impl StoreConfig {
+    /// Returns the configuration of a store with segments of 64 MiB.
+    ///
+    /// The boot id of a new store and the salts of segments follow from `seed`. So each process
+    /// needs a new seed, which clients cannot guess.
+    pub fn new(files: Files, safety: Safety, seed: u64) -> Self {
+        Self { files, safety, seed, segment_bytes: SEGMENT_BYTES }
+    }
+
+    /// Sets the size at which a segment is full. With small segments, a short test fills many.
+    #[must_use]
+    pub fn with_segment_bytes(self, segment_bytes: u64) -> Self {
+        Self { segment_bytes, ..self }
+    }
+
+    /// The file system of the store.
+    pub fn files(&self) -> &Files {
+        &self.files
+    }
+
+    /// How safe a synced batch is.
+    pub fn safety(&self) -> Safety {
+        self.safety
+    }
+
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.segment_bytes
+    }
+
+    /// Boot id of a store that this process creates.
+    pub(crate) fn boot_id(&self) -> u64 {
+        self.salt(0)
+    }
+
+    /// Salt of the segment `number`, which is at least 1. The boot id is public, and does not
+    /// reveal the salts.
+    pub(crate) fn salt(&self, number: u64) -> u64 {
+        let mut hasher = SipHasher13::new_with_keys(self.seed, 0);
+        hasher.write(&number.to_be_bytes());
+        hasher.finish()
+    }
+}

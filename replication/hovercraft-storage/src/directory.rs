@@ -1,0 +1,131 @@
+//! Files in the directory of a store, and the lock on it.
+
+use std::fmt::Debug;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use hovercraft_core::storage::{StorageError, io_error};
+
+use super::Safety;
+use super::file_system::{Files, Kind};
+
+/// Subdirectory of a node's snapshots in its data directory.
+pub const SNAPSHOTS: &str = "snapshots";
+/// Prefix of the names of segment files.
+const SEGMENT_NAME: &str = "segment-";
+/// File of a removed segment, kept for the next one because its disk blocks are already allocated.
+const SPARE: &str = "spare";
+/// Directory of the registers.
+const REGISTERS: &str = "registers";
+
+/// Path of the segment `number` of the store in `path`.
+pub fn segment_path(path: &Path, number: u64) -> PathBuf {
+    path.join(format!("{SEGMENT_NAME}{number:010}"))
+}
+
+pub(crate) fn spare_path(path: &Path) -> PathBuf {
+    path.join(SPARE)
+}
+
+pub(crate) fn registers_path(path: &Path) -> PathBuf {
+    path.join(REGISTERS)
+}
+
+/// Returns the numbers of all segment files, in ascending order.
+pub(crate) fn segments_in(files: &Files, path: &Path) -> Result<Vec<u64>, StorageError> {
+    let named = names_in(files, path)?.into_iter();
+    let mut numbers: Vec<u64> = named.filter_map(|name| name.strip_prefix(SEGMENT_NAME)?.parse().ok()).collect();
+    numbers.sort_unstable();
+    Ok(numbers)
+}
+
+/// Removes the file of a segment.
+pub(crate) fn remove_segment(files: &Files, path: &Path, number: u64) -> Result<(), StorageError> {
+    files.remove(&segment_path(path, number)).map_err(|error| io_error(&error))
+}
+
+/// Files and directories that file systems, storage appliances and tools create at the top of a
+/// volume. Hidden ones are recognised by their first character.
+const OF_VOLUMES: [&str; 8] = [
+    "lost+found",
+    "aquota.user",
+    "aquota.group",
+    "quota.user",
+    "quota.group",
+    "@eaDir",
+    "$RECYCLE.BIN",
+    "System Volume Information",
+];
+
+/// Prefix of directories with data that a node no longer uses.
+pub const OLD_COPY: &str = "old-copy-of-incarnation-";
+
+/// Whether a file of this name may exist on an empty volume, so that it does not show that its
+/// directory is in use.
+pub fn is_of_volume(name: &str) -> bool {
+    name.starts_with('.') || name.starts_with(OLD_COPY) || OF_VOLUMES.contains(&name)
+}
+
+/// Returns the names of all files in a directory, or none if the directory does not exist. Leaves
+/// out what an empty volume may contain.
+pub fn names_in(files: &Files, path: &Path) -> Result<Vec<String>, StorageError> {
+    let mut names = match files.list(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        names => names.map_err(|error| io_error(&error))?,
+    };
+    names.retain(|name| !is_of_volume(name));
+    Ok(names)
+}
+
+/// Creates a directory and all missing directories above it.
+///
+/// With [`Safety::Synced`] they survive a power loss: each new directory is synced into the one
+/// that contains it. Otherwise a node could forget everything that it has promised.
+pub fn create_directory(files: &Files, path: &Path, safety: Safety) -> Result<(), StorageError> {
+    let (parent, exists) = (parent(path), files.kind(path) == Some(Kind::Directory));
+    if !exists && parent != path {
+        create_directory(files, parent, safety)?;
+    }
+    files.create_directory(path)?;
+    let synced = if safety == Safety::Synced { files.sync_directory(parent) } else { Ok(()) };
+    // An operator or a killed process may have created the directory just now. But this process may
+    // lack the permission to open the one above it.
+    if exists { Ok(()) } else { synced }
+}
+
+/// Returns the directory that contains `path`. For a bare name, that is the current directory.
+pub fn parent(path: &Path) -> &Path {
+    match path.parent() {
+        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
+        Some(parent) => parent,
+        None => path,
+    }
+}
+
+/// Locks the directory for this process, if no other user can change it.
+pub(crate) fn lock(files: &Files, path: &Path) -> Result<Box<dyn Debug + Send>, StorageError> {
+    files.check_trusted(path)?;
+    files.lock(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_usual_contents_of_a_volume_do_not_count() {
+        for name in ["lost+found", ".snapshot", ".Trash-0", "@eaDir"] {
+            assert!(is_of_volume(name), "{name}");
+        }
+        for name in ["registers", "segment-0000000001", "thesis.txt", "lost"] {
+            assert!(!is_of_volume(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_bare_name_is_in_the_current_directory() {
+        assert_eq!(parent(Path::new("monday")), Path::new("."));
+        assert_eq!(parent(Path::new("a/b")), Path::new("a"));
+        assert_eq!(parent(Path::new("/")), Path::new("/"));
+    }
+}

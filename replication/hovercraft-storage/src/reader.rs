@@ -1,0 +1,167 @@
+//! The reader of a store's journal. [`Journal`] states the contract.
+//!
+//! It reads only what the [index](super::index) calls safe, and these bytes never change while their
+//! segment is in the index. The file of a removed segment may vanish or be overwritten during a
+//! read. So a failed read is an error only if the index still has the segment afterwards.
+
+use std::path::PathBuf;
+
+use hovercraft_core::id::LogIndex;
+use hovercraft_core::log::entry::ENTRY_LEN;
+use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
+use hovercraft_core::storage::{Journal, Persist, StorageError, StoredRecord};
+
+use super::cursor::Cursor;
+use super::file_system::{Files, WINDOW_BYTES};
+use super::index::{Extent, Index, POINT_EVERY, Span};
+use super::record::{Record, SegmentHeader};
+
+/// Maximum number of spans in one read. It limits the time for which the index is locked.
+const SPANS_MAX: usize = 128;
+
+/// A reader of the journal of a [`DiskStorage`](super::DiskStorage), for any thread.
+#[derive(Debug)]
+pub struct DiskJournal {
+    files: Files,
+    path: PathBuf,
+    index: Index,
+    /// A long batch in which the last read has ended, with its segment and offset. Without it, each
+    /// read of a part would read the whole batch.
+    unfinished: Option<((u64, u64), Persist)>,
+    pass: Option<Pass>,
+}
+
+/// Progress of a scrub.
+#[derive(Clone, Copy, Debug)]
+struct Pass {
+    /// Segment and offset of the next step.
+    segment: u64,
+    at: u64,
+    /// The last segment as it was when the pass began.
+    last: Extent,
+}
+
+/// The result of a read so far.
+struct Gathered {
+    records: Vec<StoredRecord>,
+    /// Log index of the next record.
+    next: LogIndex,
+    /// Number of bytes that are still wanted.
+    room: usize,
+}
+
+impl Gathered {
+    fn wants_more_of(&self, span: &Span) -> bool {
+        self.room > 0 && span.entries.contains(&self.next)
+    }
+
+    /// Adds the wanted records of a batch in `span`. Returns whether the batch has later ones.
+    fn add(&mut self, batch: &Persist, span: &Span) -> bool {
+        let passed = self.next.checked_sub(batch.first).and_then(|passed| usize::try_from(passed).ok());
+        for record in batch.records.iter().skip(passed.unwrap_or(usize::MAX)) {
+            if !self.wants_more_of(span) {
+                return span.entries.contains(&self.next);
+            }
+            self.records.push(record.clone());
+            self.next += 1;
+            self.room = self.room.saturating_sub(ENTRY_LEN + record.body.len());
+        }
+        false
+    }
+}
+
+impl DiskJournal {
+    pub(super) fn new(files: Files, path: PathBuf, index: Index) -> Self {
+        Self { files, path, index, unfinished: None, pass: None }
+    }
+
+    fn read_span(&mut self, span: &Span, gathered: &mut Gathered) -> Result<(), StorageError> {
+        let Extent { header, end } = span.segment;
+        // A long batch is alone in its span.
+        if let Some((place, batch)) = self.unfinished.take().filter(|(place, _)| *place == (header.number, span.at)) {
+            self.unfinished = gathered.add(&batch, span).then_some((place, batch));
+            return Ok(());
+        }
+        let mut cursor = Cursor::open(&self.files, &self.path, header.number, span.at..end)?;
+        while gathered.wants_more_of(span) {
+            let at = cursor.at();
+            let batch = next_record(&mut cursor, &header)?.batch()?;
+            if gathered.add(&batch, span) && cursor.at() - at > POINT_EVERY {
+                self.unfinished = Some(((header.number, at), batch));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a segment from the offset `at` on, and returns the offset for the next step. The
+    /// system's cache is bypassed before the offset `cached`.
+    fn check(&self, Extent { header, end }: Extent, at: u64, cached: u64) -> Result<u64, StorageError> {
+        let mut cursor = Cursor::open(&self.files, &self.path, header.number, at..end)?;
+        let until = end.min(at + SCRUB_STEP_BYTES as u64);
+        let mut bypassed = until.min(cached);
+        cursor.file().bypass_cache(at..bypassed);
+        if at == 0 && SegmentHeader::parse(&cursor.header()?, header.number, header.boot_id)? != header {
+            return Err(StorageError::Damaged(format!("the header of segment {} has changed", header.number)));
+        }
+        while cursor.at() < until {
+            // The last record of a step may reach far beyond it.
+            let record_end = cursor.record_end(header.salt)?.min(cached);
+            if record_end > bypassed {
+                cursor.file().bypass_cache(bypassed..record_end);
+                bypassed = record_end;
+            }
+            next_record(&mut cursor, &header)?;
+        }
+        Ok(cursor.at())
+    }
+}
+
+impl Journal for DiskJournal {
+    fn read(&mut self, first: LogIndex, bytes_max: usize) -> Result<Vec<StoredRecord>, StorageError> {
+        let mut gathered = Gathered { records: Vec::new(), next: first, room: bytes_max.max(1) };
+        for span in self.index.spans(first, (bytes_max / POINT_EVERY as usize + 2).min(SPANS_MAX)) {
+            if !gathered.wants_more_of(&span) {
+                break;
+            }
+            if let Err(error) = self.read_span(&span, &mut gathered) {
+                if !gathered.records.is_empty() {
+                    break;
+                }
+                // If the segment is removed, the entry is compacted or a later segment has it.
+                let is_removed = self.index.segment(span.segment.header.number).is_none();
+                return if is_removed { self.read(first, bytes_max) } else { Err(error) };
+            }
+        }
+        Ok(gathered.records)
+    }
+
+    fn scrub(&mut self) -> Result<bool, StorageError> {
+        let Some((first, newest)) = self.index.ends() else { return Ok(true) };
+        let mut pass = self.pass.take().unwrap_or(Pass { segment: 0, at: 0, last: newest });
+        if pass.segment < first.header.number {
+            (pass.segment, pass.at) = (first.header.number, 0);
+        }
+        let last = pass.last.header.number;
+        if let Some(segment) = self.index.segment(pass.segment).filter(|_| pass.segment <= last) {
+            // Dropping a page writes it to the disk, which would make a write to the window wait.
+            let is_written = pass.segment == newest.header.number && segment.end != pass.last.end;
+            let cached = segment.end.saturating_sub(if is_written { WINDOW_BYTES } else { 0 });
+            let segment = if pass.segment == last { pass.last } else { segment };
+            match self.check(segment, pass.at, cached) {
+                Ok(at) if at < segment.end => pass.at = at,
+                Err(error) if self.index.segment(pass.segment).is_some() => return Err(error),
+                Ok(_) | Err(_) => (pass.segment, pass.at) = (pass.segment + 1, 0),
+            }
+        }
+        self.pass = (pass.segment <= last).then_some(pass);
+        Ok(self.pass.is_none())
+    }
+}
+
+/// Takes the next record, which is known to be safe.
+fn next_record<'a>(cursor: &'a mut Cursor, header: &SegmentHeader) -> Result<Record<'a>, StorageError> {
+    let (number, at) = (header.number, cursor.at());
+    cursor.take(header.salt, |number| number != super::record::SAFETY_MARKER)?.ok_or_else(|| {
+        StorageError::Damaged(format!("the batch at byte {at} of segment {number} does not match its checksum"))
+    })
+}

@@ -1,0 +1,272 @@
+//! Format of segments and their records. All numbers are big-endian.
+//!
+//! A segment begins with a header:
+//!
+//! | bytes | contents |
+//! |---|---|
+//! | 8 | `hvrcraft` |
+//! | 2, 2 | version ([`VERSION`]), flags: 1 = the log starts anew in this segment |
+//! | 8 | number of the segment |
+//! | 8 | number of its first batch |
+//! | 8 | boot id of the store |
+//! | 8 | salt, drawn at random for each segment |
+//! | 16 | zeros |
+//! | 4 | CRC-32 of everything before |
+//!
+//! The header is followed by records, one for each batch:
+//!
+//! | bytes | contents |
+//! |---|---|
+//! | 8 | salt of the segment, which tells its records from those of an earlier segment in the same file |
+//! | 4 | CRC-32 of the salt and of everything behind this field |
+//! | 4 | length of the batch with its padding |
+//! | 8 | number of the batch |
+//! | 8 | number of the first batch that was not known to be safe when this record was written |
+//! | n | the batch ([`codec`]), padded with zeros to a multiple of 8 bytes |
+//!
+//! A safety marker may follow the last record. It is a record with the number [`SAFETY_MARKER`] and
+//! contains no batch.
+
+use bytes::{Buf, BufMut, Bytes};
+use hovercraft_core::storage::{Persist, StorageError};
+
+use super::codec;
+
+/// The only version of the format that this program writes and reads.
+pub(super) const VERSION: u16 = 7;
+
+/// Number of a safety marker. Such a record only states which batches are safe, until the next
+/// batch overwrites it.
+pub(super) const SAFETY_MARKER: u64 = u64::MAX;
+
+const MAGIC: [u8; 8] = *b"hvrcraft";
+const FLAG_RESETS_LOG: u16 = 1;
+
+/// Length of the header of a segment.
+pub(super) const SEGMENT_HEADER_LEN: usize = 64;
+/// Offset of the boot id in the header.
+const BOOT_ID_OFFSET: usize = 28;
+/// Length of a record without its batch.
+pub(super) const RECORD_HEADER_LEN: usize = 32;
+/// Records begin at multiples of this offset.
+pub(super) const ALIGNMENT: usize = 8;
+/// Offset of the first byte behind the checksum.
+const CHECKED_OFFSET: usize = 12;
+
+/// Header of a segment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct SegmentHeader {
+    /// Number of the segment.
+    pub(super) number: u64,
+    /// Number of the segment's first batch.
+    pub(super) first: u64,
+    /// Whether the log starts anew in this segment, so that earlier records are obsolete.
+    pub(super) resets_log: bool,
+    /// Boot id of the store to which the segment belongs.
+    pub(super) boot_id: u64,
+    /// The salt with which each record begins.
+    pub(super) salt: u64,
+}
+
+impl SegmentHeader {
+    pub(super) fn emit(&self) -> [u8; SEGMENT_HEADER_LEN] {
+        let mut bytes = [0; SEGMENT_HEADER_LEN];
+        let mut to = &mut bytes[..];
+        to.put_slice(&MAGIC);
+        to.put_u16(VERSION);
+        to.put_u16(if self.resets_log { FLAG_RESETS_LOG } else { 0 });
+        for word in [self.number, self.first, self.boot_id, self.salt] {
+            to.put_u64(word);
+        }
+        let sum = crc32fast::hash(&bytes[..SEGMENT_HEADER_LEN - 4]);
+        bytes[SEGMENT_HEADER_LEN - 4..].copy_from_slice(&sum.to_be_bytes());
+        bytes
+    }
+
+    /// Returns the boot id in a header without checking the rest of it.
+    pub(super) fn boot_id_in(bytes: &[u8]) -> Option<u64> {
+        Some(bytes.get(BOOT_ID_OFFSET..BOOT_ID_OFFSET + 8)?.get_u64())
+    }
+
+    /// Parses the header of segment `number` in the store with this boot id.
+    pub(super) fn parse(bytes: &[u8], number: u64, boot_id: u64) -> Result<Self, StorageError> {
+        let damaged = || StorageError::Damaged(format!("the header of segment {number} does not match its checksum"));
+        let bytes = bytes.get(..SEGMENT_HEADER_LEN).ok_or_else(damaged)?;
+        let (mut from, mut sum) = bytes.split_at(SEGMENT_HEADER_LEN - 4);
+        if crc32fast::hash(from) != sum.get_u32() || from[..8] != MAGIC {
+            return Err(damaged());
+        }
+        from.advance(8);
+        let (version, flags) = (from.get_u16(), from.get_u16());
+        if version != VERSION {
+            return Err(StorageError::Version { found: version, known: VERSION });
+        }
+        let header = Self {
+            number: from.get_u64(),
+            first: from.get_u64(),
+            resets_log: flags == FLAG_RESETS_LOG,
+            boot_id: from.get_u64(),
+            salt: from.get_u64(),
+        };
+        if header.boot_id != boot_id {
+            return Err(StorageError::Damaged(format!("segment {number} belongs to another store")));
+        }
+        if header.number == number { Ok(header) } else { Err(damaged()) }
+    }
+}
+
+/// Appends a record.
+///
+/// # Errors
+/// [`StorageError::Io`] if the batch is too long.
+pub(super) fn put(to: &mut Vec<u8>, salt: u64, number: u64, safe: u64, batch: &Persist) -> Result<(), StorageError> {
+    let at = to.len();
+    to.put_u64(salt);
+    to.put_u64(0);
+    to.put_u64(number);
+    to.put_u64(safe);
+    codec::put(batch, to);
+    to.resize(at + (to.len() - at).next_multiple_of(ALIGNMENT), 0);
+    let record = &mut to[at..];
+    let len = record.len() - RECORD_HEADER_LEN;
+    let len = u32::try_from(len).map_err(|_| {
+        StorageError::Io(format!("a batch of {len} bytes exceeds the maximum length of a journal record"))
+    })?;
+    record[CHECKED_OFFSET..CHECKED_OFFSET + 4].copy_from_slice(&len.to_be_bytes());
+    let sum = checksum(record);
+    record[8..CHECKED_OFFSET].copy_from_slice(&sum.to_be_bytes());
+    Ok(())
+}
+
+/// A record with a valid checksum.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Record<'a> {
+    pub(super) number: u64,
+    /// Batches before this number were safe when the record was written.
+    pub(super) safe: u64,
+    batch: &'a [u8],
+}
+
+impl<'a> Record<'a> {
+    /// Returns the length of the record at the start of `bytes` according to its header, if it has
+    /// this salt.
+    pub(super) fn stated_len(bytes: &[u8], salt: u64) -> Option<usize> {
+        let mut head = bytes.get(..RECORD_HEADER_LEN)?;
+        let (found, _sum, len) = (head.get_u64(), head.get_u32(), head.get_u32());
+        RECORD_HEADER_LEN.checked_add(len as usize).filter(|_| found == salt)
+    }
+
+    /// Returns the record at the start of `bytes`, if it is valid.
+    pub(super) fn at(bytes: &'a [u8], salt: u64) -> Option<Self> {
+        let mut head = bytes.get(..RECORD_HEADER_LEN)?;
+        if head.get_u64() != salt {
+            return None;
+        }
+        let (sum, len) = (head.get_u32(), head.get_u32() as usize);
+        let record = bytes.get(..RECORD_HEADER_LEN.checked_add(len)?)?;
+        let is_whole = len.is_multiple_of(ALIGNMENT) && checksum(record) == sum;
+        is_whole.then(|| Self { number: head.get_u64(), safe: head.get_u64(), batch: &record[RECORD_HEADER_LEN..] })
+    }
+
+    /// Length of the whole record.
+    pub(super) fn len(&self) -> usize {
+        RECORD_HEADER_LEN + self.batch.len()
+    }
+
+    /// Parses the batch. The result does not share memory with the segment, because a small part of
+    /// it may be kept for a long time.
+    pub(super) fn batch(&self) -> Result<Persist, StorageError> {
+        let (batch, rest) = codec::parse(self.number, Bytes::copy_from_slice(self.batch))?;
+        if rest.len() < ALIGNMENT && rest.iter().all(|byte| *byte == 0) {
+            Ok(batch)
+        } else {
+            Err(StorageError::Damaged(format!("batch {} has an invalid format", self.number)))
+        }
+    }
+}
+
+fn checksum(record: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&record[..8]);
+    hasher.update(&record[CHECKED_OFFSET..]);
+    hasher.finalize()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::codec::tests::batches;
+    use crate::cursor::Cursor;
+    use crate::directory::segment_path;
+    use crate::file_system::Access;
+    use crate::simulated::SimulatedDisk;
+
+    fn header() -> SegmentHeader {
+        SegmentHeader { number: 3, first: 40, resets_log: true, boot_id: 0x0102_0304_0506_0708, salt: 99 }
+    }
+
+    #[test]
+    fn any_flipped_bit_in_a_segment_header_is_detected() {
+        let bytes = header().emit();
+        assert_eq!(SegmentHeader::parse(&bytes, 3, header().boot_id), Ok(header()));
+        for bit in 0..8 * bytes.len() {
+            let mut bytes = bytes;
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            let found = SegmentHeader::parse(&bytes, 3, header().boot_id);
+            assert!(matches!(found, Err(StorageError::Damaged(_))), "bit {bit}: {found:?}");
+        }
+        for (number, boot_id) in [(2, header().boot_id), (3, 1)] {
+            assert!(matches!(SegmentHeader::parse(&bytes, number, boot_id), Err(StorageError::Damaged(_))));
+        }
+    }
+
+    #[test]
+    fn a_segment_header_of_a_newer_version_is_reported() {
+        let mut bytes = header().emit();
+        bytes[9] = VERSION as u8 + 1;
+        let sum = crc32fast::hash(&bytes[..SEGMENT_HEADER_LEN - 4]);
+        bytes[SEGMENT_HEADER_LEN - 4..].copy_from_slice(&sum.to_be_bytes());
+        let found = SegmentHeader::parse(&bytes, 3, header().boot_id);
+        assert_eq!(found, Err(StorageError::Version { found: VERSION + 1, known: VERSION }));
+    }
+
+    proptest! {
+        #[test]
+        fn records_are_found_between_other_data(
+            batches in prop::collection::vec(batches(), 0..5),
+            gaps in prop::collection::vec(0..5usize, 5),
+        ) {
+            let mut bytes = Vec::new();
+            for ((batch, gap), number) in batches.iter().zip(gaps).zip(7..) {
+                bytes.resize(bytes.len() + gap * ALIGNMENT, 0xa5);
+                put(&mut bytes, 99, number, number - 1, batch).unwrap();
+            }
+            let (files, path) = (SimulatedDisk::new(0).files(), std::path::Path::new("/"));
+            files.open(&segment_path(path, 1), Access::Write).unwrap().write_all_at(&bytes, 0).unwrap();
+            let find = |salt| {
+                let (mut cursor, mut found) = (Cursor::open(&files, path, 1, 0..u64::MAX).unwrap(), Vec::new());
+                cursor.find(salt, |record| found.push((record.number, record.safe, record.batch()))).unwrap();
+                found
+            };
+            let expected = batches.into_iter().zip(7..).map(|(batch, number)| (number, number - 1, Ok(batch)));
+            prop_assert_eq!(find(99), expected.collect::<Vec<_>>());
+            prop_assert!(find(98).is_empty());
+        }
+
+        #[test]
+        fn any_flipped_bit_and_any_truncation_is_detected(
+            batch in batches(),
+            at in any::<prop::sample::Index>(),
+            bit in 0..8u32,
+        ) {
+            let mut bytes = Vec::new();
+            put(&mut bytes, 99, 7, 6, &batch).unwrap();
+            let at = at.index(bytes.len());
+            prop_assert!(Record::at(&bytes[..at], 99).is_none());
+            bytes[at] ^= 1u8 << bit;
+            prop_assert!(Record::at(&bytes, 99).is_none());
+        }
+    }
+}

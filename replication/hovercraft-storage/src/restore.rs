@@ -1,0 +1,140 @@
+//! Creation of a node's files from a snapshot.
+
+use std::io::{self, Write};
+use std::path::Path;
+
+use hovercraft_core::id::{GroupId, MemberId, Term};
+use hovercraft_core::membership::Membership;
+use hovercraft_core::service::SnapshotView;
+use hovercraft_core::snapshot::{Archive, Opened, SnapshotInfo};
+use hovercraft_core::storage::{HardState, Persist, StorageError};
+
+use crate::archive::FileArchive;
+use crate::directory::SNAPSHOTS;
+use crate::{DiskStorage, StoreConfig};
+
+/// Creates the data of `member` in the empty directory `path`. The member starts in `term`, with
+/// the metadata and the state of `snapshot`.
+///
+/// # Errors
+/// See [`StorageError`]. A partly written directory remains; a node refuses to start with it.
+pub fn restore(
+    path: &Path,
+    (group, member, membership): (GroupId, MemberId, &Membership),
+    term: Term,
+    snapshot: Opened,
+    config: &StoreConfig,
+) -> Result<SnapshotInfo, StorageError> {
+    let Opened { info, meta, state } = snapshot;
+    // Write the snapshot first. If the process dies in between, a node refuses a directory without
+    // a journal. A journal without a snapshot would start from an empty state instead.
+    let mut archive = FileArchive::open(config.files(), &path.join(SNAPSHOTS), config.safety())?;
+    let restored = archive.put(info.index, info.term, &meta, Box::new(CopiedState(state)))?;
+    let first = Persist {
+        number: 1,
+        hard_state: Some(HardState { term, vote: None }),
+        compacted: Some((info.index, info.term)),
+        first: info.index + 1,
+        ..Persist::default()
+    };
+    DiskStorage::create_with(path, (group, member, membership), Some(&first), config)?;
+    Ok(restored)
+}
+
+/// A snapshot's state, copied without change.
+struct CopiedState(Box<dyn io::Read + Send>);
+
+impl SnapshotView for CopiedState {
+    fn write(mut self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
+        io::copy(&mut self.0, to).map(|_| ())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_core::id::{Incarnation, NodeId};
+    use hovercraft_core::membership::Addresses;
+    use hovercraft_core::snapshot::{CHUNK_LEN, MemoryArchive};
+    use hovercraft_core::storage::Storage;
+
+    use super::*;
+    use crate::Safety;
+    use crate::backups::Backup;
+    use crate::file_system::Files;
+    use crate::simulated::{Loss, SimulatedDisk, Trap};
+
+    const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
+    const STATE: [u8; 2 * CHUNK_LEN] = [7; 2 * CHUNK_LEN];
+
+    /// Lets `work` die at each of its changes, with and without a power loss. Then calls `check`
+    /// with the files, and with whether the work has succeeded.
+    fn crash_everywhere(work: impl Fn(&Files) -> Result<(), StorageError>, check: impl Fn(&Files, bool)) {
+        for changes in 0.. {
+            let disk = SimulatedDisk::new(0);
+            disk.set_trap(Some((Trap::Crash, changes)));
+            let is_done = work(&disk.files()).is_ok();
+            for seed in 0..16 {
+                let copy = disk.copy(seed);
+                if seed > 0 {
+                    copy.lose_power(if seed == 1 { Loss::Everything } else { Loss::Random });
+                }
+                check(&copy.files(), is_done);
+            }
+            if !disk.has_crashed() {
+                return assert!(is_done && changes > 8, "{changes} changes");
+            }
+        }
+    }
+
+    fn source() -> (MemoryArchive, SnapshotInfo) {
+        let mut source = MemoryArchive::new();
+        let info = source.put(9, 3, b"meta", Box::new(STATE.to_vec())).unwrap();
+        (source, info)
+    }
+
+    fn state_in(mut archive: FileArchive) -> Vec<u8> {
+        let mut state = Vec::new();
+        archive.open(source().1.id).unwrap().unwrap().state.read_to_end(&mut state).unwrap();
+        state
+    }
+
+    #[test]
+    fn a_backup_is_complete_or_absent_after_a_crash() {
+        let path = Path::new("/backups/monday");
+        let back_up = |files: &Files| {
+            let ((mut source, info), mut archive) = (source(), FileArchive::open(files, path, Safety::Synced)?);
+            archive.begin(info)?;
+            for number in 0..info.chunks() {
+                archive.receive(&source.read(info.id, number)?.unwrap())?;
+            }
+            archive.seal()?;
+            Backup::list(files, path)?[0].write_label(files, "kv", 5)
+        };
+        crash_everywhere(back_up, |files, is_done| {
+            let found = Backup::list(files, path).unwrap().pop();
+            assert!(!is_done || found.as_ref().and_then(Backup::written_us) == Some(5), "{found:?}");
+            assert!(found.is_none() || state_in(FileArchive::inspect(files, path).unwrap()) == STATE);
+        });
+    }
+
+    #[test]
+    fn a_node_starts_from_a_complete_restore_or_not_at_all() {
+        let (path, address) = (Path::new("/data/n1"), "127.0.0.1:1".parse().unwrap());
+        let first =
+            Membership::of_voters([(N1, Addresses { peers: address, requests: address, group_requests: None })]);
+        let config = |files: &Files| StoreConfig::new(files.clone(), Safety::Synced, 1).with_segment_bytes(4096);
+        let work = |files: &Files| {
+            let (mut source, info) = source();
+            restore(path, (GroupId(1), N1, &first), 5, source.open(info.id)?.unwrap(), &config(files)).map(drop)
+        };
+        crash_everywhere(work, |files, is_done| match DiskStorage::open(path, GroupId(1), N1.node(), &config(files)) {
+            Ok(Some(mut store)) => {
+                let stored = store.load().unwrap();
+                assert_eq!((stored.number, stored.hard_state.term, stored.log.base()), (1, 5, (9, 3)));
+                assert_eq!(state_in(FileArchive::inspect(files, &path.join(SNAPSHOTS)).unwrap()), STATE);
+            }
+            Ok(None) => assert!(!is_done && files.kind(&path.join(SNAPSHOTS)).is_none()),
+            Err(error) => assert!(!is_done && matches!(error, StorageError::NotAStore(_)), "{error}"),
+        });
+    }
+}

@@ -1,0 +1,308 @@
+//! A segment of the journal: a file of records ([`record`]).
+//!
+//! Batches are collected in a buffer and written to the file together, as whole pages. So the
+//! system never has to read a page before it writes a part of it.
+//!
+//! A sync is cheap only if it changes neither the length of the file nor the location of its
+//! blocks. Otherwise the file system commits its own journal and then waits for the pending data of
+//! other files, such as a snapshot of a gigabyte. So the file of a segment is filled with zeros
+//! before it is needed, or it is that of a removed segment. The first segment grows by one [`stride`]
+//! at a time. Without syncs, none of this is done.
+//!
+//! # The end of a segment
+//! Behind the last record there are zeros, or records of an earlier segment with another salt. If
+//! the machine died while batches were written, any part of them may be there. These batches were
+//! never reported as safe, so no record behind them states that they were. If a record does state
+//! that, safe batches are missing, which is damage.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+
+use hovercraft_core::storage::{Persist, StorageError, io_error};
+
+use super::cursor::Cursor;
+use super::file_system::{Access, File, PAGE, WINDOW_BYTES, Window};
+use super::record::{self, SegmentHeader};
+use super::{Safety, StoreConfig};
+
+/// The [`stride`] of a segment of the usual size, and of larger ones.
+const STRIDE_MAX: u64 = 1 << 20;
+/// Number of zeros after which a new file is synced, so that other syncs do not wait for the whole
+/// file.
+const ZEROS_SYNCED: u64 = 4 << 20;
+
+/// The segment that is being written. See the [module](self).
+#[derive(Debug)]
+pub(super) struct Segment {
+    file: Box<dyn File>,
+    salt: u64,
+    safety: Safety,
+    /// See [`stride`].
+    stride: u64,
+    /// Offset in the file at which the buffer will be written.
+    end: u64,
+    /// Offset up to which the blocks of the file have been written at least once.
+    grown: u64,
+    buffer: Vec<u8>,
+    /// Part of the file that can be written without blocking.
+    window: Option<Box<dyn Window>>,
+    /// Whether the window is full or expired. Unmapping it takes time, so a thread that may block
+    /// does that.
+    is_spent: bool,
+    /// Whether the file system supports windows.
+    may_map: bool,
+    /// Length of the last batch that was written through the buffer.
+    last_len: u64,
+}
+
+impl Segment {
+    /// Starts a segment in a file that [`prepare`] has returned. Nothing is written yet.
+    pub(super) fn begin(
+        file: Box<dyn File>,
+        header: &SegmentHeader,
+        config: &StoreConfig,
+    ) -> Result<Self, StorageError> {
+        let begun = Self::at(file, header.salt, 0, config).map_err(|error| io_error(&error))?;
+        Ok(Self { buffer: header.emit().to_vec(), ..begun })
+    }
+
+    /// Continues a segment that was read up to `end`. With `is_torn`, the rest of the file is
+    /// overwritten, so that its records cannot follow the next ones.
+    pub(super) fn resume(
+        path: &Path,
+        salt: u64,
+        end: u64,
+        is_torn: bool,
+        config: &StoreConfig,
+    ) -> Result<Self, StorageError> {
+        let resume = || {
+            let segment = Self::at(config.files().open(path, Access::Write)?, salt, end, config)?;
+            if is_torn {
+                put_zeros(&*segment.file, end, segment.grown)?;
+                segment.file.sync_data()?;
+            }
+            Ok(segment)
+        };
+        resume().map_err(|error| io_error(&error))
+    }
+
+    /// Returns a segment that continues at the offset `end`. All bytes before that offset must be
+    /// safe.
+    fn at(file: Box<dyn File>, salt: u64, end: u64, config: &StoreConfig) -> io::Result<Self> {
+        Ok(Self {
+            grown: file.size()?,
+            file,
+            salt,
+            safety: config.safety(),
+            stride: stride(config),
+            end,
+            buffer: Vec::new(),
+            window: None,
+            is_spent: false,
+            may_map: true,
+            last_len: 0,
+        })
+    }
+
+    /// Length of the segment, including the buffer.
+    pub(super) fn len(&self) -> u64 {
+        self.end + self.buffer.len() as u64
+    }
+
+    /// Length of what has been written to the file.
+    #[cfg(test)]
+    pub(super) fn written(&self) -> u64 {
+        self.end
+    }
+
+    /// Adds a batch to the buffer. The record states that all batches before `safe` are safe.
+    pub(super) fn put(&mut self, number: u64, safe: u64, batch: &Persist) -> Result<(), StorageError> {
+        let before = self.buffer.len();
+        record::put(&mut self.buffer, self.salt, number, safe, batch)?;
+        self.last_len = (self.buffer.len() - before) as u64;
+        if self.buffer.len() as u64 > self.stride { self.write() } else { Ok(()) }
+    }
+
+    /// Writes the batch through the mapped window if that cannot block. The batch is then as safe
+    /// as after a sync.
+    ///
+    /// The batch is followed by a safety marker, which the next batch overwrites. The marker makes
+    /// later damage to the batch detectable.
+    pub(super) fn write_nonblocking(
+        &mut self,
+        number: u64,
+        batch: &Persist,
+        safety_marker: &Persist,
+    ) -> Result<bool, StorageError> {
+        let is_ready = self.buffer.is_empty() && !self.is_spent;
+        let Some(window) = self.window.as_mut().filter(|_| is_ready) else { return Ok(false) };
+        // Minimum length of the record. Its actual length is only slightly higher.
+        let least: u64 = batch.records.iter().map(|record| (record.entry.len() + record.body.len()) as u64).sum();
+        if least < window.room_from(self.end) {
+            record::put(&mut self.buffer, self.salt, number, number, batch)?;
+            let len = self.buffer.len();
+            record::put(&mut self.buffer, self.salt, record::SAFETY_MARKER, number + 1, safety_marker)?;
+            let (batch, safety_marker) = self.buffer.split_at(len);
+            let is_written = window.write(self.end, batch, safety_marker);
+            self.buffer.clear();
+            if is_written {
+                self.end += len as u64;
+                return Ok(true);
+            }
+        }
+        self.is_spent = true;
+        Ok(false)
+    }
+
+    /// Opens a window for the next batches if enough is being written, and writes a safety marker
+    /// for all batches before `safe` there. Returns whether the next batch can be written without
+    /// blocking.
+    pub(super) fn prepare_nonblocking(&mut self, safe: u64, safety_marker: &Persist) -> Result<bool, StorageError> {
+        if !self.buffer.is_empty() || self.safety == Safety::Synced {
+            return Ok(false);
+        }
+        if std::mem::take(&mut self.is_spent) {
+            self.window = None;
+        }
+        let is_worth_it = self.file.is_window_worthwhile(self.end) && self.last_len <= WINDOW_BYTES / 4;
+        if is_worth_it && self.window.is_none() && self.may_map {
+            let window = self.file.open_window(self.end);
+            self.window = window
+                .inspect_err(|error| tracing::debug!(%error, "cannot write the journal through a memory mapping"))
+                .ok();
+            // After an error, batches are written through the buffer, which reports any persistent
+            // problem.
+            self.may_map = self.window.is_some();
+        }
+        let Some(window) = &mut self.window else { return Ok(false) };
+        record::put(&mut self.buffer, self.salt, record::SAFETY_MARKER, safe, safety_marker)?;
+        if !window.write(self.end, &[], &self.buffer) {
+            self.window = None;
+        }
+        self.buffer.clear();
+        Ok(self.window.is_some())
+    }
+
+    /// Opens a window, however little is being written.
+    #[cfg(test)]
+    pub(super) fn open_window(&mut self) -> Result<(), StorageError> {
+        self.window = Some(self.file.open_window(self.end).map_err(|error| io_error(&error))?);
+        self.is_spent = false;
+        Ok(())
+    }
+
+    /// Makes all added batches as safe as the policy requires.
+    pub(super) fn make_safe(&mut self) -> Result<(), StorageError> {
+        self.write()?;
+        match self.safety {
+            Safety::Written => Ok(()),
+            Safety::Synced => self.file.sync_data().map_err(|error| io_error(&error)),
+        }
+    }
+
+    /// Writes the buffer to the file.
+    pub(super) fn write(&mut self) -> Result<(), StorageError> {
+        let end = self.len();
+        if end == self.end {
+            return Ok(());
+        }
+        let padded = end.next_multiple_of(PAGE);
+        self.buffer.resize((padded - self.end) as usize, 0);
+        let mut write = || {
+            if self.safety == Safety::Synced && padded > self.grown {
+                let grown = padded.next_multiple_of(self.stride);
+                put_zeros(&*self.file, padded, grown)?;
+                self.grown = grown;
+            }
+            self.file.write_all_at(&self.buffer, self.end)
+        };
+        write().map_err(|error| io_error(&error))?;
+        self.end = end;
+        self.buffer.clear();
+        self.buffer.shrink_to(2 * self.stride as usize);
+        Ok(())
+    }
+}
+
+/// Number of bytes by which a file grows at a time, and size of the buffer. If a group of batches
+/// exceeds it, the buffer is written early.
+pub(super) fn stride(config: &StoreConfig) -> u64 {
+    (config.segment_bytes() / 64).clamp(1, STRIDE_MAX).next_multiple_of(PAGE)
+}
+
+/// Length of a prepared file. The last group of batches may exceed the size of a segment.
+pub(super) fn file_len(config: &StoreConfig) -> u64 {
+    config.segment_bytes().saturating_add(stride(config))
+}
+
+/// Returns a file for a future segment. It reuses `spare` if that exists, and has at least `len`
+/// written bytes if syncs must be cheap.
+pub(super) fn prepare(
+    path: &Path,
+    spare: &Path,
+    len: u64,
+    config: &StoreConfig,
+) -> Result<Box<dyn File>, StorageError> {
+    let prepare = || {
+        match config.files().rename(spare, path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => (),
+        }
+        let file = config.files().open(path, Access::Write)?;
+        if config.safety() == Safety::Synced {
+            let mut at = file.size()?;
+            while at < len {
+                let to = len.min(at + ZEROS_SYNCED);
+                put_zeros(&*file, at, to)?;
+                file.sync_data()?;
+                at = to;
+            }
+        }
+        Ok(file)
+    };
+    prepare().map_err(|error| io_error(&error))
+}
+
+fn put_zeros(file: &dyn File, mut from: u64, to: u64) -> io::Result<()> {
+    let zeros = vec![0; to.saturating_sub(from).min(STRIDE_MAX) as usize];
+    while from < to {
+        let len = (to - from).min(STRIDE_MAX);
+        file.write_all_at(&zeros[..len as usize], from)?;
+        from += len;
+    }
+    Ok(())
+}
+
+/// Passes the batches of a segment to `take` with their offsets, in order. Returns the number of the
+/// next batch, and leaves the cursor where that would be.
+pub(super) fn read(
+    cursor: &mut Cursor,
+    header: &SegmentHeader,
+    take: &mut impl FnMut(&Persist, Range<u64>) -> Result<(), StorageError>,
+) -> Result<u64, StorageError> {
+    let (mut next, mut at) = (header.first, cursor.at());
+    while let Some(record) = cursor.take(header.salt, |number| number == next)? {
+        take(&record.batch()?, at..cursor.at())?;
+        (next, at) = (next + 1, cursor.at());
+    }
+    Ok(next)
+}
+
+/// Returns whether incompletely written batches follow the end of the last segment, where the
+/// cursor is and the batch `next` would be. They must be overwritten.
+///
+/// # Errors
+/// [`StorageError::Damaged`] if a safe batch is missing at the end.
+pub(super) fn is_torn(cursor: &mut Cursor, header: &SegmentHeader, next: u64) -> Result<bool, StorageError> {
+    // A segment becomes part of the journal only with its first batch.
+    let (mut is_damaged, mut is_torn) = (next == header.first, false);
+    cursor.find(header.salt, |record| {
+        is_damaged |= record.safe > next;
+        is_torn |= record.number != record::SAFETY_MARKER;
+    })?;
+    if is_damaged {
+        return Err(StorageError::Damaged(format!("batch {next} is missing or does not match its checksum")));
+    }
+    Ok(is_torn)
+}

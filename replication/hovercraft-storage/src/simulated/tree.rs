@@ -1,0 +1,172 @@
+//! The names of a simulated file system: those that processes see, and those that the disk has.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::path::{Component, Path};
+
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use super::Loss;
+use super::contents::{Contents, Values};
+
+/// Number of a file, directory or database. It stays the same when the name changes.
+pub(super) type Inode = u64;
+/// A directory, and a name in it.
+type Name = (Inode, String);
+
+const ROOT: Inode = 0;
+
+/// What an inode is.
+#[derive(Clone, Debug)]
+pub(super) enum Item {
+    Directory,
+    File(Contents),
+    Database(Values),
+}
+
+/// A creation, a renaming or a removal.
+#[derive(Clone, Debug)]
+struct Change {
+    inode: Inode,
+    from: Option<Name>,
+    to: Option<Name>,
+}
+
+impl Change {
+    /// Changes `names`, unless they lack the earlier change on which this one builds.
+    fn apply(&self, names: &mut BTreeMap<Name, Inode>) {
+        if let Some(from) = &self.from {
+            if names.get(from) != Some(&self.inode) {
+                return;
+            }
+            names.remove(from);
+        }
+        names.extend(self.to.clone().map(|to| (to, self.inode)));
+    }
+
+    fn names(&self) -> impl Iterator<Item = &Name> {
+        self.from.iter().chain(&self.to)
+    }
+}
+
+/// All files of a disk. See the [module](self).
+#[derive(Clone, Debug)]
+pub(super) struct Tree {
+    items: BTreeMap<Inode, Item>,
+    next: Inode,
+    names: BTreeMap<Name, Inode>,
+    durable: BTreeMap<Name, Inode>,
+    /// The changes that lead from `durable` to `names`, in their order.
+    unsynced: Vec<Change>,
+}
+
+impl Tree {
+    pub(super) fn new() -> Self {
+        let (items, names) = (BTreeMap::from([(ROOT, Item::Directory)]), BTreeMap::new());
+        Self { items, next: ROOT + 1, durable: names.clone(), names, unsynced: Vec::new() }
+    }
+
+    /// Returns the inode of a path. A relative path begins at the root.
+    pub(super) fn find(&self, path: &Path) -> io::Result<Inode> {
+        path.components().try_fold(ROOT, |directory, component| match component {
+            Component::Normal(name) => {
+                let name = (directory, name.to_string_lossy().into_owned());
+                self.names.get(&name).copied().ok_or_else(|| ErrorKind::NotFound.into())
+            }
+            _ => Ok(directory),
+        })
+    }
+
+    pub(super) fn item(&mut self, inode: Inode) -> &mut Item {
+        self.items.get_mut(&inode).expect("an inode exists while it has a name or is open")
+    }
+
+    pub(super) fn contents(&mut self, inode: Inode) -> io::Result<&mut Contents> {
+        if let Item::File(contents) = self.item(inode) { Ok(contents) } else { Err(ErrorKind::IsADirectory.into()) }
+    }
+
+    pub(super) fn values(&mut self, inode: Inode) -> io::Result<&mut Values> {
+        if let Item::Database(values) = self.item(inode) { Ok(values) } else { Err(ErrorKind::InvalidData.into()) }
+    }
+
+    /// Returns the contents of all files, also of those without a name.
+    pub(super) fn all_contents(&mut self) -> impl Iterator<Item = &mut Contents> {
+        self.items.values_mut().filter_map(|item| if let Item::File(contents) = item { Some(contents) } else { None })
+    }
+
+    pub(super) fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        let directory = self.directory(path)?;
+        Ok(self.names.keys().filter(|(of, _)| *of == directory).map(|(_, name)| name.clone()).collect())
+    }
+
+    /// Adds an item, which replaces one of the same name.
+    pub(super) fn create(&mut self, path: &Path, item: Item) -> io::Result<Inode> {
+        let (inode, to) = (self.next, self.name(path)?);
+        self.next += 1;
+        self.items.insert(inode, item);
+        self.change(Change { inode, from: None, to: Some(to) });
+        Ok(inode)
+    }
+
+    /// Renames an item, or without `to` removes its name.
+    pub(super) fn rename(&mut self, from: &Path, to: Option<&Path>) -> io::Result<()> {
+        let to = to.map(|to| self.name(to)).transpose()?;
+        self.change(Change { inode: self.find(from)?, from: Some(self.name(from)?), to });
+        Ok(())
+    }
+
+    /// Makes the changes in a directory safe, and the earlier changes on which they build.
+    pub(super) fn sync_directory(&mut self, path: &Path) -> io::Result<()> {
+        let (directory, mut needed) = (self.directory(path)?, BTreeSet::new());
+        let (mut safe, rest): (Vec<Change>, Vec<Change>) = self.unsynced.drain(..).rev().partition(|change| {
+            let is_safe = change.names().any(|name| name.0 == directory || needed.contains(name));
+            needed.extend(change.names().filter(|_| is_safe).cloned());
+            is_safe
+        });
+        while let Some(change) = safe.pop() {
+            change.apply(&mut self.durable);
+        }
+        self.unsynced.extend(rest.into_iter().rev());
+        Ok(())
+    }
+
+    pub(super) fn lose_power(&mut self, loss: Loss, rng: &mut SmallRng) {
+        for change in self.unsynced.drain(..) {
+            if loss == Loss::Random && rng.random() {
+                change.apply(&mut self.durable);
+            }
+        }
+        self.names.clone_from(&self.durable);
+        self.free(&BTreeMap::new());
+        for item in self.items.values_mut() {
+            match item {
+                Item::Directory => {}
+                Item::File(contents) => contents.lose_power(loss, rng),
+                Item::Database(values) => values.lose_power(loss, rng),
+            }
+        }
+    }
+
+    /// Frees the items that are not `open`, have no name, and cannot get one back by a power loss.
+    pub(super) fn free(&mut self, open: &BTreeMap<Inode, usize>) {
+        let changed = self.unsynced.iter().map(|change| &change.inode);
+        let used: BTreeSet<&Inode> = self.durable.values().chain(changed).chain(open.keys()).chain([&ROOT]).collect();
+        self.items.retain(|inode, _| used.contains(inode));
+    }
+
+    fn directory(&self, path: &Path) -> io::Result<Inode> {
+        let inode = self.find(path)?;
+        if matches!(self.items[&inode], Item::Directory) { Ok(inode) } else { Err(ErrorKind::NotADirectory.into()) }
+    }
+
+    fn name(&self, path: &Path) -> io::Result<Name> {
+        let (parent, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
+        Ok((self.directory(parent)?, name.to_string_lossy().into_owned()))
+    }
+
+    fn change(&mut self, change: Change) {
+        change.apply(&mut self.names);
+        self.unsynced.push(change);
+    }
+}

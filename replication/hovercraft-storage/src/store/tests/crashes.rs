@@ -1,0 +1,93 @@
+//! Tests of what a crash of the process or machine leaves behind.
+
+use super::*;
+use crate::file_system::PAGE;
+
+#[test]
+fn a_partly_created_store_is_created_again() {
+    let directory = TestStore::new();
+    directory.files().create_directory(data()).unwrap();
+    directory.database();
+    assert_eq!(directory.copy().try_load(), Ok(Contents::default()));
+    directory.segment(1).write("half");
+    assert_eq!(directory.copy().try_load(), Ok(Contents::default()));
+    let whole = TestStore::new();
+    drop(whole.open().unwrap());
+    directory.segment(1).write(whole.segment(1).read());
+    assert_eq!(directory.try_load(), Ok(Contents::default()));
+}
+
+#[test]
+fn a_crash_at_any_moment_leaves_a_prefix_of_the_written_batches() {
+    let batches = [
+        batch(1, &[1, 1], 1500),
+        batch(3, &[1], 1500),
+        compaction(2, 1),
+        batch(4, &[2, 2], 1500),
+        batch(5, &[3], 1500),
+        compaction(5, 3),
+        batch(6, &[3], 1500),
+        // Compacts beyond the end of the log, with a new term.
+        Persist { hard_state: Some(HardState { term: 4, vote: None }), ..compaction(20, 4) },
+        batch(21, &[4], 1500),
+        // Compacts an entry of another term than the one in the log.
+        Persist { compacted: Some((21, 5)), ..batch(22, &[5], 1500) },
+        batch(23, &[5], 3000),
+        compaction(23, 5),
+        batch(24, &[5], 10),
+    ];
+    let changes =
+        crash_everywhere(Safety::Synced, &batches, |store, batch| store.write(batch).and_then(|()| store.sync()));
+    assert!(changes > 80, "{changes}");
+}
+
+/// In a group that was being written, a later part may be there without an earlier one.
+#[test]
+fn an_incomplete_group_never_reappears() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    store.write(&batch(1, &[1], 100)).unwrap();
+    store.sync().unwrap();
+    resize(&mut store, u64::MAX);
+    let begin = store.current_mut().len();
+    // The batch ends at a page boundary, so writing another one of the same length does not add
+    // zeros behind it.
+    let mut empty = Vec::new();
+    record::put(&mut empty, 0, 0, 0, &batch(2, &[2], 0)).unwrap();
+    let len = (PAGE - (begin + empty.len() as u64) % PAGE) as usize;
+    store.write(&batch(2, &[2], len)).unwrap();
+    let end = store.current_mut().len();
+    assert_eq!(end % PAGE, 0);
+    store.write(&batch(3, &[3], 100)).unwrap();
+    store.sync().unwrap();
+    let copy = directory.copy();
+    drop(store);
+    change_file(&copy.segment(1), |bytes| bytes[begin as usize..end as usize].fill(0));
+    let (mut store, stored) = copy.load();
+    assert_eq!(terms(&stored), [1]);
+    // The new batch is as long as the missing one. The record behind it must not become valid
+    // again.
+    store.write(&batch(2, &[4], len)).unwrap();
+    store.sync().unwrap();
+    assert_eq!(store.current_mut().len(), end);
+    let copy = copy.copy();
+    drop(store);
+    assert_eq!(terms(&copy.load().1), [1, 4]);
+}
+
+/// The system may show the batches of a failed sync to the next process, and never write them.
+#[test]
+fn a_restart_after_a_failed_sync_loads_only_what_the_disk_has() {
+    for seed in 0..16 {
+        let directory = TestStore::with_seed(seed);
+        let (mut store, _) = directory.load();
+        store.write(&batch(1, &[1], 3000)).unwrap();
+        directory.0.run_background();
+        directory.0.set_trap(Some((Trap::FailedSync, 0)));
+        assert!(store.sync().is_err());
+        drop(store);
+        let (_store, stored) = directory.load();
+        directory.0.lose_power(Loss::Everything);
+        assert_eq!(directory.try_load(), Ok(stored), "seed {seed}");
+    }
+}

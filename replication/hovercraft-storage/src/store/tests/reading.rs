@@ -1,0 +1,120 @@
+//! The reader of the journal.
+
+use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
+
+use super::*;
+
+fn write(store: &mut DiskStorage, batches: &[Persist]) {
+    batches.iter().for_each(|batch| store.write(batch).unwrap());
+    store.sync().unwrap();
+    await_removal(store.removing.take()).unwrap();
+}
+
+fn terms_from(journal: &mut DiskJournal, first: LogIndex) -> Vec<u64> {
+    journal.read(first, usize::MAX).unwrap().iter().map(|record| record.term).collect()
+}
+
+/// Scrubs until a pass ends, and returns the number of steps.
+fn pass(journal: &mut DiskJournal) -> Result<usize, StorageError> {
+    let mut steps = 1;
+    while !journal.scrub()? {
+        steps += 1;
+    }
+    Ok(steps)
+}
+
+#[test]
+fn only_safe_records_that_are_not_compacted_are_read() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    let mut journal = store.journal();
+    write(&mut store, &[batch(1, &[1, 1, 1], 10)]);
+    store.write(&batch(2, &[2], 10)).unwrap();
+    assert_eq!(terms_from(&mut journal, 1), [1, 1, 1]);
+    store.sync().unwrap();
+    assert_eq!(terms_from(&mut journal, 1), [1, 2]);
+    write(&mut store, &[compaction(1, 1)]);
+    assert_eq!([1, 2, 3].map(|first| terms_from(&mut journal, first)), [vec![], vec![2], vec![]]);
+}
+
+#[test]
+fn long_and_short_batches_are_read_in_pieces_of_any_length() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    resize(&mut store, 1 << 20);
+    let (mut batches, mut first) = (Vec::new(), 1);
+    for n in 0..150 {
+        let count = if n % 50 == 20 { 400 } else { 3 };
+        batches.push(batch(first, &(0..count).map(|at| 1000 * n + at).collect::<Vec<_>>(), 900));
+        first += count - n % 7 / 6;
+    }
+    write(&mut store, &batches);
+    let mut expected = model(&batches).0.pop().unwrap().journal;
+    let mut journal = store.journal();
+    for bytes_max in [0, 5000, 100_000, 1 << 20] {
+        let mut first = 1;
+        while first <= expected.terms().last() {
+            let found = journal.read(first, bytes_max).unwrap();
+            assert!(!found.is_empty() && expected.read(first, bytes_max).unwrap().starts_with(&found), "{first}");
+            first += found.len() as u64;
+        }
+    }
+    assert!(pass(&mut journal).unwrap() >= (1 << 20) / SCRUB_STEP_BYTES);
+}
+
+#[test]
+fn damage_ends_a_read_early_and_fails_only_the_read_that_begins_there() {
+    let directory = TestStore::new();
+    let mut store = three_segments(&directory);
+    store.sync().unwrap();
+    let [.., last, _] = records_in(&directory.segment(2)).1[..] else { panic!("the segment has records") };
+    change_file(&directory.segment(2), |bytes| bytes[last + 500] ^= 1);
+    let mut journal = store.journal();
+    assert_eq!(terms_from(&mut journal, 2), [1, 1, 2]);
+    assert!(matches!(journal.read(5, 1), Err(StorageError::Damaged(_))));
+    assert_eq!(terms_from(&mut journal, 7), [3]);
+}
+
+#[test]
+fn a_scrub_finds_damage_anywhere_in_the_safe_part() {
+    let directory = TestStore::new();
+    let mut store = three_segments(&directory);
+    store.sync().unwrap();
+    let mut journal = store.journal();
+    for path in (1..=3).map(|number| directory.segment(number)) {
+        let file = directory.files().open(&path.1, Access::Write).unwrap();
+        let good = path.read();
+        let end = *records_in(&path).1.last().unwrap();
+        for at in (0..end).filter(|at| *at < 200 && at % 4 == 0 || at % 211 == 0 || at + 1 == end) {
+            let put = |byte| file.write_all_at(&[byte], at as u64).unwrap();
+            put(good[at] ^ 4);
+            assert!(matches!(pass(&mut journal), Err(StorageError::Damaged(_))), "byte {at} of {:?}", path.1);
+            put(good[at]);
+        }
+        path.write(&good[..end - 8]);
+        assert!(pass(&mut journal).is_err());
+        path.remove();
+        assert!(pass(&mut journal).is_err());
+        path.write(good);
+        assert_eq!(pass(&mut journal), Ok(3));
+    }
+}
+
+/// The damaged segment has replaced entries behind the end of the log, which nothing compacts.
+#[test]
+fn a_damaged_segment_is_gone_after_a_fresh_start_and_a_compaction() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    write(&mut store, &[batch(1, &[1, 1, 1, 1], 10)]);
+    change_file(&directory.segment(1), |bytes| bytes[SEGMENT_HEADER_LEN + 40] ^= 1);
+    let mut journal = store.journal();
+    let afresh = Persist { starts_afresh: true, ..batch(2, &[2, 2], 10) };
+    store.current_mut().open_window().unwrap();
+    assert_eq!(store.write_nonblocking(&afresh), Ok(false));
+    write(&mut store, &[afresh]);
+    assert!(pass(&mut journal).is_err());
+    write(&mut store, &[compaction(2, 2)]);
+    assert_eq!(pass(&mut journal), Ok(1));
+    let stored = directory.copy().load().1;
+    assert_eq!((stored.log.base(), terms(&stored)), ((2, 2), vec![2]));
+}

@@ -1,0 +1,40 @@
+//! [`Task`]: background work of a store, and its result.
+
+use std::sync::mpsc::{Receiver, sync_channel};
+
+use hovercraft_core::storage::{StorageError, io_error};
+
+use crate::file_system::{Background, Files};
+
+/// A job that runs beside the writes of a store.
+#[derive(Debug)]
+pub(crate) struct Task<T> {
+    background: Box<dyn Background>,
+    result: Receiver<Result<T, StorageError>>,
+}
+
+impl<T: Send + 'static> Task<T> {
+    pub(crate) fn spawn(
+        files: &Files,
+        job: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+    ) -> Result<Self, StorageError> {
+        let (give, result) = sync_channel(1);
+        let background = files.spawn(Box::new(move || _ = give.send(job()))).map_err(|error| io_error(&error))?;
+        Ok(Self { background, result })
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        self.background.is_finished()
+    }
+
+    /// Waits for the job and returns its result.
+    pub(crate) fn join(self) -> Result<T, StorageError> {
+        self.background.wait();
+        self.result.try_recv().unwrap_or_else(|_| {
+            Err(StorageError::Io(
+                "a thread that prepares or removes journal segments panicked; its message is on standard error"
+                    .to_owned(),
+            ))
+        })
+    }
+}
