@@ -11,8 +11,9 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
 
 /// Names of all kinds of datagrams, as in [`Flight::what`]: messages between clients and nodes
 /// first, then internal messages with their codes (protocol.md §4). A datagram that arrives with a
-/// flipped bit counts as garbage, whatever it looks like.
-pub const KINDS: [(&str, &[u8]); 38] = [
+/// flipped bit counts as garbage, whatever it looks like. The kind `guard` stands for challenges,
+/// proofs, and the packets that a guard repeats after a proof (§3.5).
+pub const KINDS: [(&str, &[u8]); 39] = [
     ("request", &[]),
     ("response", &[]),
     ("event", &[]),
@@ -49,6 +50,7 @@ pub const KINDS: [(&str, &[u8]); 38] = [
     ("located", &[27]),
     ("probe", &[30, 31]),
     ("deaf", &[40]),
+    ("guard", &[]),
     ("fragment", &[]),
     ("garbage", &[]),
 ];
@@ -101,8 +103,10 @@ pub struct Flight<'a> {
     /// Kind of the datagram: `request`, `response`, `ack`, `drop`, or the name of an internal
     /// message such as `append`. `garbage` if it does not parse.
     pub what: &'static str,
-    /// UDP payload.
+    /// The packet as its sender's core has written it.
     pub packet: &'a Bytes,
+    /// UDP payload: the packet, with its seal if it has one.
+    pub wire: &'a Bytes,
 }
 
 impl Flight<'_> {
@@ -136,7 +140,7 @@ pub(crate) fn describe<'a>(at: Instant, from: Party, to: Party, via: Via, packet
         Ok(MessageType::Event) => "event",
         Ok(MessageType::RaftRequest | MessageType::RaftReply | MessageType::RaftMessage) => internal(packet),
     };
-    Flight { at, from, to, via, what, packet }
+    Flight { at, from, to, via, what, packet, wire: packet }
 }
 
 /// Name of an internal message's kind, read from the one byte that holds it. Most rules need

@@ -28,7 +28,7 @@ macro_rules! mutations {
                 match self { $(Self::$variant => $name),* }
             }
 
-            /// The name by which `r2p2` and `network-roles` know the mutation.
+            /// The name by which the crates below this one know the mutation.
             const fn variant(self) -> &'static str {
                 match self { $(Self::$variant => stringify!($variant)),* }
             }
@@ -528,6 +528,17 @@ mutations! {
         "A follower executes a retransmitted read, although the session keeps its refusal";
     DirectReadRefused "direct-read-refused" "§3.3" "A node refuses a direct read, although no session keeps that";
     ExpiryByLocalClock "expiry-by-local-clock" "§6.8" "Each node expires sessions by its own clock";
+    // Seals.
+    EarlierSaltsFresh "earlier-salts-fresh" "§3.5" "A guard accepts salts from before its start without a proof";
+    ForgottenSaltsFresh "forgotten-salts-fresh" "§3.5"
+        "A guard takes a salt that it has forgotten for a new one after its clock was set back";
+    NumbersBeforeProofAccepted "numbers-before-proof-accepted" "§3.5"
+        "A guard accepts packets that their sender has sealed before its proof";
+    ClockAheadTrusted "clock-ahead-trusted" "§3.5" "A sender whose clock is ahead keeps drawing salts from the future";
+    ChallengesUncounted "challenges-uncounted" "§3.5" "The packet after a challenge repeats the number of the challenge";
+    ExtensionsUnprotected "extensions-unprotected" "§3.5" "The tag of a packet does not cover its extensions";
+    ReceiverUnnamed "receiver-unnamed" "§3.5" "A packet for one node does not name that node";
+    AddressUnproved "address-unproved" "§3.5" "A node accepts requests without the token of their address";
     // Keys of clients.
     SessionsOfOthersUsed "sessions-of-others-used" "§3.5" "A client can use the session of another client";
     ReadersWrite "readers-write" "§3.5" "A client whose key permits only reads can write";

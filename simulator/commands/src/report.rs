@@ -115,7 +115,7 @@ pub(super) fn to_json(target: Target<'_>, case: &Case, report: &Report, shrunk: 
 }
 
 /// Number of injected faults of each kind.
-pub(super) fn injected_faults(report: &Report) -> [(&'static str, u64); 16] {
+pub(super) fn injected_faults(report: &Report) -> [(&'static str, u64); 17] {
     let faults = &report.faults;
     [
         ("datagrams lost", faults.lost),
@@ -134,6 +134,7 @@ pub(super) fn injected_faults(report: &Report) -> [(&'static str, u64); 16] {
         ("data replaced by an old copy", faults.rollbacks),
         ("hosts moved to another address", faults.moves),
         ("datagrams of a second cluster", faults.of_neighbour),
+        ("sealed datagrams replayed", faults.replayed),
     ]
 }
 

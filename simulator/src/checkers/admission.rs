@@ -110,6 +110,13 @@ impl Admission {
         }
     }
 
+    /// Returns the number of requests in flight from which a gateway may refuse this packet. A client
+    /// key may hold only seven times as many credits as stay free (protocol.md §3.5).
+    pub fn limit_for(packet: &[u8], limit: usize) -> usize {
+        let header = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet));
+        if header.is_ok_and(|header| header.extensions.key.is_some()) { limit * 7 / 8 } else { limit }
+    }
+
     /// Checks a refusal. `in_flight` and `limit` are those of the gateway itself before it read the
     /// request; `said` are the packets that it sent in return.
     ///

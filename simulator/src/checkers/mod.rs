@@ -43,6 +43,7 @@
 //!
 //! | § | invariant | checker |
 //! |---|---|---|
+//! | 3.5 | guards pass on no copy and no altered packet, and repeat no nonce | [`sealed`] |
 //! | 5.8 | the place of a direct read is proposed after the question | [`read_places`] |
 //! | 5.8 | a direct read waits for an entry that is committed after it was sent | [`stated`] |
 //! | 7.5 | an identity is never reused | [`identities`] |
@@ -90,6 +91,7 @@ pub mod routing;
 pub mod same_answer;
 pub mod same_log;
 pub mod same_state;
+pub mod sealed;
 pub mod self_check;
 pub mod session_model;
 pub mod stated;

@@ -21,6 +21,9 @@ pub enum Violation {
     /// See [`super::self_check`].
     #[error("the state of {party} is inconsistent: {what}")]
     InconsistentState { party: Party, what: String },
+    /// See [`super::sealed`].
+    #[error("seals hold (protocol.md §3.5): the guard of {party} {what}")]
+    SealBroken { party: Party, what: String },
     /// An invalid message has changed its receiver, or was not counted.
     #[error("invalid messages have no effect (protocol.md §4): {receiver} accepts a message with {what}")]
     InvalidMessageAccepted { receiver: Party, what: &'static str },

@@ -25,7 +25,7 @@ pub struct Datagram {
     pub via: Via,
     /// Kind of the datagram; see [`Flight::what`](crate::Flight::what).
     pub kind: &'static str,
-    /// UDP payload as it travels.
+    /// UDP payload as it travels, but without a seal.
     pub packet: Bytes,
     /// Whether one bit was flipped on the way.
     pub corrupted: bool,

@@ -16,7 +16,7 @@ fn at(nanos: u64) -> Instant {
 fn send(recording: &mut Recording, id: u64) {
     let address = Address::v4(Ipv4Addr::LOCALHOST, 1);
     let (from, to, packet) = (Party::Node(1), Party::Node(2), Bytes::from_static(b"x"));
-    let flight = Flight { at: at(id), from, to, via: Via::Unicast, what: "append", packet: &packet };
+    let flight = Flight { at: at(id), from, to, via: Via::Unicast, what: "append", packet: &packet, wire: &packet };
     recording.sent(id, &flight, [address; 2], Sent::default());
 }
 

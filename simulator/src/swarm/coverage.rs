@@ -72,6 +72,11 @@ pub const STATES: &[(&str, &str)] = &[
     ("messages dropped: too long", "messages_too_long"),
     ("session updates received", "session_updates_received"),
     ("Appends refused: slow service", "appends_dropped_log_full"),
+    ("sealed packets opened", "guard_opened"),
+    ("sealed packets refused: copy", "guard_refused_copies"),
+    ("sealed packets refused: altered", "guard_refused_forged"),
+    ("sealed packets refused: other receiver", "guard_refused_other_receiver"),
+    ("challenges answered", "guard_challenges_answered"),
     ("messages ignored: other cluster", "peer_messages_ignored_other_cluster"),
     ("messages ignored: old copy of data", "peer_messages_ignored_old_copy"),
 ];

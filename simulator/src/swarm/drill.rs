@@ -190,7 +190,9 @@ impl Drill<'_> {
             }
             match self.outcome(world, client, ANSWERED_WITHIN) {
                 // After a setback only a retransmission is answered, and that needs a session.
-                None if self.losing.is_none() && client < self.options.without_sessions() => return Ok(()),
+                None | Some(Outcome::Unknown) if self.losing.is_none() && client < self.options.without_sessions() => {
+                    return Ok(());
+                }
                 None => return Err(format!("{} and got no answer within {ANSWERED_WITHIN:?}", what())),
                 Some(Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::NotExecuted(NotExecuted::Refused(_))) => {
                     return Ok(());
@@ -309,12 +311,16 @@ fn lose_retransmissions(world: &mut World) -> u64 {
 
 /// Counts, for each host, the events after which a client may have to retransmit. A replier that
 /// needs a snapshot never executes its entries. A lasting fault may cause a leader transfer, which
-/// drops old requests.
+/// drops old requests. A guard refuses a sender that has yet to prove itself, and the guard of that
+/// sender does not always repeat the packet (protocol.md §3.5).
 fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let count = |node: &Node| {
         node.counters().snapshots_received + if is_healthy { 0 } else { node.counters().leader_suspected_transfer }
     };
-    (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).collect()
+    let unproved = |party| Some(world.seals()?.counters(party)?.packets_refused_unproved);
+    let guarded = (1..=world.hosts()).map(Party::Node).chain([Party::Gateway]);
+    let refused = guarded.map(|party| unproved(party).unwrap_or(0));
+    (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).chain(refused).collect()
 }
 
 /// Returns a node that has unordered requests.

@@ -71,6 +71,12 @@ pub enum FaultKind {
     GatewayCut,
     /// A process outside the group sends forged messages that only nodes may send.
     Forgery,
+    /// An attacker without a key sends recorded datagrams again.
+    Replay,
+    /// The clock of one machine's guards jumps, or time passes for all guards.
+    GuardClock,
+    /// A client or a network role reads its key file again.
+    KeyReload,
     /// The data of a node is replaced by an old copy.
     Rollback,
     /// A setting of the cluster changes, and the configuration of a host contradicts it.
@@ -139,6 +145,9 @@ pub(super) const PROFILES: &[Profile] = &[
     kind(FaultKind::GatewayPause, "gatewaypause", (8, 3), |o| any(o.gateway_pauses && o.has_frontend())),
     kind(FaultKind::GatewayCut, "gatewaycut", (6, 5), |o| any(o.gateway_cuts && o.has_frontend())),
     kind(FaultKind::Forgery, "forgery", (1, 0), |o| any(o.forgeries)),
+    kind(FaultKind::Replay, "replay", (1, 0), |o| any(o.seals && o.replays)),
+    kind(FaultKind::GuardClock, "guardclock", (2, 2), |o| any(o.seals && o.guard_clocks)),
+    kind(FaultKind::KeyReload, "keyreload", (4, 0), |o| any(o.seals && o.key_reloads)),
     kind(FaultKind::Rollback, "rollback", (2, 0), |o| any(o.rolls_back())),
     kind(FaultKind::Setting, "setting", (4, 0), |o| any(o.settings)),
     kind(FaultKind::SlowService, "slowservice", (4, 5), |o| any(o.slow_services)),

@@ -17,6 +17,7 @@ use super::options::Options;
 use super::partitions::{aggregator_pairs, around_leader, gateway_pairs, pairs, sides};
 use super::paths::PathFaults;
 use super::rollout::Rollout;
+use super::seal_faults::{self, SealFaults};
 use super::stragglers::Stragglers;
 use crate::streams::stream;
 use crate::world::{DiskConfig, DiskFault};
@@ -45,6 +46,7 @@ pub(super) struct Injector {
     /// Node whose service is slow, or whose archive is full.
     impaired: BTreeMap<FaultId, u16>,
     paths: PathFaults,
+    seals: SealFaults,
     stragglers: Stragglers,
 }
 
@@ -213,6 +215,9 @@ impl Injector {
                 }
             }
             FaultKind::Forgery => self.forger.forge(world, options.keys, rng),
+            FaultKind::Replay => world.replay(rng),
+            FaultKind::GuardClock => self.seals.jump(world, fault.id, rng)?,
+            FaultKind::KeyReload => seal_faults::reload(world, rng)?,
             FaultKind::Move | FaultKind::NoMulticast | FaultKind::Nat => {
                 let id = victim(world, rng)?;
                 self.paths.start(options, world, fault.id, id, rng);
@@ -245,6 +250,7 @@ impl Injector {
 
     fn end_fault(&mut self, options: &Options, world: &mut World, id: FaultId) {
         self.paths.end(world, id);
+        self.seals.end(world, id);
         self.stragglers.end(world, id);
         if self.cuts.remove(&id).is_some() {
             self.block(world);

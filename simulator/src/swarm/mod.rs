@@ -34,6 +34,7 @@ mod recovery;
 mod registers;
 mod reminders;
 mod rollout;
+mod seal_faults;
 mod sessions;
 pub mod shrink;
 mod stragglers;

@@ -34,6 +34,7 @@ impl Neighbour {
         }
         let mut config = WorldConfig::new(scramble(options.seed), 3);
         (config.collect, config.client.needs_cluster, config.node.sessionless_clients) = (true, true, false);
+        config.seals = options.seals;
         let mut world = World::new(config, Registers::default);
         world.elect();
         world.run_for(WRITE_EVERY);

@@ -53,6 +53,14 @@ pub struct Options {
     pub forgeries: bool,
     /// Whether the nodes have keys. The forger has then captured the aggregator.
     pub keys: bool,
+    /// Whether all processes seal their datagrams with real guards.
+    pub seals: bool,
+    /// Whether an attacker sends recorded datagrams again. Only with seals.
+    pub replays: bool,
+    /// Whether the clocks of guards jump. Only with seals.
+    pub guard_clocks: bool,
+    /// Whether clients and network roles read their key files again. Only with seals.
+    pub key_reloads: bool,
     /// Whether nodes get other addresses.
     pub moves: bool,
     /// Whether multicast fails at times.
@@ -323,6 +331,7 @@ impl Options {
         config.plain_clients = self.without_sessions();
         config.network = self.network;
         config.unicast = self.unicast;
+        config.seals = self.seals;
         config.loopback = self.loopback;
         config.clocks = ClockConfig { drift_ppm_max: self.drift_ppm_max, start_max: CLOCK_START_MAX };
         config.disk = self.disk.unwrap_or_default();
@@ -448,6 +457,10 @@ impl Options {
             multicast_failures: draw.chance("multicast failures", 0.15),
             nats: draw.chance("nats", 0.15),
             keys: draw.chance("keys", 0.3),
+            seals: draw.chance("seals", 0.15),
+            replays: draw.chance("replays", 0.8),
+            guard_clocks: draw.chance("guard clocks", 0.7),
+            key_reloads: draw.chance("key reloads", 0.4),
             forgeries: draw.chance("forgeries", if mode == Mode::Unreplicated || has_gateway { 0.7 } else { 0.2 }),
             imposters: if draw.chance("imposters", 0.4) { 0.03 } else { 0.0 },
             gateway_crashes: draw.chance("gateway crashes", 0.5),

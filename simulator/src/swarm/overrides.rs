@@ -75,6 +75,10 @@ pub const FEATURES: &[Feature] = &[
         o.set_mode(o.mode);
     }),
     feature("keys", |o| o.keys = false),
+    feature("seals", |o| o.seals = false),
+    feature("replays", |o| o.replays = false),
+    feature("guard-clocks", |o| o.guard_clocks = false),
+    feature("key-reloads", |o| o.key_reloads = false),
     feature("forgeries", |o| o.forgeries = false),
     feature("moves", |o| o.moves = false),
     feature("multicast-failures", |o| o.multicast_failures = false),

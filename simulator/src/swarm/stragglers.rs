@@ -43,7 +43,8 @@ pub(super) struct Stragglers(BTreeMap<FaultId, (u64, Rc<RefCell<Held>>)>);
 
 #[derive(Debug, Default)]
 struct Held {
-    datagrams: Vec<(Party, Party, Bytes)>,
+    /// Sender, receiver, packet and UDP payload of each datagram.
+    datagrams: Vec<(Party, Party, Bytes, Bytes)>,
     node: u16,
 }
 
@@ -68,7 +69,7 @@ impl Stragglers {
             };
             let is_late = is_affected && kinds.contains(&&flight.what);
             if is_late && held.datagrams.len() < HELD_MAX {
-                held.datagrams.push((flight.from, flight.to, flight.packet.clone()));
+                held.datagrams.push((flight.from, flight.to, flight.packet.clone(), flight.wire.clone()));
             }
             is_late && !keeps_copies
         });
@@ -96,12 +97,12 @@ impl Stragglers {
         let Some((rule, held)) = self.0.remove(&id) else { return };
         world.remove_rule(rule);
         world.host_mut(held.borrow().node).volume_mut().set_seal_delay(Duration::ZERO);
-        for (from, to, packet) in held.take().datagrams {
+        for (from, to, packet, wire) in held.take().datagrams {
             let address = |party| {
                 if let Party::Node(id) = party { world.host(id).addresses().peers } else { aggregator_address() }
             };
             let (from, to) = (address(from), address(to));
-            world.arrive_late(from, to, packet);
+            world.arrive_late(from, to, packet, wire);
         }
     }
 }

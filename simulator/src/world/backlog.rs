@@ -65,7 +65,7 @@ impl Backlog {
     pub(super) fn push(&mut self, now: Instant, datagram: Datagram, bytes_max: usize) -> Result<(), Full<Datagram>> {
         let socket = if datagram.address.port() == PEER_PORT { Socket::Peers } else { Socket::Clients };
         self.sockets
-            .push(socket, datagram.packet.len(), (datagram, now), bytes_max)
+            .push(socket, datagram.wire().len(), (datagram, now), bytes_max)
             .map_err(|Full((datagram, _))| Full(datagram))
     }
 

@@ -14,7 +14,7 @@ use super::timer::Timer;
 use crate::checkers;
 use crate::checkers::self_check::SelfCheck;
 use crate::flight::Party;
-use crate::streams::stream;
+use crate::streams::{scramble, stream};
 
 /// A host with one client, which runs as long as the world.
 pub(super) struct ClientHost {
@@ -35,11 +35,12 @@ impl ClientHost {
         let seed = stream(world.seed, "client", number as u64).random();
         let sessions = world.client.sessions && number >= world.plain_clients;
         let introduction = world.introductions.get(number).unwrap_or(&world.client.introduction).clone();
+        let nonce_seed = if world.seals { Some(scramble(seed)) } else { world.client.nonce_seed };
         let mut timer = Timer::default();
         timer.start(Clock::start(Instant::ZERO, world.clocks, &mut stream(world.seed, "client clock", number as u64)));
         Self {
             endpoint: Endpoint::new(
-                ClientConfig { sessions, introduction, ..world.client.clone() },
+                ClientConfig { sessions, introduction, nonce_seed, ..world.client.clone() },
                 contacts(world),
                 seed,
             ),

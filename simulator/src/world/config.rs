@@ -61,6 +61,8 @@ pub struct WorldConfig {
     /// Whether clients, nodes and the aggregator send one copy to each node that they know.
     /// Otherwise the network copies one datagram to all nodes.
     pub unicast: bool,
+    /// Whether all processes seal and open their datagrams; see [`Seals`](super::Seals).
+    pub seals: bool,
     /// Whether a node receives its own multicast.
     pub loopback: bool,
     /// Maximum number of waiting datagrams that a node reads before it acts.
@@ -106,6 +108,7 @@ impl WorldConfig {
             client,
             introductions: Vec::new(),
             unicast: false,
+            seals: false,
             loopback: true,
             read_at_once: 1,
             workers: false,
@@ -137,6 +140,10 @@ impl WorldConfig {
         self.node.forwarders = self.has_forwarder().then(gateway_address).into_iter().collect();
         self.node.registers = self.router.is_some();
         self.node.settings.sessions = self.sessions;
+        if self.seals {
+            self.node.limits.packet_max -= r2p2::wire::SEAL_LEN;
+            self.client.packet_max -= r2p2::wire::SEAL_LEN;
+        }
         self
     }
 

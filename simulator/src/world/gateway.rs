@@ -94,7 +94,7 @@ impl Forwarder {
         match (self, handled) {
             (Self::Gateway(core, records), Some(Handled { from, is_from_node, packet, in_flight, limit })) => {
                 let said: Vec<Bytes> = said.iter().map(|(_, packet)| packet.clone()).collect();
-                Admission::needed_to_refuse(in_flight, limit, &said)?;
+                Admission::needed_to_refuse(in_flight, Admission::limit_for(&packet, limit), &said)?;
                 records.check(now, core.limit().max(limit), from, is_from_node, &packet, &said)
             }
             (Self::Gateway(..), None) => Ok(()),

@@ -10,6 +10,7 @@
 //! | [`Host`] | the machine of a node: its `Process`, `Backlog`, `Timer` and [`Volume`] |
 //! | `ClientHost` | a client, its NAT and its results |
 //! | `RoleHost` | an aggregator, the gateway or the router |
+//! | [`Seals`], `Eavesdropper` | the keys and guards of all processes; recorded datagrams |
 //! | `Outside`, `Imposter` | mail for raw clients and other worlds; invalid messages |
 //! | [`Checkers`], `Observer` | the invariants; the record of the run, with its first violation |
 
@@ -20,6 +21,7 @@ mod client_host;
 mod clock;
 mod config;
 mod disk;
+mod eavesdropper;
 mod exits;
 mod gateway;
 mod host;
@@ -30,6 +32,7 @@ mod outside;
 mod process;
 mod program;
 mod role_host;
+mod seals;
 mod service_thread;
 mod tally;
 mod timeline;
@@ -57,6 +60,7 @@ use network_roles::router::Router;
 use network_roles::{Output as RoleOutput, Role as _, To};
 use r2p2::server::Via;
 use r2p2::{Address, Instant};
+use r2p2_seal::WallTime;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -70,6 +74,8 @@ pub use host::{Host, HostSettings, Packets};
 pub use nat::Nat;
 pub use observer::Faults;
 pub use program::{Program, SERVICE_NAME};
+pub use r2p2_seal::Rotation;
+pub use seals::Seals;
 pub use tally::CounterTotals;
 pub use traffic::{Fates, Traffic};
 pub use transit::Transit;
@@ -79,6 +85,7 @@ use addresses::{GROUP, PEER_GROUP, PEER_PORT, first_membership};
 use backlog::Notice;
 use client_host::ClientHost;
 use clock::Clock;
+use eavesdropper::Eavesdropper;
 use exits::Failovers;
 use gateway::Forwarder;
 use imposter::Imposter;
@@ -86,6 +93,7 @@ use observer::Observer;
 use outside::Outside;
 use process::{End, Process};
 use role_host::RoleHost;
+use seals::Thread;
 use timeline::{ScheduledEvent, Timeline};
 use timer::Timer;
 use transit::Datagram;
@@ -110,6 +118,8 @@ pub struct World {
     gateway: RoleHost<Forwarder>,
     outside: Outside,
     imposter: Option<Imposter>,
+    seals: Option<Seals>,
+    eavesdropper: Eavesdropper,
     /// Decides when nodes learn of the exit of a process.
     exit_delays: SmallRng,
     /// Checkers of each group. Behind a router, each node is a group of its own.
@@ -139,7 +149,9 @@ impl World {
     /// If there is no program.
     pub fn with_programs(config: WorldConfig, programs: Vec<Program>) -> Self {
         assert!(!programs.is_empty(), "a world needs a program");
-        let config = config.completed();
+        let mut config = config.completed();
+        let seals = config.seals.then(|| Seals::new(&config));
+        config.node.digest_key = seals.as_ref().map_or(config.node.digest_key, |seals| seals.secrets().digest_key());
         let mut world = Self {
             timeline: Timeline::default(),
             transit: Transit::new(&config),
@@ -150,6 +162,8 @@ impl World {
             gateway: RoleHost::new(),
             outside: Outside::default(),
             imposter: None,
+            seals,
+            eavesdropper: Eavesdropper::default(),
             exit_delays: stream(config.seed, "ends", 0),
             checkers: Vec::new(),
             observer: Observer::new(&config),
@@ -168,6 +182,7 @@ impl World {
         for (&me, member) in &first.members {
             world.start_as(me, if is_routed { Membership::of_voters([(me, member.addresses)]) } else { first.clone() });
         }
+        (0..world.clients.len()).for_each(|number| world.start_guards(Party::Client(number)));
         (0..world.clients.len()).for_each(|number| world.drive_client(number));
         world
     }
@@ -317,6 +332,8 @@ impl World {
         self.clients().for_each(|client| tally::add_client(&mut totals, client.counters()));
         // The counters of aggregators have their names also in a world without any.
         tally::add_aggregator(&mut totals, &Default::default());
+        tally::add_guard(&mut totals, &Default::default());
+        self.seals.iter().for_each(|seals| seals.add_counters(&mut totals));
         for core in self.aggregators.iter().filter_map(RoleHost::core) {
             tally::add_aggregator(&mut totals, core.totals());
         }
@@ -462,6 +479,7 @@ impl World {
         }
         self.checkers[group].started(me, started.remembers);
         self.record(EventKind::Started(id));
+        self.start_guards(Party::Node(id));
         self.drive_node(id);
     }
 
@@ -683,6 +701,9 @@ impl World {
     /// Tells one node the present address of another one, as a name server does.
     pub fn tell_address(&mut self, to: u16, of: u16) {
         let addresses = self.host(of).addresses();
+        if let Some(seals) = self.seals.as_mut().filter(|_| to == of) {
+            seals.set_addresses(to, addresses);
+        }
         if let Some(node) = self.host_mut(to).node_mut() {
             node.handle_address(NodeId(of), &[addresses]);
         }
@@ -733,7 +754,7 @@ impl World {
         let NetworkConfig { processing, socket_max, .. } = *self.transit.config();
         let (now, host) = (self.timeline.now(), self.host_mut(id));
         if host.node().is_none() || host.reads_at_once(processing) && host.backlog().is_idle() {
-            self.hand_to_node(id, &datagram, now, true);
+            self.hand_to_node(id, datagram, now, true);
             return self.drive_node(id);
         }
         if let Err(Full(datagram)) = host.backlog().push(now, datagram, socket_max) {
@@ -764,7 +785,7 @@ impl World {
             if number > 0 {
                 self.observer.judge(now, host.check_state(false, &mut self.checkers[self.config.group_of(id)]));
             }
-            self.hand_to_node(id, &datagram, arrived, number == 0);
+            self.hand_to_node(id, datagram, arrived, number == 0);
         }
         self.drive_node(id);
         self.hosts[slot(id)].charge(self.timeline.now(), before);
@@ -772,11 +793,11 @@ impl World {
     }
 
     /// Hands a datagram to a node, which reacts when it is driven.
-    fn hand_to_node(&mut self, id: u16, datagram: &Datagram, arrived: Instant, is_first_of_batch: bool) {
+    fn hand_to_node(&mut self, id: u16, datagram: Datagram, arrived: Instant, is_first_of_batch: bool) {
         let is_running = self.node(id).is_some();
-        let sender = self.record_delivery(datagram, is_running);
-        if is_running
-            && sender != Party::Raw
+        let sender = self.record_delivery(&datagram, is_running);
+        let Some(datagram) = &is_running.then(|| self.open(datagram)).flatten() else { return };
+        if sender != Party::Raw
             && Checkers::inspects(datagram.what)
             && let Some((envelope, message)) = message(&datagram.packet)
         {
@@ -809,10 +830,10 @@ impl World {
         host.schedule_storage_work(Notice::Archived, drained.archive, &mut self.timeline);
         let local = host.timer().local(now);
         let replies = drained.replies.into_iter().map(|(to, packet)| (to, r2p2::wire::stamp(local, packet)));
-        let replies = replies.chain(drained.feedback);
-        for output in drained.sends.into_iter().chain(replies.map(|(to, packet)| Output::Client { to, packet })) {
-            self.send(id, output);
-        }
+        drained.sends.into_iter().for_each(|output| self.send(id, output));
+        self.flush(Party::Node(id), Thread::Network);
+        replies.chain(drained.feedback).for_each(|(to, packet)| self.send(id, Output::Client { to, packet }));
+        self.flush(Party::Node(id), Thread::Apply);
         match drained.end {
             End::Crashed => self.kill(id),
             End::Stopped(reason) => {
@@ -968,7 +989,9 @@ impl World {
     /// Executes all outputs of a client, and schedules its next timeout.
     fn drive_client(&mut self, number: usize) {
         let (me, address) = (Party::Client(number), client_address(number));
-        let (now, local) = (self.now(), self.local_now(me));
+        let (now, local, date) = (self.now(), self.local_now(me), self.date(me));
+        let follow = |seals: &mut Seals| seals.follow_key(number, self.clients[number].endpoint_mut(), local, date);
+        let key_due = self.seals.as_mut().map_or(Instant::FAR_FUTURE, follow);
         loop {
             match self.clients[number].poll_output(now, local) {
                 EndpointOutput::Transmit { to, packet } => {
@@ -1000,7 +1023,8 @@ impl World {
                     if self.config.checks {
                         self.observer.judge(now, self.clients[number].check());
                     }
-                    return self.set_alarm(me, at);
+                    self.flush(me, Thread::Network);
+                    return self.set_alarm(me, at.min(key_due));
                 }
             }
         }
@@ -1028,6 +1052,7 @@ impl World {
         let core = Aggregator::new(self.config.aggregator(rng.random()));
         host.start(core, Clock::start(self.timeline.now(), self.config.clocks, &mut rng));
         self.checkers[0].aggregator_started(number);
+        self.start_guards(Party::Aggregator(number));
         self.record(EventKind::Aggregator(number, "starts"));
     }
 
@@ -1050,7 +1075,7 @@ impl World {
     pub fn resume_aggregator(&mut self, number: u16) {
         let Some(waiting) = self.aggregators[usize::from(number)].resume() else { return };
         self.record(EventKind::Aggregator(number, "resumes"));
-        waiting.into_iter().for_each(|(from, packet)| self.hand_to_aggregator(number, from, &packet));
+        waiting.into_iter().for_each(|datagram| self.hand_to_aggregator(number, datagram));
         self.wake_aggregator(number);
     }
 
@@ -1062,7 +1087,8 @@ impl World {
     }
 
     /// Hands a datagram to an aggregator, which reacts when it is driven.
-    fn hand_to_aggregator(&mut self, number: u16, from: Address, packet: &Bytes) {
+    fn hand_to_aggregator(&mut self, number: u16, datagram: Datagram) {
+        let Some(Datagram { from, ref packet, .. }) = self.open(datagram) else { return };
         let (local, sender) = (self.local_now(Party::Aggregator(number)), self.party(from));
         let Some(core) = self.aggregators[usize::from(number)].active() else { return };
         if let Some(imposter) = &mut self.imposter {
@@ -1092,7 +1118,10 @@ impl World {
                     }
                 }
                 RoleOutput::SendAs { .. } => unreachable!("an aggregator sends only from its own address"),
-                RoleOutput::Timeout(at) => return self.set_alarm(me, at),
+                RoleOutput::Timeout(at) => {
+                    self.flush(me, Thread::Network);
+                    return self.set_alarm(me, at);
+                }
             }
         }
     }
@@ -1120,6 +1149,7 @@ impl World {
         let mut rng = stream(self.config.seed, "gateway", self.gateway.starts());
         let Some(core) = Forwarder::new(&self.config, &nodes, &mut rng) else { return };
         self.gateway.start(core, Clock::start(self.now(), self.config.clocks, &mut rng));
+        self.start_guards(Party::Gateway);
         self.record(EventKind::Gateway("starts"));
     }
 
@@ -1142,8 +1172,14 @@ impl World {
     pub fn resume_gateway(&mut self) {
         let Some(waiting) = self.gateway.resume() else { return };
         self.record(EventKind::Gateway("resumes"));
-        waiting.into_iter().for_each(|datagram| self.drive_gateway(Some(datagram)));
+        waiting.into_iter().for_each(|datagram| self.hand_to_gateway(datagram));
         self.drive_gateway(None);
+    }
+
+    fn hand_to_gateway(&mut self, datagram: Datagram) {
+        if let Some(Datagram { from, packet, .. }) = self.open(datagram) {
+            self.drive_gateway(Some((from, packet)));
+        }
     }
 
     /// Hands a datagram with its source to the gateway or router, or a timeout if there is none.
@@ -1166,6 +1202,7 @@ impl World {
                 RoleOutput::SendAs { from, to, packet } => self.transmit((me, from), to, Via::Unicast, packet),
                 RoleOutput::Timeout(at) => {
                     self.observer.judge(self.timeline.now(), core.check(now, handled, &said));
+                    self.flush(me, Thread::Network);
                     return self.set_alarm(me, at);
                 }
             }
@@ -1246,6 +1283,94 @@ impl World {
         self.imposter = (share > 0.0).then(|| Imposter::new(share, &self.config));
     }
 
+    // Seals (protocol.md §3.5).
+
+    /// Returns the keys and guards, if the world has [seals](WorldConfig::seals).
+    pub fn seals(&self) -> Option<&Seals> {
+        self.seals.as_ref()
+    }
+
+    /// Returns the keys and guards, to replace keys or to make clocks wrong.
+    pub fn seals_mut(&mut self) -> Option<&mut Seals> {
+        self.seals.as_mut()
+    }
+
+    /// Gives a machine its part of the operator's present key file; see [`Seals::rotate`]. A node
+    /// reads the file at its next start, and every other process [at once](Self::reload_keys).
+    pub fn install_keys(&mut self, party: Party) {
+        self.seals.iter_mut().for_each(|seals| seals.copy_keys(party));
+        self.reload_keys(party);
+    }
+
+    /// Makes a client or a network role read its key file again, which gives it a new guard. If the
+    /// key of a client has changed, its operations in flight get time to complete.
+    pub fn reload_keys(&mut self, party: Party) {
+        match (party, &mut self.seals) {
+            (Party::Client(number), Some(seals)) => {
+                seals.begin_key_change(number);
+                self.drive_client(number);
+            }
+            (Party::Aggregator(_) | Party::Gateway, Some(_)) => self.start_guards(party),
+            _ => {}
+        }
+    }
+
+    /// Lets an attacker without a key send some of the sealed datagrams of the run again.
+    pub fn replay(&mut self, rng: &mut SmallRng) {
+        for datagram in self.eavesdropper.attack(rng) {
+            self.observer.faults_mut().replayed += 1;
+            self.transit.bypass(self.party(datagram.from), datagram, &mut self.timeline, &mut self.observer);
+        }
+    }
+
+    /// Returns the time of day of a party's machine.
+    fn date(&self, party: Party) -> WallTime {
+        let date =
+            if let Party::Node(id) = party { self.host(id).time_of_day(self.now()) } else { self.true_time_of_day() };
+        date.as_nanos() / 1000
+    }
+
+    /// Gives a process new guards, if the world has seals.
+    fn start_guards(&mut self, party: Party) {
+        let addresses = if let Party::Node(id) = party { Some(self.host(id).addresses()) } else { None };
+        let date = self.date(party);
+        self.seals.iter_mut().for_each(|seals| seals.start(party, addresses, date));
+    }
+
+    /// Seals and sends the datagrams that a thread has [posted](Self::post).
+    fn flush(&mut self, sender: Party, thread: Thread) {
+        let date = self.date(sender);
+        let Some((datagrams, found)) = self.seals.as_mut().map(|seals| seals.seal(sender, thread, date)) else {
+            return;
+        };
+        self.judge(found);
+        datagrams.into_iter().for_each(|datagram| self.launch(sender, datagram));
+    }
+
+    /// Returns a datagram as its receiver's core sees it, or `None` if the guard keeps it. Sends the
+    /// guard's own reaction.
+    fn open(&mut self, datagram: Datagram) -> Option<Datagram> {
+        let (now, me, date) = (self.now(), datagram.to, self.date(datagram.to));
+        let Some(seals) = &mut self.seals else { return Some(datagram) };
+        if let Party::Node(id) = me {
+            seals.set_members(id, self.hosts[slot(id)].others().len() + 1);
+        }
+        let (opened, found) = seals.open(now, date, &datagram);
+        self.judge(found);
+        let source = match me {
+            Party::Node(id) if datagram.address.port() == PEER_PORT => self.host(id).addresses().peers,
+            Party::Node(id) => self.host(id).addresses().requests,
+            Party::Client(number) => client_address(number),
+            _ => datagram.address,
+        };
+        while let Some((to, packet, found)) = self.seals.as_mut().and_then(|seals| seals.poll_control(me, date)) {
+            self.judge(found);
+            let control = Datagram::new(now, (me, source), (self.party(to), to), Via::Unicast, packet.clone());
+            self.launch(me, Datagram { what: "guard", sealed: Some(Box::new(packet)), ..control });
+        }
+        opened
+    }
+
     // Addresses outside the world.
 
     /// Sends a datagram from an address outside the world to one address.
@@ -1287,9 +1412,29 @@ impl World {
 
     /// Sends a datagram to one address. `from` is the sender, with the source address that it uses.
     fn transmit(&mut self, from: (Party, Address), address: Address, via: Via, packet: Bytes) {
-        let (now, sender, to) = (self.now(), from.0, self.party(address));
-        let departed = if sender == to { Some(now) } else { self.transit.depart(now, sender, packet.len()) };
-        let datagram = Datagram::new(now, from, (to, address), via, packet);
+        self.post(from.0, Datagram::new(self.now(), from, (self.party(address), address), via, packet));
+    }
+
+    /// Sends one datagram to all nodes at the multicast address `group`.
+    fn multicast(&mut self, from: (Party, Address), group: Address, packet: Bytes) {
+        self.post(from.0, Datagram::new(self.now(), from, (Party::Raw, group), Via::Group, packet));
+    }
+
+    /// Sends a datagram. With seals, it waits for the [flush](Self::flush) of its process.
+    fn post(&mut self, sender: Party, datagram: Datagram) {
+        match &mut self.seals {
+            Some(seals) if sender != Party::Raw => seals.queue(datagram),
+            _ => self.launch(sender, datagram),
+        }
+    }
+
+    /// Hands a datagram to the network.
+    fn launch(&mut self, sender: Party, datagram: Datagram) {
+        if datagram.is_multicast() {
+            return self.launch_multicast(sender, datagram);
+        }
+        let (now, to, address) = (self.now(), datagram.to, datagram.address);
+        let departed = if sender == to { Some(now) } else { self.transit.depart(now, sender, datagram.wire().len()) };
         if let Party::Aggregator(_) = to {
             // All aggregators share one address, so each receives a copy.
             for number in 1..self.aggregators() {
@@ -1299,13 +1444,12 @@ impl World {
         self.cross(departed, sender, datagram);
     }
 
-    /// Sends one datagram to all nodes at the multicast address `group`. Internal messages also reach
-    /// the aggregators. The network decides separately for each receiver whether it is lost.
-    fn multicast(&mut self, from: (Party, Address), group: Address, packet: Bytes) {
-        let (now, sender, is_internal) = (self.now(), from.0, group == PEER_GROUP);
-        self.outside.export(from.1, group, &packet);
-        let departed = self.transit.depart(now, sender, packet.len());
-        let datagram = Datagram::new(now, from, (Party::Raw, group), Via::Group, packet);
+    /// Hands a datagram for all nodes to the network. Internal messages also reach the aggregators.
+    /// The network decides separately for each receiver whether it is lost.
+    fn launch_multicast(&mut self, sender: Party, datagram: Datagram) {
+        let (now, is_internal) = (self.now(), datagram.address == PEER_GROUP);
+        self.outside.export(datagram.from, datagram.address, datagram.wire());
+        let departed = self.transit.depart(now, sender, datagram.wire().len());
         for id in 1..=self.hosts() {
             let to = Party::Node(id);
             if sender == to && !self.config.loopback {
@@ -1339,14 +1483,17 @@ impl World {
             }
             _ => true,
         };
+        self.eavesdropper.record(&datagram);
         let has_left = matches!(datagram.to, Party::Node(id) if self.host(id).has_left(datagram.address));
         self.transit.cross(departed, sender, datagram, passes_nat && !has_left, &mut self.timeline, &mut self.observer);
     }
 
     /// Lets a datagram that a rule has held back arrive now. It has crossed the network already.
-    pub(crate) fn arrive_late(&mut self, from: Address, address: Address, packet: Bytes) {
+    /// `packet` and `wire` are those of its [`Flight`].
+    pub(crate) fn arrive_late(&mut self, from: Address, address: Address, packet: Bytes, wire: Bytes) {
         let sender = self.party(from);
         let datagram = Datagram::new(self.now(), (sender, from), (self.party(address), address), Via::Unicast, packet);
+        let datagram = Datagram { sealed: self.config.seals.then(|| Box::new(wire)), ..datagram };
         self.transit.bypass(sender, datagram, &mut self.timeline, &mut self.observer);
     }
 
@@ -1356,31 +1503,34 @@ impl World {
             return self.receive(id, datagram);
         }
         self.record_delivery(&datagram, true);
-        let Datagram { to, address, from, packet, .. } = datagram;
-        match to {
+        match datagram.to {
             Party::Client(number) => {
-                self.call_client(number, |endpoint, now| endpoint.handle_datagram(now, from, &packet))
+                if let Some(Datagram { from, packet, .. }) = self.open(datagram) {
+                    self.call_client(number, |endpoint, now| endpoint.handle_datagram(now, from, &packet));
+                }
             }
             Party::Aggregator(number) => {
                 let host = self.aggregators.get_mut(usize::from(number));
-                if let Some(packet) = host.and_then(|host| host.receive(from, packet)) {
-                    self.hand_to_aggregator(number, from, &packet);
+                if let Some(datagram) = host.and_then(|host| host.receive(datagram)) {
+                    self.hand_to_aggregator(number, datagram);
                     self.drive_aggregator(number);
                 }
             }
             Party::Gateway => {
-                if let Some(packet) = self.gateway.receive(from, packet) {
-                    self.drive_gateway(Some((from, packet)));
+                if let Some(datagram) = self.gateway.receive(datagram) {
+                    self.hand_to_gateway(datagram);
                 }
             }
-            Party::Node(_) | Party::Raw => self.outside.receive(from, address, packet),
+            Party::Node(_) | Party::Raw => {
+                self.outside.receive(datagram.from, datagram.address, datagram.wire().clone())
+            }
         }
     }
 
     /// Records that a datagram leaves the network, and whether a process hears it. Returns its sender.
     fn record_delivery(&mut self, datagram: &Datagram, is_heard: bool) -> Party {
         let Datagram { id, to, what, .. } = *datagram;
-        let (from, len) = (self.party(datagram.from), datagram.packet.len());
+        let (from, len) = (self.party(datagram.from), datagram.wire().len());
         self.transit.count_delivery(self.now(), from, datagram);
         let fate = if is_heard { Fate::Delivered(self.now()) } else { Fate::Unheard(self.now()) };
         self.record(EventKind::Datagram { id, from, to, what, len, fate });

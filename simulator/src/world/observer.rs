@@ -46,6 +46,8 @@ pub struct Faults {
     pub of_neighbour: u64,
     /// Hosts that got another address.
     pub moves: u64,
+    /// Sealed datagrams that an attacker has sent again.
+    pub replayed: u64,
 }
 
 /// Maximum number of recent events that are kept.

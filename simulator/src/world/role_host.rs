@@ -2,11 +2,9 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-use r2p2::Address;
-
 use super::clock::Clock;
 use super::timer::Timer;
+use super::transit::Datagram;
 
 /// Maximum number of datagrams that wait for a paused process.
 const WAITING_MAX: usize = 256;
@@ -15,8 +13,8 @@ const WAITING_MAX: usize = 256;
 #[derive(Debug)]
 pub(super) struct RoleHost<C> {
     core: Option<C>,
-    /// The datagrams that wait for the process, with their sources. `None` unless it is paused.
-    waiting: Option<VecDeque<(Address, Bytes)>>,
+    /// The datagrams that wait for the process. `None` unless it is paused.
+    waiting: Option<VecDeque<Datagram>>,
     timer: Timer,
     starts: u64,
 }
@@ -74,15 +72,15 @@ impl<C> RoleHost<C> {
     }
 
     /// Resumes a paused process, and returns the datagrams that have waited for it.
-    pub(super) fn resume(&mut self) -> Option<VecDeque<(Address, Bytes)>> {
+    pub(super) fn resume(&mut self) -> Option<VecDeque<Datagram>> {
         self.waiting.take()
     }
 
-    /// Returns the packet if the process handles it now. Otherwise the packet waits or is lost.
-    pub(super) fn receive(&mut self, from: Address, packet: Bytes) -> Option<Bytes> {
-        let Some(waiting) = &mut self.waiting else { return self.core.is_some().then_some(packet) };
+    /// Returns the datagram if the process handles it now. Otherwise the datagram waits or is lost.
+    pub(super) fn receive(&mut self, datagram: Datagram) -> Option<Datagram> {
+        let Some(waiting) = &mut self.waiting else { return self.core.is_some().then_some(datagram) };
         if waiting.len() < WAITING_MAX {
-            waiting.push_back((from, packet));
+            waiting.push_back(datagram);
         }
         None
     }
@@ -90,12 +88,18 @@ impl<C> RoleHost<C> {
 
 #[cfg(test)]
 mod tests {
+    use r2p2::Instant;
+    use r2p2::server::Via;
+
     use super::super::addresses::peer_address;
     use super::*;
+    use crate::flight::Party;
 
     #[test]
     fn a_bounded_number_of_datagrams_waits_for_a_paused_process_and_dies_with_it() {
-        let receive = |host: &mut RoleHost<()>| host.receive(peer_address(1), Bytes::new()).is_some();
+        let end = (Party::Node(1), peer_address(1));
+        let datagram = || Datagram::new(Instant::ZERO, end, end, Via::Unicast, "a".into());
+        let receive = |host: &mut RoleHost<()>| host.receive(datagram()).is_some();
         let mut host = RoleHost::new();
         assert!(!receive(&mut host) && !host.pause());
         host.start((), Clock::default());

@@ -6,6 +6,7 @@ use hovercraft_core::Node;
 use hovercraft_core::applier::Applier;
 use network_roles::aggregator::Counters;
 use r2p2::client::ClientCounters;
+use r2p2_seal::GuardCounters;
 
 use crate::workers::Twin;
 
@@ -40,6 +41,20 @@ pub(super) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
         ("aggregator_arms_stale", counters.arms_refused_stale),
         ("aggregator_commits", counters.commits_announced),
         ("aggregator_changes", counters.changes_forwarded),
+    ] {
+        *totals.entry(name).or_default() += count;
+    }
+}
+
+/// Adds the counters of a guard that show what it has refused, with names that start with `guard_`.
+pub(super) fn add_guard(totals: &mut CounterTotals, counters: &GuardCounters) {
+    for (name, count) in [
+        ("guard_opened", counters.packets_opened),
+        ("guard_refused_copies", counters.packets_refused_copies),
+        ("guard_refused_forged", counters.packets_refused_forged),
+        ("guard_refused_other_receiver", counters.packets_refused_other_receiver),
+        ("guard_refused_unknown_key", counters.packets_refused_unknown_key),
+        ("guard_challenges_answered", counters.challenges_answered),
     ] {
         *totals.entry(name).or_default() += count;
     }

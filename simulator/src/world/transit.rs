@@ -11,6 +11,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 use super::config::WorldConfig;
+use super::eavesdropper::alter;
 use super::observer::Observer;
 use super::timeline::{ScheduledEvent, Timeline};
 use super::traffic::Traffic;
@@ -34,7 +35,10 @@ pub(super) struct Datagram {
     pub(super) from: Address,
     /// Name of the kind of message; see [`Flight::what`].
     pub(super) what: &'static str,
+    /// The packet as its sender's core has written it.
     pub(super) packet: Bytes,
+    /// The packet with its seal, if it has one. The box keeps all other datagrams small.
+    pub(super) sealed: Option<Box<Bytes>>,
     /// Whether the network flipped a bit.
     pub(super) is_corrupt: bool,
 }
@@ -49,12 +53,22 @@ impl Datagram {
         packet: Bytes,
     ) -> Self {
         let what = describe(now, sender, to, via, &packet).what;
-        Self { id: 0, to, address, via, from, what, packet, is_corrupt: false }
+        Self { id: 0, to, address, via, from, what, packet, sealed: None, is_corrupt: false }
     }
 
     /// Returns a copy for another receiver.
     pub(super) fn copy_for(&self, to: Party, address: Address) -> Self {
-        Self { to, address, packet: self.packet.clone(), ..*self }
+        Self { to, address, packet: self.packet.clone(), sealed: self.sealed.clone(), ..*self }
+    }
+
+    /// Returns the UDP payload.
+    pub(super) fn wire(&self) -> &Bytes {
+        self.sealed.as_deref().unwrap_or(&self.packet)
+    }
+
+    /// Returns whether the network has yet to copy the datagram for the receivers of a group.
+    pub(super) fn is_multicast(&self) -> bool {
+        self.via == Via::Group && self.address.ip().is_multicast()
     }
 }
 
@@ -186,12 +200,18 @@ impl Transit {
         if corrupt > 0.0 && self.corruption.random_bool(corrupt) {
             observer.faults_mut().corrupted += 1;
             self.traffic.of(kind).corrupted += 1;
-            datagram.packet = flip_a_bit(datagram.packet, &mut stream(self.seed, "bit", self.sent));
-            datagram.what = describe(now, from, datagram.to, datagram.via, &datagram.packet).what;
+            let rng = &mut stream(self.seed, "bit", self.sent);
+            if let Some(sealed) = &mut datagram.sealed {
+                **sealed = alter(sealed, rng);
+            } else {
+                datagram.packet = flip_a_bit(datagram.packet, rng);
+                datagram.what = describe(now, from, datagram.to, datagram.via, &datagram.packet).what;
+            }
             datagram.is_corrupt = true;
         }
         let Datagram { to, via, address, from: source, what, ref packet, is_corrupt, .. } = datagram;
-        let (flight, len) = (Flight { at: now, from, to, via, what, packet }, packet.len());
+        let (flight, len) =
+            (Flight { at: now, from, to, via, what, packet, wire: datagram.wire() }, datagram.wire().len());
         let how = Sent { corrupted: is_corrupt, ..Sent::default() };
         let id = self.number(&flight, [source, address], how, observer);
         // Every random value is drawn whatever the rules decide, so that a rule changes nothing
@@ -228,7 +248,7 @@ impl Transit {
     /// Schedules the delivery of a datagram for now, without any fault.
     pub(super) fn bypass(&mut self, from: Party, datagram: Datagram, timeline: &mut Timeline, observer: &mut Observer) {
         let Datagram { to, via, what, ref packet, .. } = datagram;
-        let flight = Flight { at: timeline.now(), from, to, via, what, packet };
+        let flight = Flight { at: timeline.now(), from, to, via, what, packet, wire: datagram.wire() };
         let id = self.number(&flight, [datagram.from, datagram.address], Sent::default(), observer);
         self.traffic.of(what).sent += 1;
         timeline.schedule(timeline.now(), ScheduledEvent::Deliver(Datagram { id, ..datagram }));
@@ -237,12 +257,12 @@ impl Transit {
     /// Returns when a datagram has passed the link of its receiver, or `None` if the queue is full.
     pub(super) fn arrive(&mut self, now: Instant, datagram: &Datagram) -> Option<Instant> {
         let link = self.link_of(datagram.to).expect("only datagrams to parties with a link arrive here");
-        self.network.arrive(now, link, datagram.packet.len())
+        self.network.arrive(now, link, datagram.wire().len())
     }
 
     /// Records that the receiver's queue or socket had no room for a datagram of the party `from`.
     pub(super) fn overflowed(&mut self, now: Instant, from: Party, datagram: &Datagram, observer: &mut Observer) {
-        let Datagram { id, to, what, ref packet, .. } = *datagram;
+        let (&Datagram { id, to, what, .. }, packet) = (datagram, datagram.wire());
         self.traffic.of(what).lost += 1;
         observer.faults_mut().overflowed += 1;
         observer
@@ -251,7 +271,7 @@ impl Transit {
 
     /// Counts a datagram of the party `from` that is handed to its receiver, and adds it to the trace.
     pub(super) fn count_delivery(&mut self, now: Instant, from: Party, datagram: &Datagram) {
-        let (words, rest) = datagram.packet.as_chunks::<8>();
+        let (words, rest) = datagram.wire().as_chunks::<8>();
         let head = mix(mix(self.trace, now.as_nanos()), datagram.address.word());
         let body = words.iter().fold(head, |hash, word| mix(hash, u64::from_be_bytes(*word)));
         self.trace = mix(body, rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)));

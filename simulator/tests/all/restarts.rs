@@ -326,7 +326,7 @@ fn messages(outputs: &[Output]) -> Vec<Message> {
         Output::Peers { packet, .. } => Some(packet),
         _ => None,
     });
-    packets.filter_map(|packet| Flight { at, from, to, via, what: "", packet }.message()).collect()
+    packets.filter_map(|packet| Flight { at, from, to, via, what: "", packet, wire: packet }.message()).collect()
 }
 
 /// The acknowledged indices in these outputs.

@@ -19,7 +19,7 @@
 //! # Contract with the driver
 //! Create one guard for each thread that sends, with a new random [`GuardConfig::seed`]. After
 //! calls of [`Guard::open`], send what [`Guard::poll_control`] returns. Use a new [`Batch`] for new
-//! packets.
+//! packets. [`ClusterSecrets`] configures the guard of each kind of process.
 //!
 //! # Salts
 //! Each guard seals under a *salt* of its own, which has the time of its creation, and counts its
@@ -36,13 +36,17 @@ mod key;
 mod packet;
 mod salt;
 mod sealer;
+mod secrets;
 #[cfg(test)]
 mod tests;
 mod tokens;
 mod window;
 mod windows;
 
-pub use guard::{Accepted, Aggregation, Guard, GuardConfig, GuardCounters, SocketRole};
+pub use guard::{Accepted, Aggregation, Guard, GuardConfig, GuardCounters, Outbound, SocketRole};
 pub use key::{Gates, Key, KeyName, Purpose, Secret, Source, Tagger, is_equal};
 pub use salt::WallTime;
 pub use sealer::Batch;
+pub use secrets::{
+    AggregatedMessages, AggregatorKeys, ClientKeys, ClusterSecrets, Epochs, GatewayKeys, Rotation, status_guard,
+};

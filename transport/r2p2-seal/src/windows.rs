@@ -3,7 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 
 use ahash::RandomState;
-use r2p2::Address;
+use r2p2::{Address, mutated};
 
 use crate::key::{GateKey, Purpose};
 use crate::packet::{SaltId, Sealed, Traffic};
@@ -61,7 +61,7 @@ impl Windows {
             known: HashMap::with_hasher(hash.clone()),
             by_age: VecDeque::new(),
             counts: HashMap::with_hasher(hash),
-            horizon: started + CLOCK_TOLERANCE,
+            horizon: if mutated!(EarlierSaltsFresh) { 0 } else { started + CLOCK_TOLERANCE },
             wrong_clock_at: None,
         }
     }
@@ -111,7 +111,7 @@ impl Windows {
         }
         *self.counts.entry(owner).or_default() += 1;
         let mut window = Window::new(if is_client { CLIENT_WINDOW } else { NODE_WINDOW });
-        if all_before {
+        if all_before && !mutated!(NumbersBeforeProofAccepted) {
             window.skip_to(seal.number().into());
         } else {
             window.insert(seal.number().into());
@@ -132,7 +132,9 @@ impl Windows {
             self.by_age.pop_front();
             self.known.remove(&id);
             // Only packets that need no proof can have had a later time.
-            self.horizon = self.horizon.max(salt.time().min(since + CLOCK_TOLERANCE));
+            if !mutated!(ForgottenSaltsFresh) {
+                self.horizon = self.horizon.max(salt.time().min(since + CLOCK_TOLERANCE));
+            }
             match self.counts.get_mut(&owner) {
                 Some(count) if *count > 1 => *count -= 1,
                 _ => _ = self.counts.remove(&owner),

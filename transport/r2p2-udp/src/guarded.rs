@@ -3,10 +3,10 @@
 use std::io;
 
 use bytes::Bytes;
-use r2p2::Instant;
-use r2p2_seal::{Batch, Guard, WallTime};
+use r2p2::{Address, Instant};
+use r2p2_seal::{Batch, Guard, Outbound, WallTime};
 
-use crate::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
+use crate::datapath::{Datapath, Outgoing, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
 use crate::random;
 
 /// Datapath that seals and opens all datagrams of another one. Without a guard, it changes nothing.
@@ -66,7 +66,7 @@ impl<D: Datapath> Datapath for Guarded<D> {
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
         if let Some(guard) = self.guard.as_mut().filter(|_| !batch.is_empty()) {
-            seal(guard, batch);
+            guard.seal_all(Batch { now: wall_time(), random: random::draw() }, batch.datagrams_mut());
         }
         self.inner.transmit(batch)
     }
@@ -80,23 +80,18 @@ impl<D: Datapath> Datapath for Guarded<D> {
     }
 }
 
-/// Seals all datagrams. Adjacent datagrams with the same payload stay equal, so that the kernel can
-/// send them as before, and the work is done once.
-fn seal(guard: &mut Guard, batch: &mut TransmitBatch) {
-    let together = Batch { now: wall_time(), random: random::draw() };
-    let datagrams = batch.datagrams_mut();
-    let mut first = 0;
-    while let Some(one) = datagrams.get(first) {
-        let same = |packet: &Bytes| (packet.as_ptr(), packet.len()) == (one.packet.as_ptr(), one.packet.len());
-        let count = datagrams[first..].iter().take_while(|other| same(&other.packet)).count();
-        let sealed = guard.seal(together, one.socket.0, one.to, &one.packet, count > 1);
-        // An empty payload marks what cannot be sent. No packet is empty.
-        for (datagram, packet) in datagrams[first..].iter_mut().zip(std::iter::repeat_n(sealed, count)) {
-            datagram.packet = packet.unwrap_or_default();
-        }
-        first += count;
+impl Outbound for Outgoing {
+    fn route(&self) -> (usize, Address) {
+        (self.socket.0, self.to)
     }
-    datagrams.retain(|datagram| !datagram.packet.is_empty());
+
+    fn packet(&self) -> &Bytes {
+        &self.packet
+    }
+
+    fn set_sealed(&mut self, sealed: Bytes) {
+        self.packet = sealed;
+    }
 }
 
 /// Returns the time since the Unix epoch.

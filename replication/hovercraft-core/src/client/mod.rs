@@ -2,6 +2,7 @@
 
 mod directory;
 mod endpoint;
+mod key_change;
 mod obstacle;
 mod search;
 #[cfg(test)]
@@ -9,6 +10,7 @@ mod tests;
 
 pub use directory::Receivers;
 pub use endpoint::{Contacts, Endpoint, EndpointOutput, Recipient};
+pub use key_change::KeyChange;
 pub use obstacle::Obstacle;
 pub use r2p2::client::{
     ClientCounters, Completion, Event, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Ticket,

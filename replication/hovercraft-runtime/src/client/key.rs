@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hovercraft_core::client::Endpoint;
+use hovercraft_core::client::{Endpoint, KeyChange};
 use r2p2::client::KeyRefusal;
 use r2p2::{Address, Instant};
 use r2p2_seal::Guard;
@@ -12,8 +12,6 @@ use crate::keys::{KeyError, KeyWatch, Keys};
 
 /// Minimum time between two checks of the key file and of the key's expiry.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Time for which operations in flight may still complete under a key that was replaced.
-const DRAIN_MAX: Duration = Duration::from_secs(1);
 
 /// The key of a running client. It has no thread, and looks at its file only while the client works.
 #[derive(Debug)]
@@ -22,9 +20,8 @@ pub(super) struct ClientKey {
     keys: Keys,
     /// Keys of a replaced file that are not in use yet.
     next: Option<Keys>,
-    /// Time at which the keys of a replaced file take effect, even if operations are still in
-    /// flight.
-    drained_at: Option<Instant>,
+    /// The change to the keys in `next`.
+    change: KeyChange,
     has_expired: bool,
     keeps_session: bool,
     frontend: Option<Address>,
@@ -37,8 +34,8 @@ impl ClientKey {
         let Some((watch, keys)) = KeyWatch::load(&options.keys)? else { return Ok(None) };
         let (frontend, keeps_session) = (options.frontend_address(), options.keeps_session);
         let guard = Guard::new(keys.client(frontend)?);
-        let (next, drained_at, next_look) = (None, None, Instant::ZERO);
-        let key = Self { watch, keys, next, drained_at, has_expired: false, keeps_session, frontend, next_look };
+        let (next, change, next_look) = (None, KeyChange::default(), Instant::ZERO);
+        let key = Self { watch, keys, next, change, has_expired: false, keeps_session, frontend, next_look };
         key.warn();
         Ok(Some((key, guard)))
     }
@@ -51,7 +48,7 @@ impl ClientKey {
 
     /// Time at which [`follow`](Self::follow) is due although nothing else happens.
     pub(super) fn due(&self) -> Instant {
-        self.drained_at.unwrap_or(Instant::FAR_FUTURE)
+        self.change.due()
     }
 
     /// Tells the core about an expired or replaced key. Returns the guard of a key that takes effect
@@ -62,7 +59,7 @@ impl ClientKey {
             self.look();
         }
         let guard = self.change(now, core);
-        if self.has_expired && self.drained_at.is_none() {
+        if self.has_expired && !self.change.has_begun() {
             core.refuse_key(KeyRefusal::Expired);
         }
         guard
@@ -86,16 +83,10 @@ impl ClientKey {
     /// need the old ones.
     fn change(&mut self, now: Instant, core: &mut Endpoint) -> Option<Guard> {
         let owns_session = self.next.as_ref()?.client_number() == self.keys.client_number();
-        if !owns_session && !self.has_expired {
-            let is_alive = core.session_until().is_some_and(|until| now < until);
-            if self.keeps_session && is_alive && self.drained_at.is_none() {
-                return None;
-            }
-            if !core.begin_key_change() && now < *self.drained_at.get_or_insert(now + DRAIN_MAX) {
-                return None;
-            }
+        if !owns_session && !self.has_expired && !self.change.is_drained(now, core, self.keeps_session) {
+            return None;
         }
-        (self.keys, self.drained_at, self.has_expired) = (self.next.take()?, None, false);
+        (self.keys, self.change, self.has_expired) = (self.next.take()?, KeyChange::default(), false);
         core.end_key_change(owns_session);
         // If the key has expired since it was read, the next look notices that.
         self.keys.client(self.frontend).ok().map(Guard::new)

@@ -1,7 +1,7 @@
 //! Keys of a cluster: where they are stored, what is derived from them, and the
 //! [guards](r2p2_seal::Guard) that use them (protocol.md §3.5).
 //!
-//! The key file of a cluster has three secrets. All other keys are derived from them.
+//! The key file of a cluster has three secrets. [`ClusterSecrets`] derives all other keys.
 //!
 //! | secret | protects | held by |
 //! |---|---|---|
@@ -26,7 +26,10 @@ use hovercraft_core::snapshot::SnapshotInfo;
 use network_roles::message::{is_for_aggregator, may_come_from_aggregator};
 use r2p2::wire::ClientKey;
 use r2p2::{Address, DigestKey};
-use r2p2_seal::{Accepted, Aggregation, Gates, GuardConfig, Key, KeyName, Purpose, Secret, SocketRole, Source};
+use r2p2_seal::{
+    AggregatedMessages, AggregatorKeys, ClientKeys, ClusterSecrets, Epochs, Gates, GatewayKeys, GuardConfig, Key,
+    Secret, SocketRole, status_guard,
+};
 use r2p2_udp::wall_time;
 
 use crate::system::entropy;
@@ -36,8 +39,12 @@ use file::{Hex, KeyFile, Numbered, Owner};
 
 pub use backup::BackupSignatureError;
 pub use file::KeyError;
-pub use issuing::{Rotation, create_aggregator, create_client, create_cluster, create_gateway, rotate};
+pub use issuing::{create_aggregator, create_client, create_cluster, create_gateway, rotate};
+pub use r2p2_seal::Rotation;
 pub use watch::KeyWatch;
+
+const AGGREGATED: AggregatedMessages =
+    AggregatedMessages { reads: is_for_aggregator, writes: may_come_from_aggregator };
 
 /// Where a process finds its key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -105,84 +112,35 @@ impl KeySource {
 pub struct Keys {
     path: PathBuf,
     owner: Owner,
-    members: Vec<(u8, Secret)>,
-    clients: Vec<(u8, Secret)>,
-    roles: Vec<(u8, Secret)>,
-    feedback: Vec<(u8, Secret)>,
-    aggregation: Vec<(u8, Secret)>,
-    refusals: Vec<(u8, Secret)>,
-    gates: Vec<(u8, Gates)>,
-    archive: Option<Secret>,
+    cluster: Option<ClusterSecrets>,
     client: Option<ClientKeys>,
-}
-
-/// The keys of one client.
-#[derive(Clone, Debug)]
-struct ClientKeys {
-    request: Key,
-    answer: Key,
-    refusal: Key,
-}
-
-impl ClientKeys {
-    fn derive(clients: &(u8, Secret), number: u32, rights: u8, expiry: u32) -> Self {
-        let (epoch, secret) = clients;
-        let number = ClientKey::number(*epoch, number);
-        let client = Some(ClientKey { number, rights });
-        let source = Source::new(secret);
-        Self {
-            request: source.key(KeyName { client, purpose: Purpose::Request, epoch: *epoch, expiry }),
-            answer: source.key(KeyName::to_client(Purpose::Answer, *epoch, number)),
-            refusal: Source::new(&refusal_secret(secret)).key(KeyName::to_client(Purpose::Refusal, *epoch, number)),
-        }
-    }
-}
-
-/// The secret from which gateways derive the keys of their refusals.
-fn refusal_secret(clients: &Secret) -> Secret {
-    clients.derive("refusals")
-}
-
-fn accept(purpose: Purpose, secrets: &[(u8, Secret)]) -> Vec<Accepted> {
-    sources(secrets).into_iter().map(|(epoch, source)| Accepted::Of(purpose, epoch, source)).collect()
-}
-
-fn sources(secrets: &[(u8, Secret)]) -> Vec<(u8, Source)> {
-    secrets.iter().map(|(epoch, secret)| (*epoch, Source::new(secret))).collect()
+    gateway: Option<GatewayKeys>,
+    aggregator: Option<AggregatorKeys>,
 }
 
 impl Keys {
     fn read(path: &Path) -> Result<Self, KeyError> {
         let file = KeyFile::read(path)?;
         let invalid = |why: &str| KeyError::Invalid { path: path.to_owned(), why: why.to_owned() };
-        let numbered = |list: Vec<Numbered>| -> Vec<(u8, Secret)> {
+        let numbered = |list: Vec<Numbered>| -> Epochs {
             list.into_iter().map(|one| (one.epoch, Secret::new(one.secret.0))).collect()
         };
         let mut keys = Self {
             path: path.to_owned(),
             owner: file.owner,
-            members: numbered(file.members),
-            clients: numbered(file.clients),
-            roles: numbered(file.roles),
-            feedback: numbered(file.feedback),
-            aggregation: numbered(file.aggregation),
-            refusals: numbered(file.refusals),
-            gates: file.gates.into_iter().map(|one| (one.epoch, Gates::new(one.secret.0))).collect(),
-            archive: file.archive.map(|secret| Secret::new(secret.0)),
+            cluster: None,
             client: None,
+            gateway: None,
+            aggregator: None,
         };
         match file.owner {
             Owner::Cluster => {
-                let Some(clients) = keys.clients.first().filter(|_| keys.archive.is_some() && !keys.members.is_empty())
-                else {
-                    return Err(invalid("a secret is missing"));
+                let secrets = |archive: Hex<{ Secret::LEN }>| {
+                    ClusterSecrets::new(numbered(file.members), numbered(file.clients), Secret::new(archive.0))
                 };
-                keys.client =
-                    Some(ClientKeys::derive(clients, ClientKey::OWNER, ClientKey::WRITE | ClientKey::OPERATE, 0));
-                let derive =
-                    |label| keys.members.iter().map(|(epoch, secret)| (*epoch, secret.derive(label))).collect();
-                (keys.roles, keys.feedback, keys.aggregation) =
-                    (derive("roles"), derive("feedback"), derive("aggregation"));
+                let cluster = file.archive.and_then(secrets).ok_or_else(|| invalid("a secret is missing"))?;
+                (keys.client, keys.gateway) = (Some(cluster.owner()), Some(cluster.gateway()));
+                (keys.aggregator, keys.cluster) = (Some(cluster.aggregator()), Some(cluster));
             }
             Owner::Client => {
                 let key = |hex: Option<Hex<{ Key::LEN }>>| hex.and_then(|hex| Key::parse(&hex.0));
@@ -192,13 +150,27 @@ impl Keys {
                 };
                 keys.client = Some(ClientKeys { request, answer, refusal });
             }
-            Owner::Gateway if keys.roles.is_empty() || keys.gates.is_empty() || keys.refusals.is_empty() => {
+            Owner::Gateway if file.roles.is_empty() || file.gates.is_empty() || file.refusals.is_empty() => {
                 return Err(invalid("a secret is missing"));
             }
-            Owner::Gateway if keys.feedback.is_empty() => {
+            Owner::Gateway if file.feedback.is_empty() => {
                 return Err(invalid("it lacks the secret `feedback`, which `hovercraft key gateway` writes"));
             }
-            Owner::Gateway | Owner::Aggregator => {}
+            Owner::Gateway => {
+                keys.gateway = Some(GatewayKeys {
+                    roles: numbered(file.roles),
+                    feedback: numbered(file.feedback),
+                    refusals: numbered(file.refusals),
+                    gates: file.gates.into_iter().map(|one| (one.epoch, Gates::new(one.secret.0))).collect(),
+                });
+            }
+            Owner::Aggregator if file.roles.is_empty() || file.aggregation.is_empty() => {
+                return Err(invalid("a secret is missing"));
+            }
+            Owner::Aggregator => {
+                keys.aggregator =
+                    Some(AggregatorKeys { roles: numbered(file.roles), aggregation: numbered(file.aggregation) });
+            }
         }
         Ok(keys)
     }
@@ -213,30 +185,8 @@ impl Keys {
     /// # Errors
     /// If the key file is not that of the cluster.
     pub fn node(&self, sockets: Vec<SocketRole>, permits_plain: bool) -> Result<GuardConfig, KeyError> {
-        let (Some(members), Some(archive), Some(feedback)) =
-            (self.members.first(), &self.archive, self.feedback.first())
-        else {
-            return Err(self.wrong("node", "the key file of the cluster"));
-        };
-        let accepted = [
-            (Purpose::Members, &self.members),
-            (Purpose::Request, &self.clients),
-            (Purpose::Aggregation, &self.aggregation),
-            (Purpose::Announcement, &self.feedback),
-        ];
-        Ok(GuardConfig {
-            sockets,
-            accepted: accepted.into_iter().flat_map(|(purpose, secrets)| accept(purpose, secrets)).collect(),
-            aggregation: self.aggregation(is_for_aggregator, may_come_from_aggregator),
-            messages: Some(shared(Purpose::Members, members)),
-            feedback: Some(shared(Purpose::Feedback, feedback)),
-            announcements: Some(shared(Purpose::Announcement, feedback)),
-            clients: Some((Purpose::Answer, sources(&self.clients))),
-            // A request has one token for all nodes, also while they replace their keys one by one.
-            addresses: Some(archive.derive("addresses")),
-            permits_plain,
-            ..new_guard()
-        })
+        let cluster = self.cluster.as_ref().ok_or_else(|| self.wrong("node", "the key file of the cluster"))?;
+        Ok(cluster.guard(GuardConfig { permits_plain, ..new_guard() }, sockets, AGGREGATED))
     }
 
     /// Configuration of the guard of a client. `frontend` is the gateway or router to which it
@@ -246,11 +196,8 @@ impl Keys {
     /// If the key file is that of a gateway, or if the key has expired.
     pub fn client(&self, frontend: Option<Address>) -> Result<GuardConfig, KeyError> {
         self.check_expiry()?;
-        let Some(ClientKeys { request, answer, refusal }) = self.client.clone() else {
-            return Err(self.wrong("client", "a key file from `hovercraft key client`"));
-        };
-        let accepted = [answer, refusal].map(|key| Accepted::Key(Box::new(key))).to_vec();
-        Ok(GuardConfig { accepted, requests: Some(request), frontend, ..new_guard() })
+        let missing = || self.wrong("client", "a key file from `hovercraft key client`");
+        Ok(self.client.as_ref().ok_or_else(missing)?.guard(new_guard(), frontend))
     }
 
     /// Number of the key for requests, to which sessions belong. `None` for a network role.
@@ -300,8 +247,8 @@ impl Keys {
     /// # Errors
     /// If the key file is that of a client.
     pub fn role_status(&self) -> Result<GuardConfig, KeyError> {
-        let (accepted, key) = self.of_roles("operator")?;
-        Ok(GuardConfig { accepted, requests: Some(key), ..new_guard() })
+        let missing = || self.wrong("operator", "the key file of the cluster, or one from `hovercraft key gateway`");
+        Ok(status_guard(new_guard(), self.roles().ok_or_else(missing)?))
     }
 
     /// Configuration of the guard of a gateway or router at this address.
@@ -309,21 +256,8 @@ impl Keys {
     /// # Errors
     /// If the key file is that of a client.
     pub fn gateway(&self, address: Address, permits_plain: bool) -> Result<GuardConfig, KeyError> {
-        let (mut accepted, key) = self.of_roles("gateway or router")?;
-        let (gates, refusals): (Vec<_>, Vec<_>) = match self.owner {
-            Owner::Gateway => (self.gates.clone(), self.refusals.clone()),
-            Owner::Cluster => self.clients.iter().map(gateway_secrets).unzip(),
-            Owner::Client | Owner::Aggregator => {
-                return Err(self.wrong("gateway or router", "a key file from `hovercraft key gateway`"));
-            }
-        };
-        accepted.extend(gates.into_iter().map(|(epoch, gates)| Accepted::Unopened(Purpose::Request, epoch, gates)));
-        accepted
-            .extend([Purpose::Feedback, Purpose::Announcement].into_iter().flat_map(|of| accept(of, &self.feedback)));
-        let announcements = self.feedback.first().map(|secret| shared(Purpose::Announcement, secret));
-        let clients = Some((Purpose::Refusal, sources(&refusals)));
-        let sockets = vec![SocketRole { address, answers: 0 }];
-        Ok(GuardConfig { sockets, accepted, announcements, clients, permits_plain, ..new_role(key) })
+        let missing = || self.wrong("gateway or router", "a key file from `hovercraft key gateway`");
+        Ok(self.gateway.as_ref().ok_or_else(missing)?.guard(GuardConfig { permits_plain, ..new_guard() }, address))
     }
 
     /// Configuration of the guard of an aggregator. `sockets` are its sockets, by index.
@@ -331,42 +265,34 @@ impl Keys {
     /// # Errors
     /// If the key file is that of a client or a gateway.
     pub fn aggregator(&self, sockets: Vec<SocketRole>) -> Result<GuardConfig, KeyError> {
-        let aggregation = self.aggregation(|_| true, is_for_aggregator);
-        if aggregation.is_none() {
-            return Err(self.wrong("aggregator", "a key file from `hovercraft key aggregator`"));
-        }
-        let (mut accepted, key) = self.of_roles("aggregator")?;
-        accepted.extend(accept(Purpose::Aggregation, &self.aggregation));
-        Ok(GuardConfig { sockets, accepted, aggregation, ..new_role(key) })
+        let missing = || self.wrong("aggregator", "a key file from `hovercraft key aggregator`");
+        Ok(self.aggregator.as_ref().ok_or_else(missing)?.guard(new_guard(), sockets, AGGREGATED))
     }
 
-    fn aggregation(&self, seals: fn(&[u8]) -> bool, opens: fn(&[u8]) -> bool) -> Option<Aggregation> {
-        self.aggregation.first().map(|secret| Aggregation { key: shared(Purpose::Aggregation, secret), seals, opens })
+    /// The secrets for the status of network roles. `None` for the key file of a client.
+    fn roles(&self) -> Option<&Epochs> {
+        self.gateway.as_ref().map(|keys| &keys.roles).or(self.aggregator.as_ref().map(|keys| &keys.roles))
     }
 
-    fn of_roles(&self, is: &'static str) -> Result<(Vec<Accepted>, Key), KeyError> {
-        let Some(roles) = self.roles.first() else {
-            return Err(self.wrong(is, "the key file of the cluster, or one from `hovercraft key gateway`"));
-        };
-        Ok((accept(Purpose::Roles, &self.roles), shared(Purpose::Roles, roles)))
+    /// The secrets `members`. Empty unless this is the key file of the cluster.
+    fn members(&self) -> &[(u8, Secret)] {
+        self.cluster.as_ref().map_or(&[], ClusterSecrets::members)
     }
 
     /// Key of the digests that identify requests. No client has it, so no client can construct two
     /// requests with one identity.
     pub fn digest_key(&self) -> DigestKey {
-        let Some(archive) = &self.archive else { return DigestKey::default() };
-        let secret = archive.derive("digest");
-        DigestKey::new(std::array::from_fn(|i| secret.bytes()[i]))
+        self.cluster.as_ref().map(ClusterSecrets::digest_key).unwrap_or_default()
     }
 
     /// Secret of the connections between members, for all accepted epochs. The first is in use.
     pub(crate) fn connections(&self) -> Vec<Secret> {
-        self.members.iter().map(|(_, secret)| secret.derive("connections")).collect()
+        self.members().iter().map(|(_, secret)| secret.derive("connections")).collect()
     }
 
     /// Returns whether this is the key file of the cluster, which alone signs backups.
     pub fn can_sign_backups(&self) -> bool {
-        !self.members.is_empty()
+        self.cluster.is_some()
     }
 
     /// Signs a snapshot that this process has just written into the directory of a backup, and its
@@ -390,7 +316,7 @@ impl Keys {
 
     /// Secret that authenticates backups, for all accepted epochs. The first is in use.
     fn backups(&self) -> impl Iterator<Item = Secret> {
-        self.members.iter().map(|(_, secret)| secret.derive("backups"))
+        self.members().iter().map(|(_, secret)| secret.derive("backups"))
     }
 
     /// Numbers of the keys of the client `name`, one for each accepted epoch. Empty unless this is
@@ -401,31 +327,17 @@ impl Keys {
             // The bit keeps the serial apart from that of the owner.
             ClientKey::number(*epoch, u32::from_be_bytes([a, b, c, d]) | 2)
         };
-        self.clients.iter().map(number).collect()
+        self.cluster.iter().flat_map(ClusterSecrets::clients).map(number).collect()
     }
 
     /// Token that other users and other machines need to read metrics.
     pub fn metrics_token(&self) -> Option<String> {
-        let (_, secret) = self.roles.first()?;
+        let (_, secret) = self.roles()?.first()?;
         Some(file::to_hex(&secret.derive("metrics").bytes()[..16]))
     }
-}
-
-fn shared(purpose: Purpose, (epoch, secret): &(u8, Secret)) -> Key {
-    Source::new(secret).key(KeyName::shared(purpose, *epoch))
-}
-
-fn gateway_secrets((epoch, secret): &(u8, Secret)) -> ((u8, Gates), (u8, Secret)) {
-    ((*epoch, Source::new(secret).gates()), (*epoch, refusal_secret(secret)))
 }
 
 /// A guard without keys, with a seed of its own.
 fn new_guard() -> GuardConfig {
     GuardConfig::new(Secret::new(entropy::secret()), wall_time())
-}
-
-/// A guard that sends the status of a network role under `key`, to addresses that have proved
-/// themselves.
-fn new_role(key: Key) -> GuardConfig {
-    GuardConfig { answers: Some(key), addresses: Some(Secret::new(entropy::secret())), ..new_guard() }
 }

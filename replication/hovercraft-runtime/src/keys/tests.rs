@@ -2,7 +2,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use r2p2_seal::{Batch, Guard};
+use r2p2_seal::{Batch, Guard, KeyName, Purpose, Source};
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn the_first_process_creates_the_key_and_all_others_read_it() {
     let directory = directory();
     let source = KeySource::Own(directory.join("own/key"));
     let all: Vec<_> = std::thread::scope(|scope| {
-        let load = || source.load().unwrap().unwrap().members;
+        let load = || source.load().unwrap().unwrap().cluster;
         let threads: Vec<_> = (0..8).map(|_| scope.spawn(load)).collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
@@ -96,7 +96,7 @@ fn keys_are_replaced_in_three_steps() {
         rotate(&path, step).unwrap();
         assert!(matches!(rotate(&path, step), Err(KeyError::OutOfOrder { .. })), "{step:?} twice");
         let keys = Keys::read(&path).unwrap();
-        seen.push(keys.members.iter().map(|(epoch, _)| *epoch).collect::<Vec<_>>());
+        seen.push(keys.members().iter().map(|(epoch, _)| *epoch).collect::<Vec<_>>());
     }
     assert_eq!(seen, [vec![1, 2], vec![2, 1], vec![2]]);
     fs::remove_dir_all(&directory).unwrap();
@@ -146,9 +146,12 @@ fn an_aggregator_cannot_send_feedback() {
         to.open(now, 0, at, &mut sealed.to_vec()).is_some()
     };
     assert!(reaches(cluster.node(Vec::new(), false).unwrap()));
-    for secret in aggregator.roles.iter().chain(&aggregator.aggregation).chain(&aggregator.feedback) {
+    assert!(aggregator.cluster.is_none() && aggregator.gateway.is_none());
+    let AggregatorKeys { roles, aggregation } = aggregator.aggregator.unwrap();
+    for (epoch, secret) in roles.iter().chain(&aggregation) {
         for purpose in [Purpose::Roles, Purpose::Aggregation, Purpose::Feedback, Purpose::Announcement] {
-            assert!(!reaches(GuardConfig { announcements: Some(shared(purpose, secret)), ..new_guard() }));
+            let key = Source::new(secret).key(KeyName::shared(purpose, *epoch));
+            assert!(!reaches(GuardConfig { announcements: Some(key), ..new_guard() }));
         }
     }
     fs::remove_dir_all(&directory).unwrap();

@@ -25,6 +25,7 @@
 //!   `timers_and_messages::a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time`
 //! - §3.3, a client of another service or version connects, or a refusal is delayed:
 //!   `introductions`
+//! - §3.5, the keys are replaced while a client keeps its old one: `seals`
 //! - §3.6, the leader's clock is one hour ahead:
 //!   `timers_and_messages::the_time_of_day_is_that_of_most_clocks`
 //! - §3.3, 3.6, 3.7, an idle cluster restarts, all clocks jump, or the end of the log is lost: `time`
@@ -203,6 +204,7 @@ mod reads;
 mod recordings;
 mod replay;
 mod routers;
+mod seals;
 mod silence;
 mod strangers;
 mod time;

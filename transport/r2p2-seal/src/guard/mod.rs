@@ -8,8 +8,8 @@ use std::ops::Range;
 
 use ahash::RandomState;
 use bytes::{Buf, Bytes};
-use r2p2::Address;
 use r2p2::wire::{Answered, HEADER_LEN, HEADER_LEN_MAX, Header, KEY_LEN, MAGIC, MessageType, Packet, SEAL_LEN};
+use r2p2::{Address, mutated};
 
 use crate::attempts::Attempts;
 use crate::key::{GateKey, Key, KeyName, Purpose, Secret};
@@ -196,8 +196,40 @@ struct Recent {
     repetition: u8,
 }
 
+/// A datagram that a driver is about to send.
+pub trait Outbound {
+    /// Returns the index of the socket that sends the datagram, and its destination.
+    fn route(&self) -> (usize, Address);
+
+    /// Returns the UDP payload.
+    fn packet(&self) -> &Bytes;
+
+    /// Replaces the payload by its sealed form.
+    fn set_sealed(&mut self, sealed: Bytes);
+}
+
 /// Which key seals which packet.
 impl Guard {
+    /// Seals all datagrams, and removes those for which this process has no key. Adjacent datagrams
+    /// that share their payload stay equal, so that the kernel can send them together, and the work
+    /// is done once.
+    pub fn seal_all<D: Outbound>(&mut self, batch: Batch, datagrams: &mut Vec<D>) {
+        let mut first = 0;
+        while let Some(one) = datagrams.get(first) {
+            let ((socket, to), packet) = (one.route(), one.packet());
+            let count =
+                datagrams[first..].iter().take_while(|other| std::ptr::eq(&other.packet()[..], &packet[..])).count();
+            let Some(sealed) = self.seal(batch, socket, to, packet, count > 1) else {
+                datagrams.drain(first..first + count);
+                continue;
+            };
+            for (datagram, sealed) in datagrams[first..].iter_mut().zip(std::iter::repeat_n(sealed, count)) {
+                datagram.set_sealed(sealed);
+            }
+            first += count;
+        }
+    }
+
     /// Seals a packet that `socket` will send to `to`. With `shared`, the same packet goes to other
     /// receivers too, and all get the same bytes. Returns `None` if this process has no key for the
     /// packet, which must not be sent then.
@@ -276,7 +308,7 @@ impl Guard {
     fn addressed(&self, to: Address, shared: bool) -> Options {
         if self.config.frontend == Some(to) {
             Options { flags: FORWARDABLE, ..Options::default() }
-        } else if shared || to.ip().is_multicast() {
+        } else if shared || to.ip().is_multicast() || mutated!(ReceiverUnnamed) {
             Options::default()
         } else {
             Options { receiver: receiver(to), ..Options::default() }
@@ -316,7 +348,7 @@ impl Guard {
         self.screen(arrival, sealed)?;
         self.challenges.follow_clock(now);
         self.windows.forget(now);
-        let is_at_proved_address = self.is_at_proved_address(arrival, sealed);
+        let is_at_proved_address = self.is_at_proved_address(arrival, sealed) || mutated!(AddressUnproved);
         let may_answer = is_at_proved_address || has_short_answer(sealed, packet);
         let range = self.authenticate(arrival, sealed, may_answer, packet)?;
         let body = &packet[sealed.header_len..range.end];

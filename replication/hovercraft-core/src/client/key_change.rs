@@ -1,0 +1,45 @@
+//! The moment at which a running client begins to use a new key.
+//!
+//! A session belongs to one key (protocol.md §3.5). So the client first lets its operations in
+//! flight complete under the old key, unless the new key owns the same session.
+
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use super::Endpoint;
+
+/// Time for which operations in flight may still complete under a key that was replaced.
+const DRAIN_MAX: Duration = Duration::from_secs(1);
+
+/// A change to a new key that has not taken effect yet.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct KeyChange {
+    /// Time at which the new key takes effect, even if operations are still in flight.
+    drained_at: Option<Instant>,
+}
+
+impl KeyChange {
+    /// Returns whether the client holds back new operations for this change.
+    pub const fn has_begun(&self) -> bool {
+        self.drained_at.is_some()
+    }
+
+    /// Returns the time at which [`is_drained`](Self::is_drained) is due although nothing else
+    /// happens.
+    pub fn due(&self) -> Instant {
+        self.drained_at.unwrap_or(Instant::FAR_FUTURE)
+    }
+
+    /// Returns whether the session of the old key may end now. The caller then replaces its guard,
+    /// and calls [`Endpoint::end_key_change`].
+    ///
+    /// With `keeps_session`, the change does not begin while the session is alive.
+    pub fn is_drained(&mut self, now: Instant, client: &mut Endpoint, keeps_session: bool) -> bool {
+        let is_alive = client.session_until().is_some_and(|until| now < until);
+        if keeps_session && is_alive && !self.has_begun() {
+            return false;
+        }
+        client.begin_key_change() || now >= *self.drained_at.get_or_insert(now + DRAIN_MAX)
+    }
+}

@@ -1,0 +1,232 @@
+//! The promises of the guards (protocol.md §3.5), checked for each packet that a guard seals or
+//! passes on:
+//!
+//! - No two packets have the same key, salt and number, and no body is readable.
+//! - A guard passes on only packets that a guard has sealed, and only unaltered.
+//! - It passes on each request, announcement and message of a member at most once.
+//! - It passes on none of these from before its own start, or for another receiver.
+//! - The guard of a node passes on a request only if its answer goes to its sender, or is short.
+//!
+//! The checker reads seals by the layout in the document, without the code of the guards.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use r2p2::Address;
+use r2p2::wire::{HEADER_LEN, Header, Packet, SEAL_TAG_LEN, SEALED_KEY_LEN};
+use r2p2_seal::{Purpose, WallTime};
+
+use super::{Result, Violation};
+use crate::flight::Party;
+use crate::world::client_address;
+
+/// Lead of a sender's clock up to which a guard recognises packets from before its start, in
+/// microseconds.
+const CLOCK_TOLERANCE: WallTime = 1_000_000;
+/// Length of a body from which its encrypted form does not equal it by chance.
+const TELLING_LEN: usize = 8;
+/// Type of the extension *forwarded*.
+const FORWARDED: u8 = 6;
+
+/// Number of a guard in its run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct GuardId(usize);
+
+/// All guards of a run, and all packets that they have sealed.
+#[derive(Debug, Default)]
+pub struct SealedPackets {
+    guards: Vec<GuardRecord>,
+    packets: BTreeMap<PacketName, PacketRecord>,
+}
+
+#[derive(Debug)]
+struct GuardRecord {
+    party: Party,
+    /// Time on the guard's clock at its start.
+    started: WallTime,
+    /// Number of packets that all guards had sealed before this one started.
+    packets_before: usize,
+    /// Highest time at which the guard has sealed a packet. None of its salts is later.
+    latest: WallTime,
+}
+
+#[derive(Debug)]
+struct PacketRecord {
+    sender: Party,
+    /// The only party for which the packet is, if it has one.
+    receiver: Option<Party>,
+    /// Number of packets that all guards had sealed before this one.
+    position: usize,
+    /// Upper bound on the time of the packet's salt.
+    salt_time_max: WallTime,
+    wire: Bytes,
+    passed_by: Vec<GuardId>,
+}
+
+/// Name of the key, salt and number of a packet: the start of its seal, without the flags.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct PacketName([u8; 28]);
+
+impl PacketName {
+    fn of(wire: &[u8]) -> Option<Self> {
+        let header = wire.get(..usize::from(*wire.get(1)?))?;
+        let mut name = *header.last_chunk::<SEALED_KEY_LEN>()?.first_chunk()?;
+        name[7] = 0;
+        Some(Self(name))
+    }
+
+    fn has(self, purposes: &[Purpose]) -> bool {
+        purposes.iter().any(|purpose| *purpose as u8 == self.0[5])
+    }
+}
+
+impl SealedPackets {
+    /// Records that a guard of `party` starts, at the time `now` on its clock.
+    pub fn started(&mut self, party: Party, now: WallTime) -> GuardId {
+        self.guards.push(GuardRecord { party, started: now, packets_before: self.packets.len(), latest: 0 });
+        GuardId(self.guards.len() - 1)
+    }
+
+    /// Checks a packet that a guard has sealed at the time `now` on its clock. `plain` is the packet
+    /// without its seal, unless the guard has written it. `receiver` is set if there is only one.
+    ///
+    /// # Errors
+    /// The packet repeats a number, or its body is readable.
+    pub fn sealed(
+        &mut self,
+        guard: GuardId,
+        now: WallTime,
+        receiver: Option<Party>,
+        plain: Option<&[u8]>,
+        wire: &Bytes,
+    ) -> Result {
+        let guard = &mut self.guards[guard.0];
+        guard.latest = guard.latest.max(now);
+        let (sender, salt_time_max, position) = (guard.party, guard.latest, self.packets.len());
+        let broken = |what: &str| Err(Violation::SealBroken { party: sender, what: what.to_owned() });
+        let Some(name) = PacketName::of(wire) else { return broken("sends a packet without a seal") };
+        let is_readable =
+            |plain: &[u8]| plain.len() >= TELLING_LEN && wire[..wire.len() - SEAL_TAG_LEN].ends_with(plain);
+        if plain.and_then(|plain| plain.get(usize::from(*plain.get(1)?)..)).is_some_and(is_readable) {
+            return broken("sends a body that is not encrypted");
+        }
+        let record =
+            PacketRecord { sender, receiver, position, salt_time_max, wire: wire.clone(), passed_by: Vec::new() };
+        match self.packets.insert(name, record) {
+            Some(_) => broken("seals two packets with the same key, salt and number"),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks a packet that a guard has passed on to its process, in the form in which it has
+    /// arrived from the address `from`.
+    ///
+    /// # Errors
+    /// The guard had to refuse the packet.
+    pub fn passed(&mut self, id: GuardId, from: Address, wire: &[u8]) -> Result {
+        let guard = &self.guards[id.0];
+        let broken = |what| Err(Violation::SealBroken { party: guard.party, what });
+        let Some((name, packet)) = PacketName::of(wire).and_then(|name| Some((name, self.packets.get_mut(&name)?)))
+        else {
+            return broken("accepts a packet that no guard has sealed".to_owned());
+        };
+        let sender = packet.sender;
+        // A gateway or router has no key for requests. It checks only their seals.
+        let is_unopened = guard.party == Party::Gateway && name.has(&[Purpose::Request]);
+        if !is_unopened && protected(wire) != protected(&packet.wire) {
+            return broken(format!("accepts a packet of {sender} that was altered"));
+        }
+        // The cores recognise old answers and old FEEDBACK by their names (rules 9 and 15).
+        if name.has(&[Purpose::Answer, Purpose::Refusal, Purpose::Feedback]) {
+            return Ok(());
+        }
+        if packet.passed_by.contains(&id) {
+            return broken(format!("accepts a packet of {sender} twice"));
+        }
+        packet.passed_by.push(id);
+        // A packet from a clock that is ahead can be delivered again when its time has come.
+        if packet.position < guard.packets_before && packet.salt_time_max <= guard.started + CLOCK_TOLERANCE {
+            return broken(format!("accepts a packet that {sender} has sealed before the start of this guard"));
+        }
+        if let (Party::Node(_), Party::Client(number)) = (guard.party, sender)
+            && let Some(at) = answered_at(wire, from).filter(|at| at.ip() != client_address(number).ip())
+        {
+            return broken(format!("accepts a request of {sender} whose answer goes to {at}"));
+        }
+        match packet.receiver {
+            // All aggregators have one address.
+            Some(Party::Aggregator(_)) if matches!(guard.party, Party::Aggregator(_)) => Ok(()),
+            // A gateway or router passes packets on to the nodes.
+            Some(receiver) if receiver != guard.party && receiver != Party::Gateway => {
+                broken(format!("accepts a packet that {sender} has sent to {receiver} alone"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the address that gets the answer to a request from the address `from`. `None` for a
+/// request for a session or for the members, which needs no token.
+fn answered_at(wire: &[u8], from: Address) -> Option<Address> {
+    let extensions = Packet::new_checked(wire).and_then(|packet| Header::parse(&packet)).ok()?.extensions;
+    let is_short = extensions.admin || extensions.session.is_some_and(|session| session.client == 0);
+    (!is_short).then(|| extensions.forwarded.map_or(from, |forwarded| forwarded.client))
+}
+
+/// Returns the bytes of the extension *forwarded* in a packet, which no tag protects. The range is
+/// empty if the packet has no such extension.
+pub(crate) fn forwarded_range(wire: &[u8]) -> std::ops::Range<usize> {
+    HEADER_LEN..HEADER_LEN + if wire.get(HEADER_LEN) == Some(&FORWARDED) { r2p2::FORWARDED_LEN } else { 0 }
+}
+
+/// Returns the parts of a sealed packet that forwarding does not change.
+fn protected(wire: &[u8]) -> [Option<&[u8]>; 3] {
+    [wire.get(..1), wire.get(2..HEADER_LEN), wire.get(forwarded_range(wire).end..)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: WallTime = 1_000 * CLOCK_TOLERANCE;
+    const N1: Party = Party::Node(1);
+    const N2: Party = Party::Node(2);
+
+    /// Returns a packet with a seal of this purpose and number, and a tag.
+    fn wire(purpose: Purpose, number: u8) -> Bytes {
+        let mut seal = [0; SEALED_KEY_LEN];
+        (seal[5], seal[27]) = (purpose as u8, number);
+        [&[0xcc, 62, 0, 0, 0, 0, 0, 0, 8, 52][..], &seal, &[7; SEAL_TAG_LEN]].concat().into()
+    }
+
+    #[test]
+    fn copies_altered_packets_and_repeated_numbers_are_found() {
+        let mut checker = SealedPackets::default();
+        let [one, two, three] = [N1, N2, Party::Node(3)].map(|party| checker.started(party, NOW));
+        let packet = wire(Purpose::Members, 1);
+        assert!(checker.passed(two, client_address(0), &packet).is_err(), "no guard has sealed it");
+        assert_eq!(checker.sealed(one, NOW, Some(N2), None, &packet), Ok(()));
+        assert!(checker.passed(two, client_address(0), &packet[..packet.len() - 1]).is_err());
+        assert_eq!(checker.passed(two, client_address(0), &packet), Ok(()));
+        assert!(
+            checker.passed(two, client_address(0), &packet).is_err()
+                && checker.passed(three, client_address(0), &packet).is_err()
+        );
+        assert!(checker.sealed(one, NOW, None, None, &packet).is_err());
+    }
+
+    #[test]
+    fn only_an_answer_or_a_packet_from_a_clock_that_is_ahead_may_be_older_than_its_receiver() {
+        for (purpose, lead, is_excused) in [
+            (Purpose::Request, CLOCK_TOLERANCE, false),
+            (Purpose::Request, CLOCK_TOLERANCE + 1, true),
+            (Purpose::Answer, 0, true),
+        ] {
+            let (mut checker, packet) = (SealedPackets::default(), wire(purpose, 1));
+            let sender = checker.started(N1, NOW);
+            assert_eq!(checker.sealed(sender, NOW + lead, None, None, &packet), Ok(()));
+            let receiver = checker.started(N2, NOW);
+            assert_eq!(checker.passed(receiver, client_address(0), &packet).is_ok(), is_excused, "{purpose:?}, {lead}");
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Faults of the guards in a run with seals: clocks that jump, and new guards in running processes.
+
+use std::collections::BTreeMap;
+
+use rand::Rng;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+
+use super::fault_kinds::FaultId;
+use crate::{Party, World};
+
+/// Maximum jumps of a clock, in seconds. Guards tolerate 1 s, renew a salt after 30 s, and forget it
+/// after 40 s.
+const JUMPS: [i64; 6] = [3, 3, 35, 100, 100, 3600];
+
+/// The clocks that return when their fault ends, each with its jump in microseconds.
+#[derive(Debug, Default)]
+pub(super) struct SealFaults(BTreeMap<FaultId, (Party, i64)>);
+
+impl SealFaults {
+    /// Lets time pass for all guards, or makes the clock of one machine jump in either direction.
+    /// Half of these clocks stay wrong for the rest of the run.
+    pub(super) fn jump(&mut self, world: &mut World, id: FaultId, rng: &mut SmallRng) -> Option<()> {
+        let (parties, most) = (parties(world), JUMPS.choose(rng)? * 1_000_000);
+        let seals = world.seals_mut()?;
+        if rng.random_bool(0.4) {
+            let by = rng.random_range(0..=most);
+            parties.into_iter().for_each(|party| seals.shift_clock(party, by));
+            return Some(());
+        }
+        let (party, by) = (*parties.choose(rng)?, rng.random_range(-most..=most));
+        seals.shift_clock(party, by);
+        if rng.random_bool(0.5) {
+            self.0.insert(id, (party, by));
+        }
+        Some(())
+    }
+
+    /// Ends a fault, if it is a jump that does not last.
+    pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
+        if let (Some((party, by)), Some(seals)) = (self.0.remove(&id), world.seals_mut()) {
+            seals.shift_clock(party, -by);
+        }
+    }
+}
+
+/// Makes a client or a network role read its key file again, which gives it a new guard.
+pub(super) fn reload(world: &mut World, rng: &mut SmallRng) -> Option<()> {
+    let mut parties = parties(world);
+    parties.retain(|party| !matches!(party, Party::Node(_)));
+    world.reload_keys(*parties.choose(rng)?);
+    Some(())
+}
+
+fn parties(world: &World) -> Vec<Party> {
+    let clients = (0..world.clients().count()).map(Party::Client);
+    let roles = (0..world.aggregators()).map(Party::Aggregator).chain([Party::Gateway]);
+    (1..=world.hosts()).map(Party::Node).chain(clients).chain(roles).collect()
+}

@@ -1,0 +1,312 @@
+//! The guards of all processes in a world with seals, and the key files of their machines
+//! (protocol.md §3.5).
+//!
+//! Each process has the real [`Guard`], configured as in a real cluster. A node has one for its
+//! network thread, and in half of its processes another one for its apply thread. Clients with an
+//! even number own the cluster's key file, and each other client has a key of its own.
+//!
+//! A guard reads the time of day of its machine, plus an error that only the guards of that machine
+//! see. So a run can reach the times after which guards renew and forget salts.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use hovercraft_core::Addresses;
+use hovercraft_core::client::{Endpoint, KeyChange};
+use network_roles::message::{MEMBERS_MAX, is_for_aggregator, may_come_from_aggregator};
+use r2p2::server::Via;
+use r2p2::wire::ClientKey;
+use r2p2::{Address, Instant};
+use r2p2_seal::{
+    AggregatedMessages, Batch, ClientKeys, ClusterSecrets, Guard, GuardConfig, GuardCounters, Outbound, Rotation,
+    Secret, SocketRole, WallTime,
+};
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use super::addresses::{PEER_PORT, aggregator_address, gateway_address};
+use super::config::WorldConfig;
+use super::tally::CounterTotals;
+use super::transit::Datagram;
+use crate::checkers;
+use crate::checkers::sealed::{GuardId, SealedPackets};
+use crate::flight::{Party, describe};
+use crate::streams::stream;
+
+const AGGREGATED: AggregatedMessages =
+    AggregatedMessages { reads: is_for_aggregator, writes: may_come_from_aggregator };
+
+/// Index of a node's socket for requests. The socket for multicast requests follows it.
+const REQUESTS: usize = 0;
+/// Index of a node's socket for internal messages. The socket for their multicast follows it.
+const PEERS: usize = 2;
+
+/// A thread of a process that sends datagrams.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Thread {
+    /// The thread that also receives. Clients and network roles have no other.
+    Network,
+    /// The thread of a node's applier.
+    Apply,
+}
+
+/// The keys and guards of a world.
+#[derive(Debug)]
+pub struct Seals {
+    /// The operator's key file.
+    secrets: ClusterSecrets,
+    /// The key file with which the cluster began. Each machine has it until it gets another one.
+    first: ClusterSecrets,
+    machines: BTreeMap<Party, Machine>,
+    /// Draws secrets, seeds and the random parts of nonces.
+    rng: SmallRng,
+    has_multicast: bool,
+    frontend: Option<Address>,
+    /// Datagrams that wait to be sealed together.
+    outbox: Vec<Datagram>,
+    checker: SealedPackets,
+    /// Counters of the guards that have been replaced.
+    ended: CounterTotals,
+}
+
+#[derive(Debug, Default)]
+struct Machine {
+    /// The secrets behind the machine's key file, if that was replaced.
+    file: Option<ClusterSecrets>,
+    /// Error of the time that its guards read, in microseconds.
+    clock_error: i64,
+    /// The guards of the current or last process. The first is that of the network thread.
+    guards: Vec<(GuardId, Guard)>,
+    /// Number of the key with which a client seals.
+    client_key: u32,
+    /// The change of a client to the key in its replaced file.
+    change: Option<KeyChange>,
+}
+
+impl Seals {
+    pub(super) fn new(world: &WorldConfig) -> Self {
+        let mut rng = stream(world.seed, "seals", 0);
+        let first = ClusterSecrets::generate(|| Secret::new(rng.random()));
+        Self {
+            secrets: first.clone(),
+            first,
+            machines: BTreeMap::new(),
+            rng,
+            has_multicast: !world.unicast,
+            frontend: world.has_forwarder().then(gateway_address),
+            outbox: Vec::new(),
+            checker: SealedPackets::default(),
+            ended: CounterTotals::new(),
+        }
+    }
+
+    /// Returns the secrets in the operator's key file.
+    pub fn secrets(&self) -> &ClusterSecrets {
+        &self.secrets
+    }
+
+    /// Takes a step of the replacement of keys in the operator's key file. No machine has the new
+    /// file before [`World::install_keys`](crate::World::install_keys).
+    ///
+    /// # Errors
+    /// The step that is due, if it is another one.
+    pub fn rotate(&mut self, step: Rotation) -> Result<(), Rotation> {
+        self.secrets.rotate(step, || Secret::new(self.rng.random()))
+    }
+
+    /// Moves the clock that the guards of a machine read, by so many microseconds.
+    pub fn shift_clock(&mut self, party: Party, micros: i64) {
+        self.machines.entry(party).or_default().clock_error += micros;
+    }
+
+    /// Returns the counters of the guard that receives for the current or last process of a party.
+    pub fn counters(&self, party: Party) -> Option<&GuardCounters> {
+        Some(self.machines.get(&party)?.guards.first()?.1.counters())
+    }
+
+    /// Adds the most useful counters of all guards to `totals`.
+    pub(super) fn add_counters(&self, totals: &mut CounterTotals) {
+        self.ended.iter().for_each(|(name, count)| *totals.entry(name).or_default() += count);
+        let guards = self.machines.values().flat_map(|machine| &machine.guards);
+        guards.for_each(|(_, guard)| super::tally::add_guard(totals, guard.counters()));
+    }
+
+    /// Gives a machine its part of the operator's key file.
+    pub(super) fn copy_keys(&mut self, party: Party) {
+        self.machines.entry(party).or_default().file = Some(self.secrets.clone());
+    }
+
+    /// Lets a client read its key file again; see [`follow_key`](Self::follow_key).
+    pub(super) fn begin_key_change(&mut self, client: usize) {
+        self.machines.entry(Party::Client(client)).or_default().change.get_or_insert_default();
+    }
+
+    /// Gives a process new guards with the keys of its machine. `addresses` are those of a node, and
+    /// `date` is the time of day of the machine.
+    pub(super) fn start(&mut self, party: Party, addresses: Option<Addresses>, date: WallTime) {
+        let machine = self.machines.entry(party).or_default();
+        let (secrets, now) = (machine.file.as_ref().unwrap_or(&self.first), machine.time(date));
+        machine.guards.drain(..).for_each(|(_, guard)| super::tally::add_guard(&mut self.ended, guard.counters()));
+        for _ in 0..if addresses.is_some() { self.rng.random_range(1..=2) } else { 1 } {
+            let blank = GuardConfig::new(Secret::new(self.rng.random()), now);
+            let mut guard = Guard::new(match (party, addresses) {
+                (_, Some(Addresses { peers, requests, .. })) => {
+                    let [requests, peers] = [(requests, REQUESTS), (peers, PEERS)]
+                        .map(|(address, answers)| SocketRole { address, answers });
+                    secrets.guard(blank, vec![requests, requests, peers, peers], AGGREGATED)
+                }
+                (Party::Client(number), _) => {
+                    let keys = client_keys(secrets, number);
+                    machine.client_key = keys.request.name.number();
+                    keys.guard(blank, self.frontend)
+                }
+                (Party::Aggregator(_), _) => {
+                    let own = SocketRole { address: aggregator_address(), answers: 0 };
+                    secrets.aggregator().guard(blank, vec![own; 2], AGGREGATED)
+                }
+                _ => secrets.gateway().guard(blank, gateway_address()),
+            });
+            if let Party::Aggregator(_) = party {
+                guard.set_audience(1, MEMBERS_MAX + 1);
+            }
+            machine.guards.push((self.checker.started(party, now), guard));
+        }
+    }
+
+    /// Lets a client change to the key in its replaced file, as soon as its operations permit that.
+    /// Returns the time on its clock at which the next call is due.
+    pub(super) fn follow_key(&mut self, number: usize, client: &mut Endpoint, now: Instant, date: WallTime) -> Instant {
+        let Some(Machine { file, change: change @ Some(_), client_key, .. }) =
+            self.machines.get_mut(&Party::Client(number))
+        else {
+            return Instant::FAR_FUTURE;
+        };
+        let owns_session =
+            client_keys(file.as_ref().unwrap_or(&self.first), number).request.name.number() == *client_key;
+        if let Some(change) = change
+            && !owns_session
+            && !change.is_drained(now, client, false)
+        {
+            return change.due();
+        }
+        *change = None;
+        client.end_key_change(owns_session);
+        self.start(Party::Client(number), None, date);
+        Instant::FAR_FUTURE
+    }
+
+    /// Tells the guard of a node its present addresses.
+    pub(super) fn set_addresses(&mut self, id: u16, addresses: Addresses) {
+        if let Some(guard) = self.guard_of(id) {
+            guard.set_addresses(REQUESTS, [addresses.requests]);
+            guard.set_addresses(REQUESTS + 1, [addresses.requests]);
+            guard.set_addresses(PEERS, [addresses.peers]);
+        }
+    }
+
+    /// Tells the guard of a node how many members its group has.
+    pub(super) fn set_members(&mut self, id: u16, count: usize) {
+        if let Some(guard) = self.guard_of(id) {
+            guard.set_audience(REQUESTS + 1, count);
+            // An aggregator may listen too.
+            guard.set_audience(PEERS + 1, count + 1);
+        }
+    }
+
+    fn guard_of(&mut self, node: u16) -> Option<&mut Guard> {
+        Some(&mut self.machines.get_mut(&Party::Node(node))?.guards.first_mut()?.1)
+    }
+
+    /// Keeps a datagram for the next call of [`seal`](Self::seal).
+    pub(super) fn queue(&mut self, datagram: Datagram) {
+        self.outbox.push(datagram);
+    }
+
+    /// Seals the datagrams that a thread has queued. Returns them, with the verdict of the checker.
+    pub(super) fn seal(&mut self, party: Party, thread: Thread, date: WallTime) -> (Vec<Datagram>, checkers::Result) {
+        let mut datagrams = std::mem::take(&mut self.outbox);
+        let Some(machine) = self.machines.get_mut(&party).filter(|_| !datagrams.is_empty()) else {
+            return (datagrams, Ok(()));
+        };
+        let batch = Batch { now: machine.time(date), random: self.rng.random() };
+        let guard = if thread == Thread::Apply { machine.guards.last_mut() } else { machine.guards.first_mut() };
+        let (id, guard) = guard.expect("a process that sends has a guard");
+        guard.seal_all(batch, &mut datagrams);
+        // A gateway or router forwards requests with the seals of their clients.
+        let own = datagrams.chunk_by(|a, b| is_same(a.wire(), b.wire()));
+        let found =
+            own.filter(|copies| party != Party::Gateway || copies[0].what != "request").try_for_each(|copies| {
+                let one = &copies[0];
+                let receiver = (copies.len() == 1 && !one.is_multicast()).then_some(one.to);
+                self.checker.sealed(*id, batch.now, receiver, Some(&one.packet), one.wire())
+            });
+        (datagrams, found)
+    }
+
+    /// Lets the guard of its receiver open a datagram. Returns the datagram without its seal, unless
+    /// the guard keeps it from the process, and the verdict of the checker.
+    pub(super) fn open(
+        &mut self,
+        now: Instant,
+        date: WallTime,
+        sealed: &Datagram,
+    ) -> (Option<Datagram>, checkers::Result) {
+        let is_multicast = usize::from(sealed.via == Via::Group && self.has_multicast);
+        let socket = match sealed.to {
+            Party::Node(_) if sealed.address.port() == PEER_PORT => PEERS + is_multicast,
+            Party::Node(_) | Party::Aggregator(_) => is_multicast,
+            _ => 0,
+        };
+        let machine = self.machines.get_mut(&sealed.to).expect("a process that receives has a guard");
+        let (time, mut bytes) = (machine.time(date), sealed.wire().to_vec());
+        let (id, guard) = &mut machine.guards[0];
+        let Some(range) = guard.open(time, socket, sealed.from, &mut bytes) else { return (None, Ok(())) };
+        let packet = Bytes::from(bytes).slice(range);
+        let what = describe(now, Party::Raw, sealed.to, sealed.via, &packet).what;
+        (Some(Datagram { what, packet, sealed: None, ..*sealed }), self.checker.passed(*id, sealed.from, sealed.wire()))
+    }
+
+    /// Returns the next message of a guard to another: its destination, the packet, and the verdict
+    /// of the checker. The guard sends it from the port at which the last datagram has arrived.
+    pub(super) fn poll_control(&mut self, party: Party, date: WallTime) -> Option<(Address, Bytes, checkers::Result)> {
+        let machine = self.machines.get_mut(&party)?;
+        let now = machine.time(date);
+        let (id, guard) = machine.guards.first_mut().filter(|(_, guard)| guard.has_control())?;
+        let (_, to, packet) = guard.poll_control(Batch { now, random: self.rng.random() })?;
+        let found = self.checker.sealed(*id, now, None, None, &packet);
+        Some((to, packet, found))
+    }
+}
+
+impl Machine {
+    /// Returns the time that the guards read when the machine's time of day is `date`.
+    fn time(&self, date: WallTime) -> WallTime {
+        date.saturating_add_signed(self.clock_error)
+    }
+}
+
+impl Outbound for Datagram {
+    fn route(&self) -> (usize, Address) {
+        (if self.from.port() == PEER_PORT { PEERS } else { REQUESTS }, self.address)
+    }
+
+    fn packet(&self) -> &Bytes {
+        &self.packet
+    }
+
+    fn set_sealed(&mut self, sealed: Bytes) {
+        self.sealed = Some(Box::new(sealed));
+    }
+}
+
+fn is_same(one: &[u8], other: &[u8]) -> bool {
+    std::ptr::eq(one, other)
+}
+
+fn client_keys(secrets: &ClusterSecrets, number: usize) -> ClientKeys {
+    if number.is_multiple_of(2) {
+        secrets.owner()
+    } else {
+        secrets.client(ClientKey::OWNER + number as u32, ClientKey::WRITE, 0)
+    }
+}

@@ -1,0 +1,50 @@
+//! Clusters in which every process has real guards (protocol.md §3.5).
+
+use std::time::Duration;
+
+use network_roles::gateway::GatewayConfig;
+use r2p2::client::Kind;
+use simulator::registers::Request;
+use simulator::world::Rotation;
+use simulator::{Party, World};
+
+use crate::common::{call, cluster, converge};
+
+/// Three durable nodes behind a gateway, with a client that has written once.
+fn sealed() -> World {
+    let mut world = cluster(3, |config| {
+        (config.seals, config.node.durable, config.gateway) = (true, true, Some(GatewayConfig::default()));
+        (config.clients, config.client.fan_out) = (2, r2p2::client::Route::Group);
+    });
+    world.elect();
+    assert_eq!(call(&mut world, 1, Request::Add(0, 1)), 1);
+    world
+}
+
+/// Takes a step of the replacement of keys, and restarts the nodes one after the other.
+fn take(world: &mut World, step: Rotation) {
+    world.seals_mut().expect("the world has seals").rotate(step).expect("the step is due");
+    world.install_keys(Party::Gateway);
+    for id in 1..=3 {
+        world.install_keys(Party::Node(id));
+        world.kill(id);
+        world.start(id);
+        world.elect();
+        converge(world);
+    }
+}
+
+#[test]
+fn a_client_is_served_during_a_replacement_of_keys_only_if_it_gets_a_new_key() {
+    let mut world = sealed();
+    take(&mut world, Rotation::Add);
+    assert_eq!(call(&mut world, 1, Request::Add(0, 1)), 2);
+    take(&mut world, Rotation::Use);
+    assert_eq!(call(&mut world, 0, Request::Add(0, 1)), 3);
+    world.install_keys(Party::Client(1));
+    take(&mut world, Rotation::Drop);
+    world.submit(0, Kind::Write, Request::Add(0, 100).encode());
+    world.run_for(Duration::from_millis(300));
+    assert!(!world.has_completions_of(0) && world.counter_totals()["guard_refused_unknown_key"] > 0);
+    assert_eq!(call(&mut world, 1, Request::Add(0, 1)), 4);
+}

@@ -1,0 +1,269 @@
+//! The secrets of a cluster, the keys that each kind of process gets from them, and the
+//! configuration of its guard (protocol.md §3.5).
+//!
+//! Only nodes and operators have the [`ClusterSecrets`]. The secrets cannot be computed from
+//! [`ClientKeys`], [`GatewayKeys`] or [`AggregatorKeys`].
+//!
+//! Each method that configures a guard completes a `blank` one from [`GuardConfig::new`].
+
+use r2p2::wire::ClientKey;
+use r2p2::{Address, DigestKey};
+
+use crate::guard::{Accepted, Aggregation, GuardConfig, SocketRole};
+use crate::key::{Gates, Key, KeyName, Purpose, Secret, Source};
+
+/// Secrets with their epochs. The first is in use, and all are accepted.
+pub type Epochs<T = Secret> = Vec<(u8, T)>;
+
+/// A step of the replacement of keys. Between two steps, all nodes have to be restarted with the
+/// new secrets, one after the other.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Rotation {
+    /// Adds new secrets, which are accepted and not used.
+    Add,
+    /// Uses the newest secrets, and accepts the old ones.
+    Use,
+    /// Removes the old secrets. Their owners have no access any more.
+    Drop,
+}
+
+/// The internal messages in which an aggregator takes part. Both functions get a packet without a
+/// seal.
+#[derive(Clone, Copy, Debug)]
+pub struct AggregatedMessages {
+    /// Whether an aggregator has to read the message.
+    pub reads: fn(&[u8]) -> bool,
+    /// Whether an aggregator may have written the message.
+    pub writes: fn(&[u8]) -> bool,
+}
+
+/// The three secrets from which all keys of a cluster are derived.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClusterSecrets {
+    /// Never empty.
+    members: Epochs,
+    /// Never empty.
+    clients: Epochs,
+    archive: Secret,
+}
+
+impl ClusterSecrets {
+    /// Creates the secrets of a new cluster. `draw` returns a new random secret.
+    pub fn generate(mut draw: impl FnMut() -> Secret) -> Self {
+        Self { members: vec![(1, draw())], clients: vec![(1, draw())], archive: draw() }
+    }
+
+    /// Takes stored secrets. Returns `None` if a list is empty.
+    pub fn new(members: Epochs, clients: Epochs, archive: Secret) -> Option<Self> {
+        (!members.is_empty() && !clients.is_empty()).then_some(Self { members, clients, archive })
+    }
+
+    /// Returns the secrets for messages between nodes and for traffic with network roles.
+    pub fn members(&self) -> &[(u8, Secret)] {
+        &self.members
+    }
+
+    /// Returns the secrets for requests and answers.
+    pub fn clients(&self) -> &[(u8, Secret)] {
+        &self.clients
+    }
+
+    /// Returns the secret that is never replaced.
+    pub const fn archive(&self) -> &Secret {
+        &self.archive
+    }
+
+    /// Takes a step of the replacement of keys. `draw` returns a new random secret.
+    ///
+    /// # Errors
+    /// The step that is due, if it is another one. A repeated or omitted step would keep the old
+    /// secrets, and the operator would not know.
+    pub fn rotate(&mut self, step: Rotation, mut draw: impl FnMut() -> Secret) -> Result<(), Rotation> {
+        // 0 is no epoch, and a client's key names only four bits of it.
+        let after = |epoch: u8| epoch % 15 + 1;
+        let due = match self.members[..] {
+            [_] => Rotation::Add,
+            [(used, _), (other, _)] if other == after(used) => Rotation::Use,
+            _ => Rotation::Drop,
+        };
+        if step != due {
+            return Err(due);
+        }
+        for list in [&mut self.members, &mut self.clients] {
+            match step {
+                Rotation::Add => list.push((after(list[0].0), draw())),
+                Rotation::Use => list.reverse(),
+                Rotation::Drop => list.truncate(1),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the key of the digests that identify requests. No client has it, so no client can
+    /// construct two requests with one identity.
+    pub fn digest_key(&self) -> DigestKey {
+        let secret = self.archive.derive("digest");
+        DigestKey::new(std::array::from_fn(|i| secret.bytes()[i]))
+    }
+
+    /// Derives the keys of the client with this serial from the secret in use. For `rights` see
+    /// [`ClientKey`], and for `expiry` see [`KeyName`].
+    pub fn client(&self, serial: u32, rights: u8, expiry: u32) -> ClientKeys {
+        let (epoch, secret) = &self.clients[0];
+        let (number, source) = (ClientKey::number(*epoch, serial), Source::new(secret));
+        let client = Some(ClientKey { number, rights });
+        ClientKeys {
+            request: source.key(KeyName { client, purpose: Purpose::Request, epoch: *epoch, expiry }),
+            answer: source.key(KeyName::to_client(Purpose::Answer, *epoch, number)),
+            refusal: Source::new(&secret.derive(REFUSALS)).key(KeyName::to_client(Purpose::Refusal, *epoch, number)),
+        }
+    }
+
+    /// Derives the keys with which the owners of these secrets act as a client. They have all
+    /// rights.
+    pub fn owner(&self) -> ClientKeys {
+        self.client(ClientKey::OWNER, ClientKey::WRITE | ClientKey::OPERATE, 0)
+    }
+
+    /// Derives the keys of gateways and routers.
+    pub fn gateway(&self) -> GatewayKeys {
+        GatewayKeys {
+            roles: derive(&self.members, ROLES),
+            feedback: derive(&self.members, FEEDBACK),
+            refusals: derive(&self.clients, REFUSALS),
+            gates: sources(&self.clients).into_iter().map(|(epoch, source)| (epoch, source.gates())).collect(),
+        }
+    }
+
+    /// Derives the keys of aggregators.
+    pub fn aggregator(&self) -> AggregatorKeys {
+        AggregatorKeys { roles: derive(&self.members, ROLES), aggregation: derive(&self.members, AGGREGATION) }
+    }
+
+    /// Configures the guard for one thread of a node. `sockets` are the node's sockets, by index.
+    pub fn guard(&self, blank: GuardConfig, sockets: Vec<SocketRole>, messages: AggregatedMessages) -> GuardConfig {
+        let (feedback, aggregation) = (derive(&self.members, FEEDBACK), derive(&self.members, AGGREGATION));
+        let accepted = [
+            accept(Purpose::Members, &self.members),
+            accept(Purpose::Request, &self.clients),
+            accept(Purpose::Aggregation, &aggregation),
+            accept(Purpose::Announcement, &feedback),
+        ];
+        let AggregatedMessages { reads: seals, writes: opens } = messages;
+        GuardConfig {
+            sockets,
+            accepted: accepted.concat(),
+            aggregation: in_use(Purpose::Aggregation, &aggregation).map(|key| Aggregation { key, seals, opens }),
+            messages: in_use(Purpose::Members, &self.members),
+            feedback: in_use(Purpose::Feedback, &feedback),
+            announcements: in_use(Purpose::Announcement, &feedback),
+            clients: Some((Purpose::Answer, sources(&self.clients))),
+            // A request has one token for all nodes, also while they replace their keys one by one.
+            addresses: Some(self.archive.derive("addresses")),
+            ..blank
+        }
+    }
+}
+
+/// The contents of a client's key file.
+#[derive(Clone, Debug)]
+pub struct ClientKeys {
+    /// Key for its requests.
+    pub request: Key,
+    /// Key for the answers of nodes.
+    pub answer: Key,
+    /// Key for the refusals of gateways and routers.
+    pub refusal: Key,
+}
+
+impl ClientKeys {
+    /// Configures the guard of a client. `frontend` is the gateway or router to which it sends.
+    pub fn guard(&self, blank: GuardConfig, frontend: Option<Address>) -> GuardConfig {
+        let accepted = [&self.answer, &self.refusal].map(|key| Accepted::Key(Box::new(key.clone()))).to_vec();
+        GuardConfig { accepted, requests: Some(self.request.clone()), frontend, ..blank }
+    }
+}
+
+/// The contents of the key file of gateways and routers.
+#[derive(Clone, Debug)]
+pub struct GatewayKeys {
+    /// Secrets for the status of network roles.
+    pub roles: Epochs,
+    /// Secrets for FEEDBACK.
+    pub feedback: Epochs,
+    /// Secrets for refusals and challenges to clients.
+    pub refusals: Epochs,
+    /// Secrets that tell the requests of clients from those of strangers.
+    pub gates: Epochs<Gates>,
+}
+
+impl GatewayKeys {
+    /// Configures the guard of a gateway or router at this address.
+    pub fn guard(&self, blank: GuardConfig, address: Address) -> GuardConfig {
+        let requests = self.gates.iter().map(|&(epoch, gates)| Accepted::Unopened(Purpose::Request, epoch, gates));
+        let mut config = role(blank, &self.roles);
+        config.accepted.extend(requests);
+        config.accepted.extend(accept(Purpose::Feedback, &self.feedback));
+        config.accepted.extend(accept(Purpose::Announcement, &self.feedback));
+        GuardConfig {
+            sockets: vec![SocketRole { address, answers: 0 }],
+            announcements: in_use(Purpose::Announcement, &self.feedback),
+            clients: Some((Purpose::Refusal, sources(&self.refusals))),
+            ..config
+        }
+    }
+}
+
+/// The contents of the key file of aggregators.
+#[derive(Clone, Debug)]
+pub struct AggregatorKeys {
+    /// Secrets for the status of network roles.
+    pub roles: Epochs,
+    /// Secrets for the messages that an aggregator reads or writes.
+    pub aggregation: Epochs,
+}
+
+impl AggregatorKeys {
+    /// Configures the guard of an aggregator. `sockets` are its sockets, by index.
+    pub fn guard(&self, blank: GuardConfig, sockets: Vec<SocketRole>, messages: AggregatedMessages) -> GuardConfig {
+        let mut config = role(blank, &self.roles);
+        config.accepted.extend(accept(Purpose::Aggregation, &self.aggregation));
+        let rules = |key| Aggregation { key, seals: |_| true, opens: messages.reads };
+        GuardConfig { sockets, aggregation: in_use(Purpose::Aggregation, &self.aggregation).map(rules), ..config }
+    }
+}
+
+/// Configures the guard of an operator who asks a network role for its status. `roles` are the
+/// secrets of that name in the keys of any role.
+pub fn status_guard(blank: GuardConfig, roles: &[(u8, Secret)]) -> GuardConfig {
+    GuardConfig { accepted: accept(Purpose::Roles, roles), requests: in_use(Purpose::Roles, roles), ..blank }
+}
+
+// Labels of derived secrets.
+const ROLES: &str = "roles";
+const FEEDBACK: &str = "feedback";
+const AGGREGATION: &str = "aggregation";
+const REFUSALS: &str = "refusals";
+
+/// Configures a guard that sends the status of a network role to addresses that have proved
+/// themselves.
+fn role(blank: GuardConfig, roles: &[(u8, Secret)]) -> GuardConfig {
+    let addresses = Some(blank.seed.derive("addresses"));
+    GuardConfig { accepted: accept(Purpose::Roles, roles), answers: in_use(Purpose::Roles, roles), addresses, ..blank }
+}
+
+fn derive(secrets: &[(u8, Secret)], label: &str) -> Epochs {
+    secrets.iter().map(|(epoch, secret)| (*epoch, secret.derive(label))).collect()
+}
+
+fn sources(secrets: &[(u8, Secret)]) -> Epochs<Source> {
+    secrets.iter().map(|(epoch, secret)| (*epoch, Source::new(secret))).collect()
+}
+
+fn accept(purpose: Purpose, secrets: &[(u8, Secret)]) -> Vec<Accepted> {
+    sources(secrets).into_iter().map(|(epoch, source)| Accepted::Of(purpose, epoch, source)).collect()
+}
+
+fn in_use(purpose: Purpose, secrets: &[(u8, Secret)]) -> Option<Key> {
+    secrets.first().map(|(epoch, secret)| Source::new(secret).key(KeyName::shared(purpose, *epoch)))
+}
