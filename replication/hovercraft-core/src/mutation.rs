@@ -181,6 +181,47 @@ mutations! {
         "A follower acknowledges entries before its disk has synced them";
     LeaderCountsBeforeDisk "leader-counts-before-disk" "§6.2"
         "The leader counts its own copy of an entry before its disk has synced it";
+    // The files of a durable node, in the crate `hovercraft-storage`.
+    JournalUnsynced "journal-unsynced" "§7.5"
+        "A node reports a group of batches as safe without a sync";
+    SealedSegmentUnsynced "sealed-segment-unsynced" "§7.5"
+        "A node begins the next segment without syncing the last one";
+    SegmentNameUnsynced "segment-name-unsynced" "§7.5"
+        "A node does not sync the directory after it has created a segment";
+    RegistersUnsynced "registers-unsynced" "§7.5"
+        "A node does not sync the registers after it has changed one";
+    SegmentRegisteredEarly "segment-registered-early" "§7.5"
+        "The registers include a segment before it is safe";
+    SegmentDeletedEarly "segment-deleted-early" "§7.5"
+        "A node deletes segments before the registers exclude them";
+    LiveSegmentDeleted "live-segment-deleted" "§7.5"
+        "A node deletes a segment that has the first entry behind its snapshot";
+    SegmentWithoutVote "segment-without-vote" "§7.5"
+        "A new segment repeats the term, but not the vote";
+    SegmentWithoutStarts "segment-without-starts" "§7.5"
+        "A new segment does not repeat the node's starts";
+    GroupStatedSafe "group-stated-safe" "§7.5"
+        "A record states that the earlier records of its own group are safe";
+    LastGroupUnmarked "last-group-unmarked" "§7.5"
+        "An idle node does not mark its last group of batches as safe";
+    DamageTakenForTear "damage-taken-for-tear" "§7.5"
+        "A start drops a damaged batch although a later record states that it was safe";
+    RecordUnchecked "record-unchecked" "§7.5"
+        "A node does not compare a record of its journal with its checksum";
+    FailedSyncRetried "failed-sync-retried" "§7.5"
+        "A node repeats a failed sync, and believes the second result";
+    FailedSyncLoaded "failed-sync-loaded" "§7.5"
+        "A start reads the journal from the system's cache, which may show the batches of a failed sync";
+    LoadedJournalUnsynced "loaded-journal-unsynced" "§7.5"
+        "A start relies on batches that a killed process has not synced";
+    SnapshotRenamedUnsynced "snapshot-renamed-unsynced" "§7.5"
+        "A snapshot gets its final name without a sync of its file";
+    SnapshotNameUnsynced "snapshot-name-unsynced" "§7.5"
+        "A node does not sync the directory after it has renamed a snapshot";
+    LoadedSnapshotUnsynced "loaded-snapshot-unsynced" "§7.5"
+        "A start relies on a snapshot whose name a killed process has not synced";
+    ChunkUnchecked "chunk-unchecked" "§7.5"
+        "A node does not compare a chunk of a snapshot file with its checksum";
     // Replication.
     QuorumOffByOne "quorum-off-by-one" "§5.6"
         "The leader commits an entry that one node fewer than a majority holds";

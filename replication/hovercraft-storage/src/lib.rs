@@ -5,6 +5,21 @@
 //! [`FileSystem`](file_system::FileSystem) and a seed. The runtime provides the file system of the
 //! operating system. Tests and the simulator provide a [`simulated`] one.
 
+/// Whether the deliberate mistake of this name is active; see `hovercraft_core::mutation`. Without
+/// the feature `mutations` the answer is the constant `false`.
+#[cfg(feature = "mutations")]
+macro_rules! mutated {
+    ($mutation:ident) => {
+        hovercraft_core::mutation::active() == Some(hovercraft_core::mutation::Mutation::$mutation)
+    };
+}
+#[cfg(not(feature = "mutations"))]
+macro_rules! mutated {
+    ($mutation:ident) => {
+        false
+    };
+}
+
 pub mod archive;
 pub mod backups;
 mod codec;
@@ -14,6 +29,7 @@ pub mod directory;
 pub mod file_system;
 #[cfg(test)]
 mod fixture;
+pub mod group_commit;
 mod identity;
 mod index;
 mod reader;

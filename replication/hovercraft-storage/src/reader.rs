@@ -4,6 +4,7 @@
 //! segment is in the index. The file of a removed segment may vanish or be overwritten during a
 //! read. So a failed read is an error only if the index still has the segment afterwards.
 
+use std::ops::Range;
 use std::path::PathBuf;
 
 use hovercraft_core::id::LogIndex;
@@ -12,6 +13,7 @@ use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
 use hovercraft_core::storage::{Journal, Persist, StorageError, StoredRecord};
 
 use super::cursor::Cursor;
+use super::directory::segment_path;
 use super::file_system::{Files, WINDOW_BYTES};
 use super::index::{Extent, Index, POINT_EVERY, Span};
 use super::record::{Record, SegmentHeader};
@@ -73,6 +75,20 @@ impl Gathered {
 impl DiskJournal {
     pub(super) fn new(files: Files, path: PathBuf, index: Index) -> Self {
         Self { files, path, index, unfinished: None, pass: None }
+    }
+
+    /// Returns the file and the offsets of the batch that has the entry `index`, if the journal can
+    /// be read up to there. Tests damage a batch with it.
+    pub fn locate(&self, index: LogIndex) -> Option<(PathBuf, Range<u64>)> {
+        let Span { segment: Extent { header, end }, at, .. } = self.index.spans(index, 1).pop()?;
+        let mut cursor = Cursor::open(&self.files, &self.path, header.number, at..end).ok()?;
+        loop {
+            let at = cursor.at();
+            let batch = next_record(&mut cursor, &header).ok()?.batch().ok()?;
+            if (batch.first..batch.first + batch.records.len() as u64).contains(&index) {
+                return Some((segment_path(&self.path, header.number), at..cursor.at()));
+            }
+        }
     }
 
     fn read_span(&mut self, span: &Span, gathered: &mut Gathered) -> Result<(), StorageError> {

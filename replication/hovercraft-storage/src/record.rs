@@ -164,7 +164,7 @@ impl<'a> Record<'a> {
         }
         let (sum, len) = (head.get_u32(), head.get_u32() as usize);
         let record = bytes.get(..RECORD_HEADER_LEN.checked_add(len)?)?;
-        let is_whole = len.is_multiple_of(ALIGNMENT) && checksum(record) == sum;
+        let is_whole = len.is_multiple_of(ALIGNMENT) && (checksum(record) == sum || mutated!(RecordUnchecked));
         is_whole.then(|| Self { number: head.get_u64(), safe: head.get_u64(), batch: &record[RECORD_HEADER_LEN..] })
     }
 

@@ -83,7 +83,7 @@ impl Registers {
     /// Overwrites a number. The new value is as safe as the policy requires.
     pub(super) fn put(&self, register: Register, number: u64) -> Result<(), StorageError> {
         self.db.put(&[(register.key(), emit(number))])?;
-        self.make_safe()
+        if mutated!(RegistersUnsynced) { Ok(()) } else { self.make_safe() }
     }
 
     /// Makes all values as safe as the policy requires.

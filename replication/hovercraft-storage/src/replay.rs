@@ -48,9 +48,10 @@ impl Replay {
             }
         }
         if let Some(compacted) = *compacted {
-            self.hashes.remove_up_to(compacted.0);
             self.compact(compacted);
         }
+        // A quorum may confirm the hash of an entry after its compaction.
+        self.hashes.remove_up_to(self.base.0);
         if records.is_empty() {
             return Ok(0);
         }

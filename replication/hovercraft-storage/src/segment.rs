@@ -298,7 +298,7 @@ pub(super) fn is_torn(cursor: &mut Cursor, header: &SegmentHeader, next: u64) ->
     // A segment becomes part of the journal only with its first batch.
     let (mut is_damaged, mut is_torn) = (next == header.first, false);
     cursor.find(header.salt, |record| {
-        is_damaged |= record.safe > next;
+        is_damaged |= record.safe > next && !mutated!(DamageTakenForTear);
         is_torn |= record.number != record::SAFETY_MARKER;
     })?;
     if is_damaged {

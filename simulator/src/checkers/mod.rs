@@ -46,6 +46,7 @@
 //! | 3.5 | guards pass on no copy and no altered packet, and repeat no nonce | [`sealed`] |
 //! | 5.8 | the place of a direct read is proposed after the question | [`read_places`] |
 //! | 5.8 | a direct read waits for an entry that is committed after it was sent | [`stated`] |
+//! | 7.5 | a restart loads what was reported as safe | [`durable`] |
 //! | 7.5 | an identity is never reused | [`identities`] |
 //! | 7.6 | memberships change one step at a time, and their majorities overlap | [`changes`] |
 //! | 7.6 | an epoch names one membership; nodes announce only committed ones | [`epochs`] |
@@ -69,6 +70,7 @@ pub mod at_most_once;
 pub mod bodies;
 pub mod changes;
 pub mod commit_index;
+pub mod durable;
 pub mod elected;
 pub mod epochs;
 pub mod fence;

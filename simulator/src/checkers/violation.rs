@@ -386,6 +386,9 @@ pub enum Violation {
          a crash would leave it with term {safe:?} there"
     )]
     EntryNotPersisted { node: NodeId, index: LogIndex, term: Option<Term>, safe: Option<Term> },
+    /// See [`super::durable`].
+    #[error("the files of a node keep what was reported as safe (protocol.md §7.5): {node}: {what}")]
+    NotDurable { node: NodeId, what: String },
     /// See [`super::memory`].
     #[error("everything is bounded (protocol.md §6.11): {node} holds {found} {what}; the limit is {limit}")]
     Unbounded { node: NodeId, what: &'static str, found: usize, limit: usize },

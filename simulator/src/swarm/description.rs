@@ -102,6 +102,19 @@ impl fmt::Display for Options {
             )?,
             None => writeln!(f, "disks      none, all data in memory")?,
         }
+        if self.disk.is_some() {
+            let (storage, crashes) = (self.storage, (self.file_crashes, self.install_crashes));
+            writeln!(
+                f,
+                "files      durability {}, segments of {} B, in place {}, crashes at changes {}, installs {}, starts {}",
+                if storage.syncs { "sync" } else { "os" },
+                storage.segment_bytes,
+                storage.overwrites_in_place,
+                crashes.0,
+                crashes.1,
+                storage.start_crashes
+            )?;
+        }
         let others = [
             ("isolations", self.isolations),
             ("rollbacks", self.rolls_back()),

@@ -33,6 +33,12 @@ pub enum FaultKind {
     Stall,
     /// A durable node crashes between any two outputs, and restarts.
     Crash,
+    /// A durable node crashes between any two changes of its files, and restarts at once.
+    FileCrash,
+    /// A durable node is cut off until it needs a snapshot, and crashes while it stores that.
+    InstallCrash,
+    /// One sync of a file fails. Its node stops, and restarts.
+    FailedSync,
     /// All durable nodes lose power at once.
     Blackout,
     /// A disk is full for a while. Its node stops, and restarts when there is space.
@@ -125,6 +131,9 @@ pub(super) const PROFILES: &[Profile] = &[
     kind(FaultKind::Stall, "stall", (6, 0), |o| any(!o.stall_max.is_zero())),
     // A router's workers have no disks, but they restart all the same.
     kind(FaultKind::Crash, "crash", (3, 2), |o| any(o.crashes && (o.disk.is_some() || o.router().is_some()))),
+    kind(FaultKind::FileCrash, "filecrash", (3, 0), |o| any(o.file_crashes && o.disk.is_some())),
+    kind(FaultKind::InstallCrash, "installcrash", (3, 3), |o| any(o.install_crashes && o.disk.is_some())),
+    kind(FaultKind::FailedSync, "failedsync", (6, 2), |o| any(o.disk_faults && o.disk.is_some())),
     kind(FaultKind::Blackout, "blackout", (12, 2), |o| any(o.blackouts && o.disk.is_some())),
     kind(FaultKind::DiskFull, "diskfull", (10, 4), |o| any(o.disk_faults && o.disk.is_some())),
     kind(FaultKind::DiskFailure, "diskfailure", (10, 4), |o| any(o.disk_faults && o.disk.is_some())),

@@ -19,8 +19,9 @@ use super::paths::PathFaults;
 use super::rollout::Rollout;
 use super::seal_faults::{self, SealFaults};
 use super::stragglers::Stragglers;
+use super::traps::Traps;
 use crate::streams::stream;
-use crate::world::{DiskConfig, DiskFault};
+use crate::world::{DiskConfig, DiskFault, DiskTrap};
 use crate::{NetworkConfig, Party, World};
 
 /// Exclusive upper bound on the number of outputs after which a node crashes.
@@ -48,6 +49,7 @@ pub(super) struct Injector {
     paths: PathFaults,
     seals: SealFaults,
     stragglers: Stragglers,
+    traps: Traps,
 }
 
 /// Start or end of a fault.
@@ -92,7 +94,10 @@ impl Injector {
 
     /// Describes the next membership change or upgrade that is not finished, if there is one.
     pub(super) fn unfinished(&self, world: &World) -> Option<String> {
-        self.operator.unfinished(world).or_else(|| self.rollout.as_ref()?.unfinished(world))
+        self.traps
+            .unfinished()
+            .or_else(|| self.operator.unfinished(world))
+            .or_else(|| self.rollout.as_ref()?.unfinished(world))
     }
 
     /// Starts and ends all faults that are due.
@@ -102,6 +107,7 @@ impl Injector {
         }
         self.operator.act(world);
         self.stragglers.act(world);
+        self.traps.act(world, &self.operator);
         while self.next() <= world.now() {
             match self.due.pop_first() {
                 Some((_, FaultChange::Start(fault))) => self.start_fault(options, world, fault),
@@ -172,10 +178,21 @@ impl Injector {
                 }
                 world.host_mut(id).crash_after(rng.random_range(0..OUTPUTS_MAX));
             }
+            FaultKind::FileCrash => Traps::crash_soon(victim(world, rng)?, world, rng),
+            FaultKind::InstallCrash => {
+                let pairs = self.traps.leave_behind(victim(world, rng)?, world);
+                self.cut(world, fault.id, pairs);
+            }
+            FaultKind::FailedSync => {
+                let id = victim(world, rng)?;
+                self.down.insert(fault.id, vec![id]);
+                world.host_mut(id).volume_mut().set_trap(DiskTrap::FailedSync);
+            }
             FaultKind::Blackout => {
                 let all = world.running();
                 for id in &all {
                     world.kill(*id);
+                    world.host_mut(*id).volume_mut().lose_power();
                 }
                 self.down.insert(fault.id, all);
             }
@@ -309,7 +326,14 @@ impl Injector {
             // A worker whose crash is still due may have told the router that it leaves. A real
             // process always ends after that.
             let is_stopping = options.router().is_some() && self.down.values().flatten().any(|down| *down == id);
-            if (options.disk.is_some() || options.router().is_some()) && world.node(id).is_none() || is_stopping {
+            // A background job of a store may have met a fault of the disk. The node stops for that
+            // only when it needs the result.
+            let has_failed = self.down.iter().any(|(fault, down)| {
+                matches!(fault.kind, FaultKind::DiskFull | FaultKind::DiskFailure | FaultKind::FailedSync)
+                    && down.contains(&id)
+            });
+            let is_down = (options.disk.is_some() || options.router().is_some()) && world.node(id).is_none();
+            if is_down || is_stopping || has_failed {
                 self.operator.restart(world, id);
             }
         }
@@ -319,6 +343,7 @@ impl Injector {
             world.publish_addresses();
         }
         self.stragglers.heal(world);
+        self.traps.heal(world);
         self.operator.affected = lasting::begin(options, world);
     }
 
@@ -370,9 +395,11 @@ fn change_settings(options: &Options, world: &mut World, rng: &mut SmallRng) {
 fn flip_bit(world: &mut World, rng: &mut SmallRng) -> Option<()> {
     let id = victim(world, rng)?;
     let applied = world.node(id)?.applied();
+    // A read also fails at a damaged batch shortly before the wanted one.
+    let replays = world.node(id)?.consensus().log().first() > applied + 1;
     let volume = world.host_mut(id).volume_mut();
     let base = volume.stored()?.log.base().0;
-    if applied > base && rng.random_bool(0.5) {
+    if applied > base && !replays && rng.random_bool(0.5) {
         volume.damage_record(rng.random_range(base + 1..=applied)).then_some(())
     } else {
         volume.damage_snapshot(rng.random()).then_some(())

@@ -38,6 +38,7 @@ mod seal_faults;
 mod sessions;
 pub mod shrink;
 mod stragglers;
+mod traps;
 mod variation;
 pub(crate) mod verdict;
 mod workload;

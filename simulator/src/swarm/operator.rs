@@ -268,7 +268,8 @@ impl Operator {
                 Some(Task::Admits { id: anybody, promote: true })
             }
             FaultKind::Rollback => {
-                let number = world.host(anybody).volume().stored()?.number;
+                // The disk of a dead node may have batches that were never reported as safe.
+                let number = world.node(anybody).and(world.host(anybody).volume().stored())?.number;
                 // A node that is the only voter by its old data elects itself.
                 if number == 0 || world.host(anybody).began_alone() || members.voters().count() < 3 {
                     return None;

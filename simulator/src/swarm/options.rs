@@ -15,7 +15,7 @@ use super::fault_kinds::{FaultId, LastingFault};
 use super::network::network;
 use super::overload::Overload;
 use super::random::Draw;
-use crate::world::{ClockConfig, DiskConfig, ExitDetectionConfig};
+use crate::world::{ClockConfig, DiskConfig, ExitDetectionConfig, StorageConfig};
 use crate::{NetworkConfig, WorldConfig};
 
 /// All options that a seed determines.
@@ -138,6 +138,12 @@ pub struct Options {
     pub disk: Option<DiskConfig>,
     /// Whether durable nodes crash between any two outputs and restart.
     pub crashes: bool,
+    /// How durable nodes keep their files.
+    pub storage: StorageConfig,
+    /// Whether durable nodes crash between any two changes of their files, or within a write.
+    pub file_crashes: bool,
+    /// Whether durable nodes fall behind, and crash while they store the snapshot that they receive.
+    pub install_crashes: bool,
     /// Whether all durable nodes lose power at once.
     pub blackouts: bool,
     /// Whether disks are full or fail.
@@ -335,6 +341,7 @@ impl Options {
         config.loopback = self.loopback;
         config.clocks = ClockConfig { drift_ppm_max: self.drift_ppm_max, start_max: CLOCK_START_MAX };
         config.disk = self.disk.unwrap_or_default();
+        config.storage = self.storage;
         config.ends = self.ends;
         let node = &mut config.node;
         node.mode = self.mode;
@@ -355,6 +362,9 @@ impl Options {
         node.limits.window_entries_max = self.window_entries_max;
         node.limits.batch_entries_max = self.batch_entries_max;
         node.limits.retention.entries_max = self.retained_entries_max;
+        if self.install_crashes && node.durable {
+            node.limits.retention.entries_max = self.retained_entries_max.min(super::traps::RETAINED_MAX);
+        }
         node.limits.snapshots.after_entries = self.snapshot_after;
         node.limits.snapshots.chunks_in_flight_max = self.chunks_max;
         node.limits.snapshots.hold_entries_max = self.held_entries_max;
@@ -512,6 +522,14 @@ impl Options {
                 jitter: draw.micros("sync jitter", 0..=2_000),
             }),
             crashes: draw.chance("crashes", 0.7),
+            storage: StorageConfig {
+                segment_bytes: *draw.pick("segment", &[1 << 10, 4 << 10, 4 << 10, 16 << 10, 64 << 10]),
+                syncs: draw.chance("syncs", 0.85),
+                overwrites_in_place: draw.chance("overwrites in place", 0.5),
+                start_crashes: draw.chance("start crashes", 0.7),
+            },
+            file_crashes: draw.chance("file crashes", 0.6),
+            install_crashes: draw.chance("install crashes", 0.4),
             blackouts: draw.chance("blackouts", 0.3),
             disk_faults: draw.chance("disk faults", 0.3),
             slow_disks: draw.chance("slow disks", 0.3),

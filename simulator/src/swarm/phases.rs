@@ -228,7 +228,8 @@ fn judge_run(
     };
     let stopped: Vec<u16> = world.hosts_stopped().into_iter().filter(is_member).collect();
     if !stopped.is_empty() {
-        return Verdict::Liveness(format!("nodes {stopped:?} have stopped by themselves"));
+        let reason = world.host(stopped[0]).stopped().map(ToString::to_string).unwrap_or_default();
+        return Verdict::Liveness(format!("nodes {stopped:?} have stopped by themselves: {reason}"));
     }
     if let Some(what) = waits_for {
         return Verdict::Liveness(what);

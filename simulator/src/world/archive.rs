@@ -1,41 +1,35 @@
-//! A node's snapshot archive. It is as slow as the node's disk, and after a crash it holds only
-//! complete snapshots.
+//! The archive thread of a node. It runs the real archive, and adds only time.
 //!
-//! The archive handles one job after the other, and each takes effect at its end. If the process
-//! dies during a job, the job has either taken effect or not. Without a disk the archive is in
-//! memory and is lost with the process.
+//! It handles one job after the other. The file operations of a job all happen at its end, or as far
+//! as they get when the process dies earlier. Without a disk the snapshots are in memory.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bytes::Bytes;
 use hovercraft_core::applier::Frozen;
 use hovercraft_core::snapshot::{
-    Archive as _, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, SnapshotInfo, SnapshotWanted, carry_out, keep,
+    self, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, SnapshotInfo, SnapshotWanted, carry_out, keep,
 };
-use hovercraft_core::storage::{MemoryJournal, StorageError};
+use hovercraft_core::storage::{Journal, StorageError};
 use hovercraft_core::{LogIndex, Term};
+use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
 
 use super::disk::DiskConfig;
-use crate::event::DiskFault;
 
 /// Maximum duration of taking a snapshot. The duration follows from the disk's speed at the start,
 /// and a disk that hangs then may recover soon after. Later jobs must not wait for it much longer.
 const HANGS_FOR_MAX: Duration = Duration::from_secs(5);
 
-/// A node's snapshot archive.
-#[derive(Debug)]
+/// A node's archive thread. See the [module](self).
 pub(super) struct Archive {
     config: DiskConfig,
     rng: SmallRng,
-    kept: MemoryArchive,
+    kept: Box<dyn snapshot::Archive>,
     /// Pending jobs; the first one is in progress.
     work: VecDeque<Job>,
-    /// Id of the snapshot and number of the chunk that [`Archive::damage`] has damaged last.
-    damaged: Option<(u64, u64)>,
-    is_full: bool,
+    /// Called with a snapshot before the node installs it.
+    before_install: Box<dyn Fn(&SnapshotInfo)>,
     /// Additional time for the check of a received snapshot.
     seal_delay: Duration,
 }
@@ -54,10 +48,9 @@ impl Archive {
         Self {
             config,
             rng,
-            kept: MemoryArchive::new(),
+            kept: Box::new(MemoryArchive::new()),
             work: VecDeque::new(),
-            damaged: None,
-            is_full: false,
+            before_install: Box::new(|_| ()),
             seal_delay: Duration::ZERO,
         }
     }
@@ -69,21 +62,35 @@ impl Archive {
         if self.work.len() == 1 { self.begin() } else { None }
     }
 
-    /// Ends the current job on a disk with this fault and this journal. Returns the event for the node, and the
-    /// duration of the next job.
-    pub(super) fn end(
-        &mut self,
-        fault: Option<DiskFault>,
-        journal: &mut MemoryJournal,
-    ) -> Result<(Option<ArchiveEvent>, Option<Duration>), StorageError> {
-        let event = match self.work.pop_front() {
-            Some(job) => self.carry_out(job, journal, fault.or(self.is_full.then_some(DiskFault::Full)))?,
-            None => None,
-        };
-        Ok((event, self.begin()))
+    /// Carries out the current job, if there is one, and returns the event for the node.
+    pub(super) fn end(&mut self, journal: &mut dyn Journal) -> Result<Option<ArchiveEvent>, StorageError> {
+        match self.work.pop_front() {
+            Some(Job::Take(wanted, frozen)) => {
+                assert_eq!(frozen.applied(), wanted.index, "a snapshot is taken at its index");
+                keep(&mut *self.kept, &wanted, frozen).map(Some)
+            }
+            Some(Job::Work(work)) => carry_out(&mut *self.kept, journal, work),
+            None => Ok(None),
+        }
     }
 
-    fn begin(&mut self) -> Option<Duration> {
+    /// Ends the current job of an archive in memory as if there were no room for snapshots.
+    pub(super) fn end_without_room(&mut self, journal: &mut dyn Journal) -> Result<Option<ArchiveEvent>, StorageError> {
+        let event = match self.work.front() {
+            Some(Job::Take(wanted, _)) => Some(ArchiveEvent::NotTaken(wanted.index)),
+            Some(Job::Work(ArchiveWork::Receive(_) | ArchiveWork::Seal)) => {
+                let receiving = self.kept.receiving();
+                self.kept.abandon()?;
+                receiving.map(ArchiveEvent::NotReceived)
+            }
+            _ => return self.end(journal),
+        };
+        self.work.pop_front();
+        Ok(event)
+    }
+
+    /// Begins the next job, if there is one, and returns its duration.
+    pub(super) fn begin(&mut self) -> Option<Duration> {
         let whole = self.config.draw_duration(&mut self.rng);
         self.work.front().map(|job| match job {
             // Caches make these fast.
@@ -97,78 +104,20 @@ impl Archive {
         })
     }
 
-    fn carry_out(
-        &mut self,
-        job: Job,
-        journal: &mut MemoryJournal,
-        fault: Option<DiskFault>,
-    ) -> Result<Option<ArchiveEvent>, StorageError> {
-        match (fault, job) {
-            (Some(DiskFault::Broken), _) => Err(StorageError::Io("simulated I/O error".to_owned())),
-            (Some(DiskFault::Full), Job::Take(wanted, _)) => Ok(Some(ArchiveEvent::NotTaken(wanted.index))),
-            (Some(DiskFault::Full), Job::Work(ArchiveWork::Receive(_) | ArchiveWork::Seal)) => {
-                let receiving = self.kept.receiving();
-                self.kept.abandon()?;
-                Ok(receiving.map(ArchiveEvent::NotReceived))
-            }
-            (_, Job::Take(wanted, frozen)) => {
-                assert_eq!(frozen.applied(), wanted.index, "a snapshot is taken at its index");
-                keep(&mut self.kept, &wanted, frozen).map(Some)
-            }
-            (_, Job::Work(work)) => carry_out(&mut self.kept, journal, work),
-        }
-    }
-
-    /// Handles a crash of the process. If the node is `durable`, complete snapshots survive.
-    pub(super) fn crash(&mut self, durable: bool) {
-        if let Some(job) = self.work.pop_front()
-            && durable
-            && self.rng.random_bool(0.5)
-        {
-            _ = self.carry_out(job, &mut MemoryJournal::default(), None);
-        }
+    /// Drops all jobs, and continues with the snapshots in `kept`.
+    pub(super) fn restart(&mut self, kept: Box<dyn snapshot::Archive>) {
         self.work.clear();
-        if durable {
-            self.kept.abandon().expect("an archive in memory has no I/O errors");
-        } else {
-            self.kept = MemoryArchive::new();
-        }
+        self.kept = kept;
     }
 
-    /// Returns a copy of the complete snapshots.
-    pub(super) fn copy(&self) -> MemoryArchive {
-        let mut copy = self.kept.clone();
-        undo_damage(&mut copy, self.damaged);
-        copy.abandon().expect("an archive in memory has no I/O errors");
-        copy
+    /// Sets a function that is called with a snapshot before the node installs it.
+    pub(super) fn set_before_install(&mut self, call: impl Fn(&SnapshotInfo) + 'static) {
+        self.before_install = Box::new(call);
     }
 
-    /// Replaces all snapshots by a copy.
-    pub(super) fn put_back(&mut self, copy: MemoryArchive) {
-        self.kept = copy;
-    }
-
-    /// Flips a bit of the newest snapshot, in the chunk that `choice` selects. Earlier damage is
-    /// taken back. Returns whether there is a snapshot.
-    pub(super) fn damage(&mut self, choice: u64) -> bool {
-        self.undo_damage();
-        self.damaged = self.kept.list().last().map(|info| (info.id, choice % info.chunks()));
-        self.damaged.inspect(|(id, number)| self.kept.damage(*id, *number, 0)).is_some()
-    }
-
-    /// Whether the damaged snapshot has been neither replaced nor removed.
-    pub(super) fn is_damaged(&self) -> bool {
-        self.damaged.is_some_and(|(id, number)| self.kept.clone().read(id, number).is_err())
-    }
-
-    /// Takes back [`Archive::damage`].
-    pub(super) fn undo_damage(&mut self) {
-        undo_damage(&mut self.kept, self.damaged.take());
-    }
-
-    /// Sets whether the archive has no room, independent of the disk's fault.
-    pub(super) fn set_full(&mut self, is_full: bool) {
-        self.is_full = is_full;
+    /// Returns the complete snapshots, ordered by index.
+    pub(super) fn list(&self) -> Vec<SnapshotInfo> {
+        self.kept.list()
     }
 
     /// Sets the additional time for the check of a received snapshot.
@@ -181,6 +130,11 @@ impl Archive {
         matches!(self.work.front(), Some(Job::Work(ArchiveWork::Seal)))
     }
 
+    /// Whether the archive is taking a snapshot.
+    pub(super) fn is_taking(&self) -> bool {
+        matches!(self.work.front(), Some(Job::Take(..)))
+    }
+
     /// Changes how long jobs take.
     pub(super) fn set_config(&mut self, config: DiskConfig) {
         self.config = config;
@@ -188,29 +142,13 @@ impl Archive {
 
     /// Opens a snapshot for reading.
     pub(super) fn open(&mut self, info: &SnapshotInfo) -> Result<Option<Opened>, StorageError> {
-        // A node that needs a damaged snapshot itself stops; see `Volume::damage_snapshot`.
-        if self.damaged.is_some_and(|(id, _)| id == info.id) {
-            self.undo_damage();
-        }
+        (self.before_install)(info);
         self.kept.open(info.id)
-    }
-
-    /// Returns the newest snapshot with its metadata, for a process that starts.
-    pub(super) fn newest(&mut self) -> Result<Option<(SnapshotInfo, Bytes)>, StorageError> {
-        let Some(info) = self.kept.list().last().copied() else { return Ok(None) };
-        Ok(self.kept.open(info.id)?.map(|opened| (info, opened.meta)))
     }
 
     /// Returns the term of the last entry in the snapshot of this index, if the archive has that
     /// snapshot.
     pub(super) fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.kept.list().iter().find(|info| info.index == index).map(|info| info.term)
-    }
-}
-
-/// Flips the damaged bit back, unless its snapshot was replaced or removed.
-fn undo_damage(archive: &mut MemoryArchive, damaged: Option<(u64, u64)>) {
-    if let Some((id, number)) = damaged.filter(|(id, number)| archive.read(*id, *number).is_err()) {
-        archive.damage(id, number, 0);
     }
 }

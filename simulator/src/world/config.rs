@@ -13,6 +13,7 @@ use r2p2::client::ClientConfig;
 use super::addresses::{PEER_GROUP, aggregator_address, gateway_address, member, peer_address};
 use super::clock::ClockConfig;
 use super::disk::DiskConfig;
+use super::drive::StorageConfig;
 use super::exits::ExitDetectionConfig;
 use crate::NetworkConfig;
 use crate::recording::RecordingConfig;
@@ -46,6 +47,8 @@ pub struct WorldConfig {
     pub network: NetworkConfig,
     /// Speed of all disks and snapshot archives. Nodes have a disk only if `node.durable` is set.
     pub disk: DiskConfig,
+    /// How durable nodes keep their files.
+    pub storage: StorageConfig,
     /// Settings for all clocks.
     pub clocks: ClockConfig,
     /// How reliably nodes learn that the process of another node has ended.
@@ -101,6 +104,7 @@ impl WorldConfig {
             plain_clients: 0,
             network: NetworkConfig::default(),
             disk: DiskConfig::default(),
+            storage: StorageConfig::default(),
             clocks: ClockConfig::default(),
             ends: ExitDetectionConfig::default(),
             node: NodeConfig::new(member(1), Membership::default()),

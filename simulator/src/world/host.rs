@@ -22,12 +22,13 @@ use super::archive::Job;
 use super::backlog::{Backlog, Notice};
 use super::clock::{Clock, true_time_of_day};
 use super::config::WorldConfig;
+use super::drive::DataCopy;
 use super::process::{Drained, End, Process};
 use super::program::Program;
 use super::timeline::{ScheduledEvent, Timeline};
 use super::timer::Timer;
 use super::transit::Datagram;
-use super::volume::{DataCopy, Volume};
+use super::volume::Volume;
 use crate::checkers::{self, Checkers};
 use crate::event::EventKind;
 use crate::flight::{internal, message};
@@ -234,9 +235,10 @@ impl Host {
         self.crash_after = self.process.is_some().then_some(outputs);
     }
 
-    /// Cancels [`crash_after`](Self::crash_after) if the node has not crashed yet.
+    /// Cancels [`crash_after`](Self::crash_after) and the traps of the volume if the node has not crashed yet.
     pub fn spare(&mut self) {
         self.crash_after = None;
+        self.volume.spare();
     }
 
     // Parts and state that only the world uses.
@@ -341,7 +343,7 @@ impl Host {
     /// Prepares the host for a node that was admitted to `cluster`, which begins with empty storage.
     pub(super) fn join(&mut self, cluster: ClusterId, world: &WorldConfig) {
         self.cluster = cluster;
-        self.volume = Volume::new(world, self.id, self.starts, self.id.into());
+        self.volume.replace(world, self.starts);
     }
 
     /// Replaces the storage with an empty one.
@@ -351,7 +353,7 @@ impl Host {
     pub(super) fn replace_disk(&mut self, world: &WorldConfig) {
         let id = self.id;
         assert!(self.process.is_none(), "the disk of n{id} can be replaced only while the node does not run");
-        self.volume = Volume::new(world, id, self.starts, id.into());
+        self.volume.replace(world, self.starts);
         self.is_gone = true;
     }
 
@@ -379,7 +381,7 @@ impl Host {
         let number = u64::from(self.id) << 32 | self.starts;
         let mut rng = stream(world.seed, "node", number);
         let (seed, drawn) = (rng.random(), rng.random());
-        let loaded = self.volume.load();
+        let loaded = self.volume.load(me, &first);
         let remembers = loaded.is_some() && !std::mem::take(&mut self.is_put_back);
         let (boot_id, stored) = loaded.unwrap_or((drawn, Stored::default()));
         let started = Started { has_data: stored != Stored::default(), remembers, has_other_program };
@@ -427,7 +429,7 @@ impl Host {
     /// Ends the process and returns it. Its input is lost, and so is any part of the data that the
     /// disk has not synced. `reason` says why the node has stopped, if it has done so by itself.
     pub(super) fn end_process(&mut self, reason: Option<StopReason>) -> Option<Process> {
-        self.is_gone |= self.process.is_some() && self.volume.disk().is_none();
+        self.is_gone |= self.process.is_some() && self.volume.stored().is_none();
         self.stopped = reason.or(self.stopped.take());
         self.backlog.clear();
         self.timer.clear();
@@ -457,13 +459,12 @@ impl Host {
             return false;
         }
         let now = self.timer.local(timeline.now());
-        let next = match (notice, self.volume.disk()) {
-            (Notice::Synced, None) => return false,
-            (Notice::Synced, Some(disk)) => disk.end_sync().map(|(number, next)| {
+        let next = match notice {
+            Notice::Synced => self.volume.end_sync().map(|(number, next)| {
                 node.handle_persisted(now, number);
                 next
             }),
-            (Notice::Archived, _) => self.volume.end_job().map(|(event, next)| {
+            Notice::Archived => self.volume.end_job().map(|(event, next)| {
                 event.into_iter().for_each(|event| node.handle_archive(now, event));
                 next
             }),
@@ -519,9 +520,14 @@ impl Host {
     }
 
     fn take_outputs(&mut self, now: Instant, checkers: &mut Checkers, drained: &mut Drained) -> End {
+        let rested = self.volume.rest_if_idle(now);
         let (uptime, time_of_day, now) = (now.since(Instant::ZERO), self.time_of_day(now), self.timer.local(now));
         let is_busy = self.is_busy();
         let Some(process) = &mut self.process else { return End::Waits(Instant::FAR_FUTURE) };
+        if self.volume.has_crashed() {
+            return End::Crashed;
+        }
+        rested.unwrap_or_else(|error| process.node_mut().handle_storage_error(error));
         // A busy processor acts only at the end of its batch. Otherwise each request that the service
         // finishes would cause an Append at no cost.
         if is_busy {
@@ -546,10 +552,7 @@ impl Host {
                 Output::Archive(work) => {
                     drained.archive = drained.archive.or(self.volume.archive().push(Job::Work(work)))
                 }
-                Output::Persist(batch) => match self.volume.disk().expect("durable nodes have disks").submit(batch) {
-                    Ok(wait) => drained.sync = drained.sync.or(wait),
-                    Err(error) => process.node_mut().handle_storage_error(error),
-                },
+                Output::Persist(batch) => drained.sync = drained.sync.or(self.volume.submit(batch)),
                 Output::Members(members) => {
                     self.epoch = members.epoch;
                     let all = members.members.values().map(|member| member.addresses.peers);

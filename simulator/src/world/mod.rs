@@ -21,6 +21,7 @@ mod client_host;
 mod clock;
 mod config;
 mod disk;
+mod drive;
 mod eavesdropper;
 mod exits;
 mod gateway;
@@ -69,6 +70,7 @@ pub use addresses::{addresses, aggregator_address, client_address, gateway_addre
 pub use clock::ClockConfig;
 pub use config::WorldConfig;
 pub use disk::DiskConfig;
+pub use drive::{DataCopy, StorageConfig};
 pub use exits::ExitDetectionConfig;
 pub use host::{Host, HostSettings, Packets};
 pub use nat::Nat;
@@ -79,7 +81,7 @@ pub use seals::Seals;
 pub use tally::CounterTotals;
 pub use traffic::{Fates, Traffic};
 pub use transit::Transit;
-pub use volume::{DataCopy, Volume};
+pub use volume::{DiskTrap, Volume};
 
 use addresses::{GROUP, PEER_GROUP, PEER_PORT, first_membership};
 use backlog::Notice;
@@ -330,6 +332,7 @@ impl World {
         let mut totals = self.ended_totals.clone();
         self.hosts.iter().filter_map(Host::process).for_each(|process| process.add_counters(&mut totals));
         self.clients().for_each(|client| tally::add_client(&mut totals, client.counters()));
+        self.hosts.iter().for_each(|host| host.volume().add_counters(&mut totals));
         // The counters of aggregators have their names also in a world without any.
         tally::add_aggregator(&mut totals, &Default::default());
         tally::add_guard(&mut totals, &Default::default());
@@ -563,7 +566,7 @@ impl World {
 
     /// Sets a fault of a node's disk, or repairs the disk. The disk keeps its data.
     pub fn set_disk_fault(&mut self, id: u16, fault: Option<DiskFault>) {
-        if self.host_mut(id).volume_mut().disk().is_some_and(|disk| disk.set_fault(fault) != fault) {
+        if self.host_mut(id).volume_mut().set_fault(fault) {
             self.observer.faults_mut().disks += u64::from(fault.is_some());
             self.record(EventKind::Disk(id, fault));
         }

@@ -1,46 +1,101 @@
-//! The storage of a node's host: its disk and its snapshot archive.
+//! The storage of a node's host: its drive, and the threads of the current process that use it.
 
+use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 use hovercraft_core::message::{AppendAck, Envelope, Message};
-use hovercraft_core::snapshot::{ArchiveEvent, MemoryArchive};
-use hovercraft_core::storage::{MemoryJournal, Storage, StorageError, Stored};
-use hovercraft_core::{Destination, LogIndex, Node};
+use hovercraft_core::snapshot::{Archive as _, ArchiveEvent, MemoryArchive};
+use hovercraft_core::storage::{Journal, MemoryJournal, Persist, StorageError, Stored};
+use hovercraft_core::{Destination, LogIndex, MemberId, Membership, Node, NodeId};
+use hovercraft_storage::file_system::Access;
+use hovercraft_storage::simulated::Trap;
+use r2p2::Instant;
 use rand::Rng;
+use rand::rngs::SmallRng;
 
 use super::archive::Archive;
 use super::config::WorldConfig;
-use super::disk::{Disk, DiskConfig};
-use crate::checkers::{self, persisted};
+use super::disk::{DiskConfig, DiskThread};
+use super::drive::{DataCopy, Drive, Mounted, snapshot_path};
+use super::tally::CounterTotals;
+use crate::checkers::{self, Violation, persisted};
+use crate::event::DiskFault;
 use crate::streams::stream;
 
-/// A copy of a node's data ([`Volume::copy`]).
-#[derive(Clone, Debug)]
-pub struct DataCopy {
-    stored: Stored,
-    journal: MemoryJournal,
-    snapshots: MemoryArchive,
+/// Exclusive upper bound on the file changes that a killed process still makes for its present work.
+const LAST_CHANGES_MAX: u32 = 8;
+/// Number of changes after which a trap for a snapshot strikes. They reach from the sync of its file
+/// into the journal's note of it.
+const SNAPSHOT_CHANGES: Range<u32> = 2..9;
+
+/// A moment at which a durable node fails.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DiskTrap {
+    /// The process dies after this many changes of its files, perhaps within a write.
+    Crash(u32),
+    /// The process dies while it stores the next snapshot that it takes, or soon afterwards.
+    CrashAtTake,
+    /// The next sync of a file fails, and the system gives up some of its data.
+    FailedSync,
 }
 
-/// The disk and the snapshot archive of a host. A node that is not durable has no disk, and keeps its
-/// archive in memory.
-#[derive(Debug)]
+/// Events on the volumes of a host.
+#[derive(Clone, Copy, Debug, Default)]
+struct Counters {
+    crashes_between_file_changes: u64,
+    starts_crashed: u64,
+    starts_behind_snapshot: u64,
+    audits: u64,
+}
+
+/// The storage of a host. A node that is not durable has no drive, and keeps its archive in memory.
 pub struct Volume {
-    disk: Option<Disk>,
+    node: NodeId,
+    drive: Option<Drive>,
+    /// The disk thread, while a durable node runs.
+    thread: Option<DiskThread>,
     archive: Archive,
+    speed: DiskConfig,
+    rng: SmallRng,
+    is_archive_full: bool,
+    /// The last trap that was set for the current process, until it strikes.
+    trap: Option<DiskTrap>,
+    /// See [`Volume::crash_at_install`].
+    crashes_at_install: bool,
+    /// Whether a trap has killed the last process.
+    was_trapped: bool,
+    is_audited: bool,
+    /// The first violation that a start or an audit has found.
+    found: checkers::Result,
+    counters: Counters,
 }
 
 impl Volume {
     /// Creates an empty volume for the host `id`, on which `starts` processes have run.
     pub(super) fn new(world: &WorldConfig, id: u16, starts: u64, archive_seed: u64) -> Self {
-        let boot_id = stream(world.seed, "disk", u64::from(id) << 32 | starts).random();
-        let disk = world.node.durable.then(|| Disk::new(world.disk, boot_id));
-        Self { disk, archive: Archive::new(world.disk, archive_seed) }
+        let mut rng = stream(world.seed, "disk", u64::from(id) << 32 | starts);
+        let drive = world.node.durable.then(|| Drive::new(world.storage, (world.node.group, NodeId(id)), rng.random()));
+        Self {
+            node: NodeId(id),
+            drive,
+            thread: None,
+            archive: Archive::new(world.disk, archive_seed),
+            speed: world.disk,
+            rng,
+            is_archive_full: false,
+            trap: None,
+            crashes_at_install: false,
+            was_trapped: false,
+            is_audited: world.checks,
+            found: Ok(()),
+            counters: Counters::default(),
+        }
     }
 
-    /// Returns the data that survives any crash, if there is a disk.
+    /// Returns the data that was reported as safe, if there is a disk.
     pub fn stored(&self) -> Option<&Stored> {
-        self.disk.as_ref().map(Disk::synced)
+        self.drive.as_ref().map(Drive::stored)
     }
 
     /// Returns a copy of the data, as a snapshot of the machine has it.
@@ -48,43 +103,69 @@ impl Volume {
     /// # Panics
     /// If there is no disk.
     pub fn copy(&self) -> DataCopy {
-        let disk = self.disk.as_ref().expect("only durable nodes have data");
-        let mut journal = disk.journal().clone();
-        journal.undo_damage();
-        DataCopy { stored: disk.synced().clone(), journal, snapshots: self.archive.copy() }
+        self.drive.as_ref().expect("only durable nodes have data").copy()
     }
 
-    /// Flips a bit of the newest snapshot, in the chunk that `choice` selects. Returns whether there
-    /// is a disk with a snapshot.
+    /// Flips a bit in the file of the newest snapshot, at a place that `choice` selects; 0 is the
+    /// middle. Returns whether a durable node runs and has a snapshot.
     ///
     /// A node cannot start from damaged data, or install it. The bit is flipped back before the node
     /// would do that.
     pub fn damage_snapshot(&mut self, choice: u64) -> bool {
-        self.disk.is_some() && self.archive.damage(choice)
+        let (Some(drive), Some(info)) = (&mut self.drive, self.archive.list().pop()) else { return false };
+        let path = snapshot_path(&info);
+        let len = drive.disk().files().open(&path, Access::Read).and_then(|file| file.size());
+        len.is_ok_and(|len| drive.flip(path, 0..len, choice))
     }
 
-    /// Makes the record of the entry at `index` unreadable until the process ends. Returns whether
-    /// there is a disk with that record.
+    /// Flips a bit in the batch of the journal that has the entry `index`, until the process ends.
+    /// Returns whether a durable node runs and can read that entry.
     pub fn damage_record(&mut self, index: LogIndex) -> bool {
-        self.disk.as_mut().is_some_and(|disk| disk.journal_mut().damage(index))
+        let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else { return false };
+        thread.journal().locate(index).is_some_and(|(path, offsets)| drive.flip(path, offsets, self.rng.random()))
     }
 
     /// Returns whether the disk still has damaged data.
     pub fn is_damaged(&self) -> bool {
-        self.archive.is_damaged() || self.disk.as_ref().is_some_and(|disk| disk.journal().is_damaged())
+        self.drive.as_ref().is_some_and(Drive::is_damaged)
+    }
+
+    /// Sets a trap for the current process, if it is that of a durable node.
+    pub fn set_trap(&mut self, trap: DiskTrap) {
+        let Some(drive) = self.drive.as_ref().filter(|_| self.thread.is_some()) else { return };
+        self.trap = Some(trap);
+        drive.disk().set_trap(match trap {
+            DiskTrap::Crash(changes) => Some((Trap::Crash, changes)),
+            DiskTrap::FailedSync => Some((Trap::FailedSync, 0)),
+            DiskTrap::CrashAtTake => None,
+        });
+    }
+
+    /// Lets the process that receives the next snapshot die while it stores that, or soon afterwards.
+    pub fn crash_at_install(&mut self) {
+        self.crashes_at_install = true;
+    }
+
+    /// Returns whether a trap has killed a process since the last call, and none has started since.
+    pub(crate) fn take_trapped(&mut self) -> bool {
+        std::mem::take(&mut self.was_trapped)
+    }
+
+    /// Cuts the power of a machine whose node does not run. Any part of the data that is not synced
+    /// is lost.
+    pub(crate) fn lose_power(&mut self) {
+        self.drive.iter_mut().for_each(Drive::lose_power);
     }
 
     /// Changes the speed of the disk and of the archive.
     pub fn set_speed(&mut self, config: DiskConfig) {
         self.archive.set_config(config);
-        if let Some(disk) = &mut self.disk {
-            disk.set_config(config);
-        }
+        self.speed = config;
     }
 
     /// Sets whether the archive has no room for new snapshots.
     pub fn set_archive_full(&mut self, is_full: bool) {
-        self.archive.set_full(is_full);
+        self.is_archive_full = is_full;
     }
 
     /// Sets the additional time that the archive needs to check a received snapshot.
@@ -97,52 +178,216 @@ impl Volume {
         self.archive.is_sealing()
     }
 
-    pub(super) fn disk(&mut self) -> Option<&mut Disk> {
-        self.disk.as_mut()
+    /// Sets or repairs a fault of the disk. Returns whether that changes anything.
+    pub(super) fn set_fault(&mut self, fault: Option<DiskFault>) -> bool {
+        self.drive.as_mut().is_some_and(|drive| drive.set_fault(fault) != fault)
     }
+
+    /// Removes all traps.
+    pub(super) fn spare(&mut self) {
+        (self.trap, self.crashes_at_install) = (None, false);
+        self.drive.iter().for_each(|drive| drive.disk().set_trap(None));
+    }
+
+    /// Replaces the volume by an empty one, after `starts` processes have run on the host.
+    pub(super) fn replace(&mut self, world: &WorldConfig, starts: u64) {
+        *self = Self {
+            counters: self.counters,
+            crashes_at_install: self.crashes_at_install,
+            ..Self::new(world, self.node.0, starts, self.node.0.into())
+        };
+    }
+
+    /// Replaces the data by a copy.
+    pub(super) fn put_back(&mut self, copy: DataCopy) {
+        self.drive.as_mut().expect("only durable nodes have data").put_back(copy);
+    }
+
+    pub(super) fn add_counters(&self, totals: &mut CounterTotals) {
+        let Counters { crashes_between_file_changes, starts_crashed, starts_behind_snapshot, audits } = self.counters;
+        for (name, count) in [
+            ("crashes_between_file_changes", crashes_between_file_changes),
+            ("starts_crashed", starts_crashed),
+            ("starts_behind_snapshot", starts_behind_snapshot),
+            ("disk_audits", audits),
+        ] {
+            *totals.entry(name).or_default() += count;
+        }
+    }
+
+    // The life of a process.
+
+    /// Opens the files for a process of `me`, which was first started with the membership `first`.
+    /// Returns the boot id and the data with which it starts, if there is a disk.
+    ///
+    /// # Panics
+    /// If the files cannot be loaded.
+    pub(super) fn load(&mut self, me: MemberId, first: &Membership) -> Option<(u64, Stored)> {
+        if self.thread.is_some() {
+            self.crash();
+        }
+        let drive = self.drive.as_mut()?;
+        let cannot_start =
+            |error: StorageError| -> ! { panic!("{me:?} cannot start from its files: {}", error.detail()) };
+        let (Mounted { store, mut archive, mut stored }, crashes) =
+            drive.mount(me, first).unwrap_or_else(|error| cannot_start(error));
+        let (boot_id, mut thread) = (store.identity().boot_id, DiskThread::new(store));
+        let checked = drive.acknowledged().loaded(&stored, thread.journal());
+        if let Some(newest) = archive.list().pop() {
+            let opened = archive.open(newest.id).unwrap_or_else(|error| cannot_start(error));
+            stored.snapshot = opened.map(|opened| (opened.info, opened.meta));
+            self.counters.starts_behind_snapshot += u64::from(stored.log.term_at(newest.index) != Some(newest.term));
+        }
+        // A node that needs a damaged snapshot itself stops; see `damage_snapshot`.
+        let disk = drive.disk().clone();
+        self.archive.set_before_install(move |info| disk.undo_flips(Some(&snapshot_path(info))));
+        self.archive.restart(Box::new(archive));
+        (self.thread, self.was_trapped) = (Some(thread), false);
+        self.counters.starts_crashed += crashes;
+        self.judge(checked);
+        self.audit();
+        Some((boot_id, stored))
+    }
+
+    /// Whether a trap has killed the current process.
+    pub(super) fn has_crashed(&self) -> bool {
+        self.trap.is_some() && self.drive.as_ref().is_some_and(|drive| drive.disk().has_crashed())
+    }
+
+    /// Handles the end of the process, and perhaps that of its machine. The present sync and the
+    /// present job of the archive get a random number of changes far.
+    pub(super) fn crash(&mut self) {
+        let was_trapped = self.has_crashed();
+        if let (Some(drive), Some(mut thread)) = (&mut self.drive, self.thread.take()) {
+            drive.crash_within(LAST_CHANGES_MAX);
+            // The node does not learn the results.
+            let is_archive_first = self.rng.random();
+            if is_archive_first {
+                _ = self.archive.end(thread.journal());
+            }
+            _ = thread.end_sync(drive.acknowledged());
+            if !is_archive_first {
+                _ = self.archive.end(thread.journal());
+            }
+            // Dropping the store closes it, unless the process has ended before.
+            let killed = self.rng.random_ratio(3, 4).then_some(thread);
+            self.counters.crashes_between_file_changes += u64::from(drive.disk().has_crashed());
+            drive.end_process();
+            drop(killed);
+            (self.trap, self.was_trapped) = (None, was_trapped);
+        }
+        self.archive.restart(Box::new(MemoryArchive::new()));
+    }
+
+    // The work of a process.
 
     pub(super) fn archive(&mut self) -> &mut Archive {
         &mut self.archive
     }
 
     /// Calls `read` with the journal, which is empty if there is no disk.
-    pub(super) fn with_journal<R>(&mut self, read: impl FnOnce(&mut Archive, &mut MemoryJournal) -> R) -> R {
-        read(&mut self.archive, self.disk.as_mut().map_or(&mut MemoryJournal::default(), Disk::journal_mut))
-    }
-
-    /// Ends the current job of the archive; see [`Archive::end`].
-    pub(super) fn end_job(&mut self) -> Result<(Option<ArchiveEvent>, Option<Duration>), StorageError> {
-        let fault = self.disk.as_ref().and_then(Disk::fault);
-        self.with_journal(|archive, journal| archive.end(fault, journal))
-    }
-
-    /// Replaces the data by a copy.
-    pub(super) fn put_back(&mut self, copy: DataCopy) {
-        self.disk.as_mut().expect("only durable nodes have data").put_back(copy.stored, copy.journal);
-        self.archive.put_back(copy.snapshots);
-    }
-
-    /// Returns the boot id and the data with which a process starts, if there is a disk.
-    pub(super) fn load(&mut self) -> Option<(u64, Stored)> {
-        let disk = self.disk.as_mut()?;
-        let mut stored = disk.load().expect("the synced data of a simulated disk can be read");
-        stored.snapshot = self.archive.newest().expect("a simulated archive can be read");
-        Some((disk.boot_id(), stored))
-    }
-
-    /// Handles the end of the process. Any part of the data that is not synced is lost.
-    pub(super) fn crash(&mut self) {
-        self.archive.undo_damage();
-        self.archive.crash(self.disk.is_some());
-        if let Some(disk) = &mut self.disk {
-            disk.journal_mut().undo_damage();
-            disk.crash();
+    pub(super) fn with_journal<R>(&mut self, read: impl FnOnce(&mut Archive, &mut dyn Journal) -> R) -> R {
+        match &mut self.thread {
+            Some(thread) => read(&mut self.archive, thread.journal()),
+            None => read(&mut self.archive, &mut MemoryJournal::default()),
         }
     }
 
-    /// Checks that the entry `index` of the node's log survives any crash, if there is a disk.
+    /// Adds a batch. If a sync begins, returns its duration; the caller then calls
+    /// [`Volume::end_sync`].
+    pub(super) fn submit(&mut self, batch: Persist) -> Option<Duration> {
+        self.thread.as_mut().expect("durable nodes have disks").push(batch);
+        self.begin_sync()
+    }
+
+    fn begin_sync(&mut self) -> Option<Duration> {
+        self.thread.as_mut()?.begin_sync().then(|| self.speed.draw_duration(&mut self.rng))
+    }
+
+    /// Ends the current sync. Returns the last safe batch, and the duration of the next sync if one
+    /// begins.
+    pub(super) fn end_sync(&mut self) -> Result<(u64, Option<Duration>), StorageError> {
+        let (drive, thread) = self.drive.as_mut().zip(self.thread.as_mut()).expect("a sync is in progress");
+        let (is_due, is_audited_during) = (drive.is_audit_due(), self.rng.random());
+        let (written, checked) = match is_due && is_audited_during && self.is_audited {
+            true => drive.audit_during(|acknowledged| thread.end_sync(acknowledged)),
+            false => (thread.end_sync(drive.acknowledged()), Ok(())),
+        };
+        written?;
+        drive.acknowledged().synced();
+        if self.rng.random() {
+            drive.disk().run_background();
+        }
+        // The next sync would write the same pages again, and so hide what a failed one has lost.
+        let has_failed = self.trap.take_if(|trap| *trap == DiskTrap::FailedSync && !drive.disk().has_trap()).is_some();
+        let safe = drive.stored().number;
+        self.judge(checked);
+        if is_due && !is_audited_during || has_failed {
+            self.audit();
+        }
+        Ok((safe, self.begin_sync()))
+    }
+
+    /// Lets the store rest if it has been idle for long enough.
+    pub(super) fn rest_if_idle(&mut self, now: Instant) -> Result<(), StorageError> {
+        let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else { return Ok(()) };
+        if thread.rest_if_idle(now)? {
+            drive.disk().run_background();
+            if self.is_audited && self.rng.random_ratio(1, 16) {
+                let checked = drive.audit_damage(thread.journal());
+                self.judge(checked);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the current job of the archive. Returns the event for the node, and the duration of the
+    /// next job.
+    pub(super) fn end_job(&mut self) -> Result<(Option<ArchiveEvent>, Option<Duration>), StorageError> {
+        let archive = &mut self.archive;
+        let (is_taking, is_sealing) = (archive.is_taking(), archive.is_sealing());
+        let event = match (&mut self.drive, &mut self.thread) {
+            (Some(drive), Some(thread)) => {
+                if is_taking && self.trap == Some(DiskTrap::CrashAtTake)
+                    || is_sealing && std::mem::take(&mut self.crashes_at_install)
+                {
+                    let changes = self.rng.random_range(SNAPSHOT_CHANGES);
+                    self.trap = Some(DiskTrap::Crash(changes));
+                    drive.disk().set_trap(Some((Trap::Crash, changes)));
+                }
+                let mut end = || archive.end(thread.journal());
+                if self.is_archive_full { drive.while_full(end) } else { end() }
+            }
+            _ if self.is_archive_full => archive.end_without_room(&mut MemoryJournal::default()),
+            _ => archive.end(&mut MemoryJournal::default()),
+        }?;
+        if (is_taking || is_sealing) && self.thread.is_some() && self.rng.random_ratio(1, 16) {
+            self.audit();
+        }
+        Ok((event, self.archive.begin()))
+    }
+
+    // Checks.
+
+    fn audit(&mut self) {
+        if let Some(drive) = self.drive.as_mut().filter(|_| self.is_audited) {
+            let checked = drive.audit(&self.archive.list());
+            self.counters.audits += 1;
+            self.judge(checked);
+        }
+    }
+
+    fn judge(&mut self, checked: Result<(), String>) {
+        if self.found.is_ok() {
+            self.found = checked.map_err(|what| Violation::NotDurable { node: self.node, what });
+        }
+    }
+
+    /// Checks that the entry `index` of the node's log survives any crash, if there is a disk. Also
+    /// returns what a start or an audit has found.
     pub(super) fn check_persisted(&self, node: &Node, index: LogIndex) -> checkers::Result {
         let Some(stored) = self.stored() else { return Ok(()) };
+        self.found.clone()?;
         // Entries in a snapshot may be missing from the log on disk.
         let safe = self.archive.term_at(index).or_else(|| stored.log.term_at(index));
         persisted::counted(node.me().node(), index, node.consensus().log().term_at(index), safe)
@@ -171,5 +416,11 @@ impl Volume {
             }
         }
         Ok(())
+    }
+}
+
+impl fmt::Debug for Volume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Volume").field("stored", &self.stored()).finish_non_exhaustive()
     }
 }

@@ -12,7 +12,7 @@
 //! - The memory used does not depend on the number of records, except for [`MemoryJournal`], and
 //!   for a sparse index.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use super::{StorageError, StoredRecord, Terms};
 use crate::id::{LogIndex, Term};
@@ -43,14 +43,12 @@ pub trait Journal: Send {
     fn scrub(&mut self) -> Result<bool, StorageError>;
 }
 
-/// A journal in memory, for simulated nodes. An empty one serves a node without a disk.
+/// A journal in memory, with which tests compare a real one. An empty one serves a node without a disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemoryJournal {
     terms: Terms,
     /// The records behind the base of `terms`.
     records: VecDeque<StoredRecord>,
-    /// Indexes of the records that cannot be read.
-    damaged: BTreeSet<LogIndex>,
 }
 
 impl MemoryJournal {
@@ -69,7 +67,6 @@ impl MemoryJournal {
         self.terms.put(index, [record.term]);
         self.records.truncate((index - base - 1) as usize);
         self.records.push_back(record);
-        self.damaged.retain(|damaged| *damaged < index);
     }
 
     /// Removes the records up to the entry with this index and term, as [`Terms::compact`] does.
@@ -77,36 +74,15 @@ impl MemoryJournal {
         self.terms.compact(compacted);
         let kept = self.terms.base().0 + 1..=self.terms.last();
         self.records.drain(..self.records.len() - kept.clone().count());
-        self.damaged.retain(|damaged| kept.contains(damaged));
-    }
-
-    /// Makes the record at `index` unreadable, to simulate a bad disk. Returns whether it exists.
-    pub fn damage(&mut self, index: LogIndex) -> bool {
-        let exists = index > self.terms.base().0 && index <= self.terms.last();
-        self.damaged.extend(exists.then_some(index));
-        exists
-    }
-
-    /// Whether a record is unreadable.
-    pub fn is_damaged(&self) -> bool {
-        !self.damaged.is_empty()
-    }
-
-    /// Takes back all calls of [`Self::damage`].
-    pub fn undo_damage(&mut self) {
-        self.damaged.clear();
     }
 }
 
 impl Journal for MemoryJournal {
     fn read(&mut self, first: LogIndex, bytes_max: usize) -> Result<Vec<StoredRecord>, StorageError> {
-        if self.damaged.contains(&first) {
-            return Err(unreadable(first));
-        }
         let Some(at) = first.checked_sub(self.terms.base().0 + 1) else { return Ok(Vec::new()) };
         let (mut records, mut bytes) = (Vec::new(), 0);
         for (record, index) in self.records.range(self.records.len().min(at as usize)..).zip(first..) {
-            if index > first && bytes >= bytes_max || self.damaged.contains(&index) {
+            if index > first && bytes >= bytes_max {
                 break;
             }
             bytes += ENTRY_LEN + record.body.len();
@@ -116,10 +92,6 @@ impl Journal for MemoryJournal {
     }
 
     fn scrub(&mut self) -> Result<bool, StorageError> {
-        self.damaged.first().map_or(Ok(true), |index| Err(unreadable(*index)))
+        Ok(true)
     }
-}
-
-fn unreadable(index: LogIndex) -> StorageError {
-    StorageError::Damaged(format!("entry {index} does not match its checksum"))
 }

@@ -19,9 +19,8 @@
 //! The core waits for nothing else.
 //!
 //! After a crash [`Storage::load`] returns everything up to the last sync. Of the batches written
-//! later it may return any *prefix*, in the order: hard state, starts, hashes, compaction, the
-//! records one by one, and then the number. A store that cannot keep this order must make its
-//! batches atomic.
+//! later it may return any *prefix*. Each batch is complete or absent, with one exception. If its
+//! compaction replaces the whole log, that may be stored first, with the hard state and the boot ids.
 //!
 //! Loading returns only the terms of the records. The node reads the records from a [`Journal`].
 

@@ -75,7 +75,9 @@ impl FileArchive {
         let archive = Self::new(files, path, safety, kept);
         // A killed process may have renamed a snapshot without syncing the directory. From now on
         // the node relies on that snapshot, and removes the entries in it from its journal.
-        archive.sync_directory()?;
+        if !mutated!(LoadedSnapshotUnsynced) {
+            archive.sync_directory()?;
+        }
         Ok(archive)
     }
 
@@ -128,7 +130,7 @@ impl FileArchive {
     /// Moves a complete file to its final name. It replaces an earlier copy of that snapshot, which
     /// may be damaged.
     fn keep(&mut self, path: &Path, file: &dyn File, info: SnapshotInfo) -> Result<(), StorageError> {
-        if self.safety == Safety::Synced {
+        if self.safety == Safety::Synced && !mutated!(SnapshotRenamedUnsynced) {
             file.sync_all().map_err(|error| io_error(&error))?;
         }
         self.files.rename(path, &self.path_of(&info)).map_err(|error| io_error(&error))?;
@@ -136,7 +138,8 @@ impl FileArchive {
             self.close(&info);
             return self.sync_directory();
         }
-        self.sync_directory().inspect_err(|_| {
+        let synced = if mutated!(SnapshotNameUnsynced) { Ok(()) } else { self.sync_directory() };
+        synced.inspect_err(|_| {
             _ = self.discard(&file_name(&info));
         })?;
         self.kept.push(info);
@@ -240,7 +243,7 @@ fn identify_named(files: &Files, file: &Path) -> Result<SnapshotInfo, StorageErr
 /// Reads a chunk and compares it with its checksum.
 fn checked_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> Result<Chunk, StorageError> {
     let chunk = read_chunk(file, info, number).map_err(|error| read_error(info, &error))?;
-    if chunk_checksum(number, &chunk.bytes) == chunk.checksum {
+    if chunk_checksum(number, &chunk.bytes) == chunk.checksum || mutated!(ChunkUnchecked) {
         return Ok(chunk);
     }
     let name = file_name(info);

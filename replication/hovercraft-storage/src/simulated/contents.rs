@@ -89,12 +89,12 @@ impl Contents {
     }
 
     /// Flips the bits `mask` of a byte on the disk, which readers see at once. Returns false if the
-    /// byte is not safe on the disk, or is already damaged.
+    /// file lacks that byte, or if it is already damaged.
     pub(super) fn flip(&mut self, at: usize, mask: u8) -> bool {
-        let is_safe = self.durable.get(at).is_some_and(|byte| *byte == self.cached[at]);
-        if !is_safe || self.flipped.contains_key(&at) {
+        if at >= self.cached.len() || self.flipped.contains_key(&at) {
             return false;
         }
+        self.write_back(at - at % PAGE..(at + 1).next_multiple_of(PAGE));
         self.flipped.insert(at, mask);
         self.cached[at] ^= mask;
         self.durable[at] ^= mask;

@@ -101,6 +101,9 @@ pub(super) struct Machine {
     rng: SmallRng,
     fault: Option<Fault>,
     trap: Option<(Trap, u32)>,
+    /// Number of changes that pass before `watched` is taken.
+    watch: Option<u32>,
+    watched: Option<Tree>,
     /// Number of the current process.
     process: u64,
     has_crashed: bool,
@@ -120,6 +123,8 @@ impl Machine {
             rng: SmallRng::seed_from_u64(seed),
             fault: None,
             trap: None,
+            watch: None,
+            watched: None,
             process: 0,
             has_crashed: false,
             open: BTreeMap::new(),
@@ -131,6 +136,15 @@ impl Machine {
 
     pub(super) fn copy(&self, seed: u64) -> Shared {
         Self::share(self.tree.clone(), seed)
+    }
+
+    pub(super) fn watch(&mut self, changes: u32) {
+        (self.watch, self.watched) = (Some(changes), None);
+    }
+
+    pub(super) fn take_watched(&mut self, seed: u64) -> Option<Shared> {
+        self.watch = None;
+        self.watched.take().map(|tree| Self::share(tree, seed))
     }
 
     pub(super) fn tree(&mut self) -> &mut Tree {
@@ -181,6 +195,10 @@ impl Machine {
     /// Lets a change of `process` pass the trap and the fault, or returns its error.
     pub(super) fn admit(&mut self, process: u64, change: Change) -> io::Result<()> {
         self.check_alive(process)?;
+        if self.watch == Some(0) {
+            self.watched = Some(self.tree.clone());
+        }
+        self.watch = self.watch.and_then(|left| left.checked_sub(1));
         let no_space = || Err(io::Error::new(ErrorKind::StorageFull, "no space left on the simulated device"));
         let broken = || Err(io::Error::other("simulated I/O error"));
         match &mut self.trap {

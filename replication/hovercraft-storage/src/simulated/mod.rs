@@ -58,8 +58,8 @@ pub enum Trap {
     FailedSync,
 }
 
-/// A simulated disk with its file system. See the [module](self).
-#[derive(Debug)]
+/// A simulated disk with its file system. See the [module](self). A clone is the same disk.
+#[derive(Clone, Debug)]
 pub struct SimulatedDisk(Shared);
 
 impl SimulatedDisk {
@@ -78,6 +78,14 @@ impl SimulatedDisk {
     #[must_use]
     pub fn copy(&self, seed: u64) -> Self {
         Self(self.0.lock().copy(seed))
+    }
+
+    /// Runs `work`. If it makes more than so many `changes`, also returns a [copy](Self::copy) of the
+    /// disk from the moment before the next one.
+    pub fn copy_during<T>(&self, changes: u32, seed: u64, work: impl FnOnce() -> T) -> (T, Option<Self>) {
+        self.0.lock().watch(changes);
+        let result = work();
+        (result, self.0.lock().take_watched(seed).map(Self))
     }
 
     /// Ends the current process, and removes the trap.
@@ -110,13 +118,18 @@ impl SimulatedDisk {
         self.0.lock().has_crashed()
     }
 
+    /// Total length of all files in bytes.
+    pub fn used_bytes(&self) -> u64 {
+        self.0.lock().tree().all_contents().map(|file| file.bytes().len() as u64).sum()
+    }
+
     /// Runs the background jobs that have not run yet.
     pub fn run_background(&self) {
         while self.0.run_next_job() {}
     }
 
-    /// Flips the bits `mask` of the byte at the offset `at` of a file. Returns false if that byte is
-    /// not safe on the disk, or is already damaged.
+    /// Flips the bits `mask` of the byte at the offset `at` of a file. Returns false if there is no
+    /// such byte, or if it is already damaged.
     pub fn flip(&self, path: &Path, at: u64, mask: u8) -> bool {
         let mut machine = self.0.lock();
         let tree = machine.tree();

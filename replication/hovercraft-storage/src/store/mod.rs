@@ -251,11 +251,11 @@ impl DiskStorage {
         let mut current = None;
         for number in first..=last {
             let mut cursor = Cursor::open(self.files(), &self.path, number, 0..u64::MAX)?;
-            if self.safety() == Safety::Synced {
+            if self.safety() == Safety::Synced && !mutated!(LoadedJournalUnsynced) {
                 // The batches of a killed process may be only in the memory of the operating
                 // system, but from now on the node relies on them.
                 cursor.file().sync_all().map_err(|error| io_error(&error))?;
-                if number == last {
+                if number == last && !mutated!(FailedSyncLoaded) {
                     // After a failed sync the system may still show batches that it will never
                     // write. Only the disk shows what is safe.
                     cursor.file().bypass_cache(0..cursor.file().size().map_err(|error| io_error(&error))?);
@@ -417,7 +417,7 @@ impl DiskStorage {
     /// Writes an empty batch, which states that all batches before it are safe, unless the journal
     /// already states that.
     fn write_empty_batch(&mut self) -> Result<(), StorageError> {
-        if self.known_safe == self.safe {
+        if self.known_safe == self.safe || mutated!(LastGroupUnmarked) {
             return Ok(());
         }
         let (empty_batch, number, safe) = (empty_batch(self.log.last()), self.next, self.safe);
@@ -434,19 +434,23 @@ impl DiskStorage {
     /// does not contain. The segment's first batch then includes everything in `batch` except its
     /// records.
     fn new_segment(&mut self, number: u64, batch: Option<&Persist>) -> Result<(SegmentHeader, Segment), StorageError> {
-        let file = match self.prepared.take() {
-            Some(prepared) => prepared.join()?,
-            None => segment::prepare(&segment_path(&self.path, number), &spare_path(&self.path), 0, &self.config)?,
+        let file = match self.prepared.take().map(Task::join) {
+            // The disk may have room again. The preparation only makes syncs cheaper.
+            None | Some(Err(StorageError::Full(_))) => {
+                segment::prepare(&segment_path(&self.path, number), &spare_path(&self.path), 0, &self.config)?
+            }
+            Some(prepared) => prepared?,
         };
         let compacted = batch.map_or(self.log.base(), |batch| batch.compacted.unwrap_or_default());
         let resets_log = batch.is_some() || number == FIRST_SEGMENT;
         let last = if resets_log { compacted.0 } else { self.log.last() };
+        let own = HardState { vote: self.hard_state.vote.filter(|_| !mutated!(SegmentWithoutVote)), ..self.hard_state };
         let first = Persist {
             number: self.batch,
-            hard_state: Some(batch.and_then(|batch| batch.hard_state).unwrap_or(self.hard_state)),
+            hard_state: Some(batch.and_then(|batch| batch.hard_state).unwrap_or(own)),
             boot_ids: self.boot_ids.iter().chain(batch.iter().flat_map(|batch| &batch.boot_ids)).copied().collect(),
             peers: self.peers.clone(),
-            starts: self.starts.clone(),
+            starts: if mutated!(SegmentWithoutStarts) { Starts::default() } else { self.starts.clone() },
             hashes: self.hashes.clone(),
             compacted: Some(compacted).filter(|(index, _)| *index > 0),
             starts_afresh: false,
@@ -463,7 +467,7 @@ impl DiskStorage {
         let mut segment = Segment::begin(file, &header, &self.config)?;
         segment.put(self.next, self.next, &first)?;
         segment.make_safe()?;
-        if self.safety() == Safety::Synced {
+        if self.safety() == Safety::Synced && !mutated!(SegmentNameUnsynced) {
             self.files().sync_directory(&self.path)?;
         }
         self.next += 1;
@@ -474,8 +478,15 @@ impl DiskStorage {
     /// Makes the current segment safe and continues with the next one. See [`Self::new_segment`]
     /// for `batch`.
     fn begin_next(&mut self, batch: Option<&Persist>) -> Result<(), StorageError> {
-        self.current_mut().make_safe()?;
+        if mutated!(SealedSegmentUnsynced) {
+            self.current_mut().write()?
+        } else {
+            self.current_mut().make_safe()?
+        }
         self.publish();
+        if mutated!(SegmentRegisteredEarly) {
+            self.registers.put(Register::Last, self.number + 1)?;
+        }
         let (header, segment) = self.new_segment(self.number + 1, batch)?;
         // From here on, the segment is part of the journal.
         self.registers.put(Register::Last, self.number + 1)?;
@@ -500,7 +511,7 @@ impl DiskStorage {
         if self.removing.as_ref().is_some_and(Task::is_finished) {
             await_removal(self.removing.take())?;
         }
-        let base = self.log.base().0;
+        let base = self.log.base().0 + u64::from(mutated!(LiveSegmentDeleted));
         let count = self.sealed.iter().take_while(|sealed| sealed.highest <= base).count();
         if count == 0 {
             return Ok(());
@@ -538,7 +549,7 @@ impl DiskStorage {
             self.begin_next(Some(batch))?;
         }
         let (number, safe, at) = (self.next, self.safe, self.current_mut().len());
-        self.current_mut().put(number, safe, batch)?;
+        self.current_mut().put(number, if mutated!(GroupStatedSafe) { number } else { safe }, batch)?;
         self.known_safe = safe;
         self.next += 1;
         self.apply(batch, at);
@@ -561,9 +572,9 @@ impl DiskStorage {
             }
         }
         if let Some(compacted) = batch.compacted {
-            self.hashes.remove_up_to(compacted.0);
             self.log.compact(compacted);
         }
+        self.hashes.remove_up_to(self.log.base().0);
         if !batch.records.is_empty() {
             if batch.first <= self.log.last() {
                 replace_from(&mut self.sealed, batch.first);
@@ -591,7 +602,11 @@ impl DiskStorage {
     }
 
     fn sync_all(&mut self) -> Result<(), StorageError> {
-        self.current_mut().make_safe()?;
+        if mutated!(JournalUnsynced) {
+            self.current_mut().write()?
+        } else {
+            self.current_mut().make_safe()?
+        }
         self.safe = self.next;
         self.publish();
         self.remove_compacted()
@@ -664,13 +679,18 @@ fn remove(path: &Path, registers: &Registers, numbers: &[u64], config: &StoreCon
     let Some((last, others)) = numbers.split_last() else { return Ok(()) };
     let files = config.files();
     // From here on, they are not part of the journal.
-    registers.put(Register::First, last + 1)?;
+    let unregister = || registers.put(Register::First, last + 1);
+    let is_late = mutated!(SegmentDeletedEarly);
+    if !is_late {
+        unregister()?;
+    }
     others.iter().try_for_each(|number| remove_segment(files, path, *number))?;
     let last = segment_path(path, *last);
     let is_kept = files.open(&last, Access::Read).and_then(|file| Ok(file.size()? / 2 <= segment::file_len(config)));
     let removed =
         is_kept.and_then(|is_kept| if is_kept { files.rename(&last, &spare_path(path)) } else { files.remove(&last) });
-    removed.map_err(|error| io_error(&error))
+    removed.map_err(|error| io_error(&error))?;
+    if is_late { unregister() } else { Ok(()) }
 }
 
 /// Waits for a job that removes segments.

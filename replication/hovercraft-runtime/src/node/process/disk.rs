@@ -19,15 +19,13 @@ use std::time::Duration;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::Histogram;
 use hovercraft_core::storage::{Persist, Storage, StorageError};
+use hovercraft_storage::group_commit::{REST_AFTER, commit};
 use r2p2_udp::{Clock, Waker};
 
 use crate::metrics::{DiskCounters, DiskGauges, of_part};
 use crate::node::NodeError;
 use crate::node::failure::Failure;
 use crate::node::priority::run_soon;
-
-/// Idle time after which the disk thread calls [`Storage::rest`].
-const REST_AFTER: Duration = Duration::from_millis(20);
 
 /// The network thread's side of the disk thread.
 pub(super) struct Disk<S> {
@@ -250,8 +248,7 @@ fn write_all<S: Storage>(store: S, shared: &Shared<S>, waker: &Waker) -> Result<
         patience = Some(REST_AFTER);
         let current = store.as_mut().expect("the disk thread has the store while batches wait");
         let began = Clock::new();
-        batches.iter().try_for_each(|batch| current.write(batch))?;
-        current.sync()?;
+        commit(current, &batches)?;
         let nanos = began.now().as_nanos();
         shared.syncs.fetch_add(1, Ordering::Relaxed);
         shared.batches.fetch_add(batches.len() as u64, Ordering::Relaxed);

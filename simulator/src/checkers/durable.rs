@@ -1,0 +1,147 @@
+//! A node's files contain what it was told is safe (protocol.md §7.5).
+//!
+//! [`Acknowledged`] follows the batches of one store, and knows nothing of files. A load must return
+//! all batches that were reported as safe, and may add a prefix of the others. The check runs at each
+//! start, and now and then on a copy of the disk of a running node.
+
+use std::collections::VecDeque;
+
+use hovercraft_core::LogIndex;
+use hovercraft_core::storage::{Journal, MemoryJournal, PeerStorage, Persist, Stored};
+
+/// The contents that a store must have. See the [module](self).
+#[derive(Clone, Debug, Default)]
+pub struct Acknowledged {
+    stored: Stored,
+    /// The records whose terms are in `stored`.
+    journal: MemoryJournal,
+    /// The batches that the store has got, but has not reported as safe.
+    pending: VecDeque<Persist>,
+}
+
+impl Acknowledged {
+    /// The contents of the safe batches.
+    pub fn stored(&self) -> &Stored {
+        &self.stored
+    }
+
+    /// Records that the store gets these batches.
+    pub fn written(&mut self, batches: Vec<Persist>) {
+        self.pending.extend(batches);
+    }
+
+    /// Records that the store reports all its batches as safe.
+    pub fn synced(&mut self) {
+        while let Some(batch) = self.pending.pop_front() {
+            self.apply(batch);
+        }
+    }
+
+    /// Checks what a process has loaded. From now on the store must keep all of that.
+    ///
+    /// # Errors
+    /// A description of what is lost or changed.
+    pub fn loaded(&mut self, found: &Stored, journal: &mut dyn Journal) -> Result<(), String> {
+        let complete = self.pending.iter().take_while(|batch| batch.number <= found.number).count();
+        for batch in self.pending.drain(..complete).collect::<Vec<_>>() {
+            self.apply(batch);
+        }
+        // A compaction that replaces the log is stored before the rest of its batch.
+        if let Some(Persist { hard_state, boot_ids, compacted, .. }) = std::mem::take(&mut self.pending).pop_front()
+            && compacted.is_some_and(|compacted| compacted == found.log.base() && compacted != self.stored.log.base())
+        {
+            let number = self.stored.number;
+            self.apply(Persist { number, hard_state, boot_ids, compacted, ..Persist::default() });
+        }
+        self.check(found, journal)
+    }
+
+    /// Checks that a load has returned exactly the safe batches.
+    ///
+    /// # Errors
+    /// A description of what is lost or changed.
+    pub fn check(&mut self, found: &Stored, journal: &mut dyn Journal) -> Result<(), String> {
+        if *found != self.stored {
+            return Err(format!("it loads {}, but {} was safe", summary(found), summary(&self.stored)));
+        }
+        let mut next = found.log.base().0 + 1;
+        while next <= found.log.last() {
+            next += self.check_read(journal, next)?.map_err(|why| format!("entry {next} cannot be read: {why}"))?;
+        }
+        Ok(())
+    }
+
+    /// Reads records from the index `first` on. Returns their number, or why the read has failed.
+    ///
+    /// # Errors
+    /// The read has returned a record that was not written.
+    pub fn check_read(&mut self, journal: &mut dyn Journal, first: LogIndex) -> Result<Result<u64, String>, String> {
+        const BYTES_MAX: usize = 1 << 20;
+        let records = match journal.read(first, BYTES_MAX) {
+            Ok(records) if records.is_empty() => return Ok(Err("it is missing".to_owned())),
+            Ok(records) => records,
+            Err(error) => return Ok(Err(error.detail())),
+        };
+        if self.journal.read(first, BYTES_MAX).is_ok_and(|written| written.starts_with(&records)) {
+            Ok(Ok(records.len() as u64))
+        } else {
+            Err(format!("it reads other records from entry {first} on than it has written"))
+        }
+    }
+
+    fn apply(&mut self, batch: Persist) {
+        let stored = &mut self.stored;
+        stored.number = batch.number;
+        stored.hard_state = batch.hard_state.unwrap_or(stored.hard_state);
+        for boot_id in batch.boot_ids {
+            if !stored.boot_ids.contains(&boot_id) {
+                stored.boot_ids.push(boot_id);
+            }
+        }
+        PeerStorage::update(&mut stored.peers, &batch.peers);
+        stored.starts.update(&batch.starts);
+        stored.hashes.update(&batch.hashes);
+        if let Some(compacted) = batch.compacted {
+            stored.log.compact(compacted);
+            self.journal.put_compacted(compacted);
+        }
+        stored.hashes.remove_up_to(stored.log.base().0);
+        for (record, index) in batch.records.into_iter().zip(batch.first..) {
+            stored.log.put(index, [record.term]);
+            self.journal.put_record(index, record);
+        }
+    }
+}
+
+fn summary(stored: &Stored) -> String {
+    let Stored { number, hard_state, log, .. } = stored;
+    let counts = (stored.boot_ids.len(), stored.peers.len(), stored.starts.iter().len(), stored.hashes.iter().len());
+    format!("batch {number} ({hard_state:?}, {log:?}; boot ids, peers, starts and hashes: {counts:?})")
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use hovercraft_core::log::entry::ENTRY_LEN;
+    use hovercraft_core::storage::StoredRecord;
+
+    use super::*;
+
+    /// Returns the contents after `safe` batches, and `pending` further ones. Each has one record.
+    fn after(safe: u64, pending: u64, body: &'static [u8]) -> Acknowledged {
+        let records = vec![StoredRecord { term: 1, entry: [0; ENTRY_LEN], body: Bytes::from_static(body) }];
+        let batch = |number| Persist { number, first: number, records: records.clone(), ..Persist::default() };
+        let mut all = Acknowledged::default();
+        all.written((1..=safe).map(batch).collect());
+        all.synced();
+        all.written((safe + 1..=safe + pending).map(batch).collect());
+        all
+    }
+
+    #[test]
+    fn a_load_returns_the_safe_batches_and_a_prefix_of_the_others() {
+        let accepts = |mut found: Acknowledged| after(2, 2, b"a").loaded(&found.stored, &mut found.journal).is_ok();
+        assert_eq!([1, 2, 3, 4, 5].map(|count| accepts(after(count, 0, b"a"))), [false, true, true, true, false]);
+        assert!(!accepts(after(2, 0, b"b")), "another body");
+    }
+}

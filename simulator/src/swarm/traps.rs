@@ -1,0 +1,93 @@
+//! Crashes that strike a durable node between two changes of its files.
+//!
+//! A crash at a random time rarely falls into the few changes that begin a segment or store a
+//! snapshot. A trap counts changes, or waits for a snapshot.
+
+use std::time::Duration;
+
+use r2p2::Instant;
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use super::operator::Operator;
+use crate::world::DiskTrap;
+use crate::{Party, World};
+
+/// Exclusive upper bound on the number of changes after which a node crashes.
+const CHANGES_MAX: u32 = 60;
+
+/// Time after the other faults for which nodes still crash at an installation. Most nodes that have
+/// fallen behind receive their snapshot only then.
+const INSTALLS_WITHIN: Duration = Duration::from_millis(300);
+/// Maximum number of applied entries in memory while nodes are left behind. A follower needs a
+/// snapshot only for entries that have left the leader's memory.
+pub(super) const RETAINED_MAX: usize = 3;
+
+/// The traps of a run.
+#[derive(Debug, Default)]
+pub(super) struct Traps {
+    /// Time until which nodes that lag are made to need a snapshot, once a fault has begun that.
+    leaves_behind_until: Option<Instant>,
+}
+
+impl Traps {
+    /// Lets a node crash after a few changes, or at its next snapshot.
+    pub(super) fn crash_soon(id: u16, world: &mut World, rng: &mut SmallRng) {
+        let trap = if rng.random_bool(0.3) {
+            DiskTrap::CrashAtTake
+        } else {
+            DiskTrap::Crash(rng.random_range(0..CHANGES_MAX))
+        };
+        world.host_mut(id).volume_mut().set_trap(trap);
+        if trap == DiskTrap::CrashAtTake && !world.host(id).is_paused() {
+            world.take_snapshot(id);
+        }
+    }
+
+    /// Begins to leave nodes behind, with the node `id`. Returns the pairs (from, to) to cut off.
+    pub(super) fn leave_behind(&mut self, id: u16, world: &mut World) -> Vec<(Party, Party)> {
+        self.arm_until(Instant::FAR_FUTURE, world);
+        let others = (1..=world.hosts()).filter(|other| *other != id).map(Party::Node);
+        let others = others.chain((0..world.aggregators()).map(Party::Aggregator));
+        others.flat_map(|other| [(Party::Node(id), other), (other, Party::Node(id))]).collect()
+    }
+
+    /// Handles the end of all other faults.
+    pub(super) fn heal(&mut self, world: &mut World) {
+        if self.leaves_behind_until.is_some() {
+            self.arm_until(world.now() + INSTALLS_WITHIN, world);
+        }
+    }
+
+    /// Describes the traps that may still strike, if there are any.
+    pub(super) fn unfinished(&self) -> Option<String> {
+        self.leaves_behind_until.map(|_| "nodes still crash when they install a snapshot".to_owned())
+    }
+
+    /// Restarts the nodes that a trap has killed, and leaves those behind that lag.
+    pub(super) fn act(&mut self, world: &mut World, operator: &Operator) {
+        for id in 1..=world.hosts() {
+            if world.host_mut(id).volume_mut().take_trapped() {
+                operator.restart(world, id);
+            }
+        }
+        if self.leaves_behind_until.take_if(|until| *until <= world.now()).is_some() {
+            (1..=world.hosts()).for_each(|id| world.host_mut(id).spare());
+        }
+        if let Some(leader) = self.leaves_behind_until.and_then(|_| leader_with_needed_journal(world)) {
+            world.take_snapshot(leader);
+        }
+    }
+
+    fn arm_until(&mut self, until: Instant, world: &mut World) {
+        self.leaves_behind_until = Some(until);
+        (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().crash_at_install());
+    }
+}
+
+/// Returns the leader, if some node could catch up only from the leader's journal.
+fn leader_with_needed_journal(world: &World) -> Option<u16> {
+    let (leader, log) = (world.leader()?, |id| world.host(id).volume().stored().map(|stored| &stored.log));
+    let only_in_journal = log(leader)?.base().0..world.node(leader)?.applied().saturating_sub(RETAINED_MAX as u64);
+    (1..=world.hosts()).filter_map(log).any(|log| only_in_journal.contains(&log.last())).then_some(leader)
+}

@@ -1,0 +1,336 @@
+//! The drive of a durable node: a simulated file system with the node's real files, and the record of
+//! what they must contain.
+//!
+//! A mistake in the order of writes and syncs loses data only if the power fails at the wrong moment.
+//! So a drive does not wait for that. Now and then it *audits* the files: it cuts the power of a copy,
+//! and loads that copy.
+
+use std::path::{Path, PathBuf};
+
+use hovercraft_core::snapshot::{Archive as _, SnapshotInfo};
+use hovercraft_core::storage::{Storage, StorageError, Stored};
+use hovercraft_core::{GroupId, LogIndex, MemberId, Membership, NodeId};
+use hovercraft_storage::archive::{FileArchive, file_name};
+use hovercraft_storage::directory::SNAPSHOTS;
+use hovercraft_storage::simulated::{Fault, Loss, SimulatedDisk, Trap};
+use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use crate::checkers::durable::Acknowledged;
+use crate::event::DiskFault;
+
+/// The data directory of every node.
+const DATA: &str = "/data";
+/// Exclusive upper bound on the number of changes after which a start crashes. A first start makes
+/// about as many.
+const START_CHANGES_MAX: u32 = 24;
+/// Exclusive upper bound on the number of changes of a group of batches that begins a segment.
+const GROUP_CHANGES_MAX: u32 = 12;
+/// Number of bytes of files that one sync pays an audit for. An audit reads all files.
+const AUDITED_PER_SYNC: u64 = 1 << 10;
+
+/// How durable nodes keep their files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct StorageConfig {
+    /// Size at which a segment of the journal is full, in bytes.
+    pub segment_bytes: u64,
+    /// Whether the durability is `sync`. Otherwise it is `os`, and only processes die, never machines.
+    pub syncs: bool,
+    /// Whether a full disk still takes writes to the existing pages of a file.
+    pub overwrites_in_place: bool,
+    /// Whether a start may crash between any two of its file operations. The node then starts again
+    /// at once.
+    pub start_crashes: bool,
+}
+
+impl Default for StorageConfig {
+    fn default() -> Self {
+        Self { segment_bytes: 32 << 10, syncs: true, overwrites_in_place: false, start_crashes: true }
+    }
+}
+
+/// A copy of a node's data ([`Volume::copy`](super::Volume::copy)).
+#[derive(Clone, Debug)]
+pub struct DataCopy {
+    disk: SimulatedDisk,
+    acknowledged: Acknowledged,
+}
+
+/// The files that a process has opened, and their contents.
+pub(super) struct Mounted {
+    pub(super) store: DiskStorage,
+    pub(super) archive: FileArchive,
+    /// The contents of the journal, without a snapshot.
+    pub(super) stored: Stored,
+}
+
+/// See the [module](self).
+#[derive(Debug)]
+pub(super) struct Drive {
+    disk: SimulatedDisk,
+    config: StorageConfig,
+    owner: (GroupId, NodeId),
+    acknowledged: Acknowledged,
+    fault: Option<DiskFault>,
+    /// The files in which bits were flipped since the process has started.
+    damaged: Vec<PathBuf>,
+    rng: SmallRng,
+    /// Decides the details of audits.
+    audits: SmallRng,
+    /// Number of syncs until the next audit.
+    audit_in: u64,
+}
+
+impl Drive {
+    /// Creates an empty drive.
+    pub(super) fn new(config: StorageConfig, owner: (GroupId, NodeId), seed: u64) -> Self {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        Self {
+            disk: SimulatedDisk::new(rng.random()),
+            config,
+            owner,
+            acknowledged: Acknowledged::default(),
+            fault: None,
+            damaged: Vec::new(),
+            audits: SmallRng::from_rng(&mut rng),
+            rng,
+            audit_in: 0,
+        }
+    }
+
+    pub(super) fn disk(&self) -> &SimulatedDisk {
+        &self.disk
+    }
+
+    pub(super) fn stored(&self) -> &Stored {
+        self.acknowledged.stored()
+    }
+
+    pub(super) fn acknowledged(&mut self) -> &mut Acknowledged {
+        &mut self.acknowledged
+    }
+
+    /// Returns a copy of the files, without flipped bits.
+    pub(super) fn copy(&self) -> DataCopy {
+        DataCopy { disk: self.copy_of_disk(0), acknowledged: self.acknowledged.clone() }
+    }
+
+    /// Replaces the files by a copy.
+    pub(super) fn put_back(&mut self, copy: DataCopy) {
+        (self.disk, self.acknowledged) = (copy.disk.copy(self.rng.random()), copy.acknowledged);
+        self.set_fault(self.fault);
+    }
+
+    fn copy_of_disk(&self, seed: u64) -> SimulatedDisk {
+        let copy = self.disk.copy(seed);
+        copy.undo_flips(None);
+        copy
+    }
+
+    // Faults.
+
+    /// Sets or repairs a fault. Returns the previous fault.
+    pub(super) fn set_fault(&mut self, fault: Option<DiskFault>) -> Option<DiskFault> {
+        self.disk.set_fault(fault.map(|fault| match fault {
+            DiskFault::Full if self.config.overwrites_in_place => Fault::Full,
+            DiskFault::Full => Fault::FullForAllWrites,
+            DiskFault::Broken => Fault::Broken,
+        }));
+        std::mem::replace(&mut self.fault, fault)
+    }
+
+    /// Does `work` on a disk without free space. The journal does not notice that.
+    pub(super) fn while_full<T>(&mut self, work: impl FnOnce() -> T) -> T {
+        self.disk.run_background();
+        if self.fault.is_none() {
+            self.disk.set_fault(Some(Fault::Full));
+        }
+        let result = work();
+        self.set_fault(self.fault);
+        result
+    }
+
+    /// Lets the process die after fewer than `changes_max` further changes.
+    pub(super) fn crash_within(&mut self, changes_max: u32) {
+        self.disk.set_trap(Some((Trap::Crash, self.rng.random_range(0..changes_max))));
+    }
+
+    /// Ends the process. With syncs, the machine loses its power in half of the cases.
+    pub(super) fn end_process(&mut self) {
+        if self.rng.random() { self.lose_power() } else { self.disk.end_process() }
+    }
+
+    /// Ends the process, and with syncs loses changes that are not synced.
+    pub(super) fn lose_power(&mut self) {
+        match self.config.syncs {
+            true => self.disk.lose_power(if self.rng.random_ratio(1, 4) { Loss::Everything } else { Loss::Random }),
+            false => self.disk.end_process(),
+        }
+    }
+
+    /// Flips a bit in the part `offsets` of a file, at a place that `choice` selects; 0 is the middle.
+    /// Returns whether it has.
+    pub(super) fn flip(&mut self, path: PathBuf, offsets: std::ops::Range<u64>, choice: u64) -> bool {
+        let len = offsets.end - offsets.start;
+        let is_flipped = self.disk.flip(&path, offsets.start + (choice % len + len / 2) % len, 1 << (choice >> 61));
+        self.damaged.extend(is_flipped.then_some(path));
+        is_flipped
+    }
+
+    /// Whether a file with a flipped bit has been neither replaced nor removed.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.damaged.iter().any(|path| self.disk.has_flips(path))
+    }
+
+    /// Flips all bits back, because a node cannot start from damaged data.
+    fn undo_damage(&mut self) {
+        self.damaged.clear();
+        self.disk.undo_flips(None);
+    }
+
+    // Starts.
+
+    /// Opens the files for a process of `me`, and creates them if there are none. Returns them with
+    /// the number of attempts that have crashed.
+    ///
+    /// An attempt may meet a full or broken disk. The last one does not, so the node stops only at
+    /// its first write.
+    ///
+    /// # Errors
+    /// The files cannot be loaded.
+    pub(super) fn mount(&mut self, me: MemberId, first: &Membership) -> Result<(Mounted, u64), StorageError> {
+        self.undo_damage();
+        let mut crashes = 0;
+        while self.config.start_crashes && self.rng.random_ratio(1, 3) {
+            self.crash_within(START_CHANGES_MAX);
+            let attempt = self.open(me, first);
+            let has_crashed = self.disk.has_crashed();
+            crashes += u64::from(has_crashed);
+            self.end_process();
+            if !has_crashed && self.fault.is_none() {
+                attempt?;
+            }
+        }
+        self.disk.set_fault(None);
+        let mounted = self.open(me, first);
+        self.set_fault(self.fault);
+        Ok((mounted?, crashes))
+    }
+
+    /// Opens the files in the order of a real node.
+    fn open(&mut self, me: MemberId, first: &Membership) -> Result<Mounted, StorageError> {
+        let (files, path, (group, node)) = (self.disk.files(), Path::new(DATA), self.owner);
+        let safety = if self.config.syncs { Safety::Synced } else { Safety::Written };
+        let config = StoreConfig::new(files, safety, self.rng.random()).with_segment_bytes(self.config.segment_bytes);
+        let mut store = match DiskStorage::open(path, group, node, &config)? {
+            Some(store) => store,
+            None => DiskStorage::create(path, group, me, first, &config)?,
+        };
+        let archive = FileArchive::open(store.files(), &path.join(SNAPSHOTS), safety)?;
+        Ok(Mounted { stored: store.load()?, store, archive })
+    }
+
+    // Audits. They need a process whose batches are all reported as safe.
+
+    /// Counts a sync, and returns whether an audit is due.
+    pub(super) fn is_audit_due(&mut self) -> bool {
+        self.audit_in = self.audit_in.saturating_sub(1);
+        self.audit_in == 0
+    }
+
+    /// Checks that the safe batches and the `snapshots` would survive a power loss now. With
+    /// durability `os`, they must survive the end of the process. Also checks that a scrub would
+    /// find a flipped bit in the newest snapshot.
+    ///
+    /// # Errors
+    /// A description of what would be lost.
+    pub(super) fn audit(&mut self, snapshots: &[SnapshotInfo]) -> Result<(), String> {
+        let copy = self.audited_copy();
+        self.cut_power_of(&copy);
+        let choice: u64 = self.audits.random();
+        let mut check = || {
+            let (stored, mut journal) = self.inspect(&copy).map_err(|error| error.detail())?;
+            self.acknowledged.check(&stored, &mut journal)?;
+            snapshots.iter().try_for_each(|info| scrub(&copy, info))
+        };
+        check().map_err(|what| format!("if it crashes now, {what}"))?;
+        let Some(info) = snapshots.last() else { return Ok(()) };
+        let at = choice % info.len;
+        if copy.flip(&snapshot_path(info), at, 1 << (choice >> 61)) && scrub(&copy, info).is_ok() {
+            return Err(format!("a scrub misses a flipped bit at byte {at} of the snapshot of entry {}", info.index));
+        }
+        Ok(())
+    }
+
+    /// Does `work`, which writes a group of batches. Also checks what a crash at one of its changes
+    /// would leave, and returns a description of what would be lost.
+    pub(super) fn audit_during<T>(&mut self, work: impl FnOnce(&mut Acknowledged) -> T) -> (T, Result<(), String>) {
+        // Most groups are one write and one sync.
+        let changes = if self.audits.random() { 1 } else { self.audits.random_range(0..GROUP_CHANGES_MAX) };
+        let (result, copy) = self.disk.copy_during(changes, self.audits.random(), || work(&mut self.acknowledged));
+        let Some(copy) = copy else { return (result, Ok(())) };
+        self.postpone_audit();
+        copy.undo_flips(None);
+        self.cut_power_of(&copy);
+        let found = self.inspect(&copy).map_err(|error| error.detail());
+        let checked = found.and_then(|(stored, mut journal)| self.acknowledged.clone().loaded(&stored, &mut journal));
+        (result, checked.map_err(|what| format!("if it crashes after {changes} changes of this sync, {what}")))
+    }
+
+    /// Checks that a flipped bit in a record would not pass as an incomplete write, or as another
+    /// record. The store must have rested, because only that marks its last group as safe.
+    ///
+    /// # Errors
+    /// A description of what would be lost or changed.
+    pub(super) fn audit_damage(&mut self, journal: &DiskJournal) -> Result<(), String> {
+        let (number, base, last) = (self.stored().number, self.stored().log.base().0, self.stored().log.last());
+        let index: LogIndex = if self.audits.random() { last } else { self.audits.random_range(base..=last) };
+        let Some((path, offsets)) = journal.locate(index) else { return Ok(()) };
+        let copy = self.audited_copy();
+        copy.flip(&path, self.audits.random_range(offsets), 1 << self.audits.random_range(0..8));
+        let checked = match self.inspect(&copy) {
+            Ok((stored, _)) if stored.number < number => Err(format!("it drops the safe batch {}", stored.number + 1)),
+            Ok((_, mut journal)) => self.acknowledged.check_read(&mut journal, index).map(drop),
+            Err(_) => Ok(()),
+        };
+        checked.map_err(|what| format!("if a bit flips in the batch of entry {index}, {what}"))
+    }
+
+    fn audited_copy(&mut self) -> SimulatedDisk {
+        self.postpone_audit();
+        let seed = self.audits.random();
+        self.copy_of_disk(seed)
+    }
+
+    /// Charges the cost of an audit: the larger the files are, the later is the next one.
+    fn postpone_audit(&mut self) {
+        self.audit_in += self.audits.random_range(0..=2 * self.disk.used_bytes() / AUDITED_PER_SYNC);
+    }
+
+    fn cut_power_of(&mut self, copy: &SimulatedDisk) {
+        if self.config.syncs {
+            copy.lose_power(if self.audits.random_ratio(1, 3) { Loss::Everything } else { Loss::Random });
+        }
+    }
+
+    fn inspect(&self, copy: &SimulatedDisk) -> Result<(Stored, DiskJournal), StorageError> {
+        let found = DiskStorage::inspect(&copy.files(), Path::new(DATA), self.owner.0, self.owner.1)?;
+        let (_, stored, journal) = found.ok_or_else(|| StorageError::Damaged("the store is missing".to_owned()))?;
+        Ok((stored, journal))
+    }
+}
+
+/// Reads the whole file of a snapshot, and describes what is wrong with it.
+fn scrub(disk: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
+    let mut archive = FileArchive::inspect(&disk.files(), &snapshot_path(info)).map_err(|error| error.detail())?;
+    if archive.list().is_empty() {
+        return Err(format!("the snapshot of entry {} is missing", info.index));
+    }
+    archive.scrub(info.id, 0, u64::MAX).map_err(|error| error.detail())
+}
+
+/// Path of the file of a snapshot on a drive.
+pub(super) fn snapshot_path(info: &SnapshotInfo) -> PathBuf {
+    Path::new(DATA).join(SNAPSHOTS).join(file_name(info))
+}
