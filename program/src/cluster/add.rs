@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
-use hovercraft_core::admin::{AdminCommand, MembersReport};
+use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::MemberRole;
-use hovercraft_core::{Addresses, Incarnation, NodeId};
+use hovercraft_core::{Addresses, NodeId};
 use hovercraft_runtime::config::look_up;
 
 use super::contact::{Contact, Options, name, parse_node};
@@ -69,11 +69,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         })?,
     };
     let learner = args.learner || contact.config.entry(node).is_some_and(|entry| entry.learner);
-    let command = AdminCommand::Add { node, addresses, after: Incarnation(0), learner };
     let role = |report: &MembersReport| report.membership.of_node(node).map(|(_, member)| member.role);
-    let report = contact
-        .operator
-        .carry_out(&command, contact.timeout, |report| role(report).is_some_and(|role| role != MemberRole::Leaving))?;
+    let report = contact.operator.add(node, addresses, learner, contact.timeout)?;
     if (role(&report) == Some(MemberRole::Learner { promote: false })) != learner {
         let role = if learner { "a voter, or becomes one" } else { "a permanent learner" };
         return Err(Failure::new(format!("{node} is a member already, and it is {role}"))

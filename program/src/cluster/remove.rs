@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
-use hovercraft_core::admin::AdminCommand;
 
 use super::contact::{Contact, Options, parse_node};
 use super::members;
@@ -31,10 +30,7 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let report = contact.operator.carry_out(&AdminCommand::Remove { node: args.node }, contact.timeout, |report| {
-        let membership = &report.membership;
-        membership.of_node(args.node).is_none() && !membership.awaited.contains(&args.node)
-    })?;
+    let report = contact.operator.remove(args.node, contact.timeout)?;
     args.options
         .print(members::to_json(&report), format_args!("{} is removed: {}", args.node, members::heading(&report)));
     Ok(ExitCode::SUCCESS)

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
-use hovercraft_core::admin::AdminCommand;
+use hovercraft_runtime::client::TransferError;
 use serde_json::json;
 
 use super::contact::{Contact, Options, no_leader, parse_node};
@@ -27,26 +27,15 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let report = contact.operator.members(contact.timeout)?;
-    let before = report.leader;
-    if before.is_none() {
-        return Err(no_leader());
-    }
-    if args.to.is_none() && report.membership.incoming().all(|voter| Some(voter.node()) == before) {
-        return Err(Failure::new("the leader is the only voter, so no other node can lead")
-            .todo("`hovercraft cluster members` lists the nodes and their roles."));
-    }
-    let is_done = |leader: Option<NodeId>| match args.to {
-        Some(to) => leader == Some(to),
-        None => leader.is_some() && leader != before,
-    };
-    let after = contact
-        .operator
-        .carry_out(&AdminCommand::Transfer { to: args.to }, contact.timeout, |report| is_done(report.leader))?;
+    let (before, after) = contact.operator.transfer(args.to, contact.timeout).map_err(|error| match error {
+        TransferError::Operator(error) => error.into(),
+        TransferError::NoLeader => no_leader(),
+        TransferError::OnlyVoter => {
+            Failure::new(error).todo("`hovercraft cluster members` lists the nodes and their roles.")
+        }
+    })?;
     let leader = after.leader.map(|leader| leader.0);
-    args.options.print(
-        json!({ "before": before.map(|leader| leader.0), "leader": leader }),
-        format_args!("n{} is the leader", leader.unwrap_or(0)),
-    );
+    args.options
+        .print(json!({ "before": before.0, "leader": leader }), format_args!("n{} is the leader", leader.unwrap_or(0)));
     Ok(ExitCode::SUCCESS)
 }

@@ -5,8 +5,9 @@
 //!
 //! [`Node`] is a member of a group, [`applier::Applier`] executes the log, and [`client::Endpoint`]
 //! is a client. Each takes datagrams, events and the time as arguments, and returns what the driver
-//! must do. There are two drivers: the crate `hovercraft-runtime`, and the simulator. Services use
-//! the crate `hovercraft` instead of this one.
+//! must do. [`operator::Operator`] runs the commands of operators over an endpoint. There are two
+//! drivers: the crate `hovercraft-runtime`, and the simulator. Services use the crate `hovercraft`
+//! instead of this one.
 
 #[macro_use(invariant)]
 extern crate r2p2;
@@ -41,6 +42,7 @@ pub mod message;
 #[cfg(feature = "mutations")]
 pub mod mutation;
 pub mod node;
+pub mod operator;
 pub mod requests;
 pub mod service;
 pub mod session;

@@ -98,6 +98,8 @@ mutations! {
         "A replier records the mark of a request as a part of its reply";
     ShortAlwaysFirst "short-always-first" "§9"
         "Short requests pass a long one without limit";
+    ReportsMixed "reports-mixed" "§3.2"
+        "A long answer to an operator has no digest, so the packets of two answers are joined";
     RepliesUnpaced "replies-unpaced" "§3.2"
         "A node sends all packets of a long reply at once";
     LongRequestsRepeated "long-requests-repeated" "§3.2"
@@ -139,6 +141,25 @@ mutations! {
     ReadyWithoutVote "ready-without-vote" "§7.6" "A new member counts as ready before it has its vote";
     ReplacedNotAwaited "replaced-not-awaited" "§7.6"
         "The membership does not say that a removed node is about to join again";
+    WaitForgetsAwaited "wait-forgets-awaited" "§7.6"
+        "`cluster wait` returns between the removal of an old incarnation and the addition of the new one";
+    WaitForVotersOnly "wait-for-voters-only" "§7.6" "`cluster wait` does not wait for learners";
+    SilenceTakenForReady "silence-taken-for-ready" "§7.6" "An operator takes a member that does not answer for ready";
+    AnswerTakenForReady "answer-taken-for-ready" "§7.6" "An operator takes every member that answers for ready";
+    StoppingNodeCounted "stopping-node-counted" "§7.6"
+        "`cluster can-stop` counts the vote of the node that is to stop";
+    AcceptedTakenForDone "accepted-taken-for-done" "§7.10"
+        "An operator reports a change as complete when the leader has accepted it";
+    AcceptedCommandNotRepeated "accepted-command-not-repeated" "§7.10"
+        "An operator does not repeat a command that a former leader has accepted";
+    BusyLeaderEndsCommand "busy-leader-ends-command" "§7.10"
+        "An operator gives up when a node refuses a command only for the moment";
+    BackupOfAnySnapshot "backup-of-any-snapshot" "§7.10"
+        "A backup copies the newest snapshot of the leader, however old it is";
+    BackupOfAppliedOnly "backup-of-applied-only" "§7.10"
+        "A backup has only the entries that the leader has executed";
+    BackupOfDeposedLeader "backup-of-deposed-leader" "§7.10"
+        "A backup believes a leader that no majority confirms";
     RemovedNotTold "removed-not-told" "§7.6" "The members do not answer a node that was removed";
     StrangersNotAsked "strangers-not-asked" "§7.6"
         "A node does not ask unknown senders for the current membership";
@@ -823,9 +844,11 @@ impl Mutation {
             | Self::VotesInherited => {
                 "It needs a process that has lost its promises, in a race that runs hardly ever draw."
             }
-            Self::ReadyWithoutVote | Self::ReplacedNotAwaited | Self::ChangeWithoutQuorum => {
-                "The swarm's operator does not rely on this report or refusal."
+            Self::ReadyWithoutVote => "The commands of operators also read the role from the membership.",
+            Self::BackupOfDeposedLeader => {
+                "It needs a backup in the short time for which a leader is cut off from all nodes and clients."
             }
+            Self::ChangeWithoutQuorum => "The swarm's operator removes no member that the group needs.",
             Self::RecoveredTailAnswered
             | Self::StaleTimeCorrected
             | Self::TokensIgnoreClock

@@ -81,8 +81,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Some(Command::Check(args)) => return check::run(args),
     };
     let mut contact = Contact::new(options)?;
-    if let Some(command) = &command {
-        contact.operator.settle(command, contact.timeout, |leader| is_done(command, leader))?;
+    match &command {
+        Some(AdminCommand::Release { without }) => contact.operator.release_upgrade(without, contact.timeout)?,
+        Some(_) => contact.operator.hold_upgrade(contact.timeout)?,
+        None => {}
     }
     let overview = contact.operator.overview(contact.timeout)?;
     options.print(to_json(&overview), to_text(&overview));
@@ -90,13 +92,6 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(no_leader());
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Whether the status of the leader shows the whole effect of a hold or a release.
-fn is_done(command: &AdminCommand, leader: &StatusReport) -> bool {
-    let AdminCommand::Release { without } = command else { return leader.is_upgrade_held };
-    let has_changed = leader.version_in_force >= leader.program_version;
-    !leader.is_upgrade_held && (has_changed || without.is_empty() && leader.upgrade_waits.is_some())
 }
 
 /// All members and awaited nodes, each with its report if it has answered.

@@ -58,6 +58,27 @@ impl Overview {
         }
     }
 
+    /// The report of the [leader](Self::leader), if a quorum of the voters has reported its term. No
+    /// later leader can then have acknowledged a write before the reports were requested.
+    ///
+    /// # Errors
+    /// Why another node may lead. A leader that is cut off does not learn of its successor at once.
+    pub fn confirmed_leader(&self) -> Result<&StatusReport, String> {
+        let leader = self.leader()?;
+        let confirms = |id: MemberId| {
+            let status = self.status(id.node());
+            status.is_some_and(|status| (status.incarnation, status.term) == (id.incarnation().0, leader.term))
+        };
+        if leader.role == "unreplicated"
+            || self.members.membership.is_quorum(confirms)
+            || mutated!(BackupOfDeposedLeader)
+        {
+            Ok(leader)
+        } else {
+            Err(format!("no majority confirms that n{} leads", leader.node))
+        }
+    }
+
     /// Why `node` is not ready; with `None`, why not all members are. Empty if they are ready.
     pub fn unready(&self, node: Option<NodeId>) -> Vec<String> {
         let membership = &self.members.membership;
@@ -68,7 +89,7 @@ impl Overview {
             Ok(_) => {}
             Err(reason) => reasons.push(reason),
         }
-        for absent in membership.awaited.iter().filter(|other| is_meant(**other)) {
+        for absent in membership.awaited.iter().filter(|other| is_meant(**other) && !mutated!(WaitForgetsAwaited)) {
             reasons.push(format!(
                 "{absent} has lost its state and has not joined again; start it, or run `hovercraft cluster remove {}`",
                 absent.0
@@ -77,6 +98,8 @@ impl Overview {
         let is_stranger = |node: &NodeId| membership.of_node(*node).is_none() && !membership.awaited.contains(node);
         reasons.extend(node.filter(is_stranger).map(|node| format!("{node} is not a member")));
         let members = membership.members.keys().filter(|id| is_meant(id.node()));
+        let members =
+            members.filter(|id| !mutated!(WaitForVotersOnly) || membership.voters().any(|voter| voter == **id));
         reasons.extend(members.filter_map(|id| self.unready_member(*id)));
         reasons
     }
@@ -87,7 +110,8 @@ impl Overview {
         let membership = &self.members.membership;
         let others = || membership.voters().filter(|id| id.node() != node);
         // A leaving voter is not ready, so it counts in neither majority. It may stop at any time.
-        let counts = |id: MemberId| id.node() != node && self.unready_member(id).is_none();
+        let counts =
+            |id: MemberId| (id.node() != node || mutated!(StoppingNodeCounted)) && self.unready_member(id).is_none();
         let remaining: Vec<NodeId> = others().filter(|id| counts(*id)).map(MemberId::node).collect();
         // The leader may give a learner its vote just before the learner stops.
         let promoted = membership
@@ -118,11 +142,13 @@ impl Overview {
     /// Why a member is not ready, beginning with its name.
     fn unready_member(&self, id: MemberId) -> Option<String> {
         let reason = match self.status(id.node()) {
+            None if mutated!(SilenceTakenForReady) => None,
             None => Some("it does not answer".to_owned()),
             Some(status) if status.role == "unreplicated" => None,
             Some(status) if status.incarnation != id.incarnation().0 => {
                 Some(format!("incarnation {} runs, but {} is the member", status.incarnation, id.incarnation().0))
             }
+            Some(_) if mutated!(AnswerTakenForReady) => None,
             Some(status) => status.unready().or_else(|| self.doubt_of_leader(id, status).map(str::to_owned)),
         };
         reason.map(|reason| format!("{}: {reason}", id.node()))
@@ -241,6 +267,16 @@ mod tests {
             doubt(&mut overview);
             assert!(may_stop(&overview).is_empty() && !overview.unready(Some(NodeId(2))).is_empty(), "{number}");
         }
+    }
+
+    #[test]
+    fn a_leader_is_confirmed_only_by_a_majority_in_its_term() {
+        let mut overview = group(&[Voter, Voter, Voter, PERMANENT]);
+        overview.statuses[2].term = 1;
+        assert!(overview.confirmed_leader().is_ok());
+        overview.statuses.remove(1);
+        assert!(overview.leader().is_ok());
+        assert_eq!(overview.confirmed_leader(), Err("no majority confirms that n1 leads".to_owned()));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::client::{Endpoint, EndpointOutput, Obstacle, Recipient};
+use hovercraft_core::operator::Transport;
 use r2p2::client::{Completion, Event, Kind, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_seal::Guard;
@@ -102,11 +103,6 @@ impl Connection {
     /// Queues an admin request to the process at `node`.
     pub(super) fn submit_admin(&mut self, node: Address, body: Bytes) -> Result<Ticket, SubmitError> {
         self.core.submit_admin(self.clock.now(), node, body)
-    }
-
-    /// Sets the minimum time before later admin requests are retransmitted.
-    pub(super) fn set_admin_wait(&mut self, wait: Duration) {
-        self.core.set_admin_wait(wait);
     }
 
     /// Gives up an operation, and returns whether it was in flight. It still has a completion.
@@ -311,5 +307,19 @@ impl Connection {
                 }
             }
         }
+    }
+}
+
+impl Transport for Connection {
+    fn now(&self) -> Instant {
+        self.clock.now()
+    }
+
+    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
+        call(&mut self.core, self.clock.now())
+    }
+
+    async fn completions(&mut self, patience: Duration) -> io::Result<Vec<Completion>> {
+        self.wait(patience)
     }
 }

@@ -44,7 +44,8 @@ use r2p2_udp::SetupError;
 pub use blocking::Client;
 pub use connection::Connection;
 pub use hovercraft_core::client::Obstacle;
-pub use operator::{Accepted, BackupError, Copied, Operator, OperatorError};
+pub use hovercraft_core::operator::{Accepted, BackupError, Copied, OperatorError, TransferError};
+pub use operator::Operator;
 pub use pipelined::PipelinedClient;
 pub use r2p2::client::{
     ActsFor, ClientCounters, Completion, Event, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Ticket,
@@ -224,7 +225,7 @@ impl ClientOptions {
             },
             outstanding_max: self.outstanding_max,
             held_max: self.outstanding_max,
-            admin_max: operator::CHUNKS_IN_FLIGHT_MAX,
+            admin_max: hovercraft_core::operator::CHUNKS_IN_FLIGHT_MAX,
             request_max: self.request_max,
             reply_max: self.reply_max,
             digest_key: self.digest_key,

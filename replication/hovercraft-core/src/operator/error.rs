@@ -1,0 +1,141 @@
+//! The failures of an operator's commands.
+
+use std::io;
+use std::time::Duration;
+
+use r2p2::Address;
+use r2p2::client::SubmitError;
+
+use crate::admin::{Refusal, RefusalReason};
+use crate::storage::StorageError;
+
+/// Reason why a command or query failed. Every message says what to do.
+#[derive(Debug, thiserror::Error)]
+pub enum OperatorError {
+    /// No node answered.
+    #[error(
+        "no node answers at {}; check that the nodes are running, that these are their `requests` addresses, and that \
+         this program has the key of the cluster",
+        asked.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    )]
+    NoAnswer {
+        /// The addresses asked.
+        asked: Vec<Address>,
+    },
+    /// The answer cannot be decoded.
+    #[error(
+        "the answer from {address} is not from a node of this version; check that it is the `requests` address of a \
+         node, and that the node runs the same version of this program"
+    )]
+    Unreadable {
+        /// The address asked.
+        address: Address,
+    },
+    /// The group has no leader, so nothing can be changed.
+    #[error(
+        "the group (membership epoch {epoch}) has no leader; a majority of its voters must be running, see \
+         `hovercraft cluster status`"
+    )]
+    NoLeader {
+        /// Epoch of the newest known membership.
+        epoch: u64,
+    },
+    /// The key of this program has expired, is revoked, or lacks the right to operate.
+    #[error("{0}")]
+    Forbidden(String),
+    /// A node refused the command.
+    #[error("the group refused `{command}`: {}", refusal.text)]
+    Refused {
+        /// Name of the command.
+        command: &'static str,
+        /// Why the node refused the command.
+        refusal: Refusal,
+    },
+    /// The leader has started to add the node and has not committed that.
+    #[error(
+        "the leader has started to add the node, but could not commit that; a majority of the voters must be running"
+    )]
+    NotCommitted,
+    /// The change takes longer than permitted.
+    #[error(
+        "the change has started but is not complete yet (membership epoch {epoch}); `hovercraft cluster members` \
+         shows its progress"
+    )]
+    NotYet {
+        /// Epoch of the newest known membership.
+        epoch: u64,
+    },
+    /// The time limit has passed after a leader may have begun the change.
+    #[error("the change was not confirmed in time, and may still take effect: {0}")]
+    Undecided(Box<Self>),
+    /// Some members are not ready yet.
+    #[error("not ready after {patience:?}: {}", reasons.join("; "))]
+    Unready {
+        /// Time for which the operator has waited.
+        patience: Duration,
+        /// For each member that is not ready, the reason.
+        reasons: Vec<String>,
+    },
+    /// The client did not accept the request.
+    #[error(transparent)]
+    Submit(#[from] SubmitError),
+    /// The socket has failed.
+    #[error("the client's socket has failed: {0}")]
+    Socket(#[source] io::Error),
+}
+
+/// Reason why a leader transfer failed.
+#[derive(Debug, thiserror::Error)]
+pub enum TransferError {
+    /// The leader does not answer or refuses.
+    #[error(transparent)]
+    Operator(#[from] OperatorError),
+    /// No node has named a leader within the time limit.
+    #[error("the nodes that answer have no leader")]
+    NoLeader,
+    /// The command names no successor, and there is none.
+    #[error("the leader is the only voter, so no other node can lead")]
+    OnlyVoter,
+}
+
+/// Reason why a backup failed. The partial copy is discarded.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// The node does not answer or refuses.
+    #[error(transparent)]
+    Operator(#[from] OperatorError),
+    /// The copy cannot be stored.
+    #[error("cannot store the backup: {0}")]
+    Storage(#[from] StorageError),
+    /// The requested node is no member.
+    #[error("there is no such node in this cluster; `hovercraft cluster members` lists the nodes")]
+    NoSuchNode,
+    /// No node is known to have all acknowledged writes.
+    #[error(
+        "{0}, so no node is known to have all acknowledged writes; start the missing nodes, or choose a node with \
+         --from"
+    )]
+    NoLeader(String),
+    /// The node has not taken a snapshot in time.
+    #[error("the node at {0} has not taken a snapshot in time; read its log, or wait longer with --timeout SECONDS")]
+    NotTaken(Address),
+    /// The time limit has passed during the copy.
+    #[error("only {0} % of the backup were copied in time; wait longer with --timeout SECONDS")]
+    Incomplete(u64),
+    /// The copy differs from the snapshot that the node announced.
+    #[error("the copy received from {0} differs from the snapshot that the node announced; try again")]
+    Damaged(Address),
+}
+
+impl BackupError {
+    /// Whether a change of the leader or a restart of the node may have caused the error.
+    pub(super) fn may_pass(&self) -> bool {
+        match self {
+            Self::Operator(OperatorError::Refused { refusal, .. }) => {
+                matches!(refusal.reason, RefusalReason::Busy | RefusalReason::Other)
+            }
+            Self::Operator(OperatorError::NoAnswer { .. }) | Self::NoLeader(_) | Self::NotTaken(_) => true,
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,962 @@
+//! The decisions of operator commands: membership changes, leader transfer, readiness, snapshots
+//! and backups (protocol.md §7.6, §7.10).
+//!
+//! # Contract
+//! An [`Operator`] runs one command at a time. Each command is an `async` method, so that the
+//! compiler derives its state machine. A command needs no executor and no waker, because it waits
+//! only in [`Transport::completions`].
+//!
+//! | direction | what | through |
+//! |---|---|---|
+//! | in | the time | [`Transport::now`] |
+//! | in and out | datagrams | the [`Endpoint`] of the transport, which its driver connects to a network |
+//! | out | progress, and the chunks of a backup | arguments of the command |
+//! | out | the result | the future of the command |
+//!
+//! The runtime blocks in `completions`, so its futures are ready at the first poll. The simulator
+//! polls again when an answer has arrived or the time has passed.
+//!
+//! Datagrams may be lost, copied and late, and any node may fail during a command. The results mean:
+//!
+//! - A successful [`add`](Operator::add) or [`remove`](Operator::remove) is committed.
+//! - After [`wait_ready`](Operator::wait_ready), the awaited processes have had their data and their
+//!   votes at some time during the call.
+//! - [`can_stop`](Operator::can_stop) agrees only if the other ready voters were a majority.
+//! - A [`backup`](Operator::backup) of the leader has every write that was acknowledged before the
+//!   call.
+//!
+//! Every command ends soon after its time limit. A command that is dropped earlier leaves requests
+//! in the endpoint, which repeats them until it gives up.
+
+mod error;
+mod pace;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+use r2p2::client::{Completion, Outcome, SubmitError, Ticket};
+use r2p2::{Address, Instant};
+
+pub use error::{BackupError, OperatorError, TransferError};
+
+use crate::admin::{
+    AdminCommand, AdminReply, ChunkReport, MembersReport, Overview, RefusalReason, ServiceReport, SnapshotsReport,
+    StopVerdict,
+};
+use crate::client::{Endpoint, Obstacle};
+use crate::id::{Incarnation, LogIndex, MemberId, NodeId, Term};
+use crate::membership::{Addresses, MemberRole};
+use crate::node::StatusReport;
+use crate::service::Descriptor;
+use crate::snapshot::{Archive, ChunkWindow, Sealed, SnapshotInfo};
+use pace::Pace;
+
+/// Time after which the operator asks further nodes if one has not answered.
+const PATIENCE: Duration = Duration::from_millis(250);
+/// Time after which the operator repeats a command whose effect is not visible yet. It is longer
+/// than an election.
+const REPEAT_AFTER: Duration = Duration::from_secs(1);
+/// Time for which the other nodes may still answer when a majority has agreed on the members.
+const GRACE: Duration = Duration::from_millis(20);
+/// Time for which a refusal must last before it counts, if it depends on what the leader has heard
+/// or executed. A new leader needs a moment to hear all followers.
+const REFUSAL_LASTS: Duration = Duration::from_millis(500);
+
+/// The driver of an operator: a client endpoint that is connected to a network, and a clock.
+pub trait Transport {
+    /// Returns the time by which the operator measures its pauses and time limits.
+    fn now(&self) -> Instant;
+
+    /// Calls the endpoint with the time of its clock. The driver carries out the outputs of the
+    /// endpoint in the next call of [`completions`](Self::completions).
+    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R;
+
+    /// Sends and receives until a request has ended, for at most `patience`. Returns all requests
+    /// that have ended since the last call.
+    fn completions(&mut self, patience: Duration) -> impl Future<Output = io::Result<Vec<Completion>>>;
+}
+
+/// Sends administrative commands to a group and reads the status of its nodes.
+///
+/// It learns the members from any running node among the [seeds](Endpoint::seeds), and the leader
+/// from any node that answers.
+#[derive(Debug)]
+pub struct Operator<T> {
+    transport: T,
+    /// Addresses of the members in the last report. A command may remove all seeds.
+    learnt: Vec<Address>,
+    pace: Pace,
+}
+
+/// The test by which an operator recognises that a command has taken effect.
+enum Goal<'a> {
+    /// A test of the newest reported membership and its leader.
+    Members(&'a mut dyn FnMut(&MembersReport) -> bool),
+    /// A test of the status of a leader that has committed all changes of its settings.
+    Leader(&'a mut dyn FnMut(&StatusReport) -> bool),
+}
+
+/// State of the repeated attempts to get one command accepted.
+#[derive(Default)]
+struct Attempts {
+    /// Why the last attempt has failed.
+    failure: Option<OperatorError>,
+    /// The node that has refused the command in all recent attempts, and the time of the first of
+    /// these refusals.
+    refused_since: Option<(Address, Instant)>,
+    /// Whether a leader has accepted the command, or may have done so without an answer.
+    may_have_begun: bool,
+}
+
+/// Result of an accepted command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Accepted {
+    /// Address of the node that accepted the command.
+    pub by: Address,
+    /// Epoch of the membership that has the requested change, or in which the change began.
+    pub epoch: u64,
+    /// Identity of the added node, if the command added one.
+    pub member: Option<MemberId>,
+}
+
+impl<T: Transport> Operator<T> {
+    /// Creates an operator that sends nothing yet.
+    pub fn new(transport: T) -> Self {
+        Self { transport, learnt: Vec::new(), pace: Pace::default() }
+    }
+
+    /// Returns the status of the node whose `requests` address is `address`.
+    ///
+    /// # Errors
+    /// Why the node sent no status, and what to do about it.
+    pub async fn status(&mut self, address: Address, patience: Duration) -> Result<StatusReport, OperatorError> {
+        let answer = self.ask_one(address, &AdminCommand::Status, patience).await?;
+        StatusReport::decode(answer).map_err(|_| OperatorError::Unreadable { address })
+    }
+
+    /// Returns the newest membership that any node reports within `patience`.
+    ///
+    /// It returns early once a reporting node knows the leader, and either a majority of the voters
+    /// agrees or all members have had time to answer.
+    ///
+    /// # Errors
+    /// [`OperatorError::NoAnswer`] if no node has answered.
+    pub async fn members(&mut self, patience: Duration) -> Result<MembersReport, OperatorError> {
+        let end = self.now() + patience;
+        let mut newest: Option<MembersReport> = None;
+        loop {
+            let left = end.since(self.now());
+            // The seeds change when their names get other addresses.
+            let mut known = self.transport.with_endpoint(|endpoint, _| endpoint.seeds().to_vec());
+            let further: Vec<Address> = self.learnt.iter().copied().filter(|at| !known.contains(at)).collect();
+            known.extend(further);
+            let answers = self.ask_until(&known, &AdminCommand::Members, left.min(PATIENCE), is_agreed).await?;
+            newest = reports(&answers).map(|(_, report)| report).chain(newest).max_by_key(order);
+            if let Some(report) = &newest {
+                self.learnt = report.membership.members.values().map(|member| member.addresses.requests).collect();
+                let has_asked_all = self.learnt.iter().all(|at| known.contains(at));
+                if report.leader.is_some() && (has_asked_all || is_agreed(&answers)) {
+                    return Ok(report.clone());
+                }
+            }
+            if self.now() >= end {
+                return newest.ok_or(OperatorError::NoAnswer { asked: known });
+            }
+            self.pause().await?;
+        }
+    }
+
+    /// Returns the membership that the node at `address` reports.
+    ///
+    /// # Errors
+    /// Why the node sent no report, and what to do about it.
+    pub async fn members_of(&mut self, address: Address, patience: Duration) -> Result<MembersReport, OperatorError> {
+        let answer = self.ask_one(address, &AdminCommand::Members, patience).await?;
+        MembersReport::decode(&answer).ok_or(OperatorError::Unreadable { address })
+    }
+
+    /// Returns the membership that the leader reports. Only the leader knows the latest decision.
+    ///
+    /// # Errors
+    /// [`OperatorError::NoLeader`] if the group has no leader, [`OperatorError::NoAnswer`] if no
+    /// node has answered.
+    pub async fn members_by_leader(&mut self, patience: Duration) -> Result<MembersReport, OperatorError> {
+        let end = self.now() + patience;
+        loop {
+            let report = self.members(end.since(self.now())).await?;
+            if let Some((id, leader)) = report.leader() {
+                let answers = self.ask(&[leader.addresses.requests], &AdminCommand::Members, PATIENCE).await?;
+                let theirs = answers.into_iter().find_map(|(_, answer)| MembersReport::decode(&answer?));
+                if let Some(theirs) = theirs.filter(|theirs| theirs.leader == Some(id.node())) {
+                    return Ok(theirs);
+                }
+            }
+            if self.now() >= end {
+                return Err(OperatorError::NoLeader { epoch: report.membership.epoch });
+            }
+            self.pause().await?;
+        }
+    }
+
+    /// Returns the service that the leader has in force: its name, version and schemas.
+    ///
+    /// # Errors
+    /// [`OperatorError::NoLeader`] if no leader has named it within `patience`,
+    /// [`OperatorError::NoAnswer`] if no node has answered.
+    pub async fn service(&mut self, patience: Duration) -> Result<Arc<Descriptor>, OperatorError> {
+        let end = self.now() + patience;
+        loop {
+            let report = self.members_by_leader(end.since(self.now()).max(PATIENCE)).await?;
+            let leader = Vec::from_iter(report.leader().map(|(_, leader)| leader.addresses.requests));
+            if let Some(service) = self.service_of(&leader, PATIENCE).await? {
+                return Ok(service);
+            }
+            if self.now() >= end {
+                return Err(OperatorError::NoLeader { epoch: report.membership.epoch });
+            }
+            self.pause().await?;
+        }
+    }
+
+    /// Asks these nodes once for the service in force, and returns the newest version that one of
+    /// them names within `patience`.
+    ///
+    /// # Errors
+    /// [`OperatorError::Forbidden`] if the nodes refuse the key.
+    pub async fn service_of(
+        &mut self,
+        nodes: &[Address],
+        patience: Duration,
+    ) -> Result<Option<Arc<Descriptor>>, OperatorError> {
+        let is_answered = |answers: &Answers| answers.iter().any(|(_, answer)| answer.is_some());
+        let answers = self.ask_until(nodes, &AdminCommand::Service, patience, is_answered).await?;
+        let services = answers.into_iter().filter_map(|(_, answer)| ServiceReport::decode(&answer?)?.in_force);
+        Ok(services.max_by_key(|service| service.version()))
+    }
+
+    /// Sends a command to the current leader. Repeats it until the leader accepts it, refuses it
+    /// permanently, or `patience` has passed.
+    ///
+    /// Repeating is harmless even if the command took effect and only its answer was lost, because
+    /// a command describes the desired state and not a change.
+    ///
+    /// # Errors
+    /// Why the command was refused, and what to do about it.
+    pub async fn command(&mut self, command: &AdminCommand, patience: Duration) -> Result<Accepted, OperatorError> {
+        let end = self.now() + patience;
+        let mut attempts = Attempts::default();
+        loop {
+            if let Some(report) = self.members_for(&mut attempts, end).await?
+                && let Some(accepted) = self.attempt(command, &report, &mut attempts, end).await?
+            {
+                return Ok(accepted);
+            }
+            if let Some(failure) = attempts.failure.take_if(|_| self.now() >= end) {
+                return Err(failure);
+            }
+            self.pause().await?;
+        }
+    }
+
+    /// Returns the membership for the next attempt of a command. Returns `None` if no node answers,
+    /// and records that failure in `attempts`.
+    async fn members_for(
+        &mut self,
+        attempts: &mut Attempts,
+        end: Instant,
+    ) -> Result<Option<MembersReport>, OperatorError> {
+        let left = end.since(self.now());
+        match self.members(left).await {
+            Ok(report) => Ok(Some(report)),
+            Err(error @ OperatorError::NoAnswer { .. }) => {
+                // Silence during the last moments of the time limit says nothing about the nodes.
+                if left >= PATIENCE || attempts.failure.is_none() {
+                    attempts.failure = Some(error);
+                }
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sends a command once to the leader of `report`. Returns `None` if another attempt may
+    /// succeed, and records the failure in `attempts`.
+    async fn attempt(
+        &mut self,
+        command: &AdminCommand,
+        report: &MembersReport,
+        attempts: &mut Attempts,
+        end: Instant,
+    ) -> Result<Option<Accepted>, OperatorError> {
+        let Some(to) = report.leader().map(|(_, leader)| leader.addresses.requests) else {
+            attempts.failure = Some(OperatorError::NoLeader { epoch: report.membership.epoch });
+            return Ok(None);
+        };
+        let refused_since = attempts.refused_since.take().filter(|(by, _)| *by == to);
+        let failure = match self.command_to(to, command, end.since(self.now()).min(PATIENCE)).await {
+            Ok(accepted) => {
+                attempts.may_have_begun = true;
+                if accepted.member.is_some() || !matches!(command, AdminCommand::Add { .. }) {
+                    return Ok(Some(accepted));
+                }
+                // The leader has started the change and commits it soon.
+                OperatorError::NotCommitted
+            }
+            Err(error @ OperatorError::NoAnswer { .. }) => {
+                attempts.may_have_begun = true;
+                attempts.failure.take().unwrap_or(error)
+            }
+            Err(OperatorError::Refused { command, refusal }) => {
+                let (now, reason) = (self.now(), refusal.reason);
+                let error = OperatorError::Refused { command, refusal };
+                match reason {
+                    RefusalReason::NotLeader | RefusalReason::Busy if !mutated!(BusyLeaderEndsCommand) => error,
+                    RefusalReason::NoQuorum | RefusalReason::Conflict => {
+                        let (_, since) = *attempts.refused_since.insert(refused_since.unwrap_or((to, now)));
+                        if now.since(since) >= REFUSAL_LASTS {
+                            return Err(error);
+                        }
+                        error
+                    }
+                    _ => return Err(error),
+                }
+            }
+            Err(error) => return Err(error),
+        };
+        attempts.failure = Some(failure);
+        Ok(None)
+    }
+
+    /// Sends a command to the node at `address` and waits for its answer for at most `patience`.
+    ///
+    /// # Errors
+    /// Why the command was refused, and what to do about it.
+    pub async fn command_to(
+        &mut self,
+        address: Address,
+        command: &AdminCommand,
+        patience: Duration,
+    ) -> Result<Accepted, OperatorError> {
+        let answer = self.ask_one(address, command, patience).await?;
+        match AdminReply::decode(&answer) {
+            None => Err(OperatorError::Unreadable { address }),
+            Some(AdminReply::Accepted { epoch, member }) => Ok(Accepted { by: address, epoch, member }),
+            Some(AdminReply::Refused(refusal)) => Err(OperatorError::Refused { command: command.name(), refusal }),
+        }
+    }
+
+    /// Sends a command to the leader and waits until `done` returns true for the reported
+    /// membership.
+    ///
+    /// A change is lost if its leader fails before it is committed, so the command is repeated
+    /// until then.
+    ///
+    /// # Errors
+    /// The errors of [`Operator::command`], and [`OperatorError::NotYet`] if the change is not
+    /// complete after `patience`. [`OperatorError::Undecided`] if it may have begun.
+    pub async fn carry_out(
+        &mut self,
+        command: &AdminCommand,
+        patience: Duration,
+        mut done: impl FnMut(&MembersReport) -> bool,
+    ) -> Result<MembersReport, OperatorError> {
+        self.insist(command, patience, Goal::Members(&mut done)).await
+    }
+
+    /// Sends a command to the leader and waits until `done` returns true for the status of the
+    /// leader, which has committed all changes of its settings.
+    ///
+    /// # Errors
+    /// The errors of [`Operator::carry_out`].
+    pub async fn settle(
+        &mut self,
+        command: &AdminCommand,
+        patience: Duration,
+        mut done: impl FnMut(&StatusReport) -> bool,
+    ) -> Result<(), OperatorError> {
+        self.insist(command, patience, Goal::Leader(&mut done)).await.map(|_| ())
+    }
+
+    /// Adds a node before it is started, unless it is a member already. Returns a committed
+    /// membership that has it.
+    ///
+    /// # Errors
+    /// The errors of [`Operator::carry_out`].
+    pub async fn add(
+        &mut self,
+        node: NodeId,
+        addresses: Addresses,
+        learner: bool,
+        patience: Duration,
+    ) -> Result<MembersReport, OperatorError> {
+        let command = AdminCommand::Add { node, addresses, after: Incarnation(0), learner };
+        let is_added = |report: &MembersReport| {
+            report.membership.of_node(node).is_some_and(|(_, member)| member.role != MemberRole::Leaving)
+        };
+        self.carry_out(&command, patience, is_added).await
+    }
+
+    /// Removes a node, whether it runs or not. Returns a committed membership that neither has it
+    /// nor awaits it.
+    ///
+    /// # Errors
+    /// The errors of [`Operator::carry_out`].
+    pub async fn remove(&mut self, node: NodeId, patience: Duration) -> Result<MembersReport, OperatorError> {
+        let is_removed = |report: &MembersReport| {
+            report.membership.of_node(node).is_none() && !report.membership.awaited.contains(&node)
+        };
+        self.carry_out(&AdminCommand::Remove { node }, patience, is_removed).await
+    }
+
+    /// Transfers the leadership to the node `to`; with `None`, to any other node. Returns the leader
+    /// before the transfer, and a report that names the new one.
+    ///
+    /// # Errors
+    /// Why the leader is still the same, or why that is unknown.
+    pub async fn transfer(
+        &mut self,
+        to: Option<NodeId>,
+        patience: Duration,
+    ) -> Result<(NodeId, MembersReport), TransferError> {
+        let report = self.members(patience).await?;
+        let before = report.leader.ok_or(TransferError::NoLeader)?;
+        if to.is_none() && report.membership.incoming().all(|voter| voter.node() == before) {
+            return Err(TransferError::OnlyVoter);
+        }
+        let is_done =
+            |report: &MembersReport| report.leader.is_some_and(|now| to.map_or(now != before, |to| now == to));
+        Ok((before, self.carry_out(&AdminCommand::Transfer { to }, patience, is_done).await?))
+    }
+
+    /// Keeps the version of the service in force, even when all members run a newer program.
+    ///
+    /// # Errors
+    /// The errors of [`Operator::carry_out`].
+    pub async fn hold_upgrade(&mut self, patience: Duration) -> Result<(), OperatorError> {
+        self.settle(&AdminCommand::Hold, patience, |leader| leader.is_upgrade_held).await
+    }
+
+    /// Ends a hold, and waits until the version has changed or waits for a member. If `without` names
+    /// nodes, the version changes although they are down.
+    ///
+    /// # Errors
+    /// The errors of [`Operator::carry_out`].
+    pub async fn release_upgrade(&mut self, without: &[NodeId], patience: Duration) -> Result<(), OperatorError> {
+        let is_done = |leader: &StatusReport| {
+            let has_changed = leader.version_in_force >= leader.program_version;
+            !leader.is_upgrade_held && (has_changed || without.is_empty() && leader.upgrade_waits.is_some())
+        };
+        self.settle(&AdminCommand::Release { without: without.to_vec() }, patience, is_done).await
+    }
+
+    /// Repeats a command, to whichever node leads, until its goal is reached.
+    async fn insist(
+        &mut self,
+        command: &AdminCommand,
+        patience: Duration,
+        mut goal: Goal<'_>,
+    ) -> Result<MembersReport, OperatorError> {
+        let end = self.now() + patience;
+        let mut attempts = Attempts::default();
+        // When the command was last accepted, and in which term.
+        let mut accepted: Option<(Instant, Term)> = None;
+        // An older membership proves nothing. A node that lags behind may report one from before a
+        // node joined, which looks like the result of its removal.
+        let mut epoch_min = 0;
+        loop {
+            if let Some(report) = self.members_for(&mut attempts, end).await? {
+                // Only the leader can tell whether the present state contradicts a command. But a
+                // transfer whose answer was lost must not be repeated: the new leader would obey.
+                let is_transfer = matches!(command, AdminCommand::Transfer { .. });
+                if (accepted.is_some() || is_transfer && attempts.failure.is_some())
+                    && report.membership.epoch >= epoch_min
+                    && self.is_reached(&mut goal, &report).await?
+                {
+                    return Ok(report);
+                }
+                let now = self.now();
+                let is_due = accepted.is_none_or(|(at, term)| {
+                    (term != report.term || now.since(at) >= REPEAT_AFTER) && !mutated!(AcceptedCommandNotRepeated)
+                });
+                if is_due
+                    && let Some(Accepted { epoch, .. }) = self.attempt(command, &report, &mut attempts, end).await?
+                {
+                    if mutated!(AcceptedTakenForDone) {
+                        return Ok(report);
+                    }
+                    if matches!(command, AdminCommand::Add { .. } | AdminCommand::Remove { .. }) {
+                        epoch_min = epoch;
+                    }
+                    accepted = Some((self.now(), report.term));
+                    attempts.failure = Some(OperatorError::NotYet { epoch: report.membership.epoch });
+                    continue;
+                }
+            }
+            if let Some(failure) = attempts.failure.take_if(|_| self.now() >= end) {
+                let is_open = attempts.may_have_begun && !matches!(failure, OperatorError::NotYet { .. });
+                return Err(if is_open { OperatorError::Undecided(Box::new(failure)) } else { failure });
+            }
+            self.pause().await?;
+        }
+    }
+
+    /// Whether the group whose members and leader are those of `report` has reached the goal.
+    async fn is_reached(&mut self, goal: &mut Goal<'_>, report: &MembersReport) -> Result<bool, OperatorError> {
+        match (goal, report.leader()) {
+            (Goal::Members(done), _) => Ok(done(report)),
+            (Goal::Leader(_), None) => Ok(false),
+            (Goal::Leader(done), Some((_, leader))) => match self.status(leader.addresses.requests, PATIENCE).await {
+                Ok(status) => Ok(status.role == "leader" && !status.is_changing && done(&status)),
+                Err(OperatorError::NoAnswer { .. }) => Ok(false),
+                Err(error) => Err(error),
+            },
+        }
+    }
+
+    fn submit(&mut self, to: Address, command: &AdminCommand) -> Result<Ticket, SubmitError> {
+        self.transport.with_endpoint(|endpoint, now| endpoint.submit_admin(now, to, command.encode()))
+    }
+
+    fn cancel(&mut self, ticket: Ticket) {
+        self.transport.with_endpoint(|endpoint, now| endpoint.cancel(now, ticket));
+    }
+
+    /// Waits for at most `patience` until a request has ended, and returns all that have.
+    async fn wait(&mut self, patience: Duration) -> Result<Vec<Completion>, OperatorError> {
+        self.transport.completions(patience).await.map_err(OperatorError::Socket)
+    }
+
+    fn now(&self) -> Instant {
+        self.transport.now()
+    }
+
+    /// Sends a command to one node and returns its answer.
+    async fn ask_one(
+        &mut self,
+        address: Address,
+        command: &AdminCommand,
+        patience: Duration,
+    ) -> Result<Bytes, OperatorError> {
+        let answer = self.ask(&[address], command, patience).await?.pop().and_then(|(_, answer)| answer);
+        answer.ok_or(OperatorError::NoAnswer { asked: vec![address] })
+    }
+
+    /// Sends a command to several nodes at once. Each has `patience` to answer; the result of a
+    /// node that does not answer is `None`.
+    async fn ask(
+        &mut self,
+        nodes: &[Address],
+        command: &AdminCommand,
+        patience: Duration,
+    ) -> Result<Vec<(Address, Option<Bytes>)>, OperatorError> {
+        self.ask_until(nodes, command, patience, |_| false).await
+    }
+
+    /// Sends a command to several nodes at once, each of which has `patience` to answer. As soon as
+    /// `suffice` accepts the answers so far, the other nodes have only [`GRACE`] left.
+    async fn ask_until(
+        &mut self,
+        nodes: &[Address],
+        command: &AdminCommand,
+        patience: Duration,
+        suffice: fn(&Answers) -> bool,
+    ) -> Result<Vec<(Address, Option<Bytes>)>, OperatorError> {
+        let mut end = self.now() + patience;
+        let mut answers: Vec<(Address, Option<Bytes>)> = nodes.iter().map(|node| (*node, None)).collect();
+        // The client limits the number of requests in flight.
+        let mut waiting = Vec::new();
+        let mut next = 0;
+        while next < nodes.len() || !waiting.is_empty() {
+            while next < nodes.len() {
+                match self.submit(nodes[next], command) {
+                    Ok(ticket) => waiting.push((ticket, next)),
+                    Err(SubmitError::Full { .. }) if !waiting.is_empty() => break,
+                    Err(error) => return Err(error.into()),
+                }
+                next += 1;
+            }
+            let left = end.since(self.now());
+            if left.is_zero() {
+                for (ticket, _) in waiting.drain(..) {
+                    self.cancel(ticket);
+                }
+                self.wait(Duration::ZERO).await?;
+                break;
+            }
+            for completion in self.wait(left).await? {
+                let Some(at) = waiting.iter().position(|(ticket, _)| *ticket == completion.ticket) else { continue };
+                let (_, node) = waiting.swap_remove(at);
+                if let Outcome::Ok(answer) = completion.outcome {
+                    answers[node].1 = Some(answer);
+                }
+            }
+            if suffice(&answers) {
+                end = end.min(self.now() + GRACE);
+            }
+        }
+        let longest = answers.iter().filter_map(|(_, answer)| answer.as_ref().map(Bytes::len)).max();
+        self.pace.note(self.now(), longest.unwrap_or(0));
+        // A node sends this refusal in place of any answer. It counts only if no node accepts the key,
+        // because a node that lags behind may not know that a revocation was undone.
+        let mut forbidden = None;
+        for (_, answer) in &mut answers {
+            if let Some(refusal) = answer.as_deref().and_then(AdminReply::forbidden) {
+                (forbidden, *answer) = (Some(refusal), None);
+            }
+        }
+        match (forbidden, self.transport.with_endpoint(|endpoint, now| endpoint.obstacle(now))) {
+            _ if answers.iter().any(|(_, answer)| answer.is_some()) => Ok(answers),
+            (Some(refusal), _) => Err(OperatorError::Forbidden(refusal.text)),
+            (None, Obstacle::Key(refusal)) => Err(OperatorError::Forbidden(refusal.to_string())),
+            (None, _) => Ok(answers),
+        }
+    }
+
+    /// Waits for a moment before a question is repeated. Long answers make the pause longer.
+    ///
+    /// # Errors
+    /// If the socket can no longer be used.
+    pub async fn pause(&mut self) -> Result<(), OperatorError> {
+        let end: Instant = self.now() + self.pace.pause(self.now());
+        while self.now() < end {
+            self.wait(end.since(self.now())).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The asked addresses, with the answers that have arrived.
+type Answers = [(Address, Option<Bytes>)];
+
+fn reports(answers: &Answers) -> impl Iterator<Item = (Address, MembersReport)> {
+    answers.iter().filter_map(|(at, answer)| Some((*at, MembersReport::decode(answer.as_ref()?)?)))
+}
+
+/// Returns a value by which reports sort from the oldest to the newest.
+fn order(report: &MembersReport) -> (u64, Term, bool) {
+    (report.membership.epoch, report.term, report.leader.is_some())
+}
+
+/// Whether a quorum of voters has reported the newest membership and its leader.
+fn is_agreed(answers: &Answers) -> bool {
+    let all: Vec<_> = reports(answers).collect();
+    let Some(newest) = all.iter().map(|(_, report)| report).max_by_key(|report| order(report)) else { return false };
+    let agrees = |id| {
+        let address = newest.membership.get(id).map(|member| member.addresses.requests);
+        all.iter().any(|(at, report)| Some(*at) == address && order(report) == order(newest))
+    };
+    newest.leader.is_some() && newest.membership.is_quorum(agrees)
+}
+
+/// Time for which the stop of a node must look unsafe before the operator objects. An election or a
+/// step of a membership change takes less.
+const OBJECTION_LASTS: Duration = Duration::from_secs(1);
+
+/// Questions about a whole group, for example between two steps of an upgrade: whether its members
+/// are ready, and whether one of them can stop. [`Overview`] decides both.
+impl<T: Transport> Operator<T> {
+    /// Asks for the members, and then each of them for its status. Does not wait for a leader.
+    ///
+    /// # Errors
+    /// [`OperatorError::NoAnswer`] if no node answers within `patience`.
+    pub async fn overview(&mut self, patience: Duration) -> Result<Overview, OperatorError> {
+        let end = self.now() + patience;
+        let members = loop {
+            match self.members(PATIENCE.min(patience)).await {
+                Err(OperatorError::NoAnswer { .. }) if self.now() < end => {}
+                members => break members?,
+            }
+        };
+        let addresses: Vec<_> = members.membership.members.values().map(|member| member.addresses.requests).collect();
+        let answers = self.ask(&addresses, &AdminCommand::Status, PATIENCE.min(patience)).await?;
+        let statuses = answers.into_iter().filter_map(|(_, answer)| StatusReport::decode(answer?).ok());
+        Ok(Overview::new(members, statuses.collect()))
+    }
+
+    /// Waits until `node` is ready; with `None`, until all members are, and no node is being
+    /// replaced. The process of a ready member has its vote and has executed what is committed, and
+    /// the leader hears it.
+    ///
+    /// # Errors
+    /// [`OperatorError::Unready`] with the reasons if this takes longer than `patience`.
+    pub async fn wait_ready(
+        &mut self,
+        node: Option<NodeId>,
+        patience: Duration,
+    ) -> Result<MembersReport, OperatorError> {
+        let end = self.now() + patience;
+        loop {
+            let reasons = match self.overview(PATIENCE.min(patience)).await {
+                Ok(overview) => match overview.unready(node) {
+                    reasons if reasons.is_empty() => return Ok(overview.members().clone()),
+                    reasons => reasons,
+                },
+                Err(error @ OperatorError::NoAnswer { .. }) => vec![error.to_string()],
+                Err(error) => return Err(error),
+            };
+            if self.now() >= end {
+                return Err(OperatorError::Unready { patience, reasons });
+            }
+            self.pause().await?;
+        }
+    }
+
+    /// Returns whether the other voters keep a majority if `node` stops now. It objects only after
+    /// a second, so that a change of the leader does not decide the answer.
+    ///
+    /// # Errors
+    /// [`OperatorError::NoAnswer`] if no node answers within `patience`.
+    pub async fn can_stop(&mut self, node: NodeId, patience: Duration) -> Result<StopVerdict, OperatorError> {
+        let end = self.now() + patience;
+        let mut overview = self.overview(patience).await?;
+        let final_at = end.min(self.now() + OBJECTION_LASTS);
+        loop {
+            let verdict = overview.without(node);
+            if verdict.objections.is_empty() || self.now() >= final_at {
+                return Ok(verdict);
+            }
+            self.pause().await?;
+            overview = self.overview(end.since(self.now()).max(PATIENCE)).await?;
+        }
+    }
+}
+
+/// Number of chunks up to which the window of a backup grows. It is lower than the number that a
+/// node reads at once, so that other nodes can read too. The endpoint of an operator must permit as
+/// many admin requests.
+pub const CHUNKS_IN_FLIGHT_MAX: usize = 512;
+/// Silence of the node after which a backup chooses its node again.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+
+/// Time after which a backup gives up if it finds no node to copy from. The caller's time limit
+/// cannot serve for this, because it has to be long enough to copy a large state.
+const SEARCH_MAX: Duration = Duration::from_secs(10);
+
+/// A snapshot that was copied, and its origin.
+#[derive(Clone, Debug)]
+pub struct Copied {
+    /// Index and id of the copied snapshot.
+    pub info: SnapshotInfo,
+    /// The node that has taken the snapshot.
+    pub from: NodeId,
+    /// The status that the source node reported when it was chosen.
+    pub status: StatusReport,
+}
+
+/// Snapshots on demand, and backups: copies of a snapshot from a running node.
+impl<T: Transport> Operator<T> {
+    /// Makes `node` begin a snapshot; with `None`, all members. Returns one result for each asked
+    /// node, except for a node that is removed meanwhile.
+    ///
+    /// # Errors
+    /// [`OperatorError::NoAnswer`] if no node answers within `patience`.
+    pub async fn begin_snapshots(
+        &mut self,
+        node: Option<NodeId>,
+        patience: Duration,
+    ) -> Result<BTreeMap<NodeId, Result<(), OperatorError>>, OperatorError> {
+        let end = self.now() + patience;
+        let is_open = |result: &Result<(), OperatorError>| match result {
+            Err(OperatorError::NoAnswer { .. }) => true,
+            Err(OperatorError::Refused { refusal, .. }) => refusal.reason == RefusalReason::Busy,
+            _ => false,
+        };
+        let mut results = BTreeMap::new();
+        loop {
+            let overview = self.overview(end.since(self.now()).max(PATIENCE)).await?;
+            let membership = &overview.members().membership;
+            results.retain(|node, result| !is_open(result) || membership.awaited.contains(node));
+            for (id, member) in membership.members.iter().filter(|(id, _)| node.is_none_or(|node| id.node() == node)) {
+                if results.get(&id.node()).is_none_or(is_open) {
+                    let result = self.command_to(member.addresses.requests, &AdminCommand::Snapshot, PATIENCE).await;
+                    results.insert(id.node(), result.map(|_| ()));
+                }
+            }
+            if !results.values().any(is_open) || self.now() >= end {
+                return Ok(results);
+            }
+            self.pause().await?;
+        }
+    }
+
+    /// Makes a node take a snapshot, and copies the snapshot into `archive`.
+    ///
+    /// The node `from` contributes everything that it has executed so far. With `None` the leader
+    /// contributes every write that was acknowledged before this call, and the next leader takes
+    /// over if it fails.
+    ///
+    /// Every chunk is checked when it arrives, and the whole snapshot at the end. `progress` is
+    /// called with the number of copied chunks and the total. The node continues to work.
+    ///
+    /// # Errors
+    /// Why the backup failed, or was not complete after `patience`. It also fails if it has no node
+    /// to copy from for 10 seconds.
+    pub async fn backup(
+        &mut self,
+        from: Option<NodeId>,
+        archive: &mut dyn Archive,
+        patience: Duration,
+        mut progress: impl FnMut(u64, u64),
+    ) -> Result<Copied, BackupError> {
+        let end = self.now() + patience;
+        let mut search_end = end.min(self.now() + SEARCH_MAX);
+        loop {
+            let overview = self.overview(search_end.since(self.now()).max(PATIENCE)).await;
+            let chosen = overview.map_err(BackupError::from).and_then(|overview| source(&overview, from));
+            let copied = match chosen {
+                Ok(source) => {
+                    let copied = self.attempt_backup(source, from.is_none(), archive, end, &mut progress).await;
+                    search_end = end.min(self.now() + SEARCH_MAX);
+                    copied
+                }
+                Err(error) => Err(error),
+            };
+            match copied {
+                Ok(copied) => return Ok(copied),
+                Err(error) if error.may_pass() && self.now() < search_end => self.pause().await?,
+                Err(error) => {
+                    archive.abandon()?;
+                    return Err(error);
+                }
+            }
+        }
+    }
+
+    async fn attempt_backup(
+        &mut self,
+        (node, address, status): (NodeId, Address, StatusReport),
+        wants_all: bool,
+        archive: &mut dyn Archive,
+        end: Instant,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<Copied, BackupError> {
+        // A follower may answer a client before the leader has executed the entry, or even knows
+        // that it is committed. But the leader has every such entry in its log.
+        let wants_all = wants_all && !mutated!(BackupOfAppliedOnly);
+        let wanted = if wants_all && status.halted.is_none() { status.last } else { status.applied };
+        let kept = self.snapshots(address).await?;
+        let info = match archive.receiving().filter(|begun| kept.contains(begun)) {
+            Some(begun) => begun,
+            None => self.take_snapshot(address, &status, wanted, end).await?,
+        };
+        archive.begin(info)?;
+        let mut waiting = Vec::new();
+        let copied = self.copy(address, info, archive, end, &mut waiting, progress).await;
+        for (ticket, _) in waiting {
+            self.cancel(ticket);
+        }
+        self.transport.with_endpoint(|endpoint, _| endpoint.set_admin_wait(Duration::ZERO));
+        copied?;
+        match archive.seal()? {
+            Sealed::Whole(info) => Ok(Copied { info, from: node, status }),
+            Sealed::Missing(_) | Sealed::Another | Sealed::NothingBegun => Err(BackupError::Damaged(address)),
+        }
+    }
+
+    async fn snapshots(&mut self, address: Address) -> Result<Vec<SnapshotInfo>, OperatorError> {
+        let answer = self.ask_one(address, &AdminCommand::Snapshots, SILENCE_MAX).await?;
+        Ok(SnapshotsReport::decode(&answer).ok_or(OperatorError::Unreadable { address })?.snapshots)
+    }
+
+    /// Returns a snapshot that contains the entry `wanted`, from the node that has reported
+    /// `chosen`. Fails in a later term, in which that entry may no longer exist.
+    async fn take_snapshot(
+        &mut self,
+        address: Address,
+        chosen: &StatusReport,
+        wanted: LogIndex,
+        end: Instant,
+    ) -> Result<SnapshotInfo, BackupError> {
+        let mut asked_at: Option<Instant> = None;
+        loop {
+            let kept = self.snapshots(address).await?;
+            if let Some(newest) = kept.last().filter(|newest| newest.index >= wanted || mutated!(BackupOfAnySnapshot)) {
+                return Ok(*newest);
+            }
+            // A node that restarts forgets the command.
+            if asked_at.is_none_or(|at| self.now().since(at) >= SILENCE_MAX) {
+                let status = self.status(address, SILENCE_MAX).await?;
+                if status.applied >= wanted || status.halted.is_some() {
+                    self.command_to(address, &AdminCommand::Snapshot, SILENCE_MAX).await?;
+                    asked_at = Some(self.now());
+                } else if (status.term, &status.role) != (chosen.term, &chosen.role) {
+                    return Err(BackupError::NotTaken(address));
+                }
+            }
+            if self.now() >= end {
+                return Err(BackupError::NotTaken(address));
+            }
+            self.pause().await?;
+        }
+    }
+
+    /// Copies the chunks that the archive lacks. Leaves the unanswered requests in `waiting`, each
+    /// with the number of its chunk.
+    async fn copy(
+        &mut self,
+        address: Address,
+        info: SnapshotInfo,
+        archive: &mut dyn Archive,
+        end: Instant,
+        waiting: &mut Vec<(Ticket, u64)>,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<(), BackupError> {
+        let (mut next, mut heard_at) = (0, self.now());
+        let mut window = ChunkWindow::new(CHUNKS_IN_FLIGHT_MAX);
+        while let Some(first) = archive.missing(0) {
+            progress(first, info.chunks());
+            if self.now() >= end {
+                return Err(BackupError::Incomplete(first * 100 / info.chunks().max(1)));
+            }
+            // The client repeats the requests for lost chunks by itself.
+            window.take_overtaken(self.now());
+            self.transport.with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
+            for _ in 0..window.room().min(CHUNKS_IN_FLIGHT_MAX - waiting.len()) {
+                let Some(number) = archive.missing(next) else { break };
+                match self.submit(address, &AdminCommand::Chunk { id: info.id, number }) {
+                    Err(SubmitError::Full { .. }) if !waiting.is_empty() => break,
+                    ticket => waiting.push((ticket.map_err(OperatorError::from)?, number)),
+                }
+                window.ask(self.now(), number);
+                next = number + 1;
+            }
+            if waiting.is_empty() {
+                // The archive has refused a chunk.
+                return Err(BackupError::Damaged(address));
+            }
+            for completion in self.wait(PATIENCE).await? {
+                let Some(at) = waiting.iter().position(|(ticket, _)| *ticket == completion.ticket) else { continue };
+                window.arrived(self.now(), waiting.swap_remove(at).1);
+                let Outcome::Ok(answer) = completion.outcome else {
+                    return Err(OperatorError::NoAnswer { asked: vec![address] }.into());
+                };
+                if let Some(AdminReply::Refused(refusal)) = AdminReply::decode(&answer) {
+                    return Err(OperatorError::Refused { command: "backup", refusal }.into());
+                }
+                let report = ChunkReport::decode(answer).ok_or(OperatorError::Unreadable { address })?;
+                archive.receive(&report.chunk)?;
+                heard_at = self.now();
+            }
+            if self.now().since(heard_at) >= SILENCE_MAX {
+                return Err(OperatorError::NoAnswer { asked: vec![address] }.into());
+            }
+        }
+        progress(info.chunks(), info.chunks());
+        Ok(())
+    }
+}
+
+/// The node from which a backup is copied, with its address and its report.
+fn source(overview: &Overview, from: Option<NodeId>) -> Result<(NodeId, Address, StatusReport), BackupError> {
+    let node = match from {
+        Some(node) => node,
+        None => NodeId(overview.confirmed_leader().map_err(BackupError::NoLeader)?.node as u16),
+    };
+    let (_, member) = overview.members().membership.of_node(node).ok_or(BackupError::NoSuchNode)?;
+    let address = member.addresses.requests;
+    Ok((node, address, overview.status(node).cloned().ok_or(OperatorError::NoAnswer { asked: vec![address] })?))
+}

@@ -1,0 +1,54 @@
+//! The pauses of an operator that repeats a question.
+
+use std::time::Duration;
+
+use r2p2::Instant;
+
+/// Pause before the next attempt after a temporary refusal.
+const PAUSE: Duration = Duration::from_millis(10);
+/// Longest pause before a question is repeated.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Time that each byte of an answer adds to the pauses, which keeps polling near 400 kbit/s. A
+/// status has about 10 kB, and operators wait for a node just while it needs its link to catch up.
+const PAUSE_PER_BYTE: Duration = Duration::from_micros(20);
+/// Unused time for answers that an operator saves up, so that a short wait ends promptly.
+const SAVED_MAX: Duration = Duration::from_secs(2);
+
+/// Spaces repeated questions by the length of their answers.
+#[derive(Debug, Default)]
+pub(super) struct Pace {
+    /// The time by which the answers so far exceed the permitted rate, at the time `at`.
+    used: Duration,
+    at: Instant,
+}
+
+impl Pace {
+    /// Notes an answer of `len` bytes.
+    pub(super) fn note(&mut self, now: Instant, len: usize) {
+        let cost = PAUSE_PER_BYTE.saturating_mul(u32::try_from(len).unwrap_or(u32::MAX));
+        (self.used, self.at) = ((self.used.saturating_sub(now.since(self.at)) + cost).min(SAVED_MAX + PAUSE_MAX), now);
+    }
+
+    /// Returns the pause before the next question.
+    pub(super) fn pause(&self, now: Instant) -> Duration {
+        self.used.saturating_sub(now.since(self.at) + SAVED_MAX).max(PAUSE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn polling_is_prompt_at_first_and_then_draws_little() {
+        let (mut pace, mut now, mut pauses) = (Pace::default(), Instant::ZERO, Vec::new());
+        for _ in 0..20 {
+            pace.note(now, 10_000);
+            pauses.push(pace.pause(now).as_millis());
+            now += pace.pause(now);
+        }
+        assert_eq!((&pauses[..10], &pauses[12..]), (&[10; 10][..], &[200; 8][..]));
+        pace.note(now, usize::MAX);
+        assert_eq!([now, now + SAVED_MAX].map(|now| pace.pause(now)), [PAUSE_MAX, PAUSE]);
+    }
+}
