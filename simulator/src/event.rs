@@ -70,6 +70,8 @@ pub enum EventKind {
     Invoked { client: usize, ticket: Ticket },
     /// An operation ends.
     Ended { client: usize, ticket: Ticket, outcome: &'static str },
+    /// An operator starts the command of this name, perhaps for one node.
+    Command { client: usize, name: &'static str, node: Option<u16> },
     /// An invariant is violated.
     Violated,
     /// A node's disk becomes full, breaks, or works again.
@@ -124,6 +126,8 @@ impl fmt::Display for EventKind {
             Self::NetworkChanged => write!(f, "the network configuration changes"),
             Self::Invoked { client, ticket } => write!(f, "c{client} submits operation {}", ticket.0),
             Self::Ended { client, ticket, outcome } => write!(f, "c{client} operation {} ends: {outcome}", ticket.0),
+            Self::Command { client, name, node: None } => write!(f, "c{client} runs `cluster {name}`"),
+            Self::Command { client, name, node: Some(id) } => write!(f, "c{client} runs `cluster {name}` for n{id}"),
             Self::Violated => write!(f, "an invariant is violated"),
         }
     }

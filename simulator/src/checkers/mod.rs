@@ -410,6 +410,12 @@ impl Checkers {
         self.check_hash(id, index, applier)
     }
 
+    /// Checks an applier that has loaded the backup which `node` has taken at `index`.
+    pub(crate) fn loaded_backup(&mut self, node: NodeId, index: LogIndex, applier: &Applier) -> Result {
+        self_check::applier(node, applier)?;
+        self.check_hash(node, index, applier)
+    }
+
     fn check_hash(&mut self, id: NodeId, index: LogIndex, applier: &Applier) -> Result {
         // If the service has no state hash, compare at least the session tables.
         let hash = applier.state_hash().unwrap_or_else(|| applier.sessions().hash());

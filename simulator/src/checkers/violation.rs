@@ -437,6 +437,9 @@ pub enum Violation {
     /// The time that a service sees has decreased.
     #[error("log time and the time of day never decrease: one of them does at index {index}")]
     TimeDecreases { index: LogIndex },
+    /// A command of an operator has not kept its promise.
+    #[error("a recipe of operating.md loses no more than it states: {what}")]
+    RecipeFails { what: String },
     /// A cluster on the same multicast addresses was disturbed.
     #[error("clusters never mix (protocol.md §3.4): in the other cluster, {what}")]
     ClustersMix { what: String },

@@ -118,6 +118,8 @@ impl fmt::Display for Options {
         let others = [
             ("isolations", self.isolations),
             ("rollbacks", self.rolls_back()),
+            ("restarts", self.restarts_nodes()),
+            ("backups", self.backs_up()),
             ("settings", self.settings),
             ("upgrades", self.upgrades()),
             ("downgrades", self.upgrades() && self.downgrades),

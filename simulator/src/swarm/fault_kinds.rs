@@ -55,6 +55,10 @@ pub enum FaultKind {
     Replace,
     /// Leadership is transferred.
     Transfer,
+    /// The operator restarts all members, one after the other.
+    Restart,
+    /// The operator takes a backup.
+    Backup,
     /// A node gets another address. The name server follows after a while.
     Move,
     /// Multicast fails for a while, for one process or for all.
@@ -142,6 +146,8 @@ pub(super) const PROFILES: &[Profile] = &[
     kind(FaultKind::Leave, "leave", (3, 0), |o| any(o.leaves)),
     kind(FaultKind::Replace, "replace", (3, 0), |o| any(o.replaces)),
     kind(FaultKind::Transfer, "transfer", (4, 0), |o| any(o.transfers)),
+    kind(FaultKind::Restart, "restart", (2, 0), |o| any(o.restarts_nodes())),
+    kind(FaultKind::Backup, "backup", (2, 0), |o| any(o.backs_up())),
     // Only a log spreads new addresses, and only clients with a session ask for them.
     kind(FaultKind::Move, "move", (6, 3), |o| any(o.moves && o.mode != Mode::Unreplicated && o.plain_clients == 0)),
     kind(FaultKind::NoMulticast, "nomulticast", (8, 10), |o| any(o.multicast_failures && !o.unicast)),

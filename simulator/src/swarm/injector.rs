@@ -8,13 +8,14 @@ use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use super::backups::Backups;
 use super::fault_kinds::{FaultId, FaultKind};
 use super::faults::{Fault, schedule};
 use super::forger::Forger;
 use super::lasting;
 use super::operator::Operator;
 use super::options::Options;
-use super::partitions::{aggregator_pairs, around_leader, gateway_pairs, pairs, sides};
+use super::partitions::{aggregator_pairs, around_leader, gateway_pairs, pairs, sides, with_operators};
 use super::paths::PathFaults;
 use super::rollout::Rollout;
 use super::seal_faults::{self, SealFaults};
@@ -41,6 +42,7 @@ pub(super) struct Injector {
     paused: BTreeMap<u16, FaultId>,
     operator: Operator,
     rollout: Option<Rollout>,
+    backups: Backups,
     /// Nodes that restart when a fault ends.
     down: BTreeMap<FaultId, Vec<u16>>,
     forger: Forger,
@@ -92,11 +94,12 @@ impl Injector {
         &self.operator.affected
     }
 
-    /// Describes the next membership change or upgrade that is not finished, if there is one.
+    /// Describes the next membership change, backup or upgrade that is not finished, if there is one.
     pub(super) fn unfinished(&self, world: &World) -> Option<String> {
         self.traps
             .unfinished()
             .or_else(|| self.operator.unfinished(world))
+            .or_else(|| self.backups.unfinished())
             .or_else(|| self.rollout.as_ref()?.unfinished(world))
     }
 
@@ -106,6 +109,7 @@ impl Injector {
             rollout.act(options, world, &mut self.operator);
         }
         self.operator.act(world);
+        self.backups.act(world);
         self.stragglers.act(world);
         self.traps.act(world, &self.operator);
         while self.next() <= world.now() {
@@ -133,11 +137,15 @@ impl Injector {
     fn inject(&mut self, options: &Options, world: &mut World, fault: Fault) -> Option<()> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         match fault.id.kind {
-            FaultKind::Split => self.cut(world, fault.id, sides(options, world.hosts(), rng, true)),
-            FaultKind::OneWay => self.cut(world, fault.id, sides(options, world.hosts(), rng, false)),
-            FaultKind::Partial => self.cut(world, fault.id, pairs(world.hosts(), rng)),
+            FaultKind::Split => {
+                self.cut(world, fault.id, with_operators(sides(options, world.hosts(), rng, true), world, rng))
+            }
+            FaultKind::OneWay => {
+                self.cut(world, fault.id, with_operators(sides(options, world.hosts(), rng, false), world, rng))
+            }
+            FaultKind::Partial => self.cut(world, fault.id, with_operators(pairs(world.hosts(), rng), world, rng)),
             FaultKind::Isolation => {
-                self.cut(world, fault.id, around_leader(world, rng));
+                self.cut(world, fault.id, with_operators(around_leader(world, rng), world, rng));
                 if options.leaves {
                     // The next leader replaces this membership.
                     self.operator.enqueue(Fault { id: FaultId { kind: FaultKind::Leave, ..fault.id }, ..fault });
@@ -249,6 +257,8 @@ impl Injector {
             FaultKind::Join | FaultKind::Leave | FaultKind::Replace | FaultKind::Transfer | FaultKind::Rollback => {
                 self.operator.enqueue(fault);
             }
+            FaultKind::Restart => self.operator.enqueue(fault),
+            FaultKind::Backup => self.backups.begin(world, rng),
             FaultKind::AggCrash => (0..world.aggregators()).for_each(|number| world.kill_aggregator(number)),
             FaultKind::AggPause => {
                 world.pause_aggregator(0);
@@ -345,6 +355,10 @@ impl Injector {
         self.stragglers.heal(world);
         self.traps.heal(world);
         self.operator.affected = lasting::begin(options, world);
+        if !self.operator.affected.is_empty() {
+            // The operator may be unable to reach the leader.
+            self.backups.interrupt(world);
+        }
     }
 
     fn break_disk(&mut self, world: &mut World, rng: &mut SmallRng, id: FaultId, fault: DiskFault) {

@@ -6,6 +6,7 @@
 //! ([`Overload`]).
 
 mod background_work;
+mod backups;
 pub(crate) mod case;
 pub mod coverage;
 mod description;
@@ -30,6 +31,7 @@ mod partitions;
 mod paths;
 pub(crate) mod phases;
 mod random;
+mod recipes;
 mod recovery;
 mod registers;
 mod reminders;
@@ -38,6 +40,7 @@ mod seal_faults;
 mod sessions;
 pub mod shrink;
 mod stragglers;
+mod terminal;
 mod traps;
 mod variation;
 pub(crate) mod verdict;

@@ -1,16 +1,21 @@
 //! An operator that adds, removes and replaces nodes while other faults happen (protocol.md §7.5,
 //! §7.6).
 //!
-//! It does one task at a time and waits until the task is done. It knows which nodes are alive, and
-//! starts nothing that would leave the group without a majority: such a loss would be the
-//! operator's mistake, not a bug.
+//! It does one task at a time. Its [`Terminal`] runs the real commands, which find the leader, repeat
+//! themselves and wait. A command that reports success must have taken effect.
+//!
+//! The operator also knows which nodes are alive. With that it removes no member, and lets no machine
+//! fail, that the group needs for its majority: such a loss would be no bug. A [`Recipe`] does not use
+//! this knowledge, and stops a node whenever the commands permit it.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use hovercraft_core::admin::RefusalReason;
 use hovercraft_core::client::Receivers;
 use hovercraft_core::membership::{Member, MemberRole};
 use hovercraft_core::node::StopReason;
+use hovercraft_core::operator::OperatorError;
 use hovercraft_core::{MemberId, Membership, NodeId};
 use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
@@ -19,30 +24,53 @@ use rand::{Rng, SeedableRng};
 use super::fault_kinds::FaultKind;
 use super::faults::Fault;
 use super::options::{Options, REPLACEABLE_MIN};
+use super::recipes::Recipe;
 use super::rollout::is_outdated;
+use super::terminal::{BRIEFLY, Purpose, Terminal, UNLIMITED};
 use crate::World;
+use crate::checkers::Violation;
 use crate::world::DataCopy;
 
-/// Interval between two attempts of the same command.
+/// Interval between two steps that do not follow the end of a command.
 const ATTEMPT_EVERY: Duration = Duration::from_millis(2);
 
 /// Maximum time that the operator waits for the group to refuse a reused identity.
 const REFUSED_WITHIN: Duration = Duration::from_millis(300);
 
-/// Maximum time for a leader transfer.
-const LEADS_WITHIN: Duration = Duration::from_millis(100);
+/// Share of the new members that `cluster add` announces before they start.
+const ANNOUNCED: f64 = 0.5;
+
+/// Share of the replacements that are planned. In the others the machine fails.
+const PLANNED: f64 = 0.4;
+
+/// The result of a command: whether the operator may go on.
+type Agrees = Result<bool, OperatorError>;
 
 /// An operator that does its tasks in order.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Operator {
     waiting: VecDeque<Fault>,
     task: Option<Task>,
+    terminal: Terminal<Agrees>,
+    /// The recipe of [`Task::Follows`].
+    recipe: Option<Recipe>,
+    /// The node that has started without data, and is not admitted yet.
+    joining: Option<Joining>,
+    /// The newest membership that any node has known to be committed.
+    committed: Membership,
+    /// Nodes that a command may still add or remove, each with the time by which all datagrams of that
+    /// command have arrived. A late copy would undo the opposite command.
+    commanded: BTreeMap<u16, Instant>,
+    /// Number of machines that have failed for good.
+    deaths: usize,
     /// The data of [`Task::KeepsCopy`].
     copy: Option<DataCopy>,
     attempt_at: Instant,
     /// Nodes that never return.
     dead: BTreeSet<u16>,
     healed: bool,
+    /// Whether the run has an upgrade. A node that refuses to run would keep a recipe waiting.
+    upgrades: bool,
     /// Whether the run upgrades nodes without disks. Each of them must be replaced.
     replaces_all: bool,
     /// Nodes with a fault that never ends. The leader may be unable to replace their uncommitted
@@ -50,43 +78,78 @@ pub(super) struct Operator {
     pub(super) affected: BTreeSet<u16>,
 }
 
+/// A node that asks the group to admit it.
+#[derive(Clone, Copy, Debug)]
+struct Joining {
+    id: u16,
+    promote: bool,
+    every: Duration,
+    next: Instant,
+}
+
 /// The operator's current task.
 #[derive(Clone, Copy, Debug)]
 enum Task {
     /// Keeps a copy of a node's data, which ends with batch `number`, until the group must
     /// recognise it as old.
-    KeepsCopy {
-        id: u16,
-        number: u64,
-        epoch: u64,
-    },
+    KeepsCopy { id: u16, number: u64, epoch: u64 },
     /// Waits until the group refuses the old copy.
-    RollsBack {
-        id: u16,
-    },
+    RollsBack { id: u16 },
     /// Restarts a node that has lost its state under the same identity, as a careless operator
     /// would, until the group refuses it.
-    ReusesIdentity {
-        id: u16,
-        until: Instant,
-    },
-    Admits {
-        id: u16,
-        promote: bool,
-    },
-    Removes {
-        id: u16,
-        kills: bool,
-    },
-    HandsOver {
-        to: u16,
-        until: Instant,
-    },
+    ReusesIdentity { id: u16, until: Instant },
+    /// Waits until the group has admitted the joining node.
+    Admits,
+    /// Runs `cluster add`, and then starts the node.
+    Adds { id: u16, promote: bool },
+    /// Runs `cluster remove`.
+    Removes { id: u16, kills: bool },
+    /// Runs `cluster transfer`.
+    HandsOver,
+    /// Follows a recipe.
+    Follows,
+}
+
+impl Default for Operator {
+    fn default() -> Self {
+        Self {
+            waiting: VecDeque::new(),
+            task: None,
+            terminal: Terminal::new(Purpose::Members),
+            recipe: None,
+            joining: None,
+            committed: Membership::default(),
+            commanded: BTreeMap::new(),
+            deaths: 0,
+            copy: None,
+            attempt_at: Instant::ZERO,
+            dead: BTreeSet::new(),
+            healed: false,
+            replaces_all: false,
+            upgrades: false,
+            affected: BTreeSet::new(),
+        }
+    }
 }
 
 impl Operator {
     pub(super) fn new(options: &Options) -> Self {
-        Self { replaces_all: options.upgrades() && options.disk.is_none(), ..Self::default() }
+        let upgrades = options.upgrades();
+        Self { upgrades, replaces_all: upgrades && options.disk.is_none(), ..Self::default() }
+    }
+
+    pub(super) fn terminal(&mut self) -> &mut Terminal<Agrees> {
+        &mut self.terminal
+    }
+
+    /// Returns the newest membership that any node has known to be committed.
+    pub(super) fn committed(&self) -> &Membership {
+        &self.committed
+    }
+
+    /// Returns the number of machines that have failed for good so far.
+    pub(super) fn deaths(&self) -> usize {
+        self.deaths
     }
 
     /// Adds a task, to be done after all others.
@@ -97,6 +160,7 @@ impl Operator {
     /// Records that a node never returns.
     pub(super) fn mark_dead(&mut self, id: u16) {
         self.dead.insert(id);
+        self.deaths += 1;
     }
 
     /// Returns whether a node never returns.
@@ -142,11 +206,11 @@ impl Operator {
 
     /// Begins to remove a dead member, unless the operator is busy or the group would become too
     /// small. Returns whether it has begun.
-    pub(super) fn remove_dead(&mut self, world: &World, id: u16) -> bool {
+    pub(super) fn remove_dead(&mut self, world: &mut World, id: u16) -> bool {
         let may_begin =
             self.task.is_none() && self.settled(world).is_some_and(|members| self.can_remove(world, members, id));
         if may_begin {
-            self.task = Some(Task::Removes { id, kills: false });
+            self.task = Some(self.removes(world, id, false));
         }
         may_begin
     }
@@ -161,13 +225,14 @@ impl Operator {
     pub(super) fn heal(&mut self) {
         self.healed = true;
         self.waiting.clear();
+        self.recipe.iter_mut().for_each(Recipe::shorten);
     }
 
     /// Describes a membership change that is not finished, if any: the operator's current task, or
     /// a step that the group takes itself.
     pub(super) fn unfinished(&self, world: &World) -> Option<String> {
         if let Some(task) = self.task {
-            return Some(format!("the operator has not finished {task:?}"));
+            return Some(format!("the operator has not finished {task:?} ({:?}, {:?})", self.recipe, self.joining));
         }
         let Some(members) = self.settled(world) else { return Some("a membership change is not finished".to_owned()) };
         // A dead learner never catches up.
@@ -181,12 +246,22 @@ impl Operator {
     pub(super) fn can_spare(&self, world: &World, id: u16) -> bool {
         let Some(members) = self.settled(world) else { return false };
         self.can_lose(world, members, Some(id))
-            && clients_find(world, members, |other| other != id && !self.is_dead(other))
+            && clients_find(world, members, |other| {
+                other != id && !self.is_dead(other) && !self.commanded.contains_key(&other)
+            })
     }
 
     /// Continues the current task or starts the next one, if it is time to.
     pub(super) fn act(&mut self, world: &mut World) {
-        if world.now() < self.attempt_at {
+        let known = (1..=world.hosts()).filter_map(|id| Some(world.node(id)?.committed_membership()));
+        if let Some(newest) = known.max_by_key(|known| known.epoch).filter(|known| known.epoch > self.committed.epoch) {
+            self.committed = newest.clone();
+        }
+        self.commanded.retain(|_, until| *until >= world.now());
+        self.join(world);
+        let agrees =
+            self.terminal.poll(world).map(|result| result.unwrap_or_else(|error| judge_failure(world, &error)));
+        if world.now() < self.attempt_at && agrees.is_none() {
             return;
         }
         self.attempt_at = world.now() + ATTEMPT_EVERY;
@@ -209,23 +284,62 @@ impl Operator {
                 let over = world.node(id).is_none() || world.now() >= until;
                 if over { self.admits(world, id, true) } else { Some(task) }
             }
-            Task::Admits { id, promote } => match world.admit(id, promote) {
-                Ok(Some(_)) => {
-                    // A fault may have killed the previous process on this host during the task.
-                    self.dead.remove(&id);
-                    None
-                }
-                Ok(None) | Err(_) => Some(task),
-            },
-            Task::Removes { id, kills } => self.remove(world, id, kills).then_some(task),
-            Task::HandsOver { to, until } => {
-                let done = world.leader() == Some(to) || world.now() >= until;
-                if !done {
-                    _ = world.request_transfer(Some(to));
-                }
-                (!done).then_some(task)
+            Task::Admits => self.joining.map(|_| task),
+            Task::Follows => self.follow_recipe(world, agrees),
+            _ if agrees.is_none() => Some(task),
+            Task::Adds { id, promote } => {
+                self.end_change(world, id, agrees == Some(true) && self.committed.of_node(NodeId(id)).is_none());
+                self.admits(world, id, promote)
             }
+            Task::Removes { id, kills } => {
+                let is_done = agrees == Some(true);
+                self.end_change(world, id, is_done && self.committed.of_node(NodeId(id)).is_some());
+                if is_done && kills {
+                    world.kill(id);
+                }
+                None
+            }
+            Task::HandsOver => None,
         };
+    }
+
+    /// Lets the joining node ask the leader again, if it is time to.
+    fn join(&mut self, world: &mut World) {
+        let Some(joining) = self.joining.as_mut().filter(|joining| joining.next <= world.now()) else { return };
+        joining.next = world.now() + joining.every;
+        if let Ok(Some(_)) = world.admit(joining.id, joining.promote) {
+            // A fault may have killed the previous process on this host during the task.
+            self.dead.remove(&joining.id);
+            self.joining = None;
+        }
+    }
+
+    /// Takes the next step of the recipe. After its end, a node may still have to join.
+    fn follow_recipe(&mut self, world: &mut World, agrees: Option<bool>) -> Option<Task> {
+        let mut recipe = self.recipe.take()?;
+        if recipe.act(world, self, agrees) {
+            self.recipe = Some(recipe);
+            return Some(Task::Follows);
+        }
+        self.terminal.interrupt(world);
+        self.joining.map(|_| Task::Admits)
+    }
+
+    /// Begins a recipe, unless an earlier command may still change the members.
+    fn follows(&mut self, recipe: Recipe) -> Option<Task> {
+        self.recipe = self.commanded.is_empty().then_some(recipe);
+        self.recipe.as_ref().map(|_| Task::Follows)
+    }
+
+    /// Handles the end of `cluster add` or `cluster remove`. `is_untrue`: the command has reported a
+    /// change that is not committed.
+    fn end_change(&mut self, world: &mut World, id: u16, is_untrue: bool) {
+        self.commanded.insert(id, world.last_arrival());
+        if is_untrue {
+            let what =
+                format!("a command has added or removed n{id}, but the members are {:?}", self.committed.members);
+            world.report(Violation::RecipeFails { what });
+        }
     }
 
     /// Chooses the details of a task, if there is anything to do.
@@ -238,14 +352,22 @@ impl Operator {
         match fault.id.kind {
             FaultKind::Join => {
                 let promote = rng.random_bool(0.8);
-                let free = |id: &u16| !ids.contains(id) && !self.dead.contains(id);
+                let free = |id: &u16| !ids.contains(id) && !self.dead.contains(id) && !self.commanded.contains_key(id);
                 let free: Vec<u16> = (1..=world.hosts()).filter(free).collect();
                 let id = *free.get(rng.random_range(0..free.len().max(1)))?;
-                self.admits(world, id, promote)
+                if rng.random_bool(ANNOUNCED) {
+                    Some(self.adds(world, id, promote))
+                } else {
+                    self.admits(world, id, promote)
+                }
             }
             FaultKind::Leave => {
                 let kills = rng.random_bool(0.5);
-                self.can_remove(world, &members, anybody).then_some(Task::Removes { id: anybody, kills })
+                self.can_remove(world, &members, anybody).then(|| self.removes(world, anybody, kills))
+            }
+            FaultKind::Restart => self.follows(Recipe::rolling_restart(world, &members, self, rng)),
+            FaultKind::Replace if !self.upgrades && !self.dead.contains(&anybody) && rng.random_bool(PLANNED) => {
+                self.follows(Recipe::replacement(anybody, self, rng))
             }
             FaultKind::Replace => {
                 if self.dead.contains(&anybody) || !self.can_lose(world, &members, Some(anybody)) {
@@ -265,7 +387,7 @@ impl Operator {
                     world.start(anybody);
                     return Some(Task::ReusesIdentity { id: anybody, until: now + REFUSED_WITHIN });
                 }
-                Some(Task::Admits { id: anybody, promote: true })
+                self.admits(world, anybody, true)
             }
             FaultKind::Rollback => {
                 // The disk of a dead node may have batches that were never reported as safe.
@@ -277,7 +399,13 @@ impl Operator {
                 self.copy = Some(world.host(anybody).volume().copy());
                 Some(Task::KeepsCopy { id: anybody, number, epoch: members.epoch })
             }
-            _ => Some(Task::HandsOver { to: anybody, until: now + LEADS_WITHIN }),
+            _ => {
+                // The node may be a learner, or cut off. So the transfer may fail in any way.
+                self.terminal.start(world, "transfer", Some(anybody), async move |operator| {
+                    Ok(operator.transfer(Some(NodeId(anybody)), BRIEFLY).await.is_ok())
+                });
+                Some(Task::HandsOver)
+            }
         }
     }
 
@@ -296,33 +424,41 @@ impl Operator {
         Some(Task::RollsBack { id })
     }
 
-    /// Prepares an empty host for a node, which starts when the group has admitted it.
-    fn admits(&self, world: &mut World, id: u16, promote: bool) -> Option<Task> {
+    /// Starts a node on an empty host. The node asks the group to admit it, at intervals of `every`.
+    pub(super) fn start_empty(&mut self, world: &mut World, id: u16, promote: bool, every: Duration) {
         world.kill(id);
         world.replace_disk(id);
-        Some(Task::Admits { id, promote })
+        self.joining = Some(Joining { id, promote, every, next: world.now() + every });
     }
 
-    /// Tries again to remove a node. Returns whether another attempt is needed.
-    fn remove(&self, world: &mut World, id: u16, kills: bool) -> bool {
-        let Some(members) = self.settled(world).cloned() else { return true };
-        if members.of_node(NodeId(id)).is_none() {
-            if kills {
-                world.kill(id);
-            }
-            return false;
-        }
-        if !self.can_remove(world, &members, id) {
-            return false;
-        }
-        _ = world.remove(id);
-        true
+    fn admits(&mut self, world: &mut World, id: u16, promote: bool) -> Option<Task> {
+        self.start_empty(world, id, promote, ATTEMPT_EVERY);
+        Some(Task::Admits)
+    }
+
+    fn adds(&mut self, world: &mut World, id: u16, promote: bool) -> Task {
+        world.kill(id);
+        world.replace_disk(id);
+        let addresses = world.host(id).addresses();
+        self.terminal.start(world, "add", Some(id), async move |operator| {
+            operator.add(NodeId(id), addresses, !promote, UNLIMITED).await.map(|_| true)
+        });
+        self.commanded.insert(id, Instant::FAR_FUTURE);
+        Task::Adds { id, promote }
+    }
+
+    fn removes(&mut self, world: &mut World, id: u16, kills: bool) -> Task {
+        self.terminal.start(world, "remove", Some(id), async move |operator| {
+            operator.remove(NodeId(id), UNLIMITED).await.map(|_| true)
+        });
+        self.commanded.insert(id, Instant::FAR_FUTURE);
+        Task::Removes { id, kills }
     }
 
     /// Returns whether a majority is alive now and after the removal, and every client still knows
     /// a member afterwards.
     fn can_remove(&self, world: &World, members: &Membership, id: u16) -> bool {
-        let without = members.without(NodeId(id)).ok();
+        let without = members.without(NodeId(id)).ok().filter(|_| !self.commanded.contains_key(&id));
         without.is_some_and(|next| {
             let is_large_enough = !self.replaces_all || next.incoming().count() >= REPLACEABLE_MIN.into();
             is_large_enough
@@ -332,7 +468,7 @@ impl Operator {
     }
 
     /// Returns whether this member runs or will run again.
-    fn is_alive(&self, world: &World, member: MemberId) -> bool {
+    pub(super) fn is_alive(&self, world: &World, member: MemberId) -> bool {
         let id = member.node().0;
         let is_doomed = self.replaces_all && is_outdated(world, id);
         world.host(id).member() == Some(member)
@@ -345,7 +481,8 @@ impl Operator {
     /// Returns whether a majority is alive without this node. That must hold now, and when all
     /// nodes that are to vote do so.
     fn can_lose(&self, world: &World, members: &Membership, id: Option<u16>) -> bool {
-        let alive = |member: &MemberId| self.is_alive(world, *member) && Some(member.node().0) != id;
+        let stays = |other: u16| Some(other) != id && !self.commanded.contains_key(&other);
+        let alive = |member: &MemberId| self.is_alive(world, *member) && stays(member.node().0);
         let alive: BTreeSet<MemberId> = members.members.keys().copied().filter(alive).collect();
         let will_vote = |role| role != MemberRole::Learner { promote: false };
         let all = members.members.iter().filter(|(_, member)| will_vote(member.role));
@@ -367,6 +504,17 @@ impl Operator {
         let nobody = !world.running().into_iter().chain(returns).any(|id| later(&id));
         (!members.is_joint() && nobody).then_some(members)
     }
+}
+
+/// Checks the failure of a command without a time limit, and returns false. Only a refusal that a
+/// repetition would not overcome may end such a command.
+fn judge_failure(world: &mut World, error: &OperatorError) -> bool {
+    use RefusalReason::{Conflict, LastVoter, NoQuorum, Other, UnknownNode};
+    let is_final = |reason| matches!(reason, Conflict | LastVoter | NoQuorum | Other | UnknownNode);
+    if !matches!(error, OperatorError::Refused { refusal, .. } if is_final(refusal.reason)) {
+        world.report(Violation::RecipeFails { what: format!("a command fails before its time limit: {error}") });
+    }
+    false
 }
 
 /// Returns the last batch of a node of which all other members know, even after a crash.

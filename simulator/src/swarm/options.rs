@@ -15,6 +15,7 @@ use super::fault_kinds::{FaultId, LastingFault};
 use super::network::network;
 use super::overload::Overload;
 use super::random::Draw;
+use super::terminal::TERMINALS;
 use crate::world::{ClockConfig, DiskConfig, ExitDetectionConfig, StorageConfig};
 use crate::{NetworkConfig, WorldConfig};
 
@@ -109,6 +110,10 @@ pub struct Options {
     pub replaces: bool,
     /// Whether leadership is transferred without a reason.
     pub transfers: bool,
+    /// Whether the operator restarts all members one by one; see [`Options::restarts_nodes`].
+    pub restarts: bool,
+    /// Whether the operator takes backups; see [`Options::backs_up`].
+    pub backups: bool,
     /// Whether the data of durable nodes is replaced by old copies.
     pub rollbacks: bool,
     /// Whether the settings of the cluster change, and the configurations of nodes differ.
@@ -308,7 +313,17 @@ impl Options {
 
     /// Returns whether the membership may change.
     pub fn changes_members(&self) -> bool {
-        self.joins || self.leaves || self.replaces || self.rolls_back() || self.upgrades()
+        self.joins || self.leaves || self.replaces || self.rolls_back() || self.upgrades() || self.restarts_nodes()
+    }
+
+    /// Returns whether the run has rolling restarts. An upgrade has restarts of its own.
+    pub fn restarts_nodes(&self) -> bool {
+        self.restarts && self.mode != Mode::Unreplicated && !self.upgrades()
+    }
+
+    /// Returns whether the operator takes backups. That needs a log.
+    pub fn backs_up(&self) -> bool {
+        self.backups && self.mode != Mode::Unreplicated
     }
 
     /// Returns whether the run has a rolling upgrade. That needs a log, and disks or enough nodes
@@ -335,6 +350,7 @@ impl Options {
         config.aggregators = self.aggregators();
         config.clients = self.clients + self.plain_clients;
         config.plain_clients = self.without_sessions();
+        config.operators = TERMINALS;
         config.network = self.network;
         config.unicast = self.unicast;
         config.seals = self.seals;
@@ -505,6 +521,9 @@ impl Options {
             leaves: changes("leaves"),
             replaces: changes("replaces"),
             transfers: changes("transfers"),
+            // A run in which members change has no lasting fault.
+            restarts: (members || !draw.chance("lasting", 0.4)) && draw.chance("restarts", 0.2),
+            backups: draw.chance("backups", 0.2),
             rollbacks: draw.chance("rollbacks", 0.4),
             settings: draw.chance("settings", 0.25),
             upgrade: draw.chance("upgrade", if durable { 0.3 } else { 0.15 }),
@@ -603,8 +622,12 @@ impl Options {
             options.large = 0.3;
         }
         options.set_mode(mode);
-        // Clients must still have operations when the version changes.
-        if options.upgrades() {
+        // A rolling restart waits for each node in turn.
+        if options.restarts_nodes() {
+            options.fault_time += Duration::from_millis(150);
+        }
+        // Clients must still have operations when the version changes, or the last node restarts.
+        if options.upgrades() || options.restarts_nodes() {
             options.think = options.think.max(options.fault_time / (2 * options.operations as u32));
         }
         options

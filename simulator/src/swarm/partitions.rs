@@ -5,6 +5,7 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 
 use super::options::Options;
+use super::terminal::TERMINALS;
 use crate::{Party, World};
 
 /// Draws two sides of a partition that cannot reach each other, or only in one direction. Some
@@ -28,6 +29,20 @@ pub(super) fn sides(options: &Options, hosts: u16, rng: &mut SmallRng, both_ways
                 pairs.push((b, a));
             }
         }
+    }
+    pairs
+}
+
+/// Adds the hosts of operators to the pairs of a partition. Each host is in the same position as one
+/// node, or reaches all nodes. The operator may therefore hear only a leader that is cut off.
+pub(super) fn with_operators(mut pairs: Vec<(Party, Party)>, world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+    for operator in (0..TERMINALS).map(|number| Party::Client(world.operator_client(number))) {
+        let beside = [None, world.leader(), Some(rng.random_range(1..=world.hosts()))][rng.random_range(0..3)];
+        let Some(node) = beside.map(Party::Node) else { continue };
+        let place = |party| if party == node { operator } else { party };
+        let own: Vec<_> =
+            pairs.iter().filter(|(a, b)| [*a, *b].contains(&node)).map(|(a, b)| (place(*a), place(*b))).collect();
+        pairs.extend(own);
     }
     pairs
 }

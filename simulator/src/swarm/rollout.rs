@@ -19,6 +19,7 @@ use super::faults::wait;
 use super::operator::Operator;
 use super::options::Options;
 use super::recovery::LOOK_EVERY;
+use super::terminal::{BRIEFLY, Purpose, Terminal};
 use crate::World;
 use crate::checkers::Violation;
 use crate::streams::stream;
@@ -57,6 +58,8 @@ pub(super) struct Rollout {
     /// Whether further nodes go back to the old program.
     goes_back: bool,
     is_healed: bool,
+    /// Runs the holds and releases. The next step repeats one that has failed.
+    terminal: Terminal<()>,
 }
 
 impl Rollout {
@@ -80,6 +83,7 @@ impl Rollout {
             gone_back: None,
             goes_back: options.downgrades,
             is_healed: false,
+            terminal: Terminal::new(Purpose::Upgrade),
         })
     }
 
@@ -90,6 +94,9 @@ impl Rollout {
 
     /// Describes the part of the upgrade that is not finished, if any.
     pub(super) fn unfinished(&self, world: &World) -> Option<String> {
+        if self.terminal.is_busy() {
+            return Some("a hold or a release is not finished".to_owned());
+        }
         let leader = world.node(world.leader()?)?;
         let waiting: Vec<u16> = members(leader).filter(|id| !runs(world, *id, NEW)).collect();
         if !waiting.is_empty() {
@@ -102,6 +109,7 @@ impl Rollout {
     /// Repairs nodes that refuse to run, and takes the next step if it is due.
     pub(super) fn act(&mut self, options: &Options, world: &mut World, operator: &mut Operator) {
         self.observe(world);
+        self.terminal.poll(world);
         self.gone_back = self.gone_back.filter(|id| world.host(*id).program() == NEW);
         for id in 1..=world.hosts() {
             let host = world.host(id);
@@ -160,17 +168,18 @@ impl Rollout {
         let (upgraded, waiting): (Vec<u16>, Vec<u16>) = members.iter().partition(|id| runs(world, **id, NEW));
         let log = leader.consensus().log();
         if self.holds && !log.settings_at(leader.consensus().commit()).is_upgrade_held {
-            // The leader may refuse, or lose the entry. The next step then tries again.
-            _ = world.command(Node::hold_upgrade);
+            if !self.terminal.is_busy() {
+                self.terminal
+                    .start(world, "upgrade hold", None, async |operator| _ = operator.hold_upgrade(BRIEFLY).await);
+            }
         } else if !self.holds && log.settings().is_upgrade_held {
-            _ = world.command(|node, now| node.release_upgrade(now, &[]));
+            self.release(world, Vec::new());
         } else if self.holds && waiting.is_empty() && self.rng.random_bool(RELEASES) {
             self.holds = false;
         } else if !waiting.is_empty() && waiting.iter().all(|id| operator.is_dead(*id)) && self.rng.random() {
             self.holds = false;
             self.ready.extend(waiting.iter().filter_map(|id| world.host(*id).member()));
-            let dead: Vec<NodeId> = waiting.into_iter().map(NodeId).collect();
-            _ = world.command(|node, now| node.release_upgrade(now, &dead));
+            self.release(world, waiting.into_iter().map(NodeId).collect());
         } else if self.goes_back && (self.is_proposed || !self.is_healed && self.rng.random_bool(BACK)) {
             let Some(&id) = upgraded.choose(&mut self.rng) else { return };
             if install(options, world, operator, id, OLD) {
@@ -194,6 +203,15 @@ impl Rollout {
             }
         } else {
             self.upgrade_one(options, world, operator, &waiting);
+        }
+    }
+
+    /// Begins to end the hold, unless a command runs.
+    fn release(&mut self, world: &mut World, without: Vec<NodeId>) {
+        if !self.terminal.is_busy() {
+            self.terminal.start(world, "upgrade release", None, async move |operator| {
+                _ = operator.release_upgrade(&without, BRIEFLY).await;
+            });
         }
     }
 

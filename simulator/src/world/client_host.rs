@@ -1,9 +1,12 @@
 //! The host of a client: its endpoint, its NAT, and the results that its application has received.
 
+use std::time::Duration;
+
 use hovercraft_core::NodeId;
 use hovercraft_core::client::{Completion, Contacts, Endpoint, EndpointOutput, Event, Receivers};
-use r2p2::Instant;
+use hovercraft_core::operator::CHUNKS_IN_FLIGHT_MAX;
 use r2p2::client::ClientConfig;
+use r2p2::{Address, Instant};
 use rand::Rng;
 
 use super::addresses::{GROUP, gateway_address, request_address};
@@ -51,6 +54,31 @@ impl ClientHost {
             ignores_events: false,
             self_check: SelfCheck::new(Party::Client(number)),
         }
+    }
+
+    /// Replaces the endpoint by that of an operator's new process, whose configuration lists `nodes`.
+    /// Returns the former endpoint.
+    pub(super) fn replace_process(
+        &mut self,
+        nodes: Vec<(NodeId, Address)>,
+        seed: u64,
+        world: &WorldConfig,
+    ) -> Endpoint {
+        let config = ClientConfig {
+            needs_cluster: true,
+            admin_max: CHUNKS_IN_FLIGHT_MAX,
+            nonce_seed: Some(seed),
+            retransmit_initial: Duration::from_millis(4),
+            retransmit_max: world.client.retransmit_max,
+            digest_key: world.client.digest_key,
+            packet_max: world.client.packet_max,
+            ..ClientConfig::default()
+        };
+        self.completions.clear();
+        std::mem::replace(
+            &mut self.endpoint,
+            Endpoint::new(config, Contacts { epoch: 0, nodes, ..contacts(world) }, seed),
+        )
     }
 
     pub(super) fn endpoint(&self) -> &Endpoint {

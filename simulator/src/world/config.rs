@@ -43,6 +43,9 @@ pub struct WorldConfig {
     pub clients: usize,
     /// Number of clients without sessions; these are the first ones.
     pub plain_clients: usize,
+    /// Number of hosts on which operators run commands. On the network they are further clients,
+    /// numbered after the others.
+    pub operators: usize,
     /// The network.
     pub network: NetworkConfig,
     /// Speed of all disks and snapshot archives. Nodes have a disk only if `node.durable` is set.
@@ -102,6 +105,7 @@ impl WorldConfig {
             router: None,
             clients: 1,
             plain_clients: 0,
+            operators: 0,
             network: NetworkConfig::default(),
             disk: DiskConfig::default(),
             storage: StorageConfig::default(),
@@ -137,9 +141,11 @@ impl WorldConfig {
         if self.router.is_some() { usize::from(id - 1) } else { 0 }
     }
 
-    /// Fills in the settings of the nodes that follow from the other fields.
+    /// Fills in the settings of the nodes that follow from the other fields. From then on,
+    /// `clients` includes the hosts of operators.
     pub(super) fn completed(mut self) -> Self {
         self.node.aggregator = (self.aggregators > 0).then(aggregator_address);
+        self.clients += self.operators;
         self.node.unicast = self.unicast;
         self.node.forwarders = self.has_forwarder().then(gateway_address).into_iter().collect();
         self.node.registers = self.router.is_some();

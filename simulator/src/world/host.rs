@@ -13,6 +13,7 @@ use hovercraft_core::storage::Stored;
 use hovercraft_core::{
     Addresses, ClusterId, Destination, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, Term, UnixTime,
 };
+use prost::Message as _;
 use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -560,7 +561,8 @@ impl Host {
                 }
                 Output::Admin(request) => {
                     if process.node_mut().serve_admin(now, &request).is_some() {
-                        process.node_mut().answer_admin(&request, &[]);
+                        let status = process.node().status(now).encode_to_vec();
+                        process.node_mut().answer_admin(&request, &status);
                     }
                 }
                 Output::Stop(reason) => return End::Stopped(reason),

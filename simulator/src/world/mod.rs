@@ -44,17 +44,21 @@ mod volume;
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::Applier;
+use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::client::{
-    self, Completion, Endpoint, EndpointOutput, Kind, Receivers, Recipient, SubmitError, Ticket,
+    self, Completion, Endpoint, EndpointOutput, Kind, Outcome, Receivers, Recipient, SubmitError, Ticket,
 };
 use hovercraft_core::consensus::Role;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::{CommandError, StopReason};
-use hovercraft_core::{Destination, Incarnation, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime};
+use hovercraft_core::snapshot::Opened;
+use hovercraft_core::{
+    Destination, Incarnation, LogIndex, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime,
+};
 use network_roles::aggregator::Aggregator;
 use network_roles::gateway::Gateway;
 use network_roles::router::Router;
@@ -106,6 +110,9 @@ use crate::network::{Full, NetworkConfig};
 use crate::recording::{Fate, Recording, outcome_name};
 use crate::streams::stream;
 
+/// Names of the counters of what operators have done.
+const OPERATOR_COUNTERS: [&str; 3] = ["operator_commands", "nodes_stopped_by_recipes", "backups_checked"];
+
 /// A virtual world. Nodes have the ids of their hosts, from 1; clients are numbered from 0.
 pub struct World {
     config: WorldConfig,
@@ -116,6 +123,8 @@ pub struct World {
     clients: Vec<ClientHost>,
     /// The clients with completions that were not taken yet.
     completed: BTreeSet<usize>,
+    /// The last entry that an answer to a client has named.
+    acknowledged: LogIndex,
     aggregators: Vec<RoleHost<Aggregator>>,
     gateway: RoleHost<Forwarder>,
     outside: Outside,
@@ -160,6 +169,7 @@ impl World {
             hosts: (1..=config.hosts()).map(|id| Host::new(id, &config)).collect(),
             clients: (0..config.clients).map(|number| ClientHost::new(number, &config)).collect(),
             completed: BTreeSet::new(),
+            acknowledged: 0,
             aggregators: (0..config.aggregators).map(|_| RoleHost::new()).collect(),
             gateway: RoleHost::new(),
             outside: Outside::default(),
@@ -174,6 +184,7 @@ impl World {
             config,
             programs,
         };
+        world.ended_totals.extend(OPERATOR_COUNTERS.map(|name| (name, 0)));
         let is_routed = world.config.router.is_some();
         world.checkers = (0..if is_routed { world.config.nodes } else { 1 }).map(|_| world.new_checkers()).collect();
         if !world.aggregators.is_empty() {
@@ -883,9 +894,9 @@ impl World {
         self.clients[client].endpoint()
     }
 
-    /// Returns the endpoints of all clients.
+    /// Returns the endpoints of all clients, without those of operators.
     pub fn clients(&self) -> impl Iterator<Item = &Endpoint> {
-        self.clients.iter().map(ClientHost::endpoint)
+        self.clients[..self.operator_client(0)].iter().map(ClientHost::endpoint)
     }
 
     /// Submits an operation of a client.
@@ -983,7 +994,7 @@ impl World {
     }
 
     /// Calls a client with the time of its clock, and executes its outputs.
-    fn call_client(&mut self, number: usize, call: impl FnOnce(&mut Endpoint, Instant)) {
+    pub(crate) fn call_client(&mut self, number: usize, call: impl FnOnce(&mut Endpoint, Instant)) {
         let now = self.local_now(Party::Client(number));
         call(self.clients[number].endpoint_mut(), now);
         self.drive_client(number);
@@ -1012,7 +1023,14 @@ impl World {
                         (Recipient::Group, _) => self.multicast((me, address), GROUP, packet),
                     }
                 }
+                EndpointOutput::Done(completion) if number >= self.operator_client(0) => {
+                    self.clients[number].complete(now, completion);
+                    self.completed.insert(number);
+                }
                 EndpointOutput::Done(completion) => {
+                    if let (Outcome::Ok(_), Some(index)) = (&completion.outcome, completion.entry_index) {
+                        self.acknowledged = self.acknowledged.max(index);
+                    }
                     if let Some(recording) = self.observer.recording() {
                         recording.ended(now, number, &completion);
                     }
@@ -1031,6 +1049,64 @@ impl World {
                 }
             }
         }
+    }
+
+    // The hosts of operators.
+
+    /// Returns the number of the client that is the host of this operator.
+    pub(crate) fn operator_client(&self, operator: usize) -> usize {
+        self.clients.len() - self.config.operators + operator
+    }
+
+    /// Starts the process of a command on the host of an operator. Returns the former endpoint of the
+    /// host.
+    pub(crate) fn begin_command(&mut self, operator: usize, name: &'static str, node: Option<u16>) -> Endpoint {
+        self.count("operator_commands");
+        self.record(EventKind::Command { client: self.operator_client(operator), name, node });
+        self.start_guards(Party::Client(self.operator_client(operator)));
+        self.end_command(operator)
+    }
+
+    /// Ends the process on the host of an operator, and returns its endpoint. The host gets a new
+    /// endpoint, which sends nothing by itself.
+    pub(crate) fn end_command(&mut self, operator: usize) -> Endpoint {
+        let client = self.operator_client(operator);
+        let nodes = self.hosts.iter().map(|host| (NodeId(host.id()), host.addresses().requests)).collect();
+        let seed = stream(self.config.seed, "command", self.ended_totals["operator_commands"]).random();
+        self.completed.remove(&client);
+        self.clients[client].replace_process(nodes, seed, &self.config)
+    }
+
+    /// Adds one to a counter of [`OPERATOR_COUNTERS`].
+    pub(crate) fn count(&mut self, name: &'static str) {
+        *self.ended_totals.entry(name).or_default() += 1;
+    }
+
+    /// Returns the last entry that an answer to a client has named.
+    pub(crate) fn acknowledged(&self) -> LogIndex {
+        self.acknowledged
+    }
+
+    /// Returns whether the nodes have disks.
+    pub(crate) fn is_durable(&self) -> bool {
+        self.config.node.durable
+    }
+
+    /// Loads a backup of the node `from` into the newest program, as `cluster restore` does, and
+    /// compares its state with that of the replicas.
+    pub(crate) fn check_backup(&mut self, from: u16, mut backup: Opened) {
+        self.count("backups_checked");
+        let program = &self.programs[self.programs.len() - 1];
+        let mut config = ApplierConfig::new(NodeId(from));
+        config.settings.service = Arc::new(program.versions().own().with_version(0));
+        let mut applier = Applier::new(program.make(0), config);
+        let found = match applier.restore(&mut backup.state) {
+            Ok(()) => self.checkers[0].loaded_backup(NodeId(from), backup.info.index, &applier),
+            Err(error) => {
+                Err(Violation::RecipeFails { what: format!("the backup of n{from} cannot be loaded: {error}") })
+            }
+        };
+        self.judge(found);
     }
 
     // Aggregators.

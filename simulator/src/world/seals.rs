@@ -3,7 +3,8 @@
 //!
 //! Each process has the real [`Guard`], configured as in a real cluster. A node has one for its
 //! network thread, and in half of its processes another one for its apply thread. Clients with an
-//! even number own the cluster's key file, and each other client has a key of its own.
+//! even number own the cluster's key file, and so do operators. Each other client has a key of its
+//! own.
 //!
 //! A guard reads the time of day of its machine, plus an error that only the guards of that machine
 //! see. So a run can reach the times after which guards renew and forget salts.
@@ -61,6 +62,8 @@ pub struct Seals {
     /// Draws secrets, seeds and the random parts of nonces.
     rng: SmallRng,
     has_multicast: bool,
+    /// Number of the first client that is the host of an operator.
+    first_operator: usize,
     frontend: Option<Address>,
     /// Datagrams that wait to be sealed together.
     outbox: Vec<Datagram>,
@@ -92,6 +95,7 @@ impl Seals {
             first,
             machines: BTreeMap::new(),
             rng,
+            first_operator: world.clients - world.operators,
             has_multicast: !world.unicast,
             frontend: world.has_forwarder().then(gateway_address),
             outbox: Vec::new(),
@@ -156,7 +160,7 @@ impl Seals {
                     secrets.guard(blank, vec![requests, requests, peers, peers], AGGREGATED)
                 }
                 (Party::Client(number), _) => {
-                    let keys = client_keys(secrets, number);
+                    let keys = client_keys(secrets, number, self.first_operator);
                     machine.client_key = keys.request.name.number();
                     keys.guard(blank, self.frontend)
                 }
@@ -182,7 +186,8 @@ impl Seals {
             return Instant::FAR_FUTURE;
         };
         let owns_session =
-            client_keys(file.as_ref().unwrap_or(&self.first), number).request.name.number() == *client_key;
+            client_keys(file.as_ref().unwrap_or(&self.first), number, self.first_operator).request.name.number()
+                == *client_key;
         if let Some(change) = change
             && !owns_session
             && !change.is_drained(now, client, false)
@@ -303,8 +308,8 @@ fn is_same(one: &[u8], other: &[u8]) -> bool {
     std::ptr::eq(one, other)
 }
 
-fn client_keys(secrets: &ClusterSecrets, number: usize) -> ClientKeys {
-    if number.is_multiple_of(2) {
+fn client_keys(secrets: &ClusterSecrets, number: usize, first_operator: usize) -> ClientKeys {
+    if number.is_multiple_of(2) || number >= first_operator {
         secrets.owner()
     } else {
         secrets.client(ClientKey::OWNER + number as u32, ClientKey::WRITE, 0)

@@ -31,6 +31,8 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // An operator joined the packets of two status reports.
+    8196980753821780235,
     // The client's copies replaced a long request before a follower told a deaf leader of it.
     649375366689,
     // A deaf leader answered each copy of a request itself, and never heard the client pull the reply.

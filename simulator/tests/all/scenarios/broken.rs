@@ -84,6 +84,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::OldProcessAccused, elections::the_end_of_an_earlier_process_causes_no_election),
     (Mutation::NobodyInherits, elections::the_leader_answers_for_a_dead_replier),
     (Mutation::StrangersNotAsked, changes::a_node_finds_its_group_although_all_others_were_replaced),
+    (Mutation::BackupOfDeposedLeader, members::a_leader_that_is_cut_off_is_no_source_for_a_backup),
     (Mutation::ReplacedNotAwaited, members::a_group_is_not_ready_before_a_replaced_node_has_its_vote),
     (Mutation::ReadyWithoutVote, members::a_node_that_waits_for_its_vote_is_not_ready),
     (Mutation::OwnRemovalTaken, members::a_leader_that_forgot_a_removal_can_complete_it),

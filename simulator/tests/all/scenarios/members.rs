@@ -7,9 +7,9 @@ use hovercraft_core::admin::Overview;
 use hovercraft_core::membership::{ChangeError, MemberRole};
 use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::{Incarnation, MemberId, NodeId};
-use simulator::World;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::{DiskConfig, addresses};
+use simulator::{Party, Scenario, World};
 
 use super::operator::{Load, admit, durable, group, lead, outstanding, remove, settle, settle_except, voters};
 
@@ -392,4 +392,26 @@ pub(crate) fn a_removal_that_would_leave_no_majority_is_refused() {
     assert!(s.remove(leader).is_err());
     assert_eq!(s.leader(), Some(new));
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
+}
+
+/// §7.10: a backup of a deposed leader would lack the writes of its successor.
+#[test]
+pub(crate) fn a_leader_that_is_cut_off_is_no_source_for_a_backup() {
+    let mut s = group(3, 0).registers();
+    let [old, ..] = s.cast::<3>();
+    let seen_at = |s: &Scenario, leader: u16, heard: &[u16]| {
+        let node = |id| s.node(id).expect("the node runs");
+        let statuses = heard.iter().map(|id| node(*id).status(s.local_now(Party::Node(*id))));
+        Overview::new(node(leader).members_report(), statuses.collect())
+    };
+    assert!(seen_at(&s, old, &[1, 2, 3]).confirmed_leader().is_ok());
+    // The followers take the broken connections for the end of the leader, and elect another at once.
+    s.isolate(old, &[]);
+    (1..=3).filter(|id| *id != old).for_each(|id| s.break_connection(id, old));
+    s.until_another_leads(old);
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let overview = seen_at(&s, old, &[old]);
+    let status = overview.leader().expect("the old leader has not noticed its successor");
+    assert!(status.applied == status.last && status.last < s.commit(s.leader().expect("another node leads")));
+    assert!(overview.confirmed_leader().is_err());
 }

@@ -1,0 +1,85 @@
+//! Backups with the real command, while the cluster has faults and changes its members.
+//!
+//! A backup of the leader must have every write that was acknowledged before the command began. Every
+//! backup must hold the state that the replicas had at its index. A backup that fails is repeated,
+//! and must succeed after the faults.
+
+use hovercraft_core::operator::{BackupError, Copied, OperatorError};
+use hovercraft_core::snapshot::{Archive as _, MemoryArchive};
+use hovercraft_core::{LogIndex, NodeId};
+use rand::Rng;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+
+use super::terminal::{Purpose, Terminal, UNLIMITED};
+use crate::World;
+use crate::checkers::Violation;
+
+/// Share of the backups that name their node.
+const FROM_ANY_NODE: f64 = 0.2;
+
+/// The scheduled backups of a run.
+#[derive(Debug)]
+pub(super) struct Backups {
+    terminal: Terminal<Result<(Copied, MemoryArchive), BackupError>>,
+    /// The last entry that the running backup must have.
+    promised: LogIndex,
+}
+
+impl Default for Backups {
+    fn default() -> Self {
+        Self { terminal: Terminal::new(Purpose::Backups), promised: 0 }
+    }
+}
+
+impl Backups {
+    /// Begins a backup, unless one runs.
+    pub(super) fn begin(&mut self, world: &mut World, rng: &mut SmallRng) {
+        if !self.terminal.is_busy() {
+            let from = world.running().choose(rng).copied().filter(|_| rng.random_bool(FROM_ANY_NODE));
+            self.start(world, from);
+        }
+    }
+
+    fn start(&mut self, world: &mut World, from: Option<u16>) {
+        self.promised = if from.is_none() { world.acknowledged() } else { 0 };
+        self.terminal.start(world, "backup", from, async move |operator| {
+            let mut archive = MemoryArchive::new();
+            let copied = operator.backup(from.map(NodeId), &mut archive, UNLIMITED, |_, _| {}).await?;
+            Ok((copied, archive))
+        });
+    }
+
+    /// Gives the running backup up.
+    pub(super) fn interrupt(&mut self, world: &mut World) {
+        self.terminal.interrupt(world);
+    }
+
+    /// Describes the backup that is not finished, if any.
+    pub(super) fn unfinished(&self) -> Option<String> {
+        self.terminal.is_busy().then(|| "a backup is not finished".to_owned())
+    }
+
+    /// Lets the running backup go on, and checks it when it is complete.
+    pub(super) fn act(&mut self, world: &mut World) {
+        let what = match self.terminal.poll(world) {
+            None => return,
+            Some(Ok((Copied { info, from, .. }, _))) if info.index < self.promised => format!(
+                "the backup of {from} ends with entry {}, but entry {} was acknowledged before it began",
+                info.index, self.promised
+            ),
+            Some(Ok((Copied { info, from, .. }, mut archive))) => match archive.open(info.id) {
+                Ok(Some(backup)) => return world.check_backup(from.0, backup),
+                other => format!("the backup of {from} cannot be opened: {other:?}"),
+            },
+            Some(Err(
+                BackupError::NoLeader(_)
+                | BackupError::NoSuchNode
+                | BackupError::NotTaken(_)
+                | BackupError::Operator(OperatorError::NoAnswer { .. } | OperatorError::Refused { .. }),
+            )) => return self.start(world, None),
+            Some(Err(error)) => format!("`cluster backup` fails: {error}"),
+        };
+        world.report(Violation::RecipeFails { what });
+    }
+}

@@ -1,0 +1,194 @@
+//! The recipes of operating.md that stop nodes: the rolling restart, and the replacement of a
+//! machine. Only the real commands decide when the next node stops.
+//!
+//! For each node, the operator runs `cluster can-stop`, stops the node, starts it, and runs
+//! `cluster wait` for it. If all members are alive, the operator may run only `cluster wait` for the
+//! whole cluster between the nodes. A node that has lost its data joins while `cluster wait` runs.
+//!
+//! The recipes promise to lose nothing. That is checked against the true state of the hosts:
+//!
+//! - When a node stops, the other members that have their data are a quorum.
+//! - When `cluster wait` returns, each awaited node is a member, and has its vote.
+//!
+//! An answer reserves nothing. So the operator gives up if a machine fails for good meanwhile.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use hovercraft_core::membership::MemberRole;
+use hovercraft_core::{Membership, NodeId};
+use r2p2::Instant;
+use rand::Rng;
+use rand::rngs::SmallRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+
+use super::operator::Operator;
+use super::terminal::UNLIMITED;
+use crate::World;
+use crate::checkers::Violation;
+
+/// Maximum time for which a stopping leader waits for its successor.
+const RESIGNS_FOR: Duration = Duration::from_millis(20);
+
+/// Intervals between two requests of a node that joins, in milliseconds. With a long one, `cluster
+/// wait` sees each step of the replacement.
+const JOINS_EVERY: [u64; 4] = [2, 2, 20, 80];
+
+/// Role of a member that never gets a vote.
+const PERMANENT_LEARNER: MemberRole = MemberRole::Learner { promote: false };
+
+/// A recipe that an operator follows.
+#[derive(Debug)]
+pub(super) struct Recipe {
+    /// The nodes that are still to stop.
+    nodes: VecDeque<u16>,
+    step: Step,
+    /// Whether a node starts without its data.
+    loses_data: bool,
+    /// Whether the operator asks about each node. Otherwise it only waits for the whole cluster.
+    names_nodes: bool,
+    joins_every: Duration,
+    /// Number of machines that had failed for good when the recipe began.
+    deaths: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Begins,
+    /// `cluster can-stop` runs.
+    Asks {
+        id: u16,
+    },
+    /// The node has got SIGTERM, and hands its leadership over.
+    Stops {
+        id: u16,
+        until: Instant,
+    },
+    /// `cluster wait` runs, after the start of this node.
+    Waits {
+        started: Option<u16>,
+    },
+}
+
+impl Recipe {
+    /// Prepares the replacement of the machine of one member.
+    pub(super) fn replacement(id: u16, operator: &Operator, rng: &mut SmallRng) -> Self {
+        Self {
+            nodes: [id].into(),
+            step: Step::Begins,
+            loses_data: true,
+            names_nodes: true,
+            joins_every: Duration::from_millis(*JOINS_EVERY.choose(rng).expect("the list is not empty")),
+            deaths: operator.deaths(),
+        }
+    }
+
+    /// Prepares a restart of all members that are alive, in random order.
+    pub(super) fn rolling_restart(
+        world: &World,
+        members: &Membership,
+        operator: &Operator,
+        rng: &mut SmallRng,
+    ) -> Self {
+        let alive = members.members.keys().filter(|member| operator.is_alive(world, **member));
+        let mut nodes: Vec<u16> = alive.map(|member| member.node().0).collect();
+        nodes.shuffle(rng);
+        let is_whole = nodes.len() == members.members.len() && members.awaited.is_empty();
+        let names_nodes = !is_whole || members.voters().count() < 3 || rng.random_bool(0.3);
+        let loses_data = !world.is_durable();
+        Self { nodes: nodes.into(), loses_data, names_nodes, ..Self::replacement(0, operator, rng) }
+    }
+
+    /// Lets the recipe end after two more nodes. That includes a stop that relies on `cluster wait`.
+    pub(super) fn shorten(&mut self) {
+        self.nodes.truncate(2);
+    }
+
+    /// Takes the next step if it is due. `agrees` is the result of a command that has just ended.
+    /// Returns whether the recipe goes on.
+    pub(super) fn act(&mut self, world: &mut World, operator: &mut Operator, agrees: Option<bool>) -> bool {
+        if operator.deaths() > self.deaths {
+            return false;
+        }
+        match (self.step, agrees) {
+            (Step::Begins, _) if self.names_nodes => return self.take_next(world, operator),
+            (Step::Begins, _) => self.wait(world, operator, None),
+            (Step::Stops { id, until }, _) if world.leader() != Some(id) || world.now() >= until => {
+                self.restart(world, operator, id);
+            }
+            (Step::Stops { .. }, _) | (_, None) => {}
+            (_, Some(false)) => return false,
+            (Step::Asks { id }, Some(true)) => self.stop(world, id),
+            (Step::Waits { started }, Some(true)) => {
+                self.check_ready(world, operator, started);
+                return self.take_next(world, operator);
+            }
+        }
+        true
+    }
+
+    /// Turns to the next node. Returns whether there is one.
+    fn take_next(&mut self, world: &mut World, operator: &mut Operator) -> bool {
+        let Some(id) = self.nodes.pop_front() else { return false };
+        if self.names_nodes {
+            self.step = Step::Asks { id };
+            operator.terminal().start(world, "can-stop", Some(id), async move |operator| {
+                Ok(operator.can_stop(NodeId(id), UNLIMITED).await?.objections.is_empty())
+            });
+        } else {
+            self.stop(world, id);
+        }
+        true
+    }
+
+    fn stop(&mut self, world: &mut World, id: u16) {
+        if !world.host(id).is_paused() {
+            world.resign(id);
+        }
+        self.step = Step::Stops { id, until: world.now() + RESIGNS_FOR };
+    }
+
+    /// Ends the process of a node, starts another one, and begins to wait for it.
+    fn restart(&mut self, world: &mut World, operator: &mut Operator, id: u16) {
+        let members = operator.committed();
+        if !members.is_quorum(|member| member.node().0 != id && operator.is_alive(world, member)) {
+            let command = if self.names_nodes { "can-stop" } else { "wait" };
+            let what = format!("`cluster {command}` lets n{id} stop, but no quorum of {:?} is left", members.members);
+            return world.report(Violation::RecipeFails { what });
+        }
+        world.count("nodes_stopped_by_recipes");
+        if self.loses_data {
+            let promote = members.of_node(NodeId(id)).is_none_or(|(_, member)| member.role != PERMANENT_LEARNER);
+            operator.start_empty(world, id, promote, self.joins_every);
+        } else {
+            operator.restart(world, id);
+        }
+        self.wait(world, operator, Some(id));
+    }
+
+    fn wait(&mut self, world: &mut World, operator: &mut Operator, started: Option<u16>) {
+        self.step = Step::Waits { started };
+        let node = started.filter(|_| self.names_nodes);
+        operator.terminal().start(world, "wait", node, async move |operator| {
+            operator.wait_ready(node.map(NodeId), UNLIMITED).await.map(|_| true)
+        });
+    }
+
+    /// Checks the nodes for which `cluster wait` has waited. Any of them may have crashed since its
+    /// answer, so only facts count that a crash does not change.
+    fn check_ready(&self, world: &mut World, operator: &Operator, started: Option<u16>) {
+        let members = operator.committed();
+        let all = members.members.keys().map(|member| member.node().0).filter(|_| !self.names_nodes);
+        let lacks = |id: u16| {
+            let member = world.host(id).member().filter(|_| !world.is_gone(id)).and_then(|member| members.get(member));
+            match member.map(|member| member.role) {
+                None => Some(format!("`cluster wait` has returned, but n{id} has not joined")),
+                Some(MemberRole::Voter | PERMANENT_LEARNER) => None,
+                Some(role) => Some(format!("`cluster wait` has returned, but n{id} is still {role:?}")),
+            }
+        };
+        if let Some(what) = started.into_iter().chain(all).find_map(lacks) {
+            world.report(Violation::RecipeFails { what });
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The terminal of an operator. It runs the real commands ([`hovercraft_core::operator`]) over the
+//! simulated network, one at a time.
+//!
+//! The host of a terminal is a client of the world, so its datagrams meet all faults of the network.
+//! Each command is a new process, whose configuration lists all hosts.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use std::{fmt, io, mem};
+
+use hovercraft_core::client::{Completion, Endpoint};
+use hovercraft_core::operator::{Operator, Transport};
+use r2p2::Instant;
+
+use crate::World;
+
+/// Factor by which the clock of a command is faster than the world. The pauses of commands are made
+/// for people, and the faults of most runs last less than half a second.
+const SPEED: u32 = 5;
+
+/// Time limit of a command that must succeed. No run reaches it, so a command that hangs counts as a
+/// cluster that does not recover.
+pub(super) const UNLIMITED: Duration = Duration::from_secs(3600);
+
+/// Time limit of a command that may fail, on the clock of the command.
+pub(super) const BRIEFLY: Duration = Duration::from_millis(500);
+
+/// The terminals of a run. Their commands run at the same time.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Purpose {
+    Members,
+    Backups,
+    Upgrade,
+}
+
+/// Number of the values of [`Purpose`].
+pub(super) const TERMINALS: usize = 3;
+
+/// A running command.
+type Command<R> = Pin<Box<dyn Future<Output = R>>>;
+
+/// A terminal whose commands end with an `R`.
+pub(super) struct Terminal<R> {
+    purpose: Purpose,
+    running: Option<(Link, Command<R>)>,
+}
+
+/// The transport of a command, which it shares with its terminal.
+#[derive(Clone)]
+pub(super) struct Link(Rc<RefCell<Shared>>);
+
+struct Shared {
+    /// The endpoint of the host while the command is polled, and else an unused one.
+    endpoint: Endpoint,
+    /// Time on the clock of the endpoint.
+    local: Instant,
+    /// Time on the clock of the command.
+    now: Instant,
+    /// Time on the clock of the command until which it waits for a completion.
+    until: Instant,
+    completions: Vec<Completion>,
+}
+
+impl<R: 'static> Terminal<R> {
+    pub(super) fn new(purpose: Purpose) -> Self {
+        Self { purpose, running: None }
+    }
+
+    /// Returns whether a command runs.
+    pub(super) fn is_busy(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// Starts a command in place of the one that runs. `name` appears among the events of the run.
+    pub(super) fn start(
+        &mut self,
+        world: &mut World,
+        name: &'static str,
+        node: Option<u16>,
+        command: impl AsyncFnOnce(&mut Operator<Link>) -> R + 'static,
+    ) {
+        let endpoint = world.begin_command(self.purpose as usize, name, node);
+        let zero = Instant::ZERO;
+        let shared = Shared { endpoint, local: zero, now: zero, until: zero, completions: Vec::new() };
+        let link = Link(Rc::new(RefCell::new(shared)));
+        let mut operator = Operator::new(link.clone());
+        self.running = Some((link, Box::pin(async move { command(&mut operator).await })));
+    }
+
+    /// Lets the command go on if a request has ended or its pause is over. Returns its result once.
+    pub(super) fn poll(&mut self, world: &mut World) -> Option<R> {
+        let (Link(shared), command) = self.running.as_mut()?;
+        let client = world.operator_client(self.purpose as usize);
+        let now = Instant::ZERO + world.now().since(Instant::ZERO) * SPEED;
+        if now < shared.borrow().until && !world.has_completions_of(client) {
+            return None;
+        }
+        shared.borrow_mut().now = now;
+        shared.borrow_mut().completions.extend(world.completions(client).into_iter().map(|(_, ended)| ended));
+        let mut polled = Poll::Pending;
+        world.call_client(client, |endpoint, local| {
+            shared.borrow_mut().local = local;
+            mem::swap(endpoint, &mut shared.borrow_mut().endpoint);
+            polled = command.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            mem::swap(endpoint, &mut shared.borrow_mut().endpoint);
+        });
+        let Poll::Ready(result) = polled else { return None };
+        self.interrupt(world);
+        Some(result)
+    }
+
+    /// Ends the process of the command, if one runs. Its datagrams may still arrive.
+    pub(super) fn interrupt(&mut self, world: &mut World) {
+        if self.running.take().is_some() {
+            world.end_command(self.purpose as usize);
+        }
+    }
+}
+
+impl<R> fmt::Debug for Terminal<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Terminal").field("purpose", &self.purpose).field("is_busy", &self.running.is_some()).finish()
+    }
+}
+
+impl Transport for Link {
+    fn now(&self) -> Instant {
+        self.0.borrow().now
+    }
+
+    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
+        let shared = &mut *self.0.borrow_mut();
+        call(&mut shared.endpoint, shared.local)
+    }
+
+    fn completions(&mut self, patience: Duration) -> impl Future<Output = io::Result<Vec<Completion>>> {
+        let until = self.now() + patience;
+        poll_fn(move |_| {
+            let mut shared = self.0.borrow_mut();
+            shared.until = until;
+            let waits = shared.completions.is_empty() && shared.now < until;
+            if waits { Poll::Pending } else { Poll::Ready(Ok(mem::take(&mut shared.completions))) }
+        })
+    }
+}
