@@ -227,6 +227,8 @@ mutations! {
         "An idle node does not mark its last group of batches as safe";
     DamageTakenForTear "damage-taken-for-tear" "§7.5"
         "A start drops a damaged batch although a later record states that it was safe";
+    LostEntriesForgotten "lost-entries-forgotten" "§7.5" "A start forgets the entries that a damaged last batch has appended";
+    LostRevisionIgnored "lost-revision-ignored" "§7.5" "A node starts although a damaged batch may have changed its vote";
     RecordUnchecked "record-unchecked" "§7.5"
         "A node does not compare a record of its journal with its checksum";
     FailedSyncRetried "failed-sync-retried" "§7.5"
@@ -340,6 +342,12 @@ mutations! {
     NeverScrubbed "never-scrubbed" "§7.5" "A node does not search its disk for damage";
     DamagedSnapshotStays "damaged-snapshot-stays" "§7.5" "A node takes no snapshot in place of a damaged one";
     DamagedJournalStays "damaged-journal-stays" "§7.5" "A node takes no snapshot in place of a damaged journal";
+    AbsentEntryDropped "absent-entry-dropped" "§7.5" "A node drops a damaged entry as soon as one member lacks it";
+    DamagedEntryDenied "damaged-entry-denied" "§7.5" "A node that repairs its log says that it lacks the entries in it";
+    DamageTruncates "damage-truncates" "§7.5" "A node starts with the entries before a damaged one";
+    RepairNotStored "repair-not-stored" "§7.5" "A node does not store the entries that replace damaged ones";
+    ReplacedRecordRestored "replaced-record-restored" "§7.5"
+        "A node restores a replaced entry if the one that has replaced it is damaged";
     DamagedJournalOffered "damaged-journal-offered" "§7.5"
         "A leader lets a follower wait for entries that it cannot read from its journal";
     SnapshotWithoutVersion "snapshot-without-version" "§7.11"
@@ -826,6 +834,7 @@ impl Mutation {
             | Self::ReadPlaceOfAnyTerm
             | Self::ReadPlaceOfAnyProcess
             | Self::CopyIgnored
+            | Self::ReplacedRecordRestored
             | Self::SilentProgramBelieved
             | Self::AwaitedNodeLeftBehind => "It needs several faults in an order that runs hardly ever draw.",
             Self::FollowersUnheard

@@ -2,7 +2,8 @@
 //!
 //! | bytes | contents |
 //! |---|---|
-//! | 2 | flags: 1 = has a hard state, 2 = has a compaction, 4 = has starts, 8 = has hashes |
+//! | 2 | flags: 1 = has a hard state, 2 = has a compaction, 4 = has starts, 8 = has hashes, 16 = is a repair, 32 = is a summary |
+//! | 4, 8 | revision and last index of the log, before this batch |
 //! | 8 | number of the batch, which the node core has given it |
 //! | 4, 4, 4 | number of boot ids, of peers and of records |
 //! | 8 | index of the first record |
@@ -10,30 +11,48 @@
 //! | 16 | index and term of the last compacted entry, if there is a compaction |
 //! | 1, 12 each | number of starts, and process and loaded batch of each, if there are starts |
 //! | 2, 37 each | number of hashes, and of each: index, replies, version, build, has a state, state |
+//! | 16, 8, 4, 16 each | in a summary: base and last index of the log, number of its terms, first index and term of each |
 //! | 16 each | boot ids: member, boot id |
 //! | 20 each | peers: member, process, number of its last batch |
 //! | 8, 80, 4, n each | records: term, entry, length of the body, body |
 
+use std::borrow::Cow;
 use std::hash::Hasher;
 
 use bytes::{Buf, BufMut, Bytes};
 use hovercraft_core::config::Program;
-use hovercraft_core::id::MemberId;
-use hovercraft_core::log::entry::ENTRY_LEN;
-use hovercraft_core::message::StateHash;
+use hovercraft_core::id::{LogIndex, MemberId};
+use hovercraft_core::message::{NUMBER_MAX, StateHash};
 use hovercraft_core::storage::hashes::ConfirmedHashes;
 use hovercraft_core::storage::starts::{Start, Starts};
-use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, StoredRecord};
+use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, StoredRecord, Terms};
 use siphasher::sip::SipHasher13;
 
 const FLAG_HARD_STATE: u16 = 1;
 const FLAG_COMPACTED: u16 = 2;
 const FLAG_STARTS: u16 = 4;
 const FLAG_HASHES: u16 = 8;
-/// Maximum length of a batch without starts, hashes, boot ids, peers and records.
-const HEAD_LEN: usize = 62;
-/// Length of a record without its body.
-const RECORD_LEN: usize = 8 + ENTRY_LEN + 4;
+const FLAG_REPAIR: u16 = 16;
+const FLAG_SUMMARY: u16 = 32;
+/// Maximum length of a batch without starts, hashes, terms, boot ids, peers and records.
+const HEAD_LEN: usize = 74;
+
+/// A batch as the journal has it. [`crate::contents`] explains the additions.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Payload<'a> {
+    pub(super) before: Position,
+    pub(super) batch: Cow<'a, Persist>,
+    /// The terms of the whole log, if the batch is a summary.
+    pub(super) log: Option<Terms>,
+}
+
+/// The place of a batch in the history of a store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Position {
+    pub(super) revision: u32,
+    /// Index of the last entry of the log.
+    pub(super) last: LogIndex,
+}
 
 /// Checksum of stored data. It detects accidental changes, not deliberate ones.
 pub(crate) fn checksum(bytes: &[u8]) -> u64 {
@@ -43,16 +62,20 @@ pub(crate) fn checksum(bytes: &[u8]) -> u64 {
 }
 
 /// Appends the stored form of a batch.
-pub(super) fn put(batch: &Persist, to: &mut Vec<u8>) {
-    let records: usize = batch.records.iter().map(|record| RECORD_LEN + record.body.len()).sum();
+pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>) {
+    let records: usize = batch.records.iter().map(|record| StoredRecord::HEAD_LEN + record.body.len()).sum();
     to.reserve(HEAD_LEN + 16 * batch.boot_ids.len() + 20 * batch.peers.len() + records);
     let flag = |is_set, flag| if is_set { flag } else { 0 };
     to.put_u16(
         flag(batch.hard_state.is_some(), FLAG_HARD_STATE)
             | flag(batch.compacted.is_some(), FLAG_COMPACTED)
             | flag(!batch.starts.is_empty(), FLAG_STARTS)
-            | flag(!batch.hashes.is_empty(), FLAG_HASHES),
+            | flag(!batch.hashes.is_empty(), FLAG_HASHES)
+            | flag(batch.is_repair, FLAG_REPAIR)
+            | flag(log.is_some(), FLAG_SUMMARY),
     );
+    to.put_u32(before.revision);
+    to.put_u64(before.last);
     to.put_u64(batch.number);
     to.put_u32(batch.boot_ids.len() as u32);
     to.put_u32(batch.peers.len() as u32);
@@ -84,6 +107,11 @@ pub(super) fn put(batch: &Persist, to: &mut Vec<u8>) {
             to.put_u64(state.unwrap_or(0));
         }
     }
+    if let Some(log) = log {
+        [log.base().0, log.base().1, log.last()].into_iter().for_each(|number| to.put_u64(number));
+        to.put_u32(log.runs().len() as u32);
+        log.runs().iter().flat_map(|(first, term)| [first, term]).for_each(|number| to.put_u64(*number));
+    }
     for (member, boot_id) in &batch.boot_ids {
         to.put_u64(member.raft());
         to.put_u64(*boot_id);
@@ -93,11 +121,9 @@ pub(super) fn put(batch: &Persist, to: &mut Vec<u8>) {
         to.put_u32(*process);
         to.put_u64(*stored);
     }
-    for StoredRecord { term, entry, body } in &batch.records {
-        to.put_u64(*term);
-        to.put_slice(entry);
-        to.put_u32(body.len() as u32);
-        to.put_slice(body);
+    for record in &batch.records {
+        to.put_slice(&record.head());
+        to.put_slice(&record.body);
     }
 }
 
@@ -106,10 +132,11 @@ pub(super) fn put(batch: &Persist, to: &mut Vec<u8>) {
 ///
 /// # Errors
 /// [`StorageError::Damaged`] if the format is invalid.
-pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Persist, Bytes), StorageError> {
+pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Payload<'static>, Bytes), StorageError> {
     let damaged = || StorageError::Damaged(format!("record {number} has an invalid format"));
     let read = |_| damaged();
     let flags = from.try_get_u16().map_err(read)?;
+    let before = Position { revision: from.try_get_u32().map_err(read)?, last: from.try_get_u64().map_err(read)? };
     let number = from.try_get_u64().map_err(read)?;
     let boot_ids_len = from.try_get_u32().map_err(read)?;
     let peers_len = from.try_get_u32().map_err(read)?;
@@ -144,6 +171,7 @@ pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Persist, Bytes), St
             hashes.push(StateHash { index, replies, state: has_state.then_some(state), program });
         }
     }
+    let log = if flags & FLAG_SUMMARY != 0 { Some(parse_terms(&mut from).ok_or_else(damaged)?) } else { None };
     let (mut boot_ids, mut peers, mut records) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..boot_ids_len {
         let member = MemberId::from_raft(from.try_get_u64().map_err(read)?);
@@ -155,44 +183,66 @@ pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Persist, Bytes), St
         peers.push(PeerStorage { member, process, stored });
     }
     for _ in 0..records_len {
-        let term = from.try_get_u64().map_err(read)?;
-        let mut entry = [0; ENTRY_LEN];
-        from.try_copy_to_slice(&mut entry).map_err(read)?;
-        let len = from.try_get_u32().map_err(read)?;
-        let body = take(&mut from, len as usize).ok_or_else(damaged)?;
-        records.push(StoredRecord { term, entry, body });
+        records.push(StoredRecord::parse(&mut from).ok_or_else(damaged)?);
     }
-    if flags & !(FLAG_HARD_STATE | FLAG_COMPACTED | FLAG_STARTS | FLAG_HASHES) != 0 || first == 0 {
+    let highest = first.max(before.last).max(compacted.map_or(0, |(index, _)| index));
+    if flags >= 2 * FLAG_SUMMARY || first == 0 || highest > NUMBER_MAX {
         return Err(damaged());
     }
-    Ok((
-        Persist {
-            number,
-            hard_state,
-            boot_ids,
-            peers,
-            starts,
-            hashes,
-            compacted,
-            starts_afresh: false,
-            first,
-            records,
-        },
-        from,
-    ))
+    let (starts_afresh, is_repair) = (false, flags & FLAG_REPAIR != 0);
+    let batch = Persist {
+        number,
+        hard_state,
+        boot_ids,
+        peers,
+        starts,
+        hashes,
+        compacted,
+        starts_afresh,
+        is_repair,
+        first,
+        records,
+    };
+    Ok((Payload { before, batch: Cow::Owned(batch), log }, from))
 }
 
-fn take(from: &mut Bytes, len: usize) -> Option<Bytes> {
-    (from.len() >= len).then(|| from.split_to(len))
+fn parse_terms(from: &mut Bytes) -> Option<Terms> {
+    let number = |from: &mut Bytes| from.try_get_u64().ok().filter(|number| *number <= NUMBER_MAX);
+    let mut log = Terms::after((number(from)?, number(from)?));
+    let last = number(from)?;
+    for _ in 0..from.try_get_u32().ok()? {
+        let (first, term) = (number(from).filter(|first| *first > log.last())?, number(from)?);
+        log.extend_to(first - 1, log.last_term());
+        log.extend_to(first, term);
+    }
+    log.extend_to(last, log.last_term());
+    Some(log)
 }
 
 #[cfg(test)]
 pub(super) mod tests {
+    use hovercraft_core::log::entry::ENTRY_LEN;
     use proptest::prelude::*;
 
     use super::*;
 
-    pub(in super::super) fn batches() -> impl Strategy<Value = Persist> {
+    pub(in super::super) fn batches() -> impl Strategy<Value = Payload<'static>> {
+        let log = proptest::option::of((0..9u64, proptest::collection::vec(1..4u64, 0..9))).prop_map(|log| {
+            let (base, terms) = log?;
+            let mut log = Terms::after((base, 1));
+            log.put(base + 1, terms);
+            Some(log)
+        });
+        (persists(), (any::<u32>(), 0..=NUMBER_MAX, any::<bool>()), log).prop_map(
+            |(batch, (revision, last, is_repair), log)| Payload {
+                before: Position { revision, last },
+                batch: Cow::Owned(Persist { is_repair, ..batch }),
+                log,
+            },
+        )
+    }
+
+    fn persists() -> impl Strategy<Value = Persist> {
         let hard_state = proptest::option::of((0..9u64, 0..3u64)).prop_map(|hard_state| {
             hard_state.map(|(term, vote)| HardState { term, vote: (vote > 0).then(|| MemberId::from_raft(vote)) })
         });
@@ -223,6 +273,7 @@ pub(super) mod tests {
                 hashes,
                 compacted,
                 starts_afresh: false,
+                is_repair: false,
                 first,
                 records,
             },

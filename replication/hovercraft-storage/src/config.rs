@@ -50,14 +50,19 @@ impl StoreConfig {
 
     /// Boot id of a store that this process creates.
     pub(crate) fn boot_id(&self) -> u64 {
-        self.salt(0)
+        derive(self.seed, 0)
     }
 
-    /// Salt of the segment `number`, which is at least 1. The boot id is public, and does not
-    /// reveal the salts.
-    pub(crate) fn salt(&self, number: u64) -> u64 {
-        let mut hasher = SipHasher13::new_with_keys(self.seed, 0);
-        hasher.write(&number.to_be_bytes());
-        hasher.finish()
+    /// The source of the salts of a store that this process creates. The boot id is public, and does
+    /// not reveal it.
+    pub(crate) fn secret(&self) -> u64 {
+        derive(self.seed, 1)
     }
+}
+
+/// The value with this number that follows from a secret, and does not reveal it.
+pub(crate) fn derive(secret: u64, number: u64) -> u64 {
+    let mut hasher = SipHasher13::new_with_keys(secret, 0);
+    hasher.write(&number.to_be_bytes());
+    hasher.finish()
 }

@@ -7,11 +7,14 @@ use std::path::Path;
 use hovercraft_core::storage::{StorageError, io_error};
 
 use super::directory::segment_path;
-use super::file_system::{Access, File, Files};
+use super::file_system::{Access, File, Files, PAGE};
 use super::record::{ALIGNMENT, RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN};
 
 /// Minimum number of bytes that are read from the file at a time.
 const READ_AHEAD: usize = 64 << 10;
+
+/// Maximum number of pages that count as damage if they cannot be read. With more, the disk has failed.
+const UNREADABLE_MAX: u32 = 16;
 
 /// A position in the file of a segment. See the [module](self).
 #[derive(Debug)]
@@ -22,6 +25,8 @@ pub(super) struct Cursor {
     /// Contents of the file from the offset `buffered` on.
     buffer: Vec<u8>,
     buffered: u64,
+    /// The offset behind the last page that could not be read, the number of such pages, and the error.
+    unreadable: Option<(u64, u32, StorageError)>,
 }
 
 impl Cursor {
@@ -32,7 +37,13 @@ impl Cursor {
             _ => io_error(&error),
         })?;
         let len = file.size().map_err(|error| io_error(&error))?;
-        Ok(Self { file, rest: offsets.start..offsets.end.min(len), buffer: Vec::new(), buffered: offsets.start })
+        Ok(Self {
+            file,
+            rest: offsets.start..offsets.end.min(len),
+            buffer: Vec::new(),
+            buffered: offsets.start,
+            unreadable: None,
+        })
     }
 
     pub(super) fn file(&self) -> &dyn File {
@@ -64,29 +75,47 @@ impl Cursor {
         salt: u64,
         wanted: impl FnOnce(u64) -> bool,
     ) -> Result<Option<Record<'_>>, StorageError> {
-        let stated = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt);
-        let Some(len) = stated.filter(|len| *len as u64 <= self.left()) else { return Ok(None) };
-        self.peek(len)?;
-        let bytes = &self.buffer[(self.rest.start - self.buffered) as usize..];
-        let record = Record::at(bytes, salt).filter(|record| wanted(record.number));
-        self.rest.start += record.map_or(0, |record| record.len() as u64);
-        Ok(record)
+        let Some(len) = self.load_record(salt)? else { return Ok(None) };
+        let record = Record::at(self.loaded(), salt).map(|record| (record.number, record.safe));
+        Ok(record.filter(|(number, _)| wanted(*number)).map(|(number, safe)| self.pass(number, safe, len)))
     }
 
-    /// Passes all remaining valid records to `found`, whatever is between them.
-    pub(super) fn find(&mut self, salt: u64, mut found: impl FnMut(Record<'_>)) -> Result<(), StorageError> {
+    /// Takes the next valid record, whatever comes before it.
+    pub(super) fn find(&mut self, salt: u64) -> Result<Option<Record<'_>>, StorageError> {
         while self.left() >= ALIGNMENT as u64 {
             let words = self.peek(ALIGNMENT)?.chunks_exact(ALIGNMENT);
             let others = words.take_while(|word| **word != salt.to_be_bytes()).count();
-            if others > 0 {
-                self.rest.start += (others * ALIGNMENT) as u64;
-            } else if let Some(record) = self.take(salt, |_| true)? {
-                found(record);
-            } else {
-                self.rest.start += ALIGNMENT as u64;
+            if others == 0
+                && let Some(len) = self.load_record(salt)?
+                && let Some(Record { number, safe, .. }) = Record::at(self.loaded(), salt)
+            {
+                return Ok(Some(self.pass(number, safe, len)));
             }
+            self.rest.start += (others.max(1) * ALIGNMENT) as u64;
         }
-        Ok(())
+        Ok(None)
+    }
+
+    /// Returns the error of the last page that could not be read, unless it ends before `offset`.
+    pub(super) fn check_readable_from(&self, offset: u64) -> Result<(), StorageError> {
+        self.unreadable.as_ref().filter(|(end, ..)| *end > offset).map_or(Ok(()), |(.., error)| Err(error.clone()))
+    }
+
+    /// Reads as many bytes as the header of the next record states, and returns their number.
+    fn load_record(&mut self, salt: u64) -> Result<Option<usize>, StorageError> {
+        let stated = Record::stated_len(self.peek(RECORD_HEADER_LEN)?, salt);
+        stated.filter(|len| *len as u64 <= self.left()).map(|len| self.peek(len).map(|_| len)).transpose()
+    }
+
+    /// Moves behind the next record, which is valid, and returns it.
+    fn pass(&mut self, number: u64, safe: u64, len: usize) -> Record<'_> {
+        let at = (self.rest.start - self.buffered) as usize;
+        self.rest.start += len as u64;
+        Record { number, safe, batch: &self.buffer[at + RECORD_HEADER_LEN..at + len] }
+    }
+
+    fn loaded(&self) -> &[u8] {
+        &self.buffer[(self.rest.start - self.buffered) as usize..]
     }
 
     fn left(&self) -> u64 {
@@ -104,10 +133,28 @@ impl Cursor {
         self.buffer.drain(..passed);
         self.buffered = self.rest.start;
         self.buffer.resize(len.max(READ_AHEAD).min(left), 0);
-        if let Err(error) = self.file.read_exact_at(&mut self.buffer[kept..], self.buffered + kept as u64) {
-            self.buffer.truncate(kept);
-            return Err(io_error(&error));
+        if self.file.read_exact_at(&mut self.buffer[kept..], self.buffered + kept as u64).is_err() {
+            self.read_pages(kept).inspect_err(|_| self.buffer.truncate(kept))?;
         }
         Ok(&self.buffer)
+    }
+
+    /// Fills the buffer from `from` on, one page at a time. A bad page reads as zeros.
+    fn read_pages(&mut self, mut from: usize) -> Result<(), StorageError> {
+        while from < self.buffer.len() {
+            let at = self.buffered + from as u64;
+            let end = (at + 1).next_multiple_of(PAGE);
+            let to = self.buffer.len().min((end - self.buffered) as usize);
+            if let Err(error) = self.file.read_exact_at(&mut self.buffer[from..to], at) {
+                let count = self.unreadable.as_ref().map_or(0, |(_, count, _)| *count) + 1;
+                if count > UNREADABLE_MAX {
+                    return Err(io_error(&error));
+                }
+                self.buffer[from..to].fill(0);
+                self.unreadable = Some((end, count, io_error(&error)));
+            }
+            from = to;
+        }
+        Ok(())
     }
 }

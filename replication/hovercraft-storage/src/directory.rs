@@ -41,7 +41,9 @@ pub(crate) fn segments_in(files: &Files, path: &Path) -> Result<Vec<u64>, Storag
 
 /// Removes the file of a segment.
 pub(crate) fn remove_segment(files: &Files, path: &Path, number: u64) -> Result<(), StorageError> {
-    files.remove(&segment_path(path, number)).map_err(|error| io_error(&error))
+    // The disk may have lost the file.
+    let removed = files.remove(&segment_path(path, number));
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(io_error(&error)) })
 }
 
 /// Files and directories that file systems, storage appliances and tools create at the top of a

@@ -6,6 +6,9 @@
 //! A point names a batch with records. From there on, the batches of the same segment have the
 //! entries up to the next point, in order and each once. So there is a point at the first records
 //! of a segment and wherever entries are replaced. Further points limit what a reader must skip.
+//!
+//! Damage is the exception: the entries of a lost batch are missing, or are those that it has
+//! replaced. There is a point behind the damage, and a repair puts its own point in between.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -101,7 +104,8 @@ impl Contents {
 pub(super) struct IndexWriter {
     index: Index,
     /// Points of the batches that are not safe yet.
-    pending: Vec<Point>,
+    /// That of a repair comes with the index of the first entry behind its records.
+    pending: Vec<(Point, Option<LogIndex>)>,
     /// Number of the last segment, and the offset of its last point.
     segment: u64,
     pointed: Option<u64>,
@@ -125,18 +129,35 @@ impl IndexWriter {
         if batch.records.is_empty() {
             return;
         }
+        let (point, end) = (
+            Point { first: batch.first, segment: self.segment, at: offsets.start },
+            batch.first + batch.records.len() as u64,
+        );
+        if batch.is_repair {
+            self.pending.push((point, Some(end)));
+            return self.interrupt();
+        }
         if batch.first != self.next || self.pointed.is_none_or(|at| offsets.end - at > POINT_EVERY) {
-            self.pending.push(Point { first: batch.first, segment: self.segment, at: offsets.start });
+            self.pending.push((point, None));
             self.pointed = Some(offsets.start);
         }
-        self.next = batch.first + batch.records.len() as u64;
+        self.next = end;
+    }
+
+    /// Notes that a reader cannot go on from the last batch to the next one.
+    pub(super) fn interrupt(&mut self) {
+        self.pointed = None;
     }
 
     /// States that all batches are safe, and that they end at the offset `end` with this log.
     pub(super) fn publish(&mut self, end: u64, log: &Terms) {
         let mut contents = self.index.lock();
         let Contents { segments, points, base, last } = &mut *contents;
-        for point in self.pending.drain(..) {
+        for (point, repair_end) in self.pending.drain(..) {
+            if let Some(end) = repair_end {
+                insert(points, point, end);
+                continue;
+            }
             while points.back().is_some_and(|replaced| replaced.first >= point.first) {
                 points.pop_back();
             }
@@ -155,4 +176,13 @@ impl IndexWriter {
     pub(super) fn remove_segments(&self, count: usize) {
         self.index.lock().segments.drain(..count);
     }
+}
+
+/// Lets `point` stand for the entries from its first one up to the one before `end`.
+fn insert(points: &mut VecDeque<Point>, point: Point, end: LogIndex) {
+    let from = points.partition_point(|other| other.first < point.first);
+    let to = points.partition_point(|other| other.first <= end);
+    let behind = to.checked_sub(1).map(|at| Point { first: end, ..points[at] });
+    points.drain(from..to);
+    behind.into_iter().chain([point]).for_each(|point| points.insert(from, point));
 }

@@ -24,6 +24,7 @@ pub mod archive;
 pub mod backups;
 mod codec;
 mod config;
+mod contents;
 mod cursor;
 pub mod directory;
 pub mod file_system;

@@ -84,7 +84,7 @@ impl DiskJournal {
         let mut cursor = Cursor::open(&self.files, &self.path, header.number, at..end).ok()?;
         loop {
             let at = cursor.at();
-            let batch = next_record(&mut cursor, &header).ok()?.batch().ok()?;
+            let batch = next_record(&mut cursor, &header).ok()?.payload().ok()?.batch;
             if (batch.first..batch.first + batch.records.len() as u64).contains(&index) {
                 return Some((segment_path(&self.path, header.number), at..cursor.at()));
             }
@@ -101,7 +101,10 @@ impl DiskJournal {
         let mut cursor = Cursor::open(&self.files, &self.path, header.number, span.at..end)?;
         while gathered.wants_more_of(span) {
             let at = cursor.at();
-            let batch = next_record(&mut cursor, &header)?.batch()?;
+            let batch = next_record(&mut cursor, &header)?.payload()?.batch.into_owned();
+            if batch.first > gathered.next && !batch.records.is_empty() {
+                return Err(StorageError::Damaged(format!("entry {} is missing from the journal", gathered.next)));
+            }
             if gathered.add(&batch, span) && cursor.at() - at > POINT_EVERY {
                 self.unfinished = Some(((header.number, at), batch));
             }

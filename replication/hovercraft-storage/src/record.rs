@@ -5,11 +5,11 @@
 //! | bytes | contents |
 //! |---|---|
 //! | 8 | `hvrcraft` |
-//! | 2, 2 | version ([`VERSION`]), flags: 1 = the log starts anew in this segment |
+//! | 2, 2 | version ([`VERSION`]), zeros |
 //! | 8 | number of the segment |
 //! | 8 | number of its first batch |
 //! | 8 | boot id of the store |
-//! | 8 | salt, drawn at random for each segment |
+//! | 8 | salt, which differs between segments and which clients cannot guess |
 //! | 16 | zeros |
 //! | 4 | CRC-32 of everything before |
 //!
@@ -24,23 +24,23 @@
 //! | 8 | number of the first batch that was not known to be safe when this record was written |
 //! | n | the batch ([`codec`]), padded with zeros to a multiple of 8 bytes |
 //!
-//! A safety marker may follow the last record. It is a record with the number [`SAFETY_MARKER`] and
-//! contains no batch.
+//! A safety marker may follow the last record. It is a record with the number [`SAFETY_MARKER`],
+//! whose batch changes nothing.
 
 use bytes::{Buf, BufMut, Bytes};
-use hovercraft_core::storage::{Persist, StorageError};
+use hovercraft_core::message::NUMBER_MAX;
+use hovercraft_core::storage::StorageError;
 
-use super::codec;
+use super::codec::{self, Payload};
 
 /// The only version of the format that this program writes and reads.
-pub(super) const VERSION: u16 = 7;
+pub(super) const VERSION: u16 = 8;
 
 /// Number of a safety marker. Such a record only states which batches are safe, until the next
 /// batch overwrites it.
 pub(super) const SAFETY_MARKER: u64 = u64::MAX;
 
 const MAGIC: [u8; 8] = *b"hvrcraft";
-const FLAG_RESETS_LOG: u16 = 1;
 
 /// Length of the header of a segment.
 pub(super) const SEGMENT_HEADER_LEN: usize = 64;
@@ -60,8 +60,6 @@ pub(super) struct SegmentHeader {
     pub(super) number: u64,
     /// Number of the segment's first batch.
     pub(super) first: u64,
-    /// Whether the log starts anew in this segment, so that earlier records are obsolete.
-    pub(super) resets_log: bool,
     /// Boot id of the store to which the segment belongs.
     pub(super) boot_id: u64,
     /// The salt with which each record begins.
@@ -74,7 +72,7 @@ impl SegmentHeader {
         let mut to = &mut bytes[..];
         to.put_slice(&MAGIC);
         to.put_u16(VERSION);
-        to.put_u16(if self.resets_log { FLAG_RESETS_LOG } else { 0 });
+        to.put_u16(0);
         for word in [self.number, self.first, self.boot_id, self.salt] {
             to.put_u64(word);
         }
@@ -88,26 +86,27 @@ impl SegmentHeader {
         Some(bytes.get(BOOT_ID_OFFSET..BOOT_ID_OFFSET + 8)?.get_u64())
     }
 
+    /// Whether `bytes` begin with a header that matches its checksum.
+    pub(super) fn is_intact(bytes: &[u8]) -> bool {
+        let Some((fields, mut sum)) = bytes.get(..SEGMENT_HEADER_LEN).map(|all| all.split_at(all.len() - 4)) else {
+            return false;
+        };
+        crc32fast::hash(fields) == sum.get_u32() && fields.starts_with(&MAGIC)
+    }
+
     /// Parses the header of segment `number` in the store with this boot id.
     pub(super) fn parse(bytes: &[u8], number: u64, boot_id: u64) -> Result<Self, StorageError> {
         let damaged = || StorageError::Damaged(format!("the header of segment {number} does not match its checksum"));
-        let bytes = bytes.get(..SEGMENT_HEADER_LEN).ok_or_else(damaged)?;
-        let (mut from, mut sum) = bytes.split_at(SEGMENT_HEADER_LEN - 4);
-        if crc32fast::hash(from) != sum.get_u32() || from[..8] != MAGIC {
+        if !Self::is_intact(bytes) {
             return Err(damaged());
         }
-        from.advance(8);
-        let (version, flags) = (from.get_u16(), from.get_u16());
+        let mut from = &bytes[MAGIC.len()..];
+        let (version, _) = (from.get_u16(), from.get_u16());
         if version != VERSION {
             return Err(StorageError::Version { found: version, known: VERSION });
         }
-        let header = Self {
-            number: from.get_u64(),
-            first: from.get_u64(),
-            resets_log: flags == FLAG_RESETS_LOG,
-            boot_id: from.get_u64(),
-            salt: from.get_u64(),
-        };
+        let header =
+            Self { number: from.get_u64(), first: from.get_u64(), boot_id: from.get_u64(), salt: from.get_u64() };
         if header.boot_id != boot_id {
             return Err(StorageError::Damaged(format!("segment {number} belongs to another store")));
         }
@@ -119,7 +118,13 @@ impl SegmentHeader {
 ///
 /// # Errors
 /// [`StorageError::Io`] if the batch is too long.
-pub(super) fn put(to: &mut Vec<u8>, salt: u64, number: u64, safe: u64, batch: &Persist) -> Result<(), StorageError> {
+pub(super) fn put(
+    to: &mut Vec<u8>,
+    salt: u64,
+    number: u64,
+    safe: u64,
+    batch: &Payload<'_>,
+) -> Result<(), StorageError> {
     let at = to.len();
     to.put_u64(salt);
     to.put_u64(0);
@@ -144,7 +149,8 @@ pub(super) struct Record<'a> {
     pub(super) number: u64,
     /// Batches before this number were safe when the record was written.
     pub(super) safe: u64,
-    batch: &'a [u8],
+    /// The encoded payload with its padding.
+    pub(super) batch: &'a [u8],
 }
 
 impl<'a> Record<'a> {
@@ -168,6 +174,11 @@ impl<'a> Record<'a> {
         is_whole.then(|| Self { number: head.get_u64(), safe: head.get_u64(), batch: &record[RECORD_HEADER_LEN..] })
     }
 
+    /// Number of the first batch that does not come before this record.
+    pub(super) fn place(&self) -> u64 {
+        if self.number == SAFETY_MARKER { self.safe } else { self.number }
+    }
+
     /// Length of the whole record.
     pub(super) fn len(&self) -> usize {
         RECORD_HEADER_LEN + self.batch.len()
@@ -175,9 +186,9 @@ impl<'a> Record<'a> {
 
     /// Parses the batch. The result does not share memory with the segment, because a small part of
     /// it may be kept for a long time.
-    pub(super) fn batch(&self) -> Result<Persist, StorageError> {
+    pub(super) fn payload(&self) -> Result<Payload<'static>, StorageError> {
         let (batch, rest) = codec::parse(self.number, Bytes::copy_from_slice(self.batch))?;
-        if rest.len() < ALIGNMENT && rest.iter().all(|byte| *byte == 0) {
+        if self.place() <= NUMBER_MAX && rest.len() < ALIGNMENT && rest.iter().all(|byte| *byte == 0) {
             Ok(batch)
         } else {
             Err(StorageError::Damaged(format!("batch {} has an invalid format", self.number)))
@@ -204,7 +215,7 @@ mod tests {
     use crate::simulated::SimulatedDisk;
 
     fn header() -> SegmentHeader {
-        SegmentHeader { number: 3, first: 40, resets_log: true, boot_id: 0x0102_0304_0506_0708, salt: 99 }
+        SegmentHeader { number: 3, first: 40, boot_id: 0x0102_0304_0506_0708, salt: 99 }
     }
 
     #[test]
@@ -247,7 +258,9 @@ mod tests {
             files.open(&segment_path(path, 1), Access::Write).unwrap().write_all_at(&bytes, 0).unwrap();
             let find = |salt| {
                 let (mut cursor, mut found) = (Cursor::open(&files, path, 1, 0..u64::MAX).unwrap(), Vec::new());
-                cursor.find(salt, |record| found.push((record.number, record.safe, record.batch()))).unwrap();
+                while let Some(record) = cursor.find(salt).unwrap() {
+                    found.push((record.number, record.safe, record.payload()));
+                }
                 found
             };
             let expected = batches.into_iter().zip(7..).map(|(batch, number)| (number, number - 1, Ok(batch)));

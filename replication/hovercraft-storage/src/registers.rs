@@ -4,19 +4,22 @@
 //! |---|---|
 //! | `identity` | identity of the store; a store without it does not exist yet |
 //! | `first`, `last` | numbers of the first and last segment |
-//! | `safe` | number of the first batch that was not safe when the store was last opened or closed |
+//! | `secret` | random number from which the salts of the segments follow, so that a lost header loses no record |
+//! | `safe` | number of the first batch that was not safe when the store was last opened or closed, and a summary of the batches before it |
 
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::BufMut;
+use bytes::{Buf, BufMut, Bytes};
 use hovercraft_core::storage::StorageError;
 
+use super::codec::Payload;
 use super::file_system::{Database, Files};
 use super::identity::Identity;
 use super::{Safety, codec, record};
 
 const IDENTITY: &str = "identity";
+const SAFE: &str = "safe";
 
 /// A register that contains a number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,8 +28,8 @@ pub(super) enum Register {
     First,
     /// Number of the last segment.
     Last,
-    /// Number of the first batch that was not safe.
-    Safe,
+    /// The source of all salts.
+    Secret,
 }
 
 impl Register {
@@ -34,7 +37,7 @@ impl Register {
         match self {
             Self::First => "first",
             Self::Last => "last",
-            Self::Safe => "safe",
+            Self::Secret => "secret",
         }
     }
 }
@@ -62,28 +65,56 @@ impl Registers {
         self.db.get(IDENTITY)?.map(|bytes| Identity::parse(&bytes)).transpose()
     }
 
-    /// Writes the identity and the numbers of a new store. From here on, the store exists.
-    pub(super) fn initialize(&self, identity: &Identity, numbers: &[(Register, u64)]) -> Result<(), StorageError> {
-        let mut together = vec![(IDENTITY, identity.emit())];
-        together.extend(numbers.iter().map(|(register, number)| (register.key(), emit(*number))));
-        self.db.put(&together)?;
+    /// Writes all registers of a new store, which has only `segment`. From here on, the store exists.
+    pub(super) fn initialize(
+        &self,
+        identity: &Identity,
+        (segment, secret): (u64, u64),
+        (safe, summary): (u64, &Payload<'_>),
+    ) -> Result<(), StorageError> {
+        let [first, last] = [Register::First, Register::Last].map(|register| (register.key(), emit(segment, None)));
+        let secret = (Register::Secret.key(), emit(secret, None));
+        self.db.put(&[(IDENTITY, identity.emit()), first, last, secret, (SAFE, emit(safe, Some(summary)))])?;
         self.make_safe()
     }
 
     /// Reads a number.
     pub(super) fn number(&self, register: Register) -> Result<u64, StorageError> {
-        let key = register.key();
+        Ok(self.get(register.key())?.0)
+    }
+
+    /// Reads the number of the first batch that was not safe, and the summary of the batches before.
+    pub(super) fn safe(&self) -> Result<(u64, Payload<'static>), StorageError> {
+        let (number, summary) = self.get(SAFE)?;
+        Ok((number, codec::parse(number, summary)?.0))
+    }
+
+    fn get(&self, key: &str) -> Result<(u64, Bytes), StorageError> {
         let Some(bytes) = self.db.get(key)? else {
             return Err(StorageError::Damaged(format!("the register `{key}` is missing")));
         };
-        parse(&bytes)
-            .ok_or_else(|| StorageError::Damaged(format!("the register `{key}` does not match its checksum")))?
+        let intact = bytes
+            .split_last_chunk()
+            .filter(|(value, sum)| value.len() >= NUMBER_END && codec::checksum(value) == u64::from_be_bytes(**sum));
+        let Some((mut value, _)) = intact else {
+            return Err(StorageError::Damaged(format!("the register `{key}` does not match its checksum")));
+        };
+        match value.get_u16() {
+            record::VERSION => Ok((value.get_u64(), Bytes::copy_from_slice(value))),
+            found => Err(StorageError::Version { found, known: record::VERSION }),
+        }
     }
 
     /// Overwrites a number. The new value is as safe as the policy requires.
     pub(super) fn put(&self, register: Register, number: u64) -> Result<(), StorageError> {
-        self.db.put(&[(register.key(), emit(number))])?;
+        self.db.put(&[(register.key(), emit(number, None))])?;
         if mutated!(RegistersUnsynced) { Ok(()) } else { self.make_safe() }
+    }
+
+    /// Overwrites what [`Self::safe`] returns. The new value is as safe as the policy requires.
+    pub(super) fn put_safe(&self, number: u64, summary: &Payload<'_>) -> Result<(), StorageError> {
+        self.db.put(&[(SAFE, emit(number, Some(summary)))])?;
+        self.make_safe()
     }
 
     /// Makes all values as safe as the policy requires.
@@ -95,22 +126,16 @@ impl Registers {
     }
 }
 
-/// Returns the stored form: version, number, checksum.
-fn emit(number: u64) -> Vec<u8> {
-    let mut to = Vec::with_capacity(18);
+/// Length of the version and the number in a stored value.
+const NUMBER_END: usize = 10;
+
+/// Returns the stored form: version, number, summary, checksum.
+fn emit(number: u64, summary: Option<&Payload<'_>>) -> Vec<u8> {
+    let mut to = Vec::new();
     to.put_u16(record::VERSION);
     to.put_u64(number);
+    summary.into_iter().for_each(|summary| codec::put(summary, &mut to));
     let sum = codec::checksum(&to);
     to.put_u64(sum);
     to
-}
-
-fn parse(bytes: &[u8]) -> Option<Result<u64, StorageError>> {
-    let bytes: &[u8; 18] = bytes.try_into().ok()?;
-    let number_at = |at: usize| bytes[at..at + 8].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
-    let version = u16::from_be_bytes([bytes[0], bytes[1]]);
-    (codec::checksum(&bytes[..10]) == number_at(10)).then(|| match version {
-        record::VERSION => Ok(number_at(2)),
-        found => Err(StorageError::Version { found, known: record::VERSION }),
-    })
 }

@@ -1,107 +1,98 @@
-//! Reconstruction of a store's contents from its journal.
+//! Reconstruction of a store's contents from its journal, of which safe batches may be lost.
+//!
+//! The result has the same term, vote and terms of entries as without the loss. If the remaining
+//! records do not state these, there is no result.
 
-use hovercraft_core::id::{LogIndex, MemberId, Term};
-use hovercraft_core::storage::hashes::ConfirmedHashes;
-use hovercraft_core::storage::starts::Starts;
-use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, Stored, Terms};
+use hovercraft_core::storage::StorageError;
+
+use super::codec::Payload;
+use super::contents::Contents;
 
 /// Contents of the journal as far as it has been read.
-///
-/// At the start of the journal, entries may be missing between the last compacted one and the first
-/// record. They were in segments that have been removed, because a later batch in the journal
-/// compacts them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Replay {
-    /// Number of the last batch of the node core.
-    number: u64,
-    hard_state: HardState,
-    boot_ids: Vec<(MemberId, u64)>,
-    peers: Vec<PeerStorage>,
-    starts: Starts,
-    hashes: ConfirmedHashes,
-    base: (LogIndex, Term),
-    /// Terms of the records. Their base is the entry before the first record, with any term.
-    records: Terms,
-    has_records: bool,
+    contents: Contents,
+    /// Number of the next batch.
+    next: u64,
+    /// The first lost batch whose changes are unknown, until a summary follows.
+    unknown_since: Option<u64>,
+    /// The summary in the registers, and the number of the batch before which it belongs.
+    registered: Option<(u64, Payload<'static>)>,
 }
 
 impl Replay {
-    /// Starts the next segment. With `resets_log`, earlier records are obsolete.
-    pub(super) fn start_segment(&mut self, resets_log: bool) {
-        if resets_log {
-            self.records = Terms::default();
-        }
-        self.has_records = self.has_records && !resets_log;
+    /// Begins before the first segment.
+    pub(super) fn new(registered: (u64, Payload<'static>)) -> Self {
+        Self { contents: Contents::default(), next: 0, unknown_since: Some(0), registered: Some(registered) }
     }
 
-    /// Applies the next batch. Returns the highest log index in it, or 0 without records.
-    pub(super) fn apply(&mut self, batch: &Persist) -> Result<LogIndex, StorageError> {
-        let Persist { number, hard_state, boot_ids, peers, starts, hashes, compacted, first, records, .. } = batch;
-        self.number = self.number.max(*number);
-        PeerStorage::update(&mut self.peers, peers);
-        self.starts.update(starts);
-        self.hashes.update(hashes);
-        self.hard_state = hard_state.unwrap_or(self.hard_state);
-        for boot_id in boot_ids {
-            if !self.boot_ids.contains(boot_id) {
-                self.boot_ids.push(*boot_id);
-            }
-        }
-        if let Some(compacted) = *compacted {
-            self.compact(compacted);
-        }
-        // A quorum may confirm the hash of an entry after its compaction.
-        self.hashes.remove_up_to(self.base.0);
-        if records.is_empty() {
-            return Ok(0);
-        }
-        self.continue_at(*first, *number)?;
-        self.records.put(*first, records.iter().map(|record| record.term));
-        Ok(self.records.last())
+    /// Number of the next batch.
+    pub(super) fn next(&self) -> u64 {
+        self.next
     }
 
-    /// Returns the contents after the last batch.
-    pub(super) fn finish(self) -> Result<Stored, StorageError> {
-        let (first, mut log) = (self.first(), Terms::after(self.base));
-        let Self { number, hard_state, boot_ids, peers, starts, hashes, base, records, .. } = self;
-        if let Some(first) = first {
-            if first != base.0 + 1 {
-                return Err(StorageError::Damaged(format!("entries {} to {} are missing", base.0 + 1, first - 1)));
-            }
-            log.put(first, (first..).map_while(|index| records.term_at(index)));
+    /// Applies the batch with this number. Those between the last one and this one are lost.
+    pub(super) fn apply(&mut self, number: u64, payload: &Payload<'_>) -> Result<(), StorageError> {
+        self.apply_before(number, payload)?;
+        self.next = number + 1;
+        Ok(())
+    }
+
+    /// Applies a payload that belongs directly before the batch `number`, or is that batch.
+    pub(super) fn apply_before(&mut self, number: u64, payload: &Payload<'_>) -> Result<(), StorageError> {
+        self.apply_registered(number);
+        let lost = (number > self.next).then_some(self.next);
+        self.next = number;
+        if self.contents.adopt(payload) {
+            self.unknown_since = None;
+            return Ok(());
         }
-        Ok(Stored { number, hard_state, boot_ids, peers, starts, hashes, log, snapshot: None })
-    }
-
-    /// Log index of the first record, if there is one.
-    fn first(&self) -> Option<LogIndex> {
-        Some(self.records.base().0 + 1).filter(|first| *first <= self.records.last())
-    }
-
-    fn compact(&mut self, compacted: (LogIndex, Term)) {
-        if compacted.0 > self.base.0 {
-            self.base = compacted;
-            self.records.compact(compacted);
+        if lost.is_some() && self.unknown_since.is_none() && !self.contents.skip_to(payload.before) {
+            self.unknown_since = lost;
         }
-    }
-
-    /// Prepares for the records of batch `number`, which begin at `index`.
-    fn continue_at(&mut self, index: LogIndex, number: u64) -> Result<(), StorageError> {
-        let follows = match self.first() {
-            Some(_) => index <= self.records.last() + 1,
-            // Only the start of the journal may have a gap.
-            None => !self.has_records || index == self.base.0 + 1,
-        };
-        if index <= self.base.0 || !follows {
+        if self.unknown_since.is_some() {
+            self.contents.apply_without_log(&payload.batch);
+            return Ok(());
+        }
+        let (batch, mut log) = (&*payload.batch, &self.contents.stored().log);
+        let mut compacted;
+        if let Some(up_to) = batch.compacted {
+            compacted = log.clone();
+            compacted.compact(up_to);
+            log = &compacted;
+        }
+        let follows = batch.is_repair || (log.base().0 + 1..=log.last() + 1).contains(&batch.first);
+        if !follows && !batch.records.is_empty() {
             return Err(StorageError::Damaged(format!(
-                "batch {number} continues at entry {index}, but the entries before it are missing"
+                "batch {number} continues at entry {}, but the log before it ends with entry {}",
+                batch.first,
+                log.last()
             )));
         }
-        // A record that replaces entries in the gap makes all later records obsolete.
-        if self.first().is_none_or(|first| index < first) {
-            self.records = Terms::after((index - 1, 0));
-        }
-        self.has_records = true;
+        self.contents.apply(batch);
         Ok(())
+    }
+
+    /// Uses the summary in the registers, if it belongs before the batch `number`.
+    fn apply_registered(&mut self, number: u64) {
+        if let Some((at, summary)) = self.registered.take_if(|(at, _)| *at <= number) {
+            self.contents.adopt(&summary);
+            (self.next, self.unknown_since) = (at, None);
+        }
+    }
+
+    /// Returns the contents, and the number of the next batch. The batches before `safe` were safe.
+    ///
+    /// # Errors
+    /// [`StorageError::Damaged`] if nothing states what a lost batch has changed.
+    pub(super) fn finish(mut self, safe: u64) -> Result<(Contents, u64), StorageError> {
+        self.apply_registered(u64::MAX);
+        match self.unknown_since.or((self.next < safe).then_some(self.next)) {
+            Some(lost) if !mutated!(LostRevisionIgnored) => Err(StorageError::Damaged(format!(
+                "batch {lost} of the journal is missing or does not match its checksum, and it may have changed the \
+                 node's term or vote"
+            ))),
+            _ => Ok((self.contents, self.next)),
+        }
     }
 }

@@ -16,12 +16,11 @@
 //! that, safe batches are missing, which is damage.
 
 use std::io;
-use std::ops::Range;
 use std::path::Path;
 
-use hovercraft_core::storage::{Persist, StorageError, io_error};
+use hovercraft_core::storage::{StorageError, io_error};
 
-use super::cursor::Cursor;
+use super::codec::Payload;
 use super::file_system::{Access, File, PAGE, WINDOW_BYTES, Window};
 use super::record::{self, SegmentHeader};
 use super::{Safety, StoreConfig};
@@ -117,7 +116,7 @@ impl Segment {
     }
 
     /// Adds a batch to the buffer. The record states that all batches before `safe` are safe.
-    pub(super) fn put(&mut self, number: u64, safe: u64, batch: &Persist) -> Result<(), StorageError> {
+    pub(super) fn put(&mut self, number: u64, safe: u64, batch: &Payload<'_>) -> Result<(), StorageError> {
         let before = self.buffer.len();
         record::put(&mut self.buffer, self.salt, number, safe, batch)?;
         self.last_len = (self.buffer.len() - before) as u64;
@@ -132,13 +131,13 @@ impl Segment {
     pub(super) fn write_nonblocking(
         &mut self,
         number: u64,
-        batch: &Persist,
-        safety_marker: &Persist,
+        batch: &Payload<'_>,
+        safety_marker: &Payload<'_>,
     ) -> Result<bool, StorageError> {
         let is_ready = self.buffer.is_empty() && !self.is_spent;
         let Some(window) = self.window.as_mut().filter(|_| is_ready) else { return Ok(false) };
         // Minimum length of the record. Its actual length is only slightly higher.
-        let least: u64 = batch.records.iter().map(|record| (record.entry.len() + record.body.len()) as u64).sum();
+        let least: u64 = batch.batch.records.iter().map(|record| (record.entry.len() + record.body.len()) as u64).sum();
         if least < window.room_from(self.end) {
             record::put(&mut self.buffer, self.salt, number, number, batch)?;
             let len = self.buffer.len();
@@ -158,7 +157,7 @@ impl Segment {
     /// Opens a window for the next batches if enough is being written, and writes a safety marker
     /// for all batches before `safe` there. Returns whether the next batch can be written without
     /// blocking.
-    pub(super) fn prepare_nonblocking(&mut self, safe: u64, safety_marker: &Persist) -> Result<bool, StorageError> {
+    pub(super) fn prepare_nonblocking(&mut self, safe: u64, safety_marker: &Payload<'_>) -> Result<bool, StorageError> {
         if !self.buffer.is_empty() || self.safety == Safety::Synced {
             return Ok(false);
         }
@@ -272,37 +271,4 @@ fn put_zeros(file: &dyn File, mut from: u64, to: u64) -> io::Result<()> {
         from += len;
     }
     Ok(())
-}
-
-/// Passes the batches of a segment to `take` with their offsets, in order. Returns the number of the
-/// next batch, and leaves the cursor where that would be.
-pub(super) fn read(
-    cursor: &mut Cursor,
-    header: &SegmentHeader,
-    take: &mut impl FnMut(&Persist, Range<u64>) -> Result<(), StorageError>,
-) -> Result<u64, StorageError> {
-    let (mut next, mut at) = (header.first, cursor.at());
-    while let Some(record) = cursor.take(header.salt, |number| number == next)? {
-        take(&record.batch()?, at..cursor.at())?;
-        (next, at) = (next + 1, cursor.at());
-    }
-    Ok(next)
-}
-
-/// Returns whether incompletely written batches follow the end of the last segment, where the
-/// cursor is and the batch `next` would be. They must be overwritten.
-///
-/// # Errors
-/// [`StorageError::Damaged`] if a safe batch is missing at the end.
-pub(super) fn is_torn(cursor: &mut Cursor, header: &SegmentHeader, next: u64) -> Result<bool, StorageError> {
-    // A segment becomes part of the journal only with its first batch.
-    let (mut is_damaged, mut is_torn) = (next == header.first, false);
-    cursor.find(header.salt, |record| {
-        is_damaged |= record.safe > next && !mutated!(DamageTakenForTear);
-        is_torn |= record.number != record::SAFETY_MARKER;
-    })?;
-    if is_damaged {
-        return Err(StorageError::Damaged(format!("batch {next} is missing or does not match its checksum")));
-    }
-    Ok(is_torn)
 }

@@ -3,11 +3,17 @@
 //! [`Acknowledged`] follows the batches of one store, and knows nothing of files. A load must return
 //! all batches that were reported as safe, and may add a prefix of the others. The check runs at each
 //! start, and now and then on a copy of the disk of a running node.
+//!
+//! After a flipped bit, a load may lack records, hashes and news about other members. The node must
+//! store those records again before it relies on them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use hovercraft_core::LogIndex;
 use hovercraft_core::storage::{Journal, MemoryJournal, PeerStorage, Persist, Stored};
+
+/// Maximum length of one read.
+const BYTES_MAX: usize = 1 << 20;
 
 /// The contents that a store must have. See the [module](self).
 #[derive(Clone, Debug, Default)]
@@ -17,12 +23,28 @@ pub struct Acknowledged {
     journal: MemoryJournal,
     /// The batches that the store has got, but has not reported as safe.
     pending: VecDeque<Persist>,
+    /// Indexes of the records that damage has taken.
+    lost: BTreeSet<LogIndex>,
 }
 
 impl Acknowledged {
     /// The contents of the safe batches.
     pub fn stored(&self) -> &Stored {
         &self.stored
+    }
+
+    /// The indexes of the records that damage has taken, and that were not stored again.
+    pub fn lost(&self) -> &BTreeSet<LogIndex> {
+        &self.lost
+    }
+
+    /// Returns batches that store the lost records again.
+    pub fn repairs(&mut self) -> Vec<Persist> {
+        let repair = |&first| {
+            let records = self.journal.read(first, 0).expect("a journal in memory can be read");
+            Persist { number: self.stored.number, is_repair: true, first, records, ..Persist::default() }
+        };
+        self.lost.iter().map(repair).collect()
     }
 
     /// Records that the store gets these batches.
@@ -37,21 +59,27 @@ impl Acknowledged {
         }
     }
 
-    /// Checks what a process has loaded. From now on the store must keep all of that.
+    /// Checks what a process has loaded. From now on the store must keep all of that. With
+    /// `is_damaged`, a bit has flipped in the files.
     ///
     /// # Errors
     /// A description of what is lost or changed.
-    pub fn loaded(&mut self, found: &Stored, journal: &mut dyn Journal) -> Result<(), String> {
+    pub fn loaded(&mut self, found: &Stored, journal: &mut dyn Journal, is_damaged: bool) -> Result<(), String> {
         let complete = self.pending.iter().take_while(|batch| batch.number <= found.number).count();
         for batch in self.pending.drain(..complete).collect::<Vec<_>>() {
             self.apply(batch);
         }
-        // A compaction that replaces the log is stored before the rest of its batch.
-        if let Some(Persist { hard_state, boot_ids, compacted, .. }) = std::mem::take(&mut self.pending).pop_front()
-            && compacted.is_some_and(|compacted| compacted == found.log.base() && compacted != self.stored.log.base())
-        {
-            let number = self.stored.number;
-            self.apply(Persist { number, hard_state, boot_ids, compacted, ..Persist::default() });
+        self.pending.clear();
+        if is_damaged {
+            (self.stored.peers, self.stored.hashes) = (found.peers.clone(), found.hashes.clone());
+            let (log, mut next) = (&self.stored.log, self.stored.log.base().0 + 1);
+            self.lost.clear();
+            while next <= log.last() {
+                let read = journal.read(next, BYTES_MAX).into_iter().flatten().zip(next..);
+                let intact = read.take_while(|(record, index)| log.term_at(*index) == Some(record.term)).count();
+                self.lost.extend((intact == 0).then_some(next));
+                next += intact.max(1) as u64;
+            }
         }
         self.check(found, journal)
     }
@@ -66,7 +94,13 @@ impl Acknowledged {
         }
         let mut next = found.log.base().0 + 1;
         while next <= found.log.last() {
-            next += self.check_read(journal, next)?.map_err(|why| format!("entry {next} cannot be read: {why}"))?;
+            if self.lost.contains(&next) {
+                next += 1;
+                continue;
+            }
+            next += self
+                .check_read(journal, next, BYTES_MAX)?
+                .map_err(|why| format!("entry {next} cannot be read: {why}"))?;
         }
         Ok(())
     }
@@ -75,13 +109,19 @@ impl Acknowledged {
     ///
     /// # Errors
     /// The read has returned a record that was not written.
-    pub fn check_read(&mut self, journal: &mut dyn Journal, first: LogIndex) -> Result<Result<u64, String>, String> {
-        const BYTES_MAX: usize = 1 << 20;
-        let records = match journal.read(first, BYTES_MAX) {
+    pub fn check_read(
+        &mut self,
+        journal: &mut dyn Journal,
+        first: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Result<u64, String>, String> {
+        let mut records = match journal.read(first, bytes_max) {
             Ok(records) if records.is_empty() => return Ok(Err("it is missing".to_owned())),
             Ok(records) => records,
             Err(error) => return Ok(Err(error.detail())),
         };
+        // In place of a lost record, the journal may have the one that it has replaced.
+        records.truncate(self.lost.range(first..).next().map_or(usize::MAX, |lost| (lost - first) as usize));
         if self.journal.read(first, BYTES_MAX).is_ok_and(|written| written.starts_with(&records)) {
             Ok(Ok(records.len() as u64))
         } else {
@@ -90,7 +130,7 @@ impl Acknowledged {
     }
 
     fn apply(&mut self, batch: Persist) {
-        let stored = &mut self.stored;
+        let (stored, is_truncation) = (&mut self.stored, batch.is_truncation());
         stored.number = batch.number;
         stored.hard_state = batch.hard_state.unwrap_or(stored.hard_state);
         for boot_id in batch.boot_ids {
@@ -104,9 +144,21 @@ impl Acknowledged {
         if let Some(compacted) = batch.compacted {
             stored.log.compact(compacted);
             self.journal.put_compacted(compacted);
+            self.lost.retain(|lost| (stored.log.base().0 + 1..=stored.log.last()).contains(lost));
         }
         stored.hashes.remove_up_to(stored.log.base().0);
+        if is_truncation {
+            stored.log.truncate(batch.first);
+            stored.hashes.remove_from(batch.first);
+            self.journal.truncate(batch.first);
+            self.lost.retain(|lost| *lost < batch.first);
+        }
         for (record, index) in batch.records.into_iter().zip(batch.first..) {
+            if batch.is_repair {
+                self.lost.remove(&index);
+                continue;
+            }
+            self.lost.retain(|lost| *lost < index);
             stored.log.put(index, [record.term]);
             self.journal.put_record(index, record);
         }
@@ -140,7 +192,8 @@ mod tests {
 
     #[test]
     fn a_load_returns_the_safe_batches_and_a_prefix_of_the_others() {
-        let accepts = |mut found: Acknowledged| after(2, 2, b"a").loaded(&found.stored, &mut found.journal).is_ok();
+        let accepts =
+            |mut found: Acknowledged| after(2, 2, b"a").loaded(&found.stored, &mut found.journal, false).is_ok();
         assert_eq!([1, 2, 3, 4, 5].map(|count| accepts(after(count, 0, b"a"))), [false, true, true, true, false]);
         assert!(!accepts(after(2, 0, b"b")), "another body");
     }

@@ -30,6 +30,11 @@ impl LeaderCompleteness {
         if known == term { Ok(()) } else { Err(Violation::CommittedTwice { node, index, found: term, known }) }
     }
 
+    /// The term of the entry that was executed at `index`, if any.
+    pub fn term_at(&self, index: LogIndex) -> Option<Term> {
+        self.committed.get(&index).map(|(term, _)| *term)
+    }
+
     /// Checks the log of a node that has become leader of `term`. The log begins at `first`, and
     /// `term_at` returns the term of each entry.
     ///

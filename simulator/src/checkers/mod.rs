@@ -237,6 +237,11 @@ impl Checkers {
         self.replier_queue.started(node);
     }
 
+    /// Returns the term of the entry at `index`, if a node has executed it.
+    pub(crate) fn committed_term(&self, index: LogIndex) -> Option<Term> {
+        self.leader_completeness.term_at(index)
+    }
+
     /// Records that the state of a node may differ from that of the others.
     pub fn excuse_state(&mut self, node: NodeId) {
         self.same_state.excused.insert(node);

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use bytes::Bytes;
-use hovercraft_core::message::{AppendAck, Envelope, Message, ReadPlace, Refusal};
+use hovercraft_core::message::{AppendAck, Envelope, Holding, Message, ReadPlace, Refusal};
 use r2p2::Digest;
 use r2p2::wire::{Feedback, Header, MessageType, Nodes, Packet, ReplyStatus};
 
@@ -173,6 +173,11 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
         Message::Installed(installed) => {
             format!("term {term}: snapshot installed up to entry {} of term {}", installed.index, installed.term)
         }
+        Message::RepairFetch(fetch) => format!("asks for entry {} of term {}", fetch.index, fetch.term),
+        Message::RepairReply(reply) => match &reply.holding {
+            Holding::Records(bytes) => format!("{} bytes from entry {} on", bytes.len(), reply.fetch.index),
+            holding => format!("entry {}: {holding:?}", reply.fetch.index),
+        },
         Message::Arm(arm) => {
             let voters = arm.members.iter().filter(|member| member.voter).count();
             format!("term {term}: arm for {voters} voters of epoch {}, from entry {}", arm.epoch, arm.first)

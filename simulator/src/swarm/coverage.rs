@@ -47,6 +47,7 @@ pub const STATES: &[(&str, &str)] = &[
     ("starts with a journal behind the snapshot", "starts_behind_snapshot"),
     ("crashes between two changes of files", "crashes_between_file_changes"),
     ("crashes during a start", "starts_crashed"),
+    ("damaged entries fetched at a start", "entries_repaired"),
     ("snapshots installed", "snapshots_installed"),
     ("snapshots outdated when complete", "snapshots_outdated"),
     ("snapshot transfers abandoned", "snapshot_transfers_abandoned"),

@@ -230,7 +230,7 @@ impl Injector {
                 self.impaired.insert(fault.id, id);
                 world.host_mut(id).volume_mut().set_archive_full(true);
             }
-            FaultKind::BitRot => flip_bit(world, rng)?,
+            FaultKind::BitRot => super::damage::flip_bit(world, victim(world, rng)?, rng)?,
             FaultKind::WrongDate => {
                 for id in 1..=world.hosts() {
                     if rng.random_bool(0.5) {
@@ -402,22 +402,6 @@ fn change_settings(options: &Options, world: &mut World, rng: &mut SmallRng) {
     let value = options.clients as u64 + rng.random_range(0..3);
     // The leader may refuse, for example during a leader transfer.
     _ = world.command(|node, now| node.change_setting(now, name, value));
-}
-
-/// Damages the newest snapshot or an executed record of a running node. Damage in a record that the
-/// node has yet to replay would stop it.
-fn flip_bit(world: &mut World, rng: &mut SmallRng) -> Option<()> {
-    let id = victim(world, rng)?;
-    let applied = world.node(id)?.applied();
-    // A read also fails at a damaged batch shortly before the wanted one.
-    let replays = world.node(id)?.consensus().log().first() > applied + 1;
-    let volume = world.host_mut(id).volume_mut();
-    let base = volume.stored()?.log.base().0;
-    if applied > base && !replays && rng.random_bool(0.5) {
-        volume.damage_record(rng.random_range(base + 1..=applied)).then_some(())
-    } else {
-        volume.damage_snapshot(rng.random()).then_some(())
-    }
 }
 
 /// Draws a running node. In half of the draws it is the leader.

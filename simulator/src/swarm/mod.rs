@@ -9,6 +9,7 @@ mod background_work;
 mod backups;
 pub(crate) mod case;
 pub mod coverage;
+mod damage;
 mod description;
 mod drill;
 mod events;

@@ -14,7 +14,7 @@ use super::overload::Overload;
 use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
 use super::verdict::{Report, Verdict};
 use super::workload::{Workload, age_of_client};
-use super::{background_work, drill};
+use super::{background_work, damage, drill};
 use crate::check::executed::Logs;
 use crate::check::judge;
 use crate::check::observed::Observed;
@@ -171,11 +171,14 @@ fn recover(
     injector: &mut Injector,
     watch: &ErrorWatch,
 ) -> Option<String> {
-    let end = world.now() + HEAL_BOUND;
+    let (end, helps_from) = (world.now() + HEAL_BOUND, world.now() + damage::HELP_AFTER);
     let (mut waits_for, mut steady) = (None, StableLeader::default());
     while goes_on(world, workload, watch) {
         injector.act(options, world);
         workload.act(options, world);
+        if world.now() >= helps_from {
+            damage::return_lost_data(world, injector.affected());
+        }
         if let Some(what) = steady.overdue_request(world, options.tick) {
             return Some(what);
         }

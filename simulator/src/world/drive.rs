@@ -5,16 +5,20 @@
 //! So a drive does not wait for that. Now and then it *audits* the files: it cuts the power of a copy,
 //! and loads that copy.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use hovercraft_core::snapshot::{Archive as _, SnapshotInfo};
-use hovercraft_core::storage::{Storage, StorageError, Stored};
+use hovercraft_core::storage::{Journal as _, Storage, StorageError, Stored};
 use hovercraft_core::{GroupId, LogIndex, MemberId, Membership, NodeId};
-use hovercraft_storage::archive::{FileArchive, file_name};
+use hovercraft_storage::archive::{FileArchive, SNAPSHOT_SUFFIX, file_name};
 use hovercraft_storage::directory::SNAPSHOTS;
+use hovercraft_storage::file_system::Access;
+use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::simulated::{Fault, Loss, SimulatedDisk, Trap};
 use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig};
 use rand::rngs::SmallRng;
+use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 
 use crate::checkers::durable::Acknowledged;
@@ -65,6 +69,16 @@ pub(super) struct Mounted {
     pub(super) stored: Stored,
 }
 
+/// What happens to the files before the next start.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum NextStart {
+    Unchanged,
+    /// Bits flip.
+    Damaged,
+    /// All that was lost is back.
+    Whole,
+}
+
 /// See the [module](self).
 #[derive(Debug)]
 pub(super) struct Drive {
@@ -75,6 +89,9 @@ pub(super) struct Drive {
     fault: Option<DiskFault>,
     /// The files in which bits were flipped since the process has started.
     damaged: Vec<PathBuf>,
+    /// Whether a bit has ever flipped.
+    was_damaged: bool,
+    next_start: NextStart,
     rng: SmallRng,
     /// Decides the details of audits.
     audits: SmallRng,
@@ -93,6 +110,8 @@ impl Drive {
             acknowledged: Acknowledged::default(),
             fault: None,
             damaged: Vec::new(),
+            was_damaged: false,
+            next_start: NextStart::Unchanged,
             audits: SmallRng::from_rng(&mut rng),
             rng,
             audit_in: 0,
@@ -107,6 +126,19 @@ impl Drive {
         self.acknowledged.stored()
     }
 
+    /// Indexes of the records that a start has found damaged, and that are not stored again.
+    pub(super) fn lost(&self) -> &BTreeSet<LogIndex> {
+        self.acknowledged.lost()
+    }
+
+    pub(super) fn was_damaged(&self) -> bool {
+        self.was_damaged
+    }
+
+    pub(super) fn set_next_start(&mut self, next: NextStart) {
+        self.next_start = next;
+    }
+
     pub(super) fn acknowledged(&mut self) -> &mut Acknowledged {
         &mut self.acknowledged
     }
@@ -119,6 +151,7 @@ impl Drive {
     /// Replaces the files by a copy.
     pub(super) fn put_back(&mut self, copy: DataCopy) {
         (self.disk, self.acknowledged) = (copy.disk.copy(self.rng.random()), copy.acknowledged);
+        self.was_damaged |= !self.lost().is_empty();
         self.set_fault(self.fault);
     }
 
@@ -175,6 +208,7 @@ impl Drive {
         let len = offsets.end - offsets.start;
         let is_flipped = self.disk.flip(&path, offsets.start + (choice % len + len / 2) % len, 1 << (choice >> 61));
         self.damaged.extend(is_flipped.then_some(path));
+        self.was_damaged |= is_flipped;
         is_flipped
     }
 
@@ -183,10 +217,47 @@ impl Drive {
         self.damaged.iter().any(|path| self.disk.has_flips(path))
     }
 
-    /// Flips all bits back, because a node cannot start from damaged data.
-    fn undo_damage(&mut self) {
-        self.damaged.clear();
-        self.disk.undo_flips(None);
+    /// Flips a bit in the batch of an entry, mostly a late one, or anywhere in a segment or a snapshot.
+    fn rot(&mut self) {
+        let (files, log) = (self.disk.files(), &self.stored().log);
+        let (base, last) = (log.base().0, log.last());
+        let index = last - self.rng.random_range(0..=last - base).min(self.rng.random_range(0..12));
+        let place = if self.rng.random() {
+            self.inspect(&self.disk).ok().and_then(|(_, journal)| journal.locate(index))
+        } else {
+            let directory = Path::new(DATA).join(if self.rng.random() { SNAPSHOTS } else { "" });
+            let names = files.list(&directory).unwrap_or_default().into_iter();
+            let name = names
+                .filter(|name| name.starts_with("segment") || name.ends_with(SNAPSHOT_SUFFIX))
+                .choose(&mut self.rng);
+            name.map(|name| directory.join(name)).and_then(|path| {
+                let len = files.open(&path, Access::Read).and_then(|file| file.size()).ok().filter(|len| *len > 0)?;
+                // Most of a segment may be unused.
+                Some((path, 0..len.min(64 << self.rng.random_range(0..12))))
+            })
+        };
+        if let Some((path, offsets)) = place {
+            let choice = self.rng.random();
+            self.flip(path, offsets, choice);
+        }
+    }
+
+    /// Flips the bits back if the protocol cannot repair them: if the store no longer knows its term
+    /// or vote, if it takes its unmarked last group for an incomplete write, or if the node has no peer.
+    fn undo_fatal_damage(&mut self) {
+        let load = |disk: SimulatedDisk| {
+            let config = StoreConfig::new(disk.files(), self.safety(), 0);
+            DiskStorage::open(Path::new(DATA), self.owner.0, self.owner.1, &config).ok()??.load().ok()
+        };
+        let number = |disk| load(disk).filter(|stored| !stored.peers.is_empty()).map(|stored| stored.number);
+        if self.was_damaged && number(self.disk.copy(0)).is_none_or(|found| Some(found) != number(self.copy_of_disk(0)))
+        {
+            self.disk.undo_flips(None);
+        }
+    }
+
+    fn safety(&self) -> Safety {
+        if self.config.syncs { Safety::Synced } else { Safety::Written }
     }
 
     // Starts.
@@ -200,7 +271,13 @@ impl Drive {
     /// # Errors
     /// The files cannot be loaded.
     pub(super) fn mount(&mut self, me: MemberId, first: &Membership) -> Result<(Mounted, u64), StorageError> {
-        self.undo_damage();
+        let next_start = std::mem::replace(&mut self.next_start, NextStart::Unchanged);
+        match next_start {
+            NextStart::Unchanged => {}
+            NextStart::Damaged => (0..self.rng.random_range(1..=3)).for_each(|_| self.rot()),
+            NextStart::Whole => self.disk.undo_flips(None),
+        }
+        self.undo_fatal_damage();
         let mut crashes = 0;
         while self.config.start_crashes && self.rng.random_ratio(1, 3) {
             self.crash_within(START_CHANGES_MAX);
@@ -208,20 +285,29 @@ impl Drive {
             let has_crashed = self.disk.has_crashed();
             crashes += u64::from(has_crashed);
             self.end_process();
+            self.undo_fatal_damage();
             if !has_crashed && self.fault.is_none() {
                 attempt?;
             }
         }
         self.disk.set_fault(None);
-        let mounted = self.open(me, first);
+        let mut mounted = self.open(me, first)?;
+        if next_start == NextStart::Whole {
+            commit(&mut mounted.store, &self.acknowledged.repairs())?;
+        }
         self.set_fault(self.fault);
-        Ok((mounted?, crashes))
+        // The store now builds on what it has found in the journal.
+        self.damaged
+            .drain(..)
+            .filter(|path| !path.starts_with(Path::new(DATA).join(SNAPSHOTS)))
+            .for_each(|path| self.disk.keep_flips(&path));
+        Ok((mounted, crashes))
     }
 
     /// Opens the files in the order of a real node.
     fn open(&mut self, me: MemberId, first: &Membership) -> Result<Mounted, StorageError> {
         let (files, path, (group, node)) = (self.disk.files(), Path::new(DATA), self.owner);
-        let safety = if self.config.syncs { Safety::Synced } else { Safety::Written };
+        let safety = self.safety();
         let config = StoreConfig::new(files, safety, self.rng.random()).with_segment_bytes(self.config.segment_bytes);
         let mut store = match DiskStorage::open(path, group, node, &config)? {
             Some(store) => store,
@@ -274,27 +360,43 @@ impl Drive {
         copy.undo_flips(None);
         self.cut_power_of(&copy);
         let found = self.inspect(&copy).map_err(|error| error.detail());
-        let checked = found.and_then(|(stored, mut journal)| self.acknowledged.clone().loaded(&stored, &mut journal));
+        let checked =
+            found.and_then(|(stored, mut journal)| self.acknowledged.clone().loaded(&stored, &mut journal, false));
         (result, checked.map_err(|what| format!("if it crashes after {changes} changes of this sync, {what}")))
     }
 
-    /// Checks that a flipped bit in a record would not pass as an incomplete write, or as another
-    /// record. The store must have rested, because only that marks its last group as safe.
+    /// Checks that a flipped bit near a record would change neither term and vote, nor the log, nor
+    /// that record. Only a store that `has_rested` has marked its last group as safe, so another one
+    /// may take that for an incomplete write.
     ///
     /// # Errors
     /// A description of what would be lost or changed.
-    pub(super) fn audit_damage(&mut self, journal: &DiskJournal) -> Result<(), String> {
-        let (number, base, last) = (self.stored().number, self.stored().log.base().0, self.stored().log.last());
+    pub(super) fn audit_damage(&mut self, journal: &DiskJournal, has_rested: bool) -> Result<(), String> {
+        let Stored { number, hard_state, log, .. } = self.stored().clone();
+        let (base, last) = (log.base().0, log.last());
         let index: LogIndex = if self.audits.random() { last } else { self.audits.random_range(base..=last) };
         let Some((path, offsets)) = journal.locate(index) else { return Ok(()) };
+        // Batches without entries lie behind it.
+        let end = offsets.end + if self.audits.random() { offsets.end - offsets.start } else { 0 };
         let copy = self.audited_copy();
-        copy.flip(&path, self.audits.random_range(offsets), 1 << self.audits.random_range(0..8));
+        copy.flip(&path, self.audits.random_range(offsets.start..end), 1 << self.audits.random_range(0..8));
         let checked = match self.inspect(&copy) {
-            Ok((stored, _)) if stored.number < number => Err(format!("it drops the safe batch {}", stored.number + 1)),
-            Ok((_, mut journal)) => self.acknowledged.check_read(&mut journal, index).map(drop),
+            Ok((stored, _)) if stored.number < number && has_rested => {
+                Err(format!("it drops the safe batch {}", stored.number + 1))
+            }
+            Ok((stored, _)) if stored.number < number => Ok(()),
+            Ok((stored, _)) if (stored.hard_state, &stored.log) != (hard_state, &log) => Err(format!(
+                "it loads {:?} and {:?} in place of {hard_state:?} and {log:?}",
+                stored.hard_state, stored.log
+            )),
+            Ok((_, mut journal)) => match journal.read(index, 0).ok().and_then(|mut records| records.pop()) {
+                // The node recognises a replaced record by its term.
+                Some(record) if Some(record.term) != log.term_at(index) => Ok(()),
+                _ => self.acknowledged.check_read(&mut journal, index, 0).map(drop),
+            },
             Err(_) => Ok(()),
         };
-        checked.map_err(|what| format!("if a bit flips in the batch of entry {index}, {what}"))
+        checked.map_err(|what| format!("if a bit flips near the batch of entry {index}, {what}"))
     }
 
     fn audited_copy(&mut self) -> SimulatedDisk {

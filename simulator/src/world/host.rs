@@ -591,6 +591,7 @@ impl Host {
     pub(super) fn check_state(&mut self, is_settled: bool, checkers: &mut Checkers) -> checkers::Result {
         let Some(process) = self.process.as_mut().filter(|_| checkers.are_on()) else { return Ok(()) };
         process.check()?;
+        self.volume.check_restored(process.node(), checkers)?;
         checkers.acted(process.node())?;
         if is_settled {
             checkers.settled(process.node())?;

@@ -145,6 +145,7 @@ fn for_node(
             | Message::Located(_)
             | Message::Probe(_)
             | Message::Probed(_)
+            | Message::RepairReply(_)
     );
     let (mut at, mut tail, mut is_counted) = (from, Tail::Whole, true);
     let what = match rng.random_range(0..21) {

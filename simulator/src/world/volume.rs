@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use hovercraft_core::message::{AppendAck, Envelope, Message};
-use hovercraft_core::snapshot::{Archive as _, ArchiveEvent, MemoryArchive};
-use hovercraft_core::storage::{Journal, MemoryJournal, Persist, StorageError, Stored};
-use hovercraft_core::{Destination, LogIndex, MemberId, Membership, Node, NodeId};
+use hovercraft_core::snapshot::{ArchiveEvent, MemoryArchive, load_newest};
+use hovercraft_core::storage::{Journal, MemoryJournal, Persist, StorageError, Stored, Terms};
+use hovercraft_core::{Destination, LogIndex, MemberId, Membership, Node, NodeId, Term};
 use hovercraft_storage::file_system::Access;
 use hovercraft_storage::simulated::Trap;
 use r2p2::Instant;
@@ -17,9 +17,9 @@ use rand::rngs::SmallRng;
 use super::archive::Archive;
 use super::config::WorldConfig;
 use super::disk::{DiskConfig, DiskThread};
-use super::drive::{DataCopy, Drive, Mounted, snapshot_path};
+use super::drive::{DataCopy, Drive, Mounted, NextStart, snapshot_path};
 use super::tally::CounterTotals;
-use crate::checkers::{self, Violation, persisted};
+use crate::checkers::{self, Checkers, Violation, persisted};
 use crate::event::DiskFault;
 use crate::streams::stream;
 
@@ -65,6 +65,10 @@ pub struct Volume {
     crashes_at_install: bool,
     /// Whether a trap has killed the last process.
     was_trapped: bool,
+    /// Whether the process closes its store when it is killed.
+    closes: bool,
+    /// The log with which the current process has started, until the node has restored it.
+    loaded: Option<Terms>,
     is_audited: bool,
     /// The first violation that a start or an audit has found.
     found: checkers::Result,
@@ -87,6 +91,8 @@ impl Volume {
             trap: None,
             crashes_at_install: false,
             was_trapped: false,
+            closes: false,
+            loaded: None,
             is_audited: world.checks,
             found: Ok(()),
             counters: Counters::default(),
@@ -109,8 +115,7 @@ impl Volume {
     /// Flips a bit in the file of the newest snapshot, at a place that `choice` selects; 0 is the
     /// middle. Returns whether a durable node runs and has a snapshot.
     ///
-    /// A node cannot start from damaged data, or install it. The bit is flipped back before the node
-    /// would do that.
+    /// A running node stops if it installs a damaged snapshot. The bit is flipped back before that.
     pub fn damage_snapshot(&mut self, choice: u64) -> bool {
         let (Some(drive), Some(info)) = (&mut self.drive, self.archive.list().pop()) else { return false };
         let path = snapshot_path(&info);
@@ -118,14 +123,35 @@ impl Volume {
         len.is_ok_and(|len| drive.flip(path, 0..len, choice))
     }
 
-    /// Flips a bit in the batch of the journal that has the entry `index`, until the process ends.
+    /// Flips a bit in the batch of the journal that has the entry `index`.
     /// Returns whether a durable node runs and can read that entry.
     pub fn damage_record(&mut self, index: LogIndex) -> bool {
         let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else { return false };
         thread.journal().locate(index).is_some_and(|(path, offsets)| drive.flip(path, offsets, self.rng.random()))
     }
 
-    /// Returns whether the disk still has damaged data.
+    /// Lets a few bits flip before the next start, anywhere in the journal or the snapshots.
+    pub(crate) fn rot_while_stopped(&mut self) {
+        self.drive.iter_mut().for_each(|drive| drive.set_next_start(NextStart::Damaged));
+    }
+
+    /// Lets the next start find all data that damage has taken.
+    pub(crate) fn return_lost_data(&mut self) {
+        self.drive.iter_mut().for_each(|drive| drive.set_next_start(NextStart::Whole));
+    }
+
+    /// Lets the current process close its store when it is killed, as after an orderly stop.
+    pub fn close_at_next_kill(&mut self) {
+        self.closes = true;
+    }
+
+    /// Returns the term of the stored entry at `index`, if its record is certain to be intact.
+    pub(crate) fn intact_term_at(&self, index: LogIndex) -> Option<Term> {
+        let drive = self.drive.as_ref().filter(|drive| !drive.is_damaged() && !drive.lost().contains(&index))?;
+        drive.stored().log.term_at(index).filter(|_| index > drive.stored().log.base().0)
+    }
+
+    /// Returns whether the disk still has data that was damaged under the current process.
     pub fn is_damaged(&self) -> bool {
         self.drive.as_ref().is_some_and(Drive::is_damaged)
     }
@@ -232,17 +258,17 @@ impl Volume {
         let (Mounted { store, mut archive, mut stored }, crashes) =
             drive.mount(me, first).unwrap_or_else(|error| cannot_start(error));
         let (boot_id, mut thread) = (store.identity().boot_id, DiskThread::new(store));
-        let checked = drive.acknowledged().loaded(&stored, thread.journal());
-        if let Some(newest) = archive.list().pop() {
-            let opened = archive.open(newest.id).unwrap_or_else(|error| cannot_start(error));
-            stored.snapshot = opened.map(|opened| (opened.info, opened.meta));
+        let is_damaged = drive.was_damaged();
+        let checked = drive.acknowledged().loaded(&stored, thread.journal(), is_damaged);
+        load_newest(&mut archive, &mut stored).unwrap_or_else(|error| cannot_start(error));
+        if let Some((newest, _)) = &stored.snapshot {
             self.counters.starts_behind_snapshot += u64::from(stored.log.term_at(newest.index) != Some(newest.term));
         }
         // A node that needs a damaged snapshot itself stops; see `damage_snapshot`.
         let disk = drive.disk().clone();
         self.archive.set_before_install(move |info| disk.undo_flips(Some(&snapshot_path(info))));
         self.archive.restart(Box::new(archive));
-        (self.thread, self.was_trapped) = (Some(thread), false);
+        (self.thread, self.was_trapped, self.loaded) = (Some(thread), false, Some(stored.log.clone()));
         self.counters.starts_crashed += crashes;
         self.judge(checked);
         self.audit();
@@ -258,6 +284,10 @@ impl Volume {
     /// present job of the archive get a random number of changes far.
     pub(super) fn crash(&mut self) {
         let was_trapped = self.has_crashed();
+        if std::mem::take(&mut self.closes) && !was_trapped {
+            self.thread = None;
+            self.drive.iter_mut().for_each(Drive::end_process);
+        }
         if let (Some(drive), Some(mut thread)) = (&mut self.drive, self.thread.take()) {
             drive.crash_within(LAST_CHANGES_MAX);
             // The node does not learn the results.
@@ -334,7 +364,7 @@ impl Volume {
         if thread.rest_if_idle(now)? {
             drive.disk().run_background();
             if self.is_audited && self.rng.random_ratio(1, 16) {
-                let checked = drive.audit_damage(thread.journal());
+                let checked = drive.audit_damage(thread.journal(), true);
                 self.judge(checked);
             }
         }
@@ -371,7 +401,10 @@ impl Volume {
 
     fn audit(&mut self) {
         if let Some(drive) = self.drive.as_mut().filter(|_| self.is_audited) {
-            let checked = drive.audit(&self.archive.list());
+            let mut checked = drive.audit(&self.archive.list());
+            if let Some(thread) = self.thread.as_mut().filter(|_| self.counters.audits % 3 == 2) {
+                checked = checked.and_then(|()| drive.audit_damage(thread.journal(), false));
+            }
             self.counters.audits += 1;
             self.judge(checked);
         }
@@ -388,9 +421,27 @@ impl Volume {
     pub(super) fn check_persisted(&self, node: &Node, index: LogIndex) -> checkers::Result {
         let Some(stored) = self.stored() else { return Ok(()) };
         self.found.clone()?;
+        let oldest = node.consensus().log().oldest();
+        if let Some(lost) =
+            self.drive.iter().flat_map(|drive| drive.lost().range(oldest..)).find(|lost| **lost <= index)
+        {
+            return Err(Violation::NotDurable { node: self.node, what: format!("it counts the lost entry {lost}") });
+        }
         // Entries in a snapshot may be missing from the log on disk.
         let safe = self.archive.term_at(index).or_else(|| stored.log.term_at(index));
         persisted::counted(node.me().node(), index, node.consensus().log().term_at(index), safe)
+    }
+
+    /// Checks once for each process that its restored log lacks no committed entry of its disk.
+    pub(super) fn check_restored(&mut self, node: &Node, checkers: &Checkers) -> checkers::Result {
+        let Some(loaded) = self.loaded.take_if(|_| node.damaged_at().is_none()) else { return Ok(()) };
+        let next = node.consensus().log().last() + 1;
+        match loaded.term_at(next).filter(|_| node.counters().recoveries == 0) {
+            Some(term) if checkers.committed_term(next) == Some(term) => {
+                Err(Violation::NotDurable { node: self.node, what: format!("it drops the committed entry {next}") })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Checks that the vote or the entries that a message of the node promises survive any crash, if

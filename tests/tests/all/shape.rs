@@ -12,11 +12,12 @@ const UPDATE: &str = "HOVERCRAFT_UPDATE_DOCS";
 
 /// The parts of a node: module, the types by which other parts borrow it, and what it owns. A part
 /// may borrow only later ones.
-const PARTS: [(&str, &[&str], &str); 15] = [
+const PARTS: [(&str, &[&str], &str); 16] = [
     ("follower", &["Follower"], "Appends, acknowledgements, commit notices"),
     ("time", &["Timekeeper"], "log time, time of day, timers, session updates"),
     ("leader", &["Leader"], "ordering, replication, the aggregator"),
     ("election", &["Election"], "suspicion of the leader, turns to stand"),
+    ("repair", &["Repair", "RepairSource"], "the search for what the disk has lost"),
     ("peers", &["Peers"], "who may speak, at which address"),
     ("recall", &["Recall"], "reads of old entries from the journal"),
     ("scrubber", &["Scrubber"], "the search for damage on the disk"),

@@ -211,6 +211,11 @@ impl Log {
         self.journaled.last() + self.records.len() as u64
     }
 
+    /// Term of the last entry; 0 if the log has never had one.
+    pub fn last_term(&self) -> Term {
+        self.records.back().map_or_else(|| self.journaled.last_term(), |record| record.term)
+    }
+
     /// The entry at `index`, if it is in memory.
     pub fn get(&self, index: LogIndex) -> Option<&LogRecord> {
         let at = index.checked_sub(self.first())?;

@@ -27,4 +27,6 @@ pub(super) const LOCATED: u8 = 27;
 pub(super) const PROBE: u8 = 30;
 pub(super) const PROBED: u8 = 31;
 pub(super) const WELCOME: u8 = 33;
+pub(super) const REPAIR_FETCH: u8 = 34;
+pub(super) const REPAIR_REPLY: u8 = 35;
 pub(super) const DEAF: u8 = 40;

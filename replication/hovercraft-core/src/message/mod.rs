@@ -12,6 +12,7 @@ mod append;
 mod bodies;
 mod kind;
 mod located;
+mod repair;
 mod snapshot;
 
 use bytes::Bytes;
@@ -26,6 +27,7 @@ pub use network_roles::message::{
     APPEND_LEN, AggCommit, AppendAck, Arm, ArmMember, Armed, ENVELOPE_LEN, Envelope, Figures, MessageError, NUMBER_MAX,
     Reject, VERSION,
 };
+pub use repair::{Holding, RepairFetch, RepairReply};
 pub use snapshot::{Behind, CHUNKS_MAX, Installed, Receiving, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 
 use crate::config::Program;
@@ -95,6 +97,10 @@ pub enum Message {
     Receiving(Receiving),
     /// The sender has everything up to a committed entry.
     Installed(Installed),
+    /// Request for entries that the sender's disk has lost.
+    RepairFetch(RepairFetch),
+    /// Answer to a RepairFetch.
+    RepairReply(RepairReply),
     /// The leader asks the aggregator to combine acknowledgements.
     Arm(Arm),
     /// The aggregator confirms an Arm.
@@ -285,6 +291,8 @@ impl Message {
             Self::SnapshotMissing(_) => "snapshot_missing",
             Self::Receiving(_) => "receiving",
             Self::Installed(_) => "installed",
+            Self::RepairFetch(_) => "repair_fetch",
+            Self::RepairReply(_) => "repair_reply",
             Self::Arm(_) => "arm",
             Self::Armed(_) => "armed",
             Self::AggCommit(_) => "agg_commit",
@@ -378,6 +386,8 @@ impl Message {
                 to.u64(installed.index);
                 to.u64(installed.term);
             }
+            Self::RepairFetch(fetch) => fetch.emit(&mut to),
+            Self::RepairReply(reply) => reply.emit(&mut to),
             Self::Arm(arm) => arm.emit(&mut to),
             Self::Armed(armed) => armed.emit(&mut to),
             Self::AggCommit(commit) => commit.emit(&mut to),
@@ -407,6 +417,7 @@ impl Message {
                     | kind::LOCATED
                     | kind::PROBE
                     | kind::PROBED
+                    | kind::REPAIR_REPLY
             )
         {
             return Err(MessageError::BadValue("term"));
@@ -489,6 +500,8 @@ impl Message {
             kind::SNAPSHOT_MISSING => Self::SnapshotMissing(SnapshotMissing::parse(&mut from)?),
             kind::RECEIVING => Self::Receiving(Receiving { index: from.number()? }),
             kind::INSTALLED => Self::Installed(Installed { index: from.number()?, term: from.number()? }),
+            kind::REPAIR_FETCH => Self::RepairFetch(RepairFetch::parse(&mut from)?),
+            kind::REPAIR_REPLY => Self::RepairReply(RepairReply::parse(bytes, &mut from)?),
             kind::ARM => Self::Arm(Arm::parse(&mut from)?),
             kind::ARMED => Self::Armed(Armed::parse(&mut from)?),
             kind::AGG_COMMIT => Self::AggCommit(AggCommit::parse(&mut from)?),
@@ -528,6 +541,8 @@ impl Message {
             Self::SnapshotMissing(_) => kind::SNAPSHOT_MISSING,
             Self::Receiving(_) => kind::RECEIVING,
             Self::Installed(_) => kind::INSTALLED,
+            Self::RepairFetch(_) => kind::REPAIR_FETCH,
+            Self::RepairReply(_) => kind::REPAIR_REPLY,
             Self::Arm(_) => kind::ARM,
             Self::Armed(_) => kind::ARMED,
             Self::AggCommit(_) => kind::AGG_COMMIT,

@@ -307,6 +307,8 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
         (0..100u16).prop_map(Message::Probe),
         any::<u16>().prop_map(Message::Probed),
         any::<u8>().prop_map(Message::Deaf),
+        repair_fetch().prop_map(Message::RepairFetch),
+        (repair_fetch(), holding()).prop_map(|(fetch, holding)| Message::RepairReply(RepairReply { fetch, holding })),
         (any::<u64>(), any::<std::net::IpAddr>(), any::<bool>()).prop_map(|(proof, ip, has_group)| {
             let at = Address::new(ip, 7400);
             let addresses = Addresses { peers: at, requests: at, group_requests: has_group.then_some(at) };
@@ -331,4 +333,19 @@ fn chunks_at_the_limit_and_one_past_it() {
         let bytes = Bytes::from(Message::SnapshotChunk(SnapshotChunk { info, chunk }).emit(&envelope()));
         assert_eq!(Message::parse(&bytes).is_ok(), good, "{len}");
     }
+}
+
+fn repair_fetch() -> impl Strategy<Value = RepairFetch> {
+    (any::<(u64, u32, bool)>(), 0..NUMBER_MAX, 0..NUMBER_MAX).prop_map(
+        |((poll, offset, ends_snapshot), index, term)| RepairFetch { poll, index, term, offset, ends_snapshot },
+    )
+}
+
+fn holding() -> impl Strategy<Value = Holding> {
+    prop_oneof![
+        prop::collection::vec(any::<u8>(), 0..99).prop_map(|bytes| Holding::Records(bytes.into())),
+        Just(Holding::Compacted),
+        Just(Holding::Unreadable),
+        (0..NUMBER_MAX, any::<bool>()).prop_map(|(last_term, has_leader)| Holding::Absent { last_term, has_leader }),
+    ]
 }

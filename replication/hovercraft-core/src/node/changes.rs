@@ -58,6 +58,12 @@ pub enum CommandError {
     /// The leader was elected only just now, or is transferring leadership.
     #[error("this node has only just been elected, or is transferring leadership; try again")]
     NotNow,
+    /// The log of this node is incomplete.
+    #[error(
+        "the disk of this node is damaged at entry {0}, and no other member has replaced that yet; use another node, \
+         or restore a backup"
+    )]
+    Damaged(LogIndex),
     /// The membership does not permit the change.
     #[error(transparent)]
     Change(#[from] ChangeError),
@@ -544,9 +550,10 @@ fn reason(error: &CommandError) -> RefusalReason {
     match error {
         CommandError::NotLeader { .. } => RefusalReason::NotLeader,
         CommandError::NotNow | CommandError::Change(ChangeError::UnderWay) => RefusalReason::Busy,
-        CommandError::NotLost { .. } | CommandError::CannotSkip { .. } | CommandError::CannotRelease(_) => {
-            RefusalReason::Conflict
-        }
+        CommandError::NotLost { .. }
+        | CommandError::CannotSkip { .. }
+        | CommandError::CannotRelease(_)
+        | CommandError::Damaged(_) => RefusalReason::Conflict,
         CommandError::Setting(_) => RefusalReason::InvalidCommand,
         CommandError::Unreplicated => RefusalReason::Unsupported,
         CommandError::Change(ChangeError::Unknown(_)) => RefusalReason::UnknownNode,

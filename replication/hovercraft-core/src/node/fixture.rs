@@ -67,7 +67,7 @@ impl Parts {
         let mut replica = Replica::new(
             &config,
             Log::new(group()).with_settings(settings()).with_journal(config.durable),
-            &stored,
+            (stored.hard_state, stored.number),
             Starts::default(),
         );
         let mut peers = Peers::new(START, &config, &stored, Starts::default(), &mut replica, &mut out);
@@ -77,7 +77,7 @@ impl Parts {
             peers,
             snapshots: Snapshots::new(START, &config, None, 0, Default::default()),
             intake: Intake::new(START, &config, |_, body| if body == b"read" { Class::Read } else { Class::Write }),
-            execution: Execution::new(&config, replica.raft().log()),
+            execution: Execution::new(&config, Some(replica.raft().log())),
             bodies: Bodies::new(&config, SessionlessDedup::new(config.limits.plain)),
             replica,
             out,

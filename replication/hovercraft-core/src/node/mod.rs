@@ -67,6 +67,7 @@
 //! | `time` | log time, the time of day, timers, session updates |
 //! | `leader` | ordering, replication, the aggregator; exists only while the node leads |
 //! | `election` | suspicion of the leader, and turns to stand for election |
+//! | `repair` | the search for what the disk has lost, and the answers to other members that search |
 //! | `peers` | which processes may speak, their addresses, the id of the cluster |
 //! | `recall` | reads of old entries from the journal |
 //! | `scrubber` | the search for damage on the disk |
@@ -98,6 +99,7 @@ mod output;
 mod peers;
 mod reads;
 mod recall;
+mod repair;
 mod replica;
 mod report;
 mod scrubber;
@@ -127,7 +129,8 @@ use self::output::Outbox;
 use self::peers::{Peers, Received};
 use self::reads::{PlaceNeed, Reads};
 use self::recall::Recall;
-use self::replica::{Duty, Replica, Restored};
+use self::repair::{Repair, RepairSource};
+use self::replica::{Duty, Needed, Replica, Restoration, Restored};
 use self::report::Report;
 use self::scrubber::Scrubber;
 use self::snapshots::{Meta, Snapshots, Transfer};
@@ -142,13 +145,13 @@ use crate::log::LogRecord;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Addresses, HostName, Membership};
 use crate::message::{
-    self, AggCommit, Append, AppendAck, AppendEntry, Behind, Heartbeat, Message, SnapshotFetch, Vote,
+    self, AggCommit, Append, AppendAck, AppendEntry, Behind, Heartbeat, Message, RepairFetch, SnapshotFetch, Vote,
 };
 use crate::requests::unordered::{Arrival, UnorderedSet};
 use crate::service::{Class, UnixTime};
 use crate::snapshot::{ArchiveEvent, Sealed, SnapshotInfo};
 use crate::storage::starts::{Start, Starts};
-use crate::storage::{Journal, MemoryJournal, StorageError, Stored};
+use crate::storage::{Journal, MemoryJournal, StorageError, Stored, StoredRecord};
 
 pub use changes::CommandError;
 pub use clocks::CLOCK_JUMP_MAX;
@@ -172,6 +175,9 @@ pub struct Node {
     /// State as the leader; `None` in any other role.
     leader: Option<Leader>,
     election: Election,
+    /// Exists from the start of a node with a damaged storage until its log is complete.
+    repair: Option<Box<Repair>>,
+    repair_source: RepairSource,
     peers: Peers,
     recall: Recall,
     scrubber: Scrubber,
@@ -206,9 +212,12 @@ impl Node {
     /// If the program does not fit a version of the service in the snapshot or in the log, the
     /// first output is [`Output::Stop`]. The node has then neither voted nor stored anything.
     ///
+    /// If the journal cannot be read, or the snapshot before it is missing, the node first asks the
+    /// other members for that ([`Self::damaged_at`]).
+    ///
     /// # Errors
-    /// [`StorageError::Damaged`] if no node can have written this storage, or if the snapshot is
-    /// missing that covers the entries before its log.
+    /// [`StorageError::Damaged`] if no node can have written this storage, or if a part is lost and
+    /// there is no other member.
     pub fn restart(
         now: Instant,
         config: NodeConfig,
@@ -216,13 +225,21 @@ impl Node {
         stored: Stored,
         journal: &mut dyn Journal,
     ) -> Result<Self, StorageError> {
-        let Restored { log, sessionless, written } = replica::restore(now, &config, &stored, journal)?;
         let config = &Arc::new(config);
+        let mut out = Outbox::new(config);
+        let mut restoration = Restoration::new(now, config, stored.clone())?;
+        restoration.read(now, journal)?;
+        let (Restored { log, sessionless, written }, repair) = match restoration.needed() {
+            Some(Needed::Entry(..)) if mutated!(DamageTruncates) => (restoration.finish().0, None),
+            Some(_) => (restoration.interim(), Some(Box::new(Repair::new(config, restoration, &mut out)?))),
+            None => (restoration.finish().0, None),
+        };
         let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info);
         let start = Start { process: config.process(), loaded: stored.number };
         let starts: Starts = stored.starts.iter().chain([start]).filter(|_| config.durable).collect();
-        let mut out = Outbox::new(config);
-        let mut replica = Replica::new(config, log, &stored, starts.clone());
+        // The applier gets nothing before the log is complete.
+        let execution = Execution::new(config, Some(&log).filter(|_| repair.is_none()));
+        let mut replica = Replica::new(config, log, (stored.hard_state, stored.number), starts.clone());
         let mut node = Self {
             config: Arc::clone(config),
             // The first output of a durable node is the batch with its start.
@@ -232,28 +249,41 @@ impl Node {
             time: Timekeeper::new(config),
             leader: None,
             election: Election::new(config),
+            repair,
+            repair_source: RepairSource::new(config),
             peers: Peers::new(now, config, &stored, starts, &mut replica, &mut out),
             recall: Recall::new(now, config),
             scrubber: Scrubber::new(now, config),
             snapshots: Snapshots::new(now, config, snapshot, stored.log.base().0, written),
             transfer: Transfer::new(config),
             intake: Intake::new(now, config, classify),
-            execution: Execution::new(config, replica.raft().log()),
+            execution,
             reads: Reads::new(config),
             bodies: Bodies::new(config, sessionless),
             load: Load::new(now, config.me),
             replica,
             out,
         };
-        let fits = node.execution.can_execute_all(node.replica.raft().log(), &mut node.out);
-        node.execution.expect_hashes(stored.hashes, node.replica.raft().log(), &mut node.out);
-        if let Some(info) = snapshot.filter(|_| fits) {
-            node.execution.resume(info, node.replica.raft().log(), &mut node.out);
-        }
-        node.peers.follow_request_max(node.replica.raft().settings());
-        node.intake.follow_settings(node.peers.cluster(), node.replica.raft().settings());
-        node.follow_membership(now);
+        stored.damaged_snapshots.iter().for_each(|info| node.snapshots.replace(*info, &mut node.out));
+        node.begin(now, stored);
         Ok(node)
+    }
+
+    /// Lets all parts begin with the restored log. Execution begins only if that is complete.
+    fn begin(&mut self, now: Instant, stored: Stored) {
+        let log = self.replica.raft().log();
+        let fits = self.execution.can_execute_all(log, &mut self.out);
+        if self.repair.is_some() {
+            self.snapshots.suspend();
+        } else {
+            self.execution.expect_hashes(stored.hashes, log, &mut self.out);
+            if let Some((info, _)) = stored.snapshot.filter(|_| fits) {
+                self.execution.resume(info, log, &mut self.out);
+            }
+        }
+        self.peers.follow_request_max(self.replica.raft().settings());
+        self.intake.follow_settings(self.peers.cluster(), self.replica.raft().settings());
+        self.follow_membership(now);
     }
 
     /// The next output for the driver; [`Output::Timeout`] if there is nothing to do at present.
@@ -286,6 +316,9 @@ impl Node {
     fn settle(&mut self, now: Instant) {
         if self.is_unreplicated() {
             return self.time.keep_up_alone(now, &mut self.execution, &mut self.out);
+        }
+        if self.repair.is_some() {
+            return self.advance_repair(now);
         }
         if self.leader.is_some() {
             self.lead(now);
@@ -326,6 +359,9 @@ impl Node {
         }
         self.intake.handle_timeout(now);
         self.take_requests(now);
+        if self.repair.is_some() {
+            return self.handle_timeout_in_repair(now);
+        }
         let members = || self.peers.located(self.peers.shareable_membership(self.replica.raft()));
         self.intake.forwarders_mut().announce(now, self.peers.cluster(), members, &mut self.out);
         if self.is_unreplicated() {
@@ -389,6 +425,7 @@ impl Node {
         self.snapshots.tick(now, &self.execution, &mut self.out);
         self.scrubber.tick(now, self.snapshots.kept().last(), &mut self.out);
         self.recall.tick(now, &mut self.replica);
+        self.repair_source.tick(now);
         self.intake.set_acknowledging(self.acknowledges_handshakes(now));
     }
 
@@ -404,6 +441,12 @@ impl Node {
             }
         };
         at(self.intake.server().next_timeout(), "forget incomplete requests");
+        if let Some(repair) = &self.repair {
+            at(Some(self.next_tick), "tick");
+            at(repair.next_due(), "ask again for a damaged entry");
+            at(self.transfer.next_due(), "ask again for a snapshot");
+            return Output::Timeout(next.0, next.1);
+        }
         at(self.intake.forwarders().next_announcement(), "report to gateways or routers");
         at(self.time.wake_at(), "fire timers, or keep sessions alive");
         if !self.is_unreplicated() {
@@ -542,6 +585,8 @@ impl Node {
         let (mut is_for_log, copies) = (false, self.out.counters().requests_duplicate);
         while let Some(incoming) = self.intake.poll(self.replica.raft(), &self.bodies, &mut self.out) {
             match incoming {
+                // To clients, a node that repairs its storage is down.
+                _ if self.repair.is_some() => {}
                 Incoming::Request { arrival, ref head, body, .. } if self.is_unreplicated() => {
                     self.execute_alone(now, arrival, head, body)
                 }
@@ -674,6 +719,11 @@ impl Node {
                 self.out.counters_mut().peer_messages_ignored_unexpected += 1
             }
             Received::News => self.advance(now),
+            Received::Member(.., ref message) | Received::Aggregator(_, ref message)
+                if self.repair.is_some() && !Repair::permits(message) =>
+            {
+                self.out.counters_mut().peer_messages_ignored_unexpected += 1
+            }
             Received::Welcome => self.follower.commit_early(&mut self.replica, &self.peers, &mut self.out),
             Received::Aggregator(term, message) => self.handle_aggregator(now, term, message),
             Received::Member(from, term, message) => self.handle_message(now, from, term, message),
@@ -731,6 +781,11 @@ impl Node {
             (Message::SnapshotMissing(missing), _) => {
                 self.transfer.handle_missing(now, from, missing, raft, &self.execution, out)
             }
+            (Message::RepairFetch(fetch), _) => self.handle_repair_fetch(now, from, term, fetch),
+            (Message::RepairReply(reply), _) => match &mut self.repair {
+                Some(repair) => repair.handle_reply(now, (from, reply), &mut self.replica, out),
+                None => out.counters_mut().repair_replies_ignored += 1,
+            },
             (Message::Receiving(receiving), Some(leader)) => leader.handle_receiving(from, receiving.index, raft),
             (Message::Installed(installed), Some(leader)) => {
                 if let Some(ack) = leader.handle_installed(from, installed, raft, out) {
@@ -818,6 +873,70 @@ impl Node {
 
     fn fetch_bodies(&mut self, now: Instant) {
         self.bodies.fetch(now, self.peers.sources(), self.replica.raft(), &mut self.out);
+    }
+}
+
+/// The repair of damage that this node or another member has found at its start.
+impl Node {
+    /// Does all that a node does while it repairs its storage, and ends that state when it can.
+    fn advance_repair(&mut self, now: Instant) {
+        let Self { repair, peers, replica, transfer, out, .. } = self;
+        let Some(repair) = repair.take_if(|repair| repair.advance(now, peers, replica, transfer, out)) else {
+            return self.replica.persist_without_compaction(&mut self.snapshots, &mut self.out);
+        };
+        let continues_alone = repair.is_given_up();
+        let (Restored { log, sessionless, written }, stored) = repair.finish();
+        self.execution = Execution::new(&self.config, Some(&log));
+        self.bodies = Bodies::new(&self.config, sessionless);
+        self.snapshots.resume(written);
+        self.replica.resume(log);
+        self.begin(now, stored);
+        self.is_unsettled = true;
+        if continues_alone {
+            // The operator repeats the command, and learns the result then.
+            _ = self.recover(now);
+        }
+    }
+
+    fn handle_timeout_in_repair(&mut self, now: Instant) {
+        if now >= self.next_tick {
+            self.next_tick = now + self.config.timing.tick;
+            self.peers.tick(now, |_| false, &mut self.replica, &mut self.out);
+            self.repair_source.tick(now);
+            self.advance(now);
+        }
+        self.transfer.advance(now, self.replica.raft(), &self.execution, &mut self.out);
+    }
+
+    /// Answers a member that repairs its storage, and is in `term`.
+    fn handle_repair_fetch(&mut self, now: Instant, from: MemberId, term: Term, fetch: RepairFetch) {
+        let raft = self.replica.raft();
+        let has_entry = self.repair.is_none() && raft.log().term_at(fetch.index) == Some(fetch.term);
+        if raft.is_leader() && term > raft.term() {
+            // The member drops an entry only for the log of a leader that is not behind its term.
+            self.step(now, |raft| raft.step_ack(from, term, &AppendAck::default()));
+        } else if fetch.ends_snapshot && has_entry && raft.leader().is_none() && fetch.index > raft.commit() {
+            // Otherwise this node could take no snapshot for the member, whose vote a leader may need.
+            self.step(now, |raft| raft.commit_known(fetch.index, term));
+        }
+        let damaged = self.repair.as_deref().map(Repair::stored);
+        self.repair_source.handle_fetch(now, (from, fetch), self.replica.raft(), damaged, &mut self.out);
+    }
+
+    /// Hands records from the journal to the part that has asked for them.
+    fn handle_journal_read(&mut self, now: Instant, first: LogIndex, read: Result<Vec<StoredRecord>, StorageError>) {
+        let out = &mut self.out;
+        let taken = if self.repair_source.awaits(first) {
+            self.repair_source.handle_read(now, read, self.replica.raft(), out)
+        } else if let Some(repair) = &mut self.repair {
+            return repair.handle_read(now, (first, read), out);
+        } else {
+            self.recall.handle_read(now, (first, read), &mut self.replica, &self.execution, out)
+        };
+        if self.repair.is_none() {
+            taken.unwrap_or_else(|error| self.replace_journal(&error));
+            self.bodies.answer_deferred(self.replica.raft(), &mut self.out);
+        }
     }
 }
 
@@ -1081,8 +1200,10 @@ impl Node {
     /// Stands for election now, without waiting for a timeout. This is for tests, and for a node
     /// that continues alone.
     pub fn campaign(&mut self, now: Instant) {
-        self.step(now, Consensus::campaign);
-        self.is_unsettled = true;
+        if self.repair.is_none() {
+            self.step(now, Consensus::campaign);
+            self.is_unsettled = true;
+        }
     }
 
     /// Lets a quorum confirm the hash of all entries so far, and stores it. The next start then
@@ -1091,7 +1212,7 @@ impl Node {
     /// Returns whether that is done, or impossible. A driver that stops this node repeats the call
     /// for a short time, and drains the outputs after each. Then it calls [`Self::resign`].
     pub fn store_last_hash(&mut self) -> bool {
-        if !self.config.durable || !self.takes_input() {
+        if !self.config.durable || self.repair.is_some() || !self.takes_input() {
             return true;
         }
         self.replica.hurry_hashes();
@@ -1271,11 +1392,7 @@ impl Node {
                 self.scrubber.handle_step(now, result != Ok(false), out);
                 result.map(drop).unwrap_or_else(|error| self.replace_journal(&error));
             }
-            ArchiveEvent::JournalRead(first, read) => {
-                let taken = self.recall.handle_read(now, (first, read), &mut self.replica, execution, out);
-                taken.unwrap_or_else(|error| self.replace_journal(&error));
-                self.bodies.answer_deferred(self.replica.raft(), &mut self.out);
-            }
+            ArchiveEvent::JournalRead(first, read) => self.handle_journal_read(now, first, read),
             ArchiveEvent::Received { number, received } => {
                 self.transfer.handle_written(now, number, received, raft, execution, out)
             }
@@ -1283,6 +1400,11 @@ impl Node {
             ArchiveEvent::Sealed { sealed: Sealed::Whole(info), meta } => {
                 self.transfer.finish(out);
                 self.snapshots.keep(now, info);
+                if let Some(repair) = &mut self.repair {
+                    let taken = repair.handle_snapshot(now, info, meta.unwrap_or_default());
+                    taken.unwrap_or_else(|error| out.stop(error.into()));
+                    return self.snapshots.remove_unused(now, execution, out);
+                }
                 match Meta::of(&info, meta.as_deref()) {
                     Ok(meta) => self.continue_from(now, info, &meta),
                     Err(error) => out.stop(error.into()),
@@ -1461,7 +1583,8 @@ impl Node {
 
     /// Takes a snapshot as soon as possible. Returns false if it would contain nothing new.
     pub fn take_snapshot(&mut self) -> bool {
-        let is_new = !self.is_unreplicated() && self.snapshots.want(self.execution.dispatched());
+        let is_new =
+            !self.is_unreplicated() && self.repair.is_none() && self.snapshots.want(self.execution.dispatched());
         self.is_unsettled |= is_new;
         is_new
     }
@@ -1483,6 +1606,11 @@ impl Node {
 
     /// Carries out a change. Returns the identity of an added member, once it is committed.
     fn carry_out(&mut self, now: Instant, change: Change) -> Result<Option<MemberId>, CommandError> {
+        if let Some(repair) = &mut self.repair {
+            let is_soon = matches!(change, Change::Recover(_)) && repair.give_up(&mut self.replica, &mut self.out);
+            self.is_unsettled = true;
+            return Err(if is_soon { CommandError::NotNow } else { CommandError::Damaged(repair.position()) });
+        }
         match change {
             Change::None => {}
             Change::Admitted(member) => return Ok(Some(member)),
@@ -1642,6 +1770,12 @@ impl Node {
         self.peers.old_copy()
     }
 
+    /// The entry at which this node repairs its storage, until its log is complete. Meanwhile it
+    /// neither votes nor executes, and [`Self::consensus`] has only an empty log.
+    pub fn damaged_at(&self) -> Option<LogIndex> {
+        self.repair.as_deref().map(Repair::position)
+    }
+
     /// The requests that wait to be ordered.
     pub fn unordered(&self) -> &UnorderedSet {
         self.bodies.unordered()
@@ -1694,7 +1828,8 @@ impl Node {
         let Self { config, election, peers, intake, bodies, execution, time, load, out, .. } = self;
         let (raft, leader) = (self.replica.raft(), self.leader.as_ref());
         let snapshot = self.snapshots().last().map_or(0, |info| info.index);
-        Report { snapshot, config, raft, leader, election, peers, intake, bodies, execution, time, load, out }
+        let repair = self.repair.as_deref();
+        Report { snapshot, repair, config, raft, leader, election, peers, intake, bodies, execution, time, load, out }
     }
 
     /// Everything that can accumulate in this node. The call is cheap, because all amounts are
@@ -1734,6 +1869,7 @@ impl Node {
             raft.role()
         );
         self.leader.iter().try_for_each(|leader| leader.check(self.peers.members(), raft))?;
+        self.repair.iter().try_for_each(|repair| repair.check())?;
         self.replica.check()?;
         self.follower.check(raft)?;
         self.election.check(raft)?;

@@ -13,6 +13,7 @@ use super::leader::Leader;
 use super::load::Load;
 use super::output::Outbox;
 use super::peers::Peers;
+use super::repair::Repair;
 use super::status::{LAG_MAX, Obstacle, StatusReport};
 use super::time::Timekeeper;
 use crate::admin::{MembersReport, ServiceReport};
@@ -35,6 +36,7 @@ pub(super) struct Report<'a> {
     pub(super) out: &'a Outbox,
     /// Index of the newest snapshot; 0 if there is none.
     pub(super) snapshot: LogIndex,
+    pub(super) repair: Option<&'a Repair>,
 }
 
 impl Report<'_> {
@@ -89,7 +91,7 @@ impl Report<'_> {
             term: raft.term(),
             leader: raft.leader().map_or(0, |leader| u32::from(leader.node().0)),
             first: log.first(),
-            last: log.last(),
+            last: self.repair.map_or(log.last(), Repair::last),
             commit: raft.commit(),
             applied: self.execution.applied(),
             unordered: self.bodies.unordered().len() as u64,
@@ -145,6 +147,8 @@ impl Report<'_> {
             None
         } else if self.peers.old_copy().is_some() {
             Some(Obstacle::OldCopy)
+        } else if let Some(repair) = self.repair {
+            Some(Obstacle::Damaged(repair.position()))
         } else if self.execution.divergence().diverged_at().is_some() {
             Some(Obstacle::Diverged)
         } else if let Some(index) = self.execution.halted() {

@@ -351,6 +351,8 @@ pub struct PeerStatus {
 pub(super) enum Obstacle {
     #[error("its data is an old copy")]
     OldCopy,
+    #[error("its disk is damaged at entry {0}, and it asks the other members for that")]
+    Damaged(LogIndex),
     #[error("its state differs from that of the majority")]
     Diverged,
     #[error("its service has panicked on entry {0}")]

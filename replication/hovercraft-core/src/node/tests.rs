@@ -263,8 +263,8 @@ fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
         assert_eq!(installs, usize::from(has_snapshot));
     }
     for (base, has_snapshot) in [((1, 1), false), ((4, 2), true)] {
-        let lost = restart(base, &[2, 3], has_snapshot).map(|_| ());
-        assert!(matches!(lost, Err(StorageError::Damaged(_))), "{base:?}: {lost:?}");
+        let node = restart(base, &[2, 3], has_snapshot).unwrap();
+        assert_eq!(node.damaged_at(), Some(base.0), "the snapshot before the journal is lost");
     }
 }
 

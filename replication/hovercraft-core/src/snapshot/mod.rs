@@ -46,7 +46,7 @@ use crate::storage::error::StorageError;
 pub use memory::MemoryArchive;
 pub use stream::{chunk_checksum, chunks_of};
 pub use window::ChunkWindow;
-pub use work::{ArchiveEvent, ArchiveWork, Reader, SCRUB_STEP_CHUNKS, SnapshotWanted, carry_out, keep};
+pub use work::{ArchiveEvent, ArchiveWork, Reader, SCRUB_STEP_CHUNKS, SnapshotWanted, carry_out, keep, load_newest};
 
 /// Length of every chunk but the last, in bytes.
 pub const CHUNK_LEN: usize = 8 << 10;

@@ -12,7 +12,7 @@ use super::{Archive, CHUNK_LEN, Chunk, Received, Sealed, SnapshotInfo};
 use crate::id::{LogIndex, NodeId, Term};
 use crate::service::SnapshotView;
 use crate::storage::journal::SCRUB_STEP_BYTES;
-use crate::storage::{Journal, StorageError, StoredRecord};
+use crate::storage::{Journal, StorageError, Stored, StoredRecord};
 
 /// Number of chunks that one [`ArchiveWork::Scrub`] checks.
 pub const SCRUB_STEP_CHUNKS: u64 = (SCRUB_STEP_BYTES / CHUNK_LEN) as u64;
@@ -211,6 +211,26 @@ pub fn keep(
         Err(StorageError::State(reason)) => Ok(ArchiveEvent::NotWritten(index, reason)),
         Err(error) => Err(error),
     }
+}
+
+/// Reads the snapshots from the newest one on, until one is intact, and notes them in `stored`.
+///
+/// # Errors
+/// [`StorageError::Version`] if another version has written a snapshot.
+pub fn load_newest(archive: &mut dyn Archive, stored: &mut Stored) -> Result<(), StorageError> {
+    for info in archive.list().into_iter().rev() {
+        match archive.scrub(info.id, 0, info.chunks()).and_then(|()| archive.open(info.id)) {
+            Err(error @ (StorageError::Damaged(_) | StorageError::Io(_))) => {
+                tracing::warn!(index = info.index, reason = error.detail(), "a snapshot on the disk cannot be read");
+                stored.damaged_snapshots.push(info);
+            }
+            opened => {
+                stored.snapshot = opened?.map(|opened| (opened.info, opened.meta));
+                break;
+            }
+        }
+    }
+    Ok(())
 }
 
 fn read(archive: &mut dyn Archive, to: Reader, id: u64, number: u64) -> ArchiveEvent {

@@ -69,6 +69,12 @@ impl MemoryJournal {
         self.records.push_back(record);
     }
 
+    /// Removes the records from `first` on.
+    pub fn truncate(&mut self, first: LogIndex) {
+        self.terms.truncate(first);
+        self.records.truncate((self.terms.last() - self.terms.base().0) as usize);
+    }
+
     /// Removes the records up to the entry with this index and term, as [`Terms::compact`] does.
     pub fn put_compacted(&mut self, compacted: (LogIndex, Term)) {
         self.terms.compact(compacted);

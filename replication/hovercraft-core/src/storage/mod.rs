@@ -23,21 +23,27 @@
 //! compaction replaces the whole log, that may be stored first, with the hard state and the boot ids.
 //!
 //! Loading returns only the terms of the records. The node reads the records from a [`Journal`].
+//!
+//! # Damage
+//! If the disk has damaged a safe batch, loading either fails or returns the same term, vote and
+//! terms as without the damage. The journal then lacks the records of that batch. The node fetches
+//! them from other members, and stores them again ([`Persist::is_repair`]).
 
 pub(crate) mod error;
 pub mod hashes;
 pub mod journal;
+mod record;
 pub mod starts;
 mod terms;
 
 use bytes::Bytes;
 
 use crate::id::{LogIndex, MemberId, Term};
-use crate::log::entry::ENTRY_LEN;
 use crate::snapshot::SnapshotInfo;
 pub use crate::storage::error::{StorageError, io_error};
 use crate::storage::hashes::ConfirmedHashes;
 pub use crate::storage::journal::{Journal, MemoryJournal};
+pub use crate::storage::record::StoredRecord;
 use crate::storage::starts::Starts;
 pub use crate::storage::terms::Terms;
 
@@ -48,17 +54,6 @@ pub struct HardState {
     pub term: Term,
     /// The candidate for which this node has voted in this term.
     pub vote: Option<MemberId>,
-}
-
-/// A log entry with its body.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct StoredRecord {
-    /// Term in which the entry was proposed.
-    pub term: Term,
-    /// The encoded entry; see [`crate::log::entry::Entry::parse`].
-    pub entry: [u8; ENTRY_LEN],
-    /// The request's body; empty if there is none.
-    pub body: Bytes,
 }
 
 /// Progress of another member's storage, as far as a node knows (§7.5).
@@ -108,10 +103,20 @@ pub struct Persist {
     /// from the earlier ones. Once the records of the earlier ones are compacted, a restart reads
     /// nothing of them. The flag itself is not stored.
     pub starts_afresh: bool,
-    /// Index of the first record. The records replace everything stored from there on.
+    /// Whether the records are copies of ones that the storage has lost. They change no term and
+    /// remove no record. A repair without records gives them up: the log then ends before `first`.
+    pub is_repair: bool,
+    /// Index of the first record. Except in a repair, the records replace everything stored from there on.
     pub first: LogIndex,
-    /// The records in log order. If there are none, the log stays as it is.
+    /// The records in log order. If there are none, only a repair changes the log.
     pub records: Vec<StoredRecord>,
+}
+
+impl Persist {
+    /// Whether the batch gives up the entries from [`Self::first`] on.
+    pub fn is_truncation(&self) -> bool {
+        self.is_repair && self.records.is_empty()
+    }
 }
 
 /// The durable state of a node.
@@ -131,9 +136,18 @@ pub struct Stored {
     pub hashes: ConfirmedHashes,
     /// The terms of the records. A snapshot contains the state up to their base.
     pub log: Terms,
-    /// The newest snapshot and its metadata. The storage leaves this empty, and the driver fills it
-    /// in from the archive.
+    /// The newest intact snapshot and its metadata. The storage leaves this empty, and the driver fills
+    /// it in ([`crate::snapshot::load_newest`]).
     pub snapshot: Option<(SnapshotInfo, Bytes)>,
+    /// Newer snapshots in the archive that cannot be read.
+    pub damaged_snapshots: Vec<SnapshotInfo>,
+}
+
+impl Stored {
+    /// Index of the last entry in the snapshot; 0 if there is none.
+    pub fn snapshot_index(&self) -> LogIndex {
+        self.snapshot.as_ref().map_or(0, |(info, _)| info.index)
+    }
 }
 
 /// Keeps the durable state of a node. See the module documentation for the contract.

@@ -30,6 +30,24 @@ impl Terms {
         self.last
     }
 
+    /// Term of the last entry, or of the base if there is none.
+    pub fn last_term(&self) -> Term {
+        self.runs.last().map_or(self.base.1, |(_, term)| *term)
+    }
+
+    /// Index and term of the first entry of each run of equal terms.
+    pub fn runs(&self) -> &[(LogIndex, Term)] {
+        &self.runs
+    }
+
+    /// Appends entries of one term up to the index `last`, in constant time.
+    pub fn extend_to(&mut self, last: LogIndex, term: Term) {
+        if last > self.last {
+            self.put(self.last + 1, [term]);
+            self.last = last;
+        }
+    }
+
     /// Term of the entry at `index`, also for the base.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         let run = self.runs.partition_point(|(first, _)| *first <= index).checked_sub(1);
@@ -48,6 +66,12 @@ impl Terms {
             }
             self.last = index;
         }
+    }
+
+    /// Removes the entries from `first` on, as far as they are behind the base.
+    pub fn truncate(&mut self, first: LogIndex) {
+        self.last = first.saturating_sub(1).clamp(self.base.0, self.last);
+        self.runs.truncate(self.runs.partition_point(|(run, _)| *run <= self.last));
     }
 
     /// Returns whether a compaction up to this entry makes the whole log obsolete, because the log

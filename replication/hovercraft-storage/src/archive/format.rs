@@ -70,7 +70,8 @@ pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, Stora
         return Err(damaged("is too short"));
     }
     let mut head = [0; HEADER_LEN];
-    file.read_exact_at(&mut head, 0).map_err(|error| io_error(&error))?;
+    let unreadable = |error: io::Error| damaged(&format!("cannot be read: {error}"));
+    file.read_exact_at(&mut head, 0).map_err(unreadable)?;
     let u64_at = |bytes: &[u8], at: usize| bytes[at..at + 8].iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
     if !head.starts_with(MAGIC) || u64_at(&head, HEADER_LEN - 8) != checksum(&head[..HEADER_LEN - 8]) {
         return Err(damaged("has an invalid header"));
@@ -80,7 +81,7 @@ pub(super) fn identify(files: &Files, path: &Path) -> Result<SnapshotInfo, Stora
         return Err(StorageError::Version { found: version, known: VERSION });
     }
     let mut tail = [0; TRAILER_LEN];
-    file.read_exact_at(&mut tail, len - TRAILER_LEN as u64).map_err(|error| io_error(&error))?;
+    file.read_exact_at(&mut tail, len - TRAILER_LEN as u64).map_err(unreadable)?;
     let (name, rest) = tail.split_first_chunk::<{ SnapshotInfo::LEN }>().ok_or_else(|| damaged("is too short"))?;
     if u64_at(rest, 0) != checksum(name) {
         return Err(damaged("has an invalid trailer"));

@@ -40,6 +40,8 @@ pub struct FileArchive {
     safety: Safety,
     /// The complete snapshots, ordered by index.
     kept: Vec<SnapshotInfo>,
+    /// Names of the files whose snapshot cannot be identified, until a new one replaces them.
+    damaged: Vec<String>,
     /// The snapshot that was read last, with its open file.
     reading: Option<(SnapshotInfo, Box<dyn File>)>,
     receiving: Option<Receiving>,
@@ -54,25 +56,31 @@ struct Receiving {
 
 impl FileArchive {
     /// Opens the archive in `path`, or creates one. The caller ensures that no other process uses
-    /// it.
+    /// it. A file with a damaged name, header or trailer is logged and left out. Chunks are checked
+    /// only when they are read.
     ///
     /// # Errors
-    /// [`StorageError::Damaged`] if a snapshot file is damaged, [`StorageError::Version`] if a
-    /// newer version has written it, otherwise the error from the operating system. Chunks are
-    /// checked only when they are read.
+    /// [`StorageError::Version`] if a newer version has written a snapshot, otherwise the error from
+    /// the operating system.
     pub fn open(files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
         create_directory(files, path, safety)?;
         files.check_trusted(path)?;
-        let mut kept = Vec::new();
+        let (mut kept, mut damaged) = (Vec::new(), Vec::new());
         for name in files.list(path).map_err(|error| io_error(&error))? {
             let file = path.join(&name);
             if name.ends_with(PART_SUFFIX) {
                 files.remove(&file).map_err(|error| io_error(&error))?;
             } else if name.ends_with(SUFFIX) && !is_of_volume(&name) {
-                kept.push(identify_named(files, &file)?);
+                match identify_named(files, &file) {
+                    Err(StorageError::Damaged(reason)) => {
+                        tracing::warn!(reason, "a snapshot on the disk cannot be read");
+                        damaged.push(name);
+                    }
+                    identified => kept.push(identified?),
+                }
             }
         }
-        let archive = Self::new(files, path, safety, kept);
+        let archive = Self { damaged, ..Self::new(files, path, safety, kept) };
         // A killed process may have renamed a snapshot without syncing the directory. From now on
         // the node relies on that snapshot, and removes the entries in it from its journal.
         if !mutated!(LoadedSnapshotUnsynced) {
@@ -85,7 +93,7 @@ impl FileArchive {
     /// no file, so another process may use the directory meanwhile.
     ///
     /// # Errors
-    /// As for [`open`](Self::open).
+    /// As for [`open`](Self::open), and [`StorageError::Damaged`] for a file that it would leave out.
     pub fn inspect(files: &Files, path: &Path) -> Result<Self, StorageError> {
         files.check_trusted(path)?;
         let (directory, names) = match path.file_name().filter(|_| files.kind(path) == Some(Kind::File)) {
@@ -99,7 +107,15 @@ impl FileArchive {
 
     fn new(files: &Files, path: &Path, safety: Safety, mut kept: Vec<SnapshotInfo>) -> Self {
         kept.sort_by_key(|info| (info.index, info.id));
-        Self { files: Arc::clone(files), path: path.to_owned(), safety, kept, reading: None, receiving: None }
+        Self {
+            files: Arc::clone(files),
+            path: path.to_owned(),
+            safety,
+            kept,
+            damaged: Vec::new(),
+            reading: None,
+            receiving: None,
+        }
     }
 
     /// Path of the file of a snapshot.
@@ -142,6 +158,10 @@ impl FileArchive {
         synced.inspect_err(|_| {
             _ = self.discard(&file_name(&info));
         })?;
+        for name in std::mem::take(&mut self.damaged).into_iter().filter(|name| *name != file_name(&info)) {
+            // After a failure, the next process tries again.
+            _ = self.discard(&name);
+        }
         self.kept.push(info);
         self.kept.sort_by_key(|info| (info.index, info.id));
         Ok(())
@@ -358,7 +378,6 @@ impl Archive for FileArchive {
     fn remove(&mut self, id: u64) -> Result<(), StorageError> {
         let Some(info) = self.find(id) else { return Ok(()) };
         self.remove_kept(info)?;
-        // A damaged file that came back after a power loss would stop the next start.
         self.sync_directory()
     }
 

@@ -24,11 +24,22 @@ pub(super) struct Contents {
     dirty: BTreeSet<usize>,
     /// The flipped bits that no write has replaced, by their offset.
     flipped: BTreeMap<usize, u8>,
+    /// Numbers of the pages that cannot be read.
+    bad: BTreeSet<usize>,
 }
 
 impl Contents {
     pub(super) fn bytes(&self) -> &[u8] {
         &self.cached
+    }
+
+    /// Makes the page with the offset `at` unreadable.
+    pub(super) fn spoil(&mut self, at: usize) {
+        self.bad.insert(at / PAGE);
+    }
+
+    pub(super) fn is_readable(&self, offsets: Range<usize>) -> bool {
+        self.bad.iter().all(|page| offsets.end <= page * PAGE || (page + 1) * PAGE <= offsets.start)
     }
 
     pub(super) fn write(&mut self, bytes: &[u8], at: usize, rng: &mut SmallRng) {
@@ -103,6 +114,10 @@ impl Contents {
 
     pub(super) fn has_flips(&self) -> bool {
         !self.flipped.is_empty()
+    }
+
+    pub(super) fn keep_flips(&mut self) {
+        self.flipped.clear();
     }
 
     pub(super) fn undo_flips(&mut self) {

@@ -143,6 +143,20 @@ impl SimulatedDisk {
         tree.find(path).and_then(|inode| tree.contents(inode)).is_ok_and(|contents| contents.has_flips())
     }
 
+    /// Makes the page with the offset `at` of a file unreadable for ever.
+    pub fn spoil(&self, path: &Path, at: u64) {
+        let mut machine = self.0.lock();
+        let tree = machine.tree();
+        _ = tree.find(path).and_then(|inode| tree.contents(inode)).map(|file| file.spoil(at as usize));
+    }
+
+    /// Makes the flipped bits of a file its contents, which [`Self::undo_flips`] leaves as they are.
+    pub fn keep_flips(&self, path: &Path) {
+        let mut machine = self.0.lock();
+        let tree = machine.tree();
+        _ = tree.find(path).and_then(|inode| tree.contents(inode)).map(|file| file.keep_flips());
+    }
+
     /// Flips the bits back in the file `path`, or without a path in all files.
     pub fn undo_flips(&self, path: Option<&Path>) {
         let mut machine = self.0.lock();

@@ -159,7 +159,11 @@ impl File for Handle {
 
     fn read_exact_at(&self, to: &mut [u8], at: u64) -> io::Result<()> {
         self.process.read(|machine| {
-            let rest = machine.tree().contents(self.inode)?.bytes().get(at as usize..).unwrap_or_default();
+            let contents = machine.tree().contents(self.inode)?;
+            if !contents.is_readable(at as usize..at as usize + to.len()) {
+                return Err(io::Error::other("a bad sector"));
+            }
+            let rest = contents.bytes().get(at as usize..).unwrap_or_default();
             to.copy_from_slice(rest.get(..to.len()).ok_or(ErrorKind::UnexpectedEof)?);
             Ok(())
         })

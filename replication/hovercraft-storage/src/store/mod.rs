@@ -13,14 +13,19 @@
 //!
 //! # Segments
 //! The journal consists of segments, and compacted entries are deleted one segment at a time. Each
-//! segment begins with a batch that repeats everything except the records: term and vote, boot ids,
-//! starts, hashes, and the last compacted entry. So a segment can be removed once a safe batch has
-//! compacted all entries in it and all earlier segments are gone. A batch that starts afresh begins
-//! a new segment, so that a damaged one can be removed.
+//! segment begins with a *summary*, which repeats everything except the records (`contents.rs`). So a
+//! segment can be removed once a safe batch has compacted all entries in it and all earlier segments
+//! are gone. A batch that starts afresh begins a new segment, so that a damaged one can be removed.
 //!
 //! A new segment is synced before the registers include it. A segment is removed from the registers
 //! before its file is deleted. So it is damage if a segment in the registers has no file, or if a
 //! batch is missing between two others.
+//!
+//! # Damage
+//! Loading skips lost batches. The next record tells which entries they have appended. If they have
+//! changed more, such as the vote, a later summary must tell that, or loading fails. So each such
+//! change is followed by summaries: two pages later, and in the registers when the store rests or is
+//! closed. A page that cannot be read counts as damage, except at the end of the journal.
 //!
 //! # The end of the journal
 //! A batch that is missing at the end of the last segment may never have been written completely.
@@ -38,22 +43,24 @@ mod tests;
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hovercraft_core::id::{GroupId, LogIndex, MemberId, NodeId};
 use hovercraft_core::membership::Membership;
-use hovercraft_core::storage::hashes::ConfirmedHashes;
-use hovercraft_core::storage::starts::Starts;
-use hovercraft_core::storage::{HardState, PeerStorage, Persist, Storage, StorageError, Stored, Terms, io_error};
+use hovercraft_core::storage::{Persist, Storage, StorageError, Stored, Terms, io_error};
 
+use crate::codec::Payload;
+use crate::config::derive;
+use crate::contents::Contents;
 use crate::cursor::Cursor;
 use crate::directory::{
     SNAPSHOTS, create_directory, lock, names_in, registers_path, remove_segment, segment_path, segments_in, spare_path,
 };
-use crate::file_system::{Access, File, Files};
+use crate::file_system::{Access, File, Files, PAGE};
 use crate::index::IndexWriter;
-use crate::record::{self, SegmentHeader};
+use crate::record::{self, SAFETY_MARKER, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::registers::{Register, Registers};
 use crate::replay::Replay;
 use crate::segment::{self, Segment};
@@ -63,6 +70,9 @@ use crate::{DiskJournal, Identity, Safety, StoreConfig};
 /// Number of a store's first segment.
 const FIRST_SEGMENT: u64 = 1;
 
+/// Distance from a revision to its last summary, in bytes. One bad page cannot reach both.
+const SUMMARY_DISTANCE: u64 = 2 * PAGE;
+
 /// A store in a directory. See the [module](self).
 #[derive(Debug)]
 pub struct DiskStorage {
@@ -70,6 +80,10 @@ pub struct DiskStorage {
     config: StoreConfig,
     identity: Identity,
     registers: Registers,
+    /// Value of [`Register::Secret`], once the store is loaded.
+    secret: u64,
+    /// The revision whose summary the registers have.
+    registered: u32,
     /// The segment that is being written, once the store has been loaded, and its number.
     current: Option<Segment>,
     number: u64,
@@ -84,20 +98,17 @@ pub struct DiskStorage {
     /// Number of the next batch in the journal. It differs from the numbers of the node core,
     /// because the store writes batches of its own.
     next: u64,
-    /// Number of the last batch of the node core.
-    batch: u64,
     /// Number of the first batch that is not known to be safe.
     safe: u64,
     /// Number of the first batch that neither the journal nor a register states to be safe. It lags
     /// behind `safe`.
     known_safe: u64,
     has_failed: bool,
-    hard_state: HardState,
-    boot_ids: Vec<(MemberId, u64)>,
-    peers: Vec<PeerStorage>,
-    starts: Starts,
-    hashes: ConfirmedHashes,
-    log: Terms,
+    contents: Contents,
+    /// Offset in the current segment from which the next summary is due, if a revision needs one.
+    summary_due: Option<u64>,
+    /// Offset in the current segment behind the last revision.
+    revised_at: u64,
     index: IndexWriter,
     /// Lock on the directory. It is the last field, so it is released after the database has closed its
     /// files.
@@ -119,7 +130,7 @@ struct JournalEnd {
     at: u64,
     /// Whether an incomplete batch follows.
     is_torn: bool,
-    /// Value of [`Register::Safe`].
+    /// Number of the first batch that was not safe, according to the registers.
     safe: u64,
     /// Segments whose files are left over.
     unregistered: Vec<u64>,
@@ -152,8 +163,8 @@ impl DiskStorage {
         let config = StoreConfig::new(Arc::clone(files), Safety::Written, 0);
         let of_copy = |registers: &Path| Registers::copy(files, registers);
         let Some(mut store) = Self::open_with(path, group, node, &config, of_copy)? else { return Ok(None) };
-        let (stored, _) = store.read_journal()?;
-        Ok(Some((store.identity.clone(), stored, store.journal())))
+        store.read_journal()?;
+        Ok(Some((store.identity.clone(), store.contents.stored().clone(), store.journal())))
     }
 
     fn open_with(
@@ -233,79 +244,158 @@ impl DiskStorage {
         files.sync_directory(path)?;
         segments_in(files, path)?.into_iter().try_for_each(|number| remove_segment(files, path, number))?;
         let mut store = Self::new(path, config, identity, registers, lock);
-        store.batch = first.map_or(0, |first| first.number);
-        store.new_segment(FIRST_SEGMENT, first)?;
+        first.into_iter().for_each(|first| store.contents.apply(first));
+        store.new_segment(FIRST_SEGMENT)?;
         files.sync_directory(path)?;
-        let numbers = [(Register::First, FIRST_SEGMENT), (Register::Last, FIRST_SEGMENT), (Register::Safe, store.next)];
-        store.registers.initialize(&store.identity, &numbers)?;
+        store.registers.initialize(
+            &store.identity,
+            (FIRST_SEGMENT, store.secret),
+            (store.next, &store.contents.summary(false)),
+        )?;
         files.sync_directory(&registers_path(path))?;
         Ok(store)
     }
 
     /// Reads and checks the journal, and changes no file.
-    fn read_journal(&mut self) -> Result<(Stored, JournalEnd), StorageError> {
+    fn read_journal(&mut self) -> Result<JournalEnd, StorageError> {
         assert!(self.current.is_none(), "a store is loaded only once");
         let (first, last) = (self.registers.number(Register::First)?, self.registers.number(Register::Last)?);
-        let safe = self.registers.number(Register::Safe)?;
-        let mut replay = Replay::default();
-        let mut current = None;
-        for number in first..=last {
-            let mut cursor = Cursor::open(self.files(), &self.path, number, 0..u64::MAX)?;
-            if self.safety() == Safety::Synced && !mutated!(LoadedJournalUnsynced) {
-                // The batches of a killed process may be only in the memory of the operating
-                // system, but from now on the node relies on them.
-                cursor.file().sync_all().map_err(|error| io_error(&error))?;
-                if number == last && !mutated!(FailedSyncLoaded) {
-                    // After a failed sync the system may still show batches that it will never
-                    // write. Only the disk shows what is safe.
-                    cursor.file().bypass_cache(0..cursor.file().size().map_err(|error| io_error(&error))?);
+        let registered = self.registers.safe()?;
+        self.secret = self.registers.number(Register::Secret)?;
+        let (safe, mut replay) = (registered.0, Replay::new(registered));
+        for number in first..last {
+            let end = match self.open_segment(number, false)? {
+                Some((header, mut cursor)) => self.read_segment(&header, &mut cursor, u64::MAX, &mut replay)?,
+                None => {
+                    tracing::warn!(segment = number, "a segment of the journal is missing");
+                    let header = SegmentHeader { number, first: 0, boot_id: self.identity.boot_id, salt: 0 };
+                    self.index.add_segment(header, 0);
+                    SEGMENT_HEADER_LEN as u64
                 }
+            };
+            self.sealed.push_back(SealedSegment { number, highest: std::mem::take(&mut self.highest) });
+            self.index.publish(end, &Terms::default());
+        }
+        let missing = || StorageError::Damaged(format!("segment {last}, the last one, is missing or cannot be read"));
+        let (header, mut cursor) = self.open_segment(last, true)?.ok_or_else(missing)?;
+        let at = self.read_segment(&header, &mut cursor, 0, &mut replay)?;
+        // A segment becomes part of the journal only with its first batch.
+        let (mut known_safe, mut written) = (safe.max(header.first + 1), 0);
+        while let Some(record) = cursor.find(header.salt)? {
+            known_safe = known_safe.max(if mutated!(DamageTakenForTear) { 0 } else { record.safe });
+            written = written.max(record.number.wrapping_add(1));
+        }
+        if at <= SEGMENT_HEADER_LEN as u64 && written == 0 && header.first == 0 {
+            cursor.check_readable_from(0)?;
+            return Err(missing());
+        }
+        let at = if known_safe > replay.next() {
+            let mut cursor = Cursor::open(self.files(), &self.path, last, at..u64::MAX)?;
+            self.read_records(&header, &mut cursor, known_safe, &mut replay)?
+        } else {
+            at
+        };
+        // A page that cannot be read is no incomplete write.
+        cursor.check_readable_from(at)?;
+        let unregistered = self.unregistered(first, last)?;
+        (self.contents, self.next) = replay.finish(known_safe)?;
+        self.number = last;
+        self.replace_from(self.log().last() + 1);
+        self.index.publish(at, &self.contents.stored().log);
+        Ok(JournalEnd { salt: header.salt, at, is_torn: written > self.next, safe, unregistered })
+    }
+
+    /// Opens a segment for loading, and reads its header. Returns `None` if the file is missing.
+    fn open_segment(&self, number: u64, is_last: bool) -> Result<Option<(SegmentHeader, Cursor)>, StorageError> {
+        let mut cursor = match Cursor::open(self.files(), &self.path, number, 0..u64::MAX) {
+            Err(StorageError::Damaged(_)) => return Ok(None),
+            opened => opened?,
+        };
+        if self.safety() == Safety::Synced && !mutated!(LoadedJournalUnsynced) {
+            // The batches of a killed process may be only in the memory of the operating
+            // system, but from now on the node relies on them.
+            cursor.file().sync_all().map_err(|error| io_error(&error))?;
+            if is_last && !mutated!(FailedSyncLoaded) {
+                // After a failed sync the system may still show batches that it will never
+                // write. Only the disk shows what is safe.
+                cursor.file().bypass_cache(0..cursor.file().size().map_err(|error| io_error(&error))?);
             }
-            let header = SegmentHeader::parse(&cursor.header()?, number, self.identity.boot_id)?;
-            if number > first && header.first != self.next {
-                return Err(StorageError::Damaged(format!("batch {} is missing", self.next)));
-            }
-            replay.start_segment(header.resets_log);
-            if header.resets_log {
-                self.sealed.iter_mut().for_each(|sealed| sealed.highest = 0);
-            }
-            self.index.add_segment(header, cursor.at());
-            let mut highest = 0;
-            self.next = segment::read(&mut cursor, &header, &mut |batch, offsets| {
-                if let last @ 1.. = replay.apply(batch)? {
-                    if highest == 0 || batch.first <= highest {
-                        replace_from(&mut self.sealed, batch.first);
-                    }
-                    highest = last;
-                }
-                self.index.add_batch(batch, offsets);
-                Ok(())
-            })?;
-            let at = cursor.at();
-            if number < last {
-                self.sealed.push_back(SealedSegment { number, highest });
-                self.index.publish(at, &Terms::default());
+        }
+        let (bytes, boot_id) = (cursor.header()?, self.identity.boot_id);
+        let header = if SegmentHeader::is_intact(&bytes) {
+            SegmentHeader::parse(&bytes, number, boot_id)?
+        } else {
+            SegmentHeader { number, first: 0, boot_id, salt: derive(self.secret, number) }
+        };
+        Ok(Some((header, cursor)))
+    }
+
+    /// Adds a segment to the index, and reads it like [`Self::read_records`].
+    fn read_segment(
+        &mut self,
+        header: &SegmentHeader,
+        cursor: &mut Cursor,
+        safe: u64,
+        replay: &mut Replay,
+    ) -> Result<u64, StorageError> {
+        self.index.add_segment(*header, cursor.at());
+        self.read_records(header, cursor, safe, replay)
+    }
+
+    /// Replays the records from the cursor on. A missing batch before the number `safe` is lost, and
+    /// is skipped. A later one is the end. Returns the offset at which the next batch belongs.
+    fn read_records(
+        &mut self,
+        header: &SegmentHeader,
+        cursor: &mut Cursor,
+        safe: u64,
+        replay: &mut Replay,
+    ) -> Result<u64, StorageError> {
+        let mut end = cursor.at();
+        loop {
+            let next = replay.next().max(header.first);
+            let record = match cursor.take(header.salt, |number| number == next)? {
+                None if next < safe => cursor.find(header.salt)?,
+                record => record,
+            };
+            let Some(record) = record else { return Ok(end) };
+            let (number, place, len) = (record.number, record.place(), record.len() as u64);
+            if place < next || number == SAFETY_MARKER && place == next {
                 continue;
             }
-            let is_torn = segment::is_torn(&mut cursor, &header, self.next)?;
-            if self.next < safe {
-                return Err(StorageError::Damaged(format!("batch {} is missing", self.next)));
+            let (payload, offsets) = (record.payload()?, cursor.at() - len..cursor.at());
+            if place > next {
+                let (segment, first, last) = (header.number, next, place - 1);
+                tracing::warn!(
+                    segment,
+                    first,
+                    last,
+                    "batches of the journal are missing or do not match their checksums"
+                );
+                self.index.interrupt();
             }
-            current = Some((header.salt, at, is_torn));
-            self.highest = highest;
+            if number == SAFETY_MARKER {
+                replay.apply_before(place, &payload)?;
+                end = offsets.start;
+            } else {
+                replay.apply(number, &payload)?;
+                end = offsets.end;
+                self.note_records(&payload.batch, offsets);
+            }
         }
-        self.number = last;
-        let (salt, at, is_torn) =
-            current.ok_or_else(|| StorageError::Damaged("the journal has no segments".to_owned()))?;
-        let unregistered = self.unregistered(first, last)?;
-        let stored = replay.finish()?;
-        self.index.publish(at, &stored.log);
-        Ok((stored, JournalEnd { salt, at, is_torn, safe, unregistered }))
     }
 
     /// Loads the store. After that, it can be written.
     fn read_all(&mut self) -> Result<Stored, StorageError> {
-        let (stored, JournalEnd { salt, at, is_torn, safe, unregistered }) = self.read_journal()?;
+        let JournalEnd { salt, at, is_torn, safe, unregistered } = self.read_journal()?;
+        (self.safe, self.known_safe) = (self.next, self.next);
+        if self.safe > safe {
+            // This comes first, because a safety marker at the end is about to be overwritten.
+            self.register_summary()?;
+        }
+        self.registered = self.contents.position().revision;
+        // Batches at the end may be lost.
+        self.index.interrupt();
         if is_torn {
             tracing::warn!(
                 number = self.next,
@@ -321,19 +411,8 @@ impl DiskStorage {
             self.files().sync_directory(&registers_path(&self.path))?;
             self.files().sync_directory(&self.path)?;
         }
-        self.hard_state = stored.hard_state;
-        self.boot_ids.clone_from(&stored.boot_ids);
-        self.starts.clone_from(&stored.starts);
-        self.hashes.clone_from(&stored.hashes);
-        (self.batch, self.peers) = (stored.number, stored.peers.clone());
-        self.log.clone_from(&stored.log);
-        self.safe = self.next;
-        if self.safe > safe {
-            self.registers.put(Register::Safe, self.safe)?;
-        }
-        self.known_safe = self.safe;
         self.current = Some(current);
-        Ok(stored)
+        Ok(self.contents.stored().clone())
     }
 
     /// Numbers of the segments that are not in the registers. Those before the first segment were
@@ -366,6 +445,8 @@ impl DiskStorage {
             config: config.clone(),
             identity,
             registers,
+            secret: config.secret(),
+            registered: 0,
             current: None,
             number: 0,
             highest: 0,
@@ -373,16 +454,12 @@ impl DiskStorage {
             prepared: None,
             removing: None,
             next: 0,
-            batch: 0,
             safe: 0,
             known_safe: 0,
             has_failed: false,
-            hard_state: HardState::default(),
-            boot_ids: Vec::new(),
-            peers: Vec::new(),
-            starts: Starts::default(),
-            hashes: ConfirmedHashes::default(),
-            log: Terms::default(),
+            contents: Contents::default(),
+            summary_due: None,
+            revised_at: 0,
             index: IndexWriter::default(),
             _lock: lock,
         }
@@ -411,29 +488,61 @@ impl DiskStorage {
     /// Lets readers see all batches. Call it only when they are safe.
     fn publish(&mut self) {
         let end = self.current_mut().len();
-        self.index.publish(end, &self.log);
+        self.index.publish(end, &self.contents.stored().log);
+    }
+
+    fn log(&self) -> &Terms {
+        &self.contents.stored().log
+    }
+
+    /// A payload that changes nothing, for the place behind `batch`. It is a summary as long as the
+    /// last revision has none at a distance.
+    fn mark_after(&self, batch: &Persist) -> Payload<'static> {
+        if self.summary_due.is_none() && !self.contents.is_revision(batch) {
+            return self.contents.mark_after(batch);
+        }
+        let mut contents = self.contents.clone();
+        contents.apply(batch);
+        contents.summary(false)
+    }
+
+    /// Notes the end of the journal and a summary in the registers. All batches must be safe.
+    fn register_summary(&mut self) -> Result<(), StorageError> {
+        self.registered = self.contents.position().revision;
+        self.registers.put_safe(self.safe, &self.contents.summary(false))
+    }
+
+    fn is_summary_due(&mut self) -> bool {
+        let len = self.current_mut().len();
+        self.summary_due.is_some_and(|due| len >= due)
+    }
+
+    /// Adds a batch of the store's own to the buffer; see [`Self::mark_after`].
+    fn put_mark(&mut self) -> Result<(), StorageError> {
+        let (mark, number, safe) = (self.mark_after(&Persist::default()), self.next, self.safe);
+        let (at, enough) = (self.current_mut().len(), self.revised_at + SUMMARY_DISTANCE);
+        self.current_mut().put(number, safe, &mark)?;
+        (self.next, self.known_safe) = (number + 1, safe);
+        self.summary_due = self.summary_due.and((at < enough).then_some(enough));
+        Ok(())
     }
 
     /// Writes an empty batch, which states that all batches before it are safe, unless the journal
     /// already states that.
     fn write_empty_batch(&mut self) -> Result<(), StorageError> {
+        // A summary in the journal would be in the same page as the revision.
+        if self.safe == self.next && self.registered != self.contents.position().revision {
+            self.register_summary()?;
+        }
         if self.known_safe == self.safe || mutated!(LastGroupUnmarked) {
             return Ok(());
         }
-        let (empty_batch, number, safe) = (empty_batch(self.log.last()), self.next, self.safe);
-        self.current_mut().put(number, safe, &empty_batch)?;
-        self.current_mut().write()?;
-        self.next += 1;
-        self.known_safe = safe;
-        Ok(())
+        self.put_mark()?;
+        self.current_mut().write()
     }
 
-    /// Creates segment `number`.
-    ///
-    /// With `batch`, the segment starts a new log, because `batch` compacts an entry that the log
-    /// does not contain. The segment's first batch then includes everything in `batch` except its
-    /// records.
-    fn new_segment(&mut self, number: u64, batch: Option<&Persist>) -> Result<(SegmentHeader, Segment), StorageError> {
+    /// Creates segment `number`, which begins with a summary.
+    fn new_segment(&mut self, number: u64) -> Result<(SegmentHeader, Segment), StorageError> {
         let file = match self.prepared.take().map(Task::join) {
             // The disk may have room again. The preparation only makes syncs cheaper.
             None | Some(Err(StorageError::Full(_))) => {
@@ -441,31 +550,14 @@ impl DiskStorage {
             }
             Some(prepared) => prepared?,
         };
-        let compacted = batch.map_or(self.log.base(), |batch| batch.compacted.unwrap_or_default());
-        let resets_log = batch.is_some() || number == FIRST_SEGMENT;
-        let last = if resets_log { compacted.0 } else { self.log.last() };
-        let own = HardState { vote: self.hard_state.vote.filter(|_| !mutated!(SegmentWithoutVote)), ..self.hard_state };
-        let first = Persist {
-            number: self.batch,
-            hard_state: Some(batch.and_then(|batch| batch.hard_state).unwrap_or(own)),
-            boot_ids: self.boot_ids.iter().chain(batch.iter().flat_map(|batch| &batch.boot_ids)).copied().collect(),
-            peers: self.peers.clone(),
-            starts: if mutated!(SegmentWithoutStarts) { Starts::default() } else { self.starts.clone() },
-            hashes: self.hashes.clone(),
-            compacted: Some(compacted).filter(|(index, _)| *index > 0),
-            starts_afresh: false,
-            first: last + 1,
-            records: Vec::new(),
-        };
         let header = SegmentHeader {
             number,
             first: self.next,
-            resets_log,
             boot_id: self.identity.boot_id,
-            salt: self.config.salt(number),
+            salt: derive(self.secret, number),
         };
         let mut segment = Segment::begin(file, &header, &self.config)?;
-        segment.put(self.next, self.next, &first)?;
+        segment.put(self.next, self.next, &self.contents.summary(true))?;
         segment.make_safe()?;
         if self.safety() == Safety::Synced && !mutated!(SegmentNameUnsynced) {
             self.files().sync_directory(&self.path)?;
@@ -475,9 +567,8 @@ impl DiskStorage {
         Ok((header, segment))
     }
 
-    /// Makes the current segment safe and continues with the next one. See [`Self::new_segment`]
-    /// for `batch`.
-    fn begin_next(&mut self, batch: Option<&Persist>) -> Result<(), StorageError> {
+    /// Makes the current segment safe and continues with the next one.
+    fn begin_next(&mut self) -> Result<(), StorageError> {
         if mutated!(SealedSegmentUnsynced) {
             self.current_mut().write()?
         } else {
@@ -487,17 +578,14 @@ impl DiskStorage {
         if mutated!(SegmentRegisteredEarly) {
             self.registers.put(Register::Last, self.number + 1)?;
         }
-        let (header, segment) = self.new_segment(self.number + 1, batch)?;
+        let (header, segment) = self.new_segment(self.number + 1)?;
         // From here on, the segment is part of the journal.
         self.registers.put(Register::Last, self.number + 1)?;
         self.index.add_segment(header, segment.len());
         self.current = Some(segment);
-        let highest = if batch.is_some() { 0 } else { self.highest };
-        if batch.is_some() {
-            // The records in all earlier segments are obsolete.
-            self.sealed.iter_mut().for_each(|sealed| sealed.highest = 0);
-        }
-        self.sealed.push_back(SealedSegment { number: self.number, highest });
+        self.sealed.push_back(SealedSegment { number: self.number, highest: self.highest });
+        // The earlier segments may be removed at once, and the first summary would be the only one.
+        (self.summary_due, self.revised_at) = (Some(SUMMARY_DISTANCE), 0);
         self.number += 1;
         self.highest = 0;
         Ok(())
@@ -511,7 +599,7 @@ impl DiskStorage {
         if self.removing.as_ref().is_some_and(Task::is_finished) {
             await_removal(self.removing.take())?;
         }
-        let base = self.log.base().0 + u64::from(mutated!(LiveSegmentDeleted));
+        let base = self.log().base().0 + u64::from(mutated!(LiveSegmentDeleted));
         let count = self.sealed.iter().take_while(|sealed| sealed.highest <= base).count();
         if count == 0 {
             return Ok(());
@@ -543,13 +631,14 @@ impl DiskStorage {
 
     fn write_batch(&mut self, batch: &Persist) -> Result<(), StorageError> {
         if batch.starts_afresh || self.current_mut().len() >= self.config.segment_bytes() {
-            self.begin_next(None)?;
+            self.begin_next()?;
         }
-        if batch.compacted.is_some_and(|compacted| self.log.is_replaced_by(compacted)) {
-            self.begin_next(Some(batch))?;
+        if self.is_summary_due() {
+            self.put_mark()?;
         }
-        let (number, safe, at) = (self.next, self.safe, self.current_mut().len());
-        self.current_mut().put(number, if mutated!(GroupStatedSafe) { number } else { safe }, batch)?;
+        let (payload, number, safe, at) =
+            (self.contents.payload(batch), self.next, self.safe, self.current_mut().len());
+        self.current_mut().put(number, if mutated!(GroupStatedSafe) { number } else { safe }, &payload)?;
         self.known_safe = safe;
         self.next += 1;
         self.apply(batch, at);
@@ -559,39 +648,45 @@ impl DiskStorage {
     /// Updates the state in memory to that of the journal with this batch, which was just written
     /// at the offset `at`.
     fn apply(&mut self, batch: &Persist, at: u64) {
-        let end = self.current_mut().len();
-        self.index.add_batch(batch, at..end);
-        self.batch = self.batch.max(batch.number);
-        self.hard_state = batch.hard_state.unwrap_or(self.hard_state);
-        PeerStorage::update(&mut self.peers, &batch.peers);
-        self.starts.update(&batch.starts);
-        self.hashes.update(&batch.hashes);
-        for boot_id in &batch.boot_ids {
-            if !self.boot_ids.contains(boot_id) {
-                self.boot_ids.push(*boot_id);
-            }
+        let (end, revision) = (self.current_mut().len(), self.contents.position().revision);
+        self.contents.apply(batch);
+        if self.contents.position().revision != revision {
+            self.revised_at = end;
+            self.summary_due.get_or_insert(end + SUMMARY_DISTANCE);
         }
-        if let Some(compacted) = batch.compacted {
-            self.log.compact(compacted);
+        if batch.compacted.is_some() || batch.is_truncation() {
+            // The log may have become shorter.
+            self.replace_from(self.log().last() + 1);
         }
-        self.hashes.remove_up_to(self.log.base().0);
-        if !batch.records.is_empty() {
-            if batch.first <= self.log.last() {
-                replace_from(&mut self.sealed, batch.first);
-            }
-            self.log.put(batch.first, batch.records.iter().map(|record| record.term));
-            self.highest = self.log.last();
+        self.note_records(batch, at..end);
+    }
+
+    /// Notes that the current segment has the records of `batch` at these offsets.
+    fn note_records(&mut self, batch: &Persist, offsets: Range<u64>) {
+        self.index.add_batch(batch, offsets);
+        let Some(more) = batch.records.len().checked_sub(1) else { return };
+        if !batch.is_repair {
+            self.replace_from(batch.first);
+        }
+        self.highest = self.highest.max(batch.first + more as u64);
+    }
+
+    /// Notes that the entries from `first` on are replaced. They do not delay the removal of their
+    /// segments, because the log may never reach their indexes again.
+    fn replace_from(&mut self, first: LogIndex) {
+        for highest in self.sealed.iter_mut().map(|sealed| &mut sealed.highest).chain([&mut self.highest]) {
+            *highest = (*highest).min(first - 1);
         }
     }
 
     fn write_batch_at_once(&mut self, batch: &Persist) -> Result<bool, StorageError> {
-        // These batches may start a new segment, which blocks.
-        if batch.compacted.is_some() || batch.starts_afresh {
+        // These batches may start a new segment or remove one, which blocks.
+        if batch.compacted.is_some() || batch.starts_afresh || self.is_summary_due() {
             return Ok(false);
         }
-        let last = batch.records.len().checked_sub(1).map_or(self.log.last(), |more| batch.first + more as u64);
+        let (payload, marker) = (self.contents.payload(batch), self.mark_after(batch));
         let (number, at) = (self.next, self.current_mut().len());
-        if !self.current_mut().write_nonblocking(number, batch, &empty_batch(last))? {
+        if !self.current_mut().write_nonblocking(number, &payload, &marker)? {
             return Ok(false);
         }
         self.next += 1;
@@ -633,8 +728,8 @@ impl Storage for DiskStorage {
     }
 
     fn prepare_nonblocking(&mut self) -> Result<bool, StorageError> {
-        let (safe, empty_batch) = (self.safe, empty_batch(self.log.last()));
-        let is_ready = self.safe == self.next && self.current_mut().prepare_nonblocking(safe, &empty_batch)?;
+        let (safe, marker) = (self.safe, self.mark_after(&Persist::default()));
+        let is_ready = self.safe == self.next && self.current_mut().prepare_nonblocking(safe, &marker)?;
         if is_ready {
             self.known_safe = safe;
         }
@@ -659,19 +754,13 @@ impl Drop for DiskStorage {
         _ = self.removing.take().map(Task::join);
         if self.current.is_some() && !self.has_failed && !std::thread::panicking() {
             // A failure is harmless, because the store is then in the same state as after a crash.
-            let closed = self.sync().and_then(|()| self.registers.put(Register::Safe, self.safe));
+            let closed = self.sync().and_then(|()| self.register_summary());
             if let Err(error) = closed {
                 tracing::warn!(%error, "the store was not closed cleanly; the next start treats it like a crash");
             }
             _ = self.removing.take().map(Task::join);
         }
     }
-}
-
-/// Returns a batch without contents, for a log that ends with entry `last`. Its record only states
-/// which batches are safe.
-fn empty_batch(last: LogIndex) -> Persist {
-    Persist { first: last + 1, ..Persist::default() }
 }
 
 /// Removes the first segments of the journal. The last file is kept for a future segment.
@@ -685,25 +774,19 @@ fn remove(path: &Path, registers: &Registers, numbers: &[u64], config: &StoreCon
         unregister()?;
     }
     others.iter().try_for_each(|number| remove_segment(files, path, *number))?;
-    let last = segment_path(path, *last);
-    let is_kept = files.open(&last, Access::Read).and_then(|file| Ok(file.size()? / 2 <= segment::file_len(config)));
-    let removed =
-        is_kept.and_then(|is_kept| if is_kept { files.rename(&last, &spare_path(path)) } else { files.remove(&last) });
-    removed.map_err(|error| io_error(&error))?;
+    let file = segment_path(path, *last);
+    let size = files.open(&file, Access::Read).and_then(|file| file.size());
+    if size.is_ok_and(|size| size / 2 <= segment::file_len(config)) {
+        files.rename(&file, &spare_path(path)).map_err(|error| io_error(&error))?;
+    } else {
+        remove_segment(files, path, *last)?;
+    }
     if is_late { unregister() } else { Ok(()) }
 }
 
 /// Waits for a job that removes segments.
 fn await_removal(removing: Option<Task<()>>) -> Result<(), StorageError> {
     removing.map_or(Ok(()), Task::join)
-}
-
-/// Notes that a later segment has replaced the entries from `first` on. They do not delay the
-/// removal of these segments, because the log may never reach their indexes again.
-fn replace_from(sealed: &mut VecDeque<SealedSegment>, first: LogIndex) {
-    for sealed in sealed {
-        sealed.highest = sealed.highest.min(first - 1);
-    }
 }
 
 /// Whether a segment that is not in the registers contains more than its first batch. Checks that
@@ -713,9 +796,12 @@ fn is_used(files: &Files, path: &Path, number: u64, boot_id: Option<u64>) -> Res
     let bytes = cursor.header()?;
     let boot_id = boot_id.or_else(|| SegmentHeader::boot_id_in(&bytes)).unwrap_or(0);
     let Ok(header) = SegmentHeader::parse(&bytes, number, boot_id) else { return Ok(false) };
-    let mut used = false;
-    cursor.find(header.salt, |record| used |= record.number > header.first)?;
-    Ok(used)
+    while let Some(record) = cursor.find(header.salt)? {
+        if record.number > header.first {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Format of a store that was written before version 3. Its files had other names.

@@ -8,7 +8,7 @@ use hovercraft_core::mutation::{self, Mutation};
 use super::{
     aggregator, bodies, callers, changes, client_keys, clients, clusters, congestion, disks, divergence, elections,
     forgetful, introductions, leaders, leases, members, messages, moves, multicast, old_copies, overload, paths, plain,
-    reads, recordings, replay, routers, timers_and_messages,
+    reads, recordings, repairs, replay, routers, timers_and_messages,
 };
 use crate::{durability, normal_path};
 
@@ -17,6 +17,11 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::JournalKeptInMemory, disks::a_restart_keeps_no_more_entries_in_memory_than_running),
     (Mutation::NeverScrubbed, disks::a_damaged_snapshot_is_found_and_replaced),
     (Mutation::DamagedSnapshotStays, disks::a_damaged_snapshot_is_found_and_replaced),
+    (Mutation::DamageTruncates, repairs::a_node_waits_for_the_only_intact_copy),
+    (Mutation::AbsentEntryDropped, repairs::a_node_waits_for_the_only_intact_copy),
+    (Mutation::DamagedEntryDenied, repairs::all_nodes_are_damaged_at_different_entries),
+    (Mutation::ReplacedRecordRestored, repairs::a_replaced_entry_does_not_come_back),
+    (Mutation::RepairNotStored, repairs::all_nodes_are_damaged_at_different_entries),
     (Mutation::DamagedJournalStays, disks::a_damaged_journal_is_found_and_replaced),
     (
         Mutation::DamagedJournalOffered,

@@ -14,7 +14,7 @@ use crate::common::{Cluster, call, config_of, converge, drain};
 const KEPT: usize = 40;
 
 /// Three durable nodes that take no snapshot by themselves, and their leader.
-fn durable() -> (Cluster, u16) {
+pub(super) fn durable() -> (Cluster, u16) {
     let mut config = config_of(1, 3);
     config.node.durable = true;
     config.node.limits.retention.entries_max = KEPT;
@@ -24,7 +24,7 @@ fn durable() -> (Cluster, u16) {
 }
 
 /// Adds 1 to the register 1 so many times, with requests of at least `len` bytes.
-fn add(world: &mut Cluster, times: usize, len: usize) {
+pub(super) fn add(world: &mut Cluster, times: usize, len: usize) {
     for _ in 0..times / 20 {
         for _ in 0..20 {
             let mut request = Request::Add(1, 1).encode().to_vec();
@@ -35,11 +35,11 @@ fn add(world: &mut Cluster, times: usize, len: usize) {
     }
 }
 
-fn counters(world: &Cluster, id: u16) -> &Counters {
+pub(super) fn counters(world: &Cluster, id: u16) -> &Counters {
     world.node(id).expect("the node runs").counters()
 }
 
-fn take_snapshot(world: &mut Cluster, id: u16) {
+pub(super) fn take_snapshot(world: &mut Cluster, id: u16) {
     converge(world);
     assert!(world.take_snapshot(id));
     assert!(world.run_until(Duration::from_secs(1), |world| counters(world, id).snapshots_taken > 0));

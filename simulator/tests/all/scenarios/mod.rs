@@ -202,6 +202,7 @@ mod paths;
 mod plain;
 mod reads;
 mod recordings;
+mod repairs;
 mod replay;
 mod routers;
 mod seals;

@@ -81,13 +81,13 @@ pub(super) struct Execution {
 
 /// Progress of the applier.
 impl Execution {
-    /// Creates the part for an applier with an empty service, and the `log` that was restored.
-    pub(super) fn new(config: &Arc<NodeConfig>, log: &Log) -> Self {
+    /// Creates the part for an applier with an empty service, and the `log` that was restored, if any.
+    pub(super) fn new(config: &Arc<NodeConfig>, log: Option<&Log>) -> Self {
         Self {
             config: Arc::clone(config),
-            dispatched: log.oldest() - 1,
+            dispatched: log.map_or(0, |log| log.oldest() - 1),
             applied: 0,
-            restored: log.last(),
+            restored: log.map_or(0, Log::last),
             reached: 0,
             halted: None,
             may_be_answered: false,
@@ -703,7 +703,7 @@ mod tests {
     fn entries_from_before_a_restart_are_not_answered_again() {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 1);
-        parts.execution = Execution::new(&parts.config, parts.replica.raft().log());
+        parts.execution = Execution::new(&parts.config, Some(parts.replica.raft().log()));
         parts.log_request(2, 1);
         assert_eq!(entries(parts.commit()), [(1, true), (2, false)]);
         assert_eq!(parts.execution.handle_applied(START, 2), 1, "the number of answers");
@@ -715,7 +715,7 @@ mod tests {
             let mut parts = Parts::following(|config| config.build = 2);
             parts.extend(blanks(3));
             let log = parts.replica.raft().log();
-            parts.execution = Execution::new(&parts.config, log);
+            parts.execution = Execution::new(&parts.config, Some(log));
             let stored = StateHash { index: 2, replies: 7, ..StateHash::default() };
             parts.execution.expect_hashes([stored].into_iter().collect(), log, &mut parts.out);
             assert!(matches!(parts.commit()[..], [Work::Apply(_), Work::Apply(_), Work::Checkpoint]));

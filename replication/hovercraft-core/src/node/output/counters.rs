@@ -177,6 +177,12 @@ r2p2::counters! {
     snapshots_damaged,
     /// Times that a part of the journal could not be read. The node replaces it by a snapshot.
     journal_damaged,
+    /// Entries that the disk had lost at the start, and that other members have replaced.
+    entries_repaired,
+    /// Requests for such entries, or for a lost snapshot.
+    repair_fetches,
+    /// Answers to them that came late or twice, or did not fit.
+    repair_replies_ignored,
     /// Runs of entries read from the journal, after a restart or for a follower that catches up.
     journal_reads,
     /// Complete checks of the newest snapshot and the journal.

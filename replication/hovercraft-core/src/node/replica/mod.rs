@@ -30,9 +30,9 @@ use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::log::{Log, LogRecord, Retention};
 use crate::message::{AppendAck, AppendEntry, Message, Reject, StateHash, Vote, VoteReply};
 use crate::storage::starts::Starts;
-use crate::storage::{PeerStorage, Stored};
+use crate::storage::{HardState, PeerStorage, StoredRecord};
 
-pub(super) use self::restore::{Restored, restore};
+pub(super) use self::restore::{Needed, Restoration, Restored};
 
 /// Raft with its log and its persistence.
 pub(super) struct Replica {
@@ -61,10 +61,16 @@ pub(super) enum Duty {
 }
 
 impl Replica {
-    /// Creates a follower with the log from `stored`. `starts` go into its first batch.
-    pub(super) fn new(config: &Arc<NodeConfig>, log: Log, stored: &Stored, starts: Starts) -> Self {
+    /// Creates a follower with a restored log. The storage has `hard_state`, and the batches up to
+    /// `number`. `starts` go into the next one.
+    pub(super) fn new(
+        config: &Arc<NodeConfig>,
+        log: Log,
+        (hard_state, number): (HardState, u64),
+        starts: Starts,
+    ) -> Self {
         let raft = Consensus::new(config, log);
-        let mut persistence = Persistence::new(config.durable, stored.hard_state, stored.number, starts);
+        let mut persistence = Persistence::new(config.durable, hard_state, number, starts);
         if config.durable {
             // The term of the snapshot may be later than the stored one.
             persistence.hard_state_is(raft.hard_state());
@@ -76,6 +82,13 @@ impl Replica {
             raft,
             persistence,
         }
+    }
+
+    /// Continues with the log that a repair has completed. Raft has taken no step so far.
+    pub(super) fn resume(&mut self, log: Log) {
+        self.raft = Consensus::new(&self.config, log);
+        self.persistence.hard_state_is(self.raft.hard_state());
+        self.last_role = (self.raft.term(), Role::Follower);
     }
 
     /// The Raft state: term, role, log and commit index.
@@ -322,6 +335,22 @@ impl Replica {
             self.raft.log_mut().forget_journal_up_to(index);
         }
         self.persistence.persist(&self.raft, compacted, snapshots, out);
+    }
+
+    /// Like [`Self::persist`], for a node that repairs its storage. The journal must stay as it is.
+    pub(super) fn persist_without_compaction(&mut self, snapshots: &mut Snapshots, out: &mut Outbox) {
+        self.persistence.persist(&self.raft, None, snapshots, out);
+    }
+
+    /// Stores records again that the storage has lost, or without any ends its log before `first`.
+    /// Returns the number of their batch.
+    pub(super) fn store_repaired(&mut self, first: LogIndex, records: Vec<StoredRecord>) -> u64 {
+        self.persistence.repair(first, records)
+    }
+
+    /// Number of the last batch that is persisted.
+    pub(super) fn persisted_batch(&self) -> u64 {
+        self.persistence.persisted()
     }
 
     /// Lets the next batch begin a fresh part of the journal, because the present one is damaged.

@@ -18,7 +18,6 @@ use std::collections::VecDeque;
 
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId, Term};
-use crate::log::LogRecord;
 use crate::message::{Message, StateHash};
 use crate::node::output::{Outbox, Output};
 use crate::node::snapshots::Snapshots;
@@ -66,6 +65,8 @@ pub(super) struct Persistence {
     is_overdue: bool,
     /// See [`Persist::starts_afresh`].
     starts_afresh: bool,
+    /// Index of the first record and the records for the next batch, if that is a repair.
+    repaired: Option<(LogIndex, Vec<StoredRecord>)>,
     /// Batches with records that are not persisted yet.
     in_flight: VecDeque<Written>,
     /// Messages that wait for term and vote.
@@ -110,6 +111,7 @@ impl Persistence {
             hashes: ConfirmedHashes::default(),
             is_overdue: false,
             starts_afresh: false,
+            repaired: None,
             in_flight: VecDeque::new(),
             promises: VecDeque::new(),
         }
@@ -173,6 +175,18 @@ impl Persistence {
     /// Lets the next batch begin a fresh part of the journal, even if it has nothing else.
     pub(super) fn start_afresh(&mut self) {
         self.starts_afresh = true;
+    }
+
+    /// Lets the next batch store records that the storage has lost. Returns the number of that batch.
+    pub(super) fn repair(&mut self, first: LogIndex, records: Vec<StoredRecord>) -> u64 {
+        debug_assert!(self.repaired.is_none() && self.changed.is_none(), "a batch has one run of records");
+        self.repaired = Some((first, records));
+        self.number + 1
+    }
+
+    /// Number of the last batch that is persisted.
+    pub(super) fn persisted(&self) -> u64 {
+        self.persisted
     }
 
     /// Number of the last batch of this process on which other nodes rely; 0 until its start is
@@ -243,7 +257,8 @@ impl Persistence {
         let changed = self.changed.take();
         let boot_ids = std::mem::take(&mut self.boot_ids);
         let is_promise = hard_state.is_some() || changed.is_some() || !boot_ids.is_empty() || self.start_in == number;
-        if !is_promise && compacted.is_none() && !self.is_overdue && !self.starts_afresh {
+        let is_repair = self.repaired.is_some();
+        if !is_promise && !is_repair && compacted.is_none() && !self.is_overdue && !self.starts_afresh {
             return;
         }
         self.number = number;
@@ -260,7 +275,7 @@ impl Persistence {
         let mut records = Vec::new();
         for record in (first..=last).filter_map(|index| log.get(index)) {
             snapshots.written(record);
-            records.push(stored(record));
+            records.push(record.into());
         }
         debug_assert!(
             records.is_empty() || compacted.is_none_or(|(index, _)| index < first || mutated!(CompactedBeforeSafe)),
@@ -272,8 +287,20 @@ impl Persistence {
         }
         out.counters_mut().batches_persisted += 1;
         let starts_afresh = std::mem::take(&mut self.starts_afresh);
-        let batch =
-            Persist { number, hard_state, boot_ids, peers, starts, hashes, compacted, starts_afresh, first, records };
+        let (first, records) = self.repaired.take().unwrap_or((first, records));
+        let batch = Persist {
+            number,
+            hard_state,
+            boot_ids,
+            peers,
+            starts,
+            hashes,
+            compacted,
+            starts_afresh,
+            is_repair,
+            first,
+            records,
+        };
         out.push(Output::Persist(batch));
     }
 
@@ -318,10 +345,6 @@ impl Persistence {
         invariant!(self.durable || number == 0, "a node without a disk has written batch {number}");
         Ok(())
     }
-}
-
-fn stored(record: &LogRecord) -> StoredRecord {
-    StoredRecord { term: record.term, entry: record.entry.to_bytes(), body: record.body.clone() }
 }
 
 #[cfg(test)]

@@ -1,12 +1,20 @@
-//! Restores a node's log from its storage after a restart.
+//! Restores a node's log from its storage after a restart: the snapshot, if there is one, and the
+//! entries behind it.
+//!
+//! All entries are read and checked, but committed ones stay in memory only as far as they would in
+//! a running node. Sessionless requests in the log are remembered as if they had come now, which is
+//! longer than necessary.
+
+use std::sync::Arc;
 
 use r2p2::Instant;
 
 use crate::config::NodeConfig;
+use crate::id::{LogIndex, Term};
 use crate::log::{Log, LogRecord, recalled};
 use crate::node::snapshots::{Growth, Meta};
 use crate::requests::sessionless_dedup::SessionlessDedup;
-use crate::storage::{HardState, Journal, StorageError, Stored};
+use crate::storage::{HardState, Journal, StorageError, Stored, StoredRecord};
 
 /// State that a node derives from its storage.
 pub(crate) struct Restored {
@@ -16,71 +24,153 @@ pub(crate) struct Restored {
     pub(crate) written: Growth,
 }
 
-/// Restores the log: the snapshot, if there is one, and the entries behind it. Sessionless requests
-/// in the log are remembered as if they had come now, which is longer than necessary.
-///
-/// All entries are read and checked, but committed ones stay in memory only as far as they would
-/// in a running node.
-///
-/// # Errors
-/// [`StorageError::Damaged`] if no node can have written this storage.
-pub(crate) fn restore(
-    now: Instant,
-    config: &NodeConfig,
-    stored: &Stored,
-    journal: &mut dyn Journal,
-) -> Result<Restored, StorageError> {
-    let (mut log, mut sessionless) = (Log::new(config.membership.clone()), SessionlessDedup::new(config.limits.plain));
-    let mut hard_state = stored.hard_state;
-    if let Some((info, meta)) = &stored.snapshot {
-        let meta = Meta::of(info, Some(meta))?;
-        log = meta.log_after(&config.membership);
-        sessionless = meta.remembered(now, config.limits.plain);
-        // The node may have received the snapshot without having heard of that term.
-        if meta.known_in > hard_state.term {
-            hard_state = HardState { term: meta.known_in, vote: None };
+/// The next thing that a [`Restoration`] needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Needed {
+    /// A snapshot that reaches this entry, after which the journal begins.
+    Snapshot(LogIndex, Term),
+    /// The record of this entry.
+    Entry(LogIndex, Term),
+}
+
+/// A log that is being restored, from its first entry to its last.
+pub(crate) struct Restoration {
+    config: Arc<NodeConfig>,
+    stored: Stored,
+    restored: Restored,
+    /// Index of the last entry of the complete log.
+    last: LogIndex,
+}
+
+impl Restoration {
+    /// Begins with the snapshot in `stored`.
+    ///
+    /// # Errors
+    /// [`StorageError::Damaged`] or [`StorageError::Version`] if its metadata cannot be read.
+    pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>, mut stored: Stored) -> Result<Self, StorageError> {
+        let mut log = Log::new(config.membership.clone());
+        let mut sessionless = SessionlessDedup::new(config.limits.plain);
+        if let Some((info, meta)) = &stored.snapshot {
+            let meta = Meta::of(info, Some(meta))?;
+            log = meta.log_after(&config.membership);
+            sessionless = meta.remembered(now, config.limits.plain);
+            // The node may have received the snapshot without having heard of that term.
+            if meta.known_in > stored.hard_state.term {
+                stored.hard_state = HardState { term: meta.known_in, vote: None };
+            }
         }
+        // The entries behind the snapshot belong to the same log only if the journal has the last entry
+        // of the snapshot too.
+        let is_replaced = stored.log.is_replaced_by((log.last(), log.last_term()));
+        let last = if is_replaced { log.last() } else { stored.log.last() };
+        let restored = Restored { log: log.with_journal(config.durable), sessionless, written: Growth::default() };
+        Ok(Self { config: Arc::clone(config), stored, restored, last })
     }
-    let (snapshot_end, (base, base_term)) = (log.last(), stored.log.base());
-    if base > snapshot_end {
-        let gap =
-            format!("the journal begins after entry {base} of term {base_term}, but no snapshot reaches that entry");
-        return Err(StorageError::Damaged(gap));
+
+    /// The contents of the storage.
+    pub(crate) fn stored(&self) -> &Stored {
+        &self.stored
     }
-    let mut log = log.with_journal(config.durable);
-    // The entries behind the snapshot belong to the same log only if the journal has the last entry
-    // of the snapshot too.
-    let is_continuous = stored.log.term_at(snapshot_end) == log.term_at(snapshot_end);
-    let last = if is_continuous { stored.log.last() } else { snapshot_end };
-    // A quorum has executed the entry of each hash. So the node can compare its replay without a
-    // leader (protocol.md §7.13).
-    let confirmed = stored.hashes.iter().map(|hash| hash.index).rfind(|index| *index <= last).unwrap_or(0);
-    let (mut written, retention) = (Growth::default(), &config.limits.retention);
-    while log.last() < last {
-        let records = journal.read(log.last() + 1, recalled::run_bytes(retention))?;
-        if records.is_empty() {
-            return Err(StorageError::Damaged(format!("entry {} is missing", log.last() + 1)));
+
+    /// The log so far.
+    pub(crate) fn log(&self) -> &Log {
+        &self.restored.log
+    }
+
+    /// What comes next; `None` if the log is complete.
+    pub(crate) fn needed(&self) -> Option<Needed> {
+        let ((base, base_term), next) = (self.stored.log.base(), self.log().last() + 1);
+        if base >= next {
+            return Some(Needed::Snapshot(base, base_term));
         }
+        self.stored.log.term_at(next).filter(|_| next <= self.last).map(|term| Needed::Entry(next, term))
+    }
+
+    /// Index up to which the complete log is known to be committed.
+    ///
+    /// A quorum has executed the entry of each hash. So the node can compare its replay without a
+    /// leader (protocol.md §7.13).
+    pub(crate) fn confirmed(&self) -> LogIndex {
+        self.stored.hashes.iter().map(|hash| hash.index).rfind(|index| *index <= self.last).unwrap_or(0)
+    }
+
+    /// Reads as much as `journal` has.
+    ///
+    /// # Errors
+    /// See [`Self::append`].
+    pub(crate) fn read(&mut self, now: Instant, journal: &mut dyn Journal) -> Result<(), StorageError> {
+        while let Some(Needed::Entry(index, _)) = self.needed() {
+            let read = journal.read(index, recalled::run_bytes(&self.config.limits.retention));
+            if self.append(now, &self.readable(index, read))? == 0 {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The records that the journal has returned from `index` on. An error is logged, and counts as
+    /// none.
+    pub(crate) fn readable(&self, index: LogIndex, read: Result<Vec<StoredRecord>, StorageError>) -> Vec<StoredRecord> {
+        let node = self.config.me.node();
+        read.inspect_err(|error| tracing::debug!(%node, index, reason = error.detail(), "an entry cannot be read"))
+            .unwrap_or_default()
+    }
+
+    /// Appends `records` as long as each is the [needed](Self::needed) one. Returns their number.
+    ///
+    /// # Errors
+    /// [`StorageError::Damaged`] if no node can have written a record.
+    pub(crate) fn append(&mut self, now: Instant, records: &[StoredRecord]) -> Result<usize, StorageError> {
+        let first = self.log().last() + 1;
         for record in records {
-            let (index, before, current) = (log.last() + 1, log.term_at(log.last()).unwrap_or(0), hard_state.term);
-            let record = LogRecord::of_stored(now, index, record)?;
-            if record.term < before || record.term > current {
+            let Some(Needed::Entry(index, term)) = self.needed() else { break };
+            // A record of another term was replaced by one that is lost.
+            if record.term != term && !mutated!(ReplacedRecordRestored) {
+                break;
+            }
+            let (before, current) = (self.log().last_term(), self.stored.hard_state.term);
+            if term < before || term > current {
                 return Err(StorageError::Damaged(format!(
-                    "entry {index} has term {}, but follows one of term {before}; the node is in term {current}",
-                    record.term
+                    "entry {index} has term {term}, but follows one of term {before}; the node is in term {current}"
                 )));
             }
+            let record = LogRecord::of_stored(now, index, record.clone())?;
+            let Restored { log, sessionless, written } = &mut self.restored;
             if record.entry.is_request() && record.entry.request.session.is_none() {
                 sessionless.ordered(now, &record.entry);
             }
             written.add(&record);
             log.append(record);
         }
-        let committed = confirmed.min(log.last());
-        if log.may_compact(committed) && !mutated!(JournalKeptInMemory) {
-            log.compact(committed, retention);
+        let committed = self.confirmed().min(self.log().last());
+        if self.log().may_compact(committed) && !mutated!(JournalKeptInMemory) {
+            self.restored.log.compact(committed, &self.config.limits.retention);
         }
+        Ok((self.log().last() + 1 - first) as usize)
     }
-    log.resume_from(hard_state, confirmed);
-    Ok(Restored { log, sessionless, written })
+
+    /// Gives up all entries that are still needed.
+    pub(crate) fn truncate(&mut self) {
+        self.last = self.log().last();
+        self.stored.log.truncate(self.last + 1);
+        self.stored.hashes.remove_from(self.last + 1);
+    }
+
+    /// An empty log behind the committed part of the log so far. It has the members and settings
+    /// with which a node talks to the others until its log is complete.
+    pub(crate) fn interim(&self) -> Restored {
+        let so_far = self.log();
+        let index = self.confirmed().clamp(so_far.oldest() - 1, so_far.last());
+        let mut log = Log::after((index, so_far.term_at(index).unwrap_or(0)), so_far.membership_at(index).clone())
+            .with_settings(so_far.settings_at(index).clone());
+        log.resume_from(self.stored.hard_state, index);
+        Restored { log, sessionless: SessionlessDedup::new(self.config.limits.plain), written: Growth::default() }
+    }
+
+    /// Returns the log so far, and the contents of the storage.
+    pub(crate) fn finish(mut self) -> (Restored, Stored) {
+        let confirmed = self.confirmed().min(self.log().last());
+        self.restored.log.resume_from(self.stored.hard_state, confirmed);
+        (self.restored, self.stored)
+    }
 }

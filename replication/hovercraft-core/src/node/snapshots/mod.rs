@@ -142,6 +142,16 @@ impl Snapshots {
         }
     }
 
+    /// Promises other nodes no new snapshot until [`Self::resume`], because the log is incomplete.
+    pub(super) fn suspend(&mut self) {
+        self.retry_at = Some(Instant::FAR_FUTURE);
+    }
+
+    /// Continues with a complete log, which has `written` behind the newest snapshot.
+    pub(super) fn resume(&mut self, written: Growth) {
+        (self.retry_at, self.written, self.written_since_taking) = (None, written, written);
+    }
+
     /// The snapshots in the archive, by index.
     pub(super) fn kept(&self) -> impl Iterator<Item = SnapshotInfo> {
         self.kept.iter().map(|kept| kept.info)
@@ -374,8 +384,13 @@ impl Snapshots {
         tracing::warn!(
             node = %self.config.me.node(), index = info.index, reason = error.detail(),
             "a snapshot on the disk cannot be read. The state in memory is intact, and a new snapshot replaces the \
-             file. Do not restart this node before that is done, and check its disk"
+             file. Check the disk"
         );
+        self.replace(info, out);
+    }
+
+    /// Takes a snapshot in place of a damaged one, which is not among the kept ones.
+    pub(super) fn replace(&mut self, info: SnapshotInfo, out: &mut Outbox) {
         out.counters_mut().snapshots_damaged += 1;
         self.damaged.push(info);
         if !mutated!(DamagedSnapshotStays) {
@@ -392,7 +407,7 @@ impl Snapshots {
         tracing::warn!(
             node = %self.config.me.node(), reason = error.detail(),
             "a part of the journal cannot be read. The state in memory is intact, and a new snapshot replaces that \
-             part. Do not restart this node before that is done, and check its disk"
+             part. Check the disk"
         );
         out.counters_mut().journal_damaged += 1;
         self.journal_damaged = last;

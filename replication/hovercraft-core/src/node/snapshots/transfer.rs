@@ -108,6 +108,16 @@ impl Transfer {
         }
     }
 
+    /// Receives a snapshot of at least this index from any of `members`, because the disk has lost
+    /// that part of the log. The group may have no leader.
+    pub(crate) fn repair(&mut self, now: Instant, min: LogIndex, members: &[MemberId]) {
+        if !members.is_empty() {
+            let receiver = self.receiver.get_or_insert_with(|| Receiver::new(now, min, Vec::new()));
+            receiver.min = min;
+            receiver.set_sources(members.to_vec());
+        }
+    }
+
     /// Time at which [`Self::advance`] asks a source again, if nothing arrives before.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.receiver.as_ref()?.next_due()

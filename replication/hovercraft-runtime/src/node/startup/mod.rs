@@ -10,7 +10,7 @@ mod restore;
 mod survey;
 
 use hovercraft_core::id::NodeId;
-use hovercraft_core::snapshot::{Archive, MemoryArchive};
+use hovercraft_core::snapshot::{Archive, MemoryArchive, load_newest};
 use hovercraft_core::storage::{Storage, Stored};
 
 pub use boot_marker::BootMarkerError;
@@ -34,11 +34,9 @@ pub(super) fn own_entry(config: &ClusterConfig, node: NodeId) -> Result<NodeEntr
     Ok(*config.entry(node).ok_or_else(|| config.no_such_node(node))?)
 }
 
-/// Adds the newest snapshot of a node to the contents of its journal.
+/// Adds the newest intact snapshot of a node to the contents of its journal.
 fn with_snapshot(mut stored: Stored, archive: &mut FileArchive) -> Result<Stored, StartError> {
-    if let Some(newest) = archive.list().last() {
-        stored.snapshot = archive.open(newest.id)?.map(|opened| (opened.info, opened.meta));
-    }
+    load_newest(archive, &mut stored)?;
     Ok(stored)
 }
 

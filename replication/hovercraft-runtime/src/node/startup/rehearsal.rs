@@ -75,11 +75,12 @@ impl StoredState {
         };
         let mut snapshots = FileArchive::inspect(&files(), &path.join(SNAPSHOTS))?;
         let stored = with_snapshot(stored, &mut snapshots)?;
+        let is_intact = stored.damaged_snapshots.is_empty();
         let membership = identity.membership.unwrap_or_else(|| config.first_membership());
         let node_config = config.node_config(identity.member, identity.boot_id, membership);
         // The core only restores its log. It gets no request, so it classifies none.
         let core = Node::restart(Clock::new().now(), node_config, |_, _| Class::Write, stored, &mut journal)?;
-        Ok(Self { snapshots: Some(snapshots), stored: core.consensus().log().services(), running: None })
+        Ok(Self { snapshots: is_intact.then_some(snapshots), stored: core.consensus().log().services(), running: None })
     }
 
     /// The latest version of the service; `None` if neither data nor a running cluster names one.

@@ -10,6 +10,9 @@ use crate::simulated::{Loss, Trap};
 /// Reads all snapshots in a directory: their indexes and contents.
 fn read_all(directory: &TestArchive) -> Result<Vec<(LogIndex, Vec<u8>)>, StorageError> {
     let mut archive = directory.try_open()?;
+    if let Some(name) = archive.damaged.first() {
+        return Err(StorageError::Damaged(name.clone()));
+    }
     archive.list().iter().map(|info| Ok((info.index, content(&mut archive, info.id)?.1))).collect()
 }
 
@@ -39,6 +42,8 @@ fn every_flipped_bit_is_detected() {
     assert_eq!(read_all(&directory), Ok(vec![(7, state(CHUNK_LEN + 20))]));
     directory.0.files().rename(&file.1, &directory.file(&SnapshotInfo { index: 8, ..info }).1).unwrap();
     assert!(matches!(read_all(&directory), Err(StorageError::Damaged(_))), "a file with the name of another snapshot");
+    directory.open().put(9, 3, b"meta", Box::new(state(1))).unwrap();
+    assert_eq!(read_all(&directory), Ok(vec![(9, state(1))]), "the next snapshot replaces the damaged file");
 }
 
 #[test]

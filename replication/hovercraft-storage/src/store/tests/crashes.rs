@@ -53,7 +53,7 @@ fn an_incomplete_group_never_reappears() {
     // The batch ends at a page boundary, so writing another one of the same length does not add
     // zeros behind it.
     let mut empty = Vec::new();
-    record::put(&mut empty, 0, 0, 0, &batch(2, &[2], 0)).unwrap();
+    record::put(&mut empty, 0, 0, 0, &store.contents.payload(&batch(2, &[2], 0))).unwrap();
     let len = (PAGE - (begin + empty.len() as u64) % PAGE) as usize;
     store.write(&batch(2, &[2], len)).unwrap();
     let end = store.current_mut().len();

@@ -1,4 +1,4 @@
-//! Tests that damage to the files is detected.
+//! Tests that damage to the files is detected, and repaired where only records are lost.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn a_segment_of_another_store_is_damage() {
 }
 
 #[test]
-fn any_changed_byte_is_detected() {
+fn any_changed_byte_costs_at_most_the_records_of_one_batch() {
     let directory = TestStore::new();
     three_segments(&directory);
     let expected = directory.load().1;
@@ -22,14 +22,14 @@ fn any_changed_byte_is_detected() {
         let path = directory.segment(number);
         let end = *records_in(&path).1.last().unwrap();
         for at in (0..end).step_by(if end > 1000 { 37 } else { 5 }).chain([end - 1]) {
-            change_file(&path, |bytes| bytes[at] ^= 1);
-            let found = directory.try_load();
-            assert!(matches!(found, Err(StorageError::Damaged(_))), "{number} {at} of {end}: {found:?}");
-            change_file(&path, |bytes| bytes[at] ^= 1);
+            let copy = directory.copy();
+            change_file(&copy.segment(number), |bytes| bytes[at] ^= 1);
+            let lost = expected.repair(&copy).unwrap();
+            assert!([&[][..], &[2, 3], &[4], &[5, 6], &[7]].contains(&&lost[..]), "{number} {at} of {end}: {lost:?}");
         }
     }
     let database = directory.database();
-    for key in ["first", "identity", "last", "safe"] {
+    for key in ["first", "identity", "last", "safe", "secret"] {
         let good = database.get(key).unwrap().unwrap();
         for at in (0..good.len()).step_by(3) {
             database.put(&[(key, [&good[..at], &[good[at] ^ 1], &good[at + 1..]].concat())]).unwrap();
@@ -39,7 +39,7 @@ fn any_changed_byte_is_detected() {
         database.put(&[(key, good)]).unwrap();
         let copy = directory.copy();
         copy.file("registers/db").remove();
-        for other in ["first", "identity", "last", "safe"].into_iter().filter(|other| *other != key) {
+        for other in ["first", "identity", "last", "safe", "secret"].into_iter().filter(|other| *other != key) {
             copy.database().put(&[(other, database.get(other).unwrap().unwrap())]).unwrap();
         }
         assert!(matches!(copy.try_load(), Err(StorageError::Damaged(_))), "without {key}");
@@ -48,14 +48,99 @@ fn any_changed_byte_is_detected() {
 }
 
 #[test]
-fn a_missing_segment_is_damage() {
-    for missing in 1..=3 {
+fn a_missing_segment_is_repaired_unless_it_is_the_last() {
+    for (missing, lost) in [(1, Some(vec![2, 3])), (2, Some(vec![4, 5, 6])), (3, None)] {
         let directory = TestStore::new();
         three_segments(&directory);
+        let expected = directory.load().1;
         directory.segment(missing).remove();
-        let found = directory.try_load();
-        assert!(matches!(found, Err(StorageError::Damaged(_))), "{missing}: {found:?}");
+        assert_eq!(expected.repair(&directory).ok(), lost);
+        if lost.is_some() {
+            let (mut store, _) = directory.load();
+            store.write(&compaction(7, 3)).unwrap();
+            store.sync().unwrap();
+            await_removal(store.removing.take()).unwrap();
+        }
     }
+}
+
+/// The node must not start with an older vote. A summary at a distance states the new one.
+#[test]
+fn a_damaged_vote_fails_the_load_until_a_summary_follows() {
+    for (appended, is_known) in [(2, false), (40, true)] {
+        let directory = TestStore::new();
+        let (mut store, _) = directory.load();
+        resize(&mut store, u64::MAX);
+        let plain = |first| Persist { boot_ids: Vec::new(), hard_state: None, ..batch(first, &[1], 200) };
+        store.write(&batch(1, &[1], 0)).unwrap();
+        let at = store.current_mut().len() as usize;
+        let vote = HardState { term: 2, vote: Some(N1) };
+        store.write(&Persist { hard_state: Some(vote), first: 2, ..Persist::default() }).unwrap();
+        for first in 2..2 + appended {
+            store.write(&plain(first)).unwrap();
+            store.sync().unwrap();
+        }
+        let copy = directory.copy();
+        change_file(&copy.segment(1), |bytes| bytes[at + 50] ^= 1);
+        assert_eq!(copy.try_load().ok().map(|found| found.hard_state), is_known.then_some(vote));
+    }
+}
+
+/// The first page also has the header of the segment, with its salt.
+#[test]
+fn a_zeroed_or_unreadable_page_costs_only_its_batches() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    resize(&mut store, u64::MAX);
+    (1..=12).for_each(|first| store.write(&batch(first, &[1], 1800)).unwrap());
+    drop(store);
+    let (expected, end) = (directory.load().1, *records_in(&directory.segment(1)).1.last().unwrap());
+    for at in (0..end).step_by(PAGE as usize) {
+        let [zeroed, bad] = [(); 2].map(|()| directory.copy());
+        change_file(&zeroed.segment(1), |bytes| bytes[at..at + PAGE as usize].fill(0));
+        let lost = expected.repair(&zeroed).unwrap();
+        assert!((1..=4).contains(&lost.len()), "{at}: {lost:?}");
+        bad.0.spoil(&bad.segment(1).1, at as u64);
+        match expected.repair(&bad) {
+            Err(StorageError::Io(_)) => assert!(at + 2 * PAGE as usize > end, "only at the end, not at {at}"),
+            repaired => assert_eq!(repaired, Ok(lost)),
+        }
+    }
+}
+
+/// The vote and the mark behind it are in one page.
+#[test]
+fn an_idle_store_keeps_its_vote_without_its_last_page() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    let (vote, at) = (HardState { term: 2, vote: Some(N1) }, store.current_mut().len() as usize);
+    store.write(&Persist { hard_state: Some(vote), first: 1, ..Persist::default() }).unwrap();
+    store.sync().and_then(|()| store.rest()).unwrap();
+    let copy = directory.copy();
+    change_file(&copy.segment(1), |bytes| bytes[at..].fill(0));
+    assert_eq!(copy.load().1.hard_state, vote);
+}
+
+#[test]
+fn entries_that_are_given_up_stay_away() {
+    let directory = TestStore::new();
+    let mut store = three_segments(&directory);
+    store.write(&Persist { is_repair: true, first: 4, ..Persist::default() }).unwrap();
+    store.sync().unwrap();
+    assert_eq!(terms(&directory.copy().load().1), [1, 1]);
+    store.write(&batch(4, &[4], 0)).unwrap();
+    drop(store);
+    assert_eq!(terms(&directory.load().1), [1, 1, 4]);
+}
+
+/// Only the registers still state the end of a closed store.
+#[test]
+fn a_closed_store_knows_the_entries_of_a_lost_end() {
+    let directory = TestStore::new();
+    three_segments(&directory);
+    let expected = directory.load().1;
+    change_file(&directory.segment(3), |bytes| bytes.truncate(SEGMENT_HEADER_LEN + 10));
+    assert_eq!(expected.repair(&directory), Ok(vec![7]));
 }
 
 #[test]
@@ -96,10 +181,9 @@ fn a_missing_batch_is_damage_if_a_later_one_states_that_it_was_safe() {
     }
 }
 
-/// Nothing else would reveal the missing batch: the next segment begins with all state except the
-/// log, and its records continue behind the replaced entry.
+/// The replaced entry is still there, and only its term shows that it is the wrong one.
 #[test]
-fn a_missing_batch_at_the_end_of_a_segment_is_damage() {
+fn a_lost_batch_does_not_bring_back_the_entry_that_it_has_replaced() {
     let directory = TestStore::new();
     let (mut store, _) = directory.load();
     store.write(&batch(1, &[1, 1], 10)).unwrap();
@@ -107,10 +191,11 @@ fn a_missing_batch_at_the_end_of_a_segment_is_damage() {
     store.write(&batch(3, &[2], 10)).unwrap();
     assert_eq!(store.number, 2);
     drop(store);
-    assert_eq!(terms(&directory.load().1), [1, 2, 2]);
+    let expected = directory.load().1;
+    assert_eq!(terms(&expected), [1, 2, 2]);
     let [.., last, end] = records_in(&directory.segment(1)).1[..] else { panic!("the segment has records") };
     change_file(&directory.segment(1), |bytes| bytes[last..end].fill(0));
-    assert!(matches!(directory.try_load(), Err(StorageError::Damaged(_))));
+    assert_eq!(expected.repair(&directory), Ok(vec![2]));
 }
 
 /// Checks both a closed store, whose end is in a register, and one that was not closed.

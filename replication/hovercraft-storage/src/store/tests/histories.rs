@@ -13,6 +13,8 @@ fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
             let last = stored.log.last();
             let batch = if kind < 8 {
                 let first = (last + 1).saturating_sub(back).max(stored.log.base().0 + 1);
+                // Index and term identify an entry.
+                term += u64::from(first <= last);
                 let terms: Vec<u64> = rises
                     .iter()
                     .map(|rise| {
@@ -65,9 +67,9 @@ fn play(directory: &TestStore, history: &[(Persist, bool)]) -> (Vec<Contents>, u
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
-    /// Damage to the files of a closed store never loses acknowledged data silently.
+    /// Damage to the files of a closed store loses only records, which can be stored again.
     #[test]
-    fn a_closed_store_is_complete_or_reported_as_damaged(
+    fn a_closed_store_can_be_repaired(
         history in histories(),
         segment in any::<prop::sample::Index>(),
         at in any::<prop::sample::Index>(),
@@ -78,12 +80,11 @@ proptest! {
         let segments = segments_in(&directory.files(), data()).unwrap();
         let path = directory.segment(*segment.get(&segments));
         change_file(&path, |bytes| {
-            let at = at.index(bytes.len());
-            if cut { bytes.truncate(at) } else { bytes[at] ^= 0x10 }
+            let at = at.index(bytes.len().max(1));
+            if cut { bytes.truncate(at) } else { bytes.get_mut(at).into_iter().for_each(|byte| *byte ^= 0x10) }
         });
-        match directory.try_load() {
-            Ok(stored) => prop_assert_eq!(&stored, states.last().unwrap()),
-            Err(error) => prop_assert!(matches!(error, StorageError::Damaged(_)), "{}", error),
+        if let Err(error) = states.last().unwrap().repair(&directory) {
+            prop_assert!(cut && error.detail().contains("the last one, is missing"), "{}", error);
         }
     }
 

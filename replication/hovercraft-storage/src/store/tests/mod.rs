@@ -11,13 +11,13 @@ use bytes::Bytes;
 use hovercraft_core::id::{GroupId, Incarnation, NodeId};
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::membership::{Addresses, Membership};
-use hovercraft_core::storage::{Journal, MemoryJournal, StoredRecord};
+use hovercraft_core::storage::{HardState, Journal, MemoryJournal, PeerStorage, StoredRecord};
 
 use super::*;
 use crate::fixture::TestFile;
 use crate::record::SEGMENT_HEADER_LEN;
 use crate::simulated::{Loss, SimulatedDisk, Trap};
-use hovercraft_core::storage::starts::Start;
+use hovercraft_core::storage::starts::{Start, Starts};
 
 const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
 
@@ -36,8 +36,30 @@ impl Contents {
         while let records @ [_, ..] = &reader.read(journal.terms().last() + 1, 4000)?[..] {
             records.iter().for_each(|record| journal.put_record(journal.terms().last() + 1, record.clone()));
         }
-        assert_eq!(journal.terms(), &stored.log);
+        if journal.terms() != &stored.log {
+            return Err(StorageError::Damaged("entries are missing".to_owned()));
+        }
         Ok(Self { stored, journal })
+    }
+
+    /// Loads a store that must have had these contents, and stores the records again that it has
+    /// lost. Returns their indexes.
+    fn repair(&self, directory: &TestStore) -> Result<Vec<LogIndex>, StorageError> {
+        let mut store = directory.open()?;
+        assert_eq!(store.load()?, self.stored);
+        let (mut reader, mut lost) = (store.journal(), Vec::new());
+        for (record, first) in self.records().into_iter().zip(self.log.base().0 + 1..) {
+            if !reader.read(first, 1).is_ok_and(|found| found.first().is_some_and(|found| found.term == record.term)) {
+                store.write(&Persist { is_repair: true, first, records: vec![record], ..Persist::default() })?;
+                store.sync()?;
+                lost.push(first);
+            }
+        }
+        for (record, first) in self.records().into_iter().zip(self.log.base().0 + 1..) {
+            assert_eq!(reader.read(first, 1), Ok(vec![record]), "entry {first} after the repair of {lost:?}");
+        }
+        assert_eq!(directory.copy().try_load().as_ref(), Ok(self), "after the repair of {lost:?} and a crash");
+        Ok(lost)
     }
 
     fn records(&self) -> Vec<StoredRecord> {
@@ -167,6 +189,7 @@ fn batch(first: u64, terms: &[u64], len: usize) -> Persist {
         hashes: Default::default(),
         compacted: None,
         starts_afresh: false,
+        is_repair: false,
         first,
         records,
     }

@@ -34,6 +34,6 @@ fn older_formats_are_refused_and_named() {
         let directory = TestStore::new();
         directory.files().create_directory(data()).unwrap();
         directory.file(file).write([1]);
-        assert_eq!(directory.try_load(), Err(StorageError::Version { found: version, known: 7 }));
+        assert_eq!(directory.try_load(), Err(StorageError::Version { found: version, known: 8 }));
     }
 }

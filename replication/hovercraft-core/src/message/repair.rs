@@ -1,0 +1,100 @@
+//! Messages with which a node replaces entries that its disk has lost (protocol.md §7.5).
+
+use bytes::Bytes;
+use network_roles::message::{Reader, Writer};
+
+use super::{MessageError, PIECE_LEN};
+use crate::id::{LogIndex, Term};
+
+/// Request for the log from one entry on. Index and term identify an entry in every log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RepairFetch {
+    /// Number that the reply repeats. It differs between processes, and between their polls.
+    pub poll: u64,
+    /// Index of the entry.
+    pub index: LogIndex,
+    /// Term of the entry.
+    pub term: Term,
+    /// Number of bytes of its [record](crate::storage::StoredRecord::head) that the sender has.
+    pub offset: u32,
+    /// Whether the sender has lost a snapshot that ended with this entry, which is thus committed.
+    pub ends_snapshot: bool,
+}
+
+/// Answer to a [`RepairFetch`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RepairReply {
+    /// The request.
+    pub fetch: RepairFetch,
+    /// What the sender has of the entry.
+    pub holding: Holding,
+}
+
+/// What a node has of a requested entry.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Holding {
+    /// The next bytes of the entry's record and of the records behind it; at most [`PIECE_LEN`].
+    Records(Bytes),
+    /// The node has a snapshot that reaches this index, or can take the requested one.
+    Compacted,
+    /// The node had the entry, and cannot read it.
+    Unreadable,
+    /// The log does not have the entry.
+    Absent {
+        /// Term of the last entry in that log.
+        last_term: Term,
+        /// Whether the node knows a leader, which may still send it the entry.
+        has_leader: bool,
+    },
+}
+
+impl RepairFetch {
+    pub(super) fn emit(&self, to: &mut Writer) {
+        for number in [self.poll, self.index, self.term] {
+            to.u64(number);
+        }
+        to.u32(self.offset);
+        to.u8(self.ends_snapshot.into());
+    }
+
+    pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
+        let (poll, index, term) = (from.u64()?, from.number()?, from.number()?);
+        Ok(Self { poll, index, term, offset: from.u32()?, ends_snapshot: from.bool()? })
+    }
+}
+
+impl RepairReply {
+    pub(super) fn emit(&self, to: &mut Writer) {
+        self.fetch.emit(to);
+        match &self.holding {
+            Holding::Records(bytes) => {
+                to.u8(0);
+                to.u32(bytes.len() as u32);
+                to.bytes(bytes);
+            }
+            Holding::Compacted => to.u8(1),
+            Holding::Unreadable => to.u8(2),
+            Holding::Absent { last_term, has_leader } => {
+                to.u8(3);
+                to.u64(*last_term);
+                to.u8((*has_leader).into());
+            }
+        }
+    }
+
+    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
+    pub(super) fn parse(message: &Bytes, from: &mut Reader<'_>) -> Result<Self, MessageError> {
+        let fetch = RepairFetch::parse(from)?;
+        let holding = match from.u8()? {
+            0 => {
+                let len = from.count(PIECE_LEN, 1, "length of records")?;
+                Holding::Records(message.slice_ref(from.slice(len)?))
+            }
+            1 => Holding::Compacted,
+            2 => Holding::Unreadable,
+            3 => Holding::Absent { last_term: from.number()?, has_leader: from.bool()? },
+            _ => return Err(MessageError::BadValue("holding")),
+        };
+        Ok(Self { fetch, holding })
+    }
+}

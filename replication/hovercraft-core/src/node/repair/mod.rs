@@ -1,0 +1,302 @@
+//! Repair of damage that a node finds at its start (protocol.md §7.5), after "Protocol-Aware
+//! Recovery for Consensus-Based Storage" (FAST 2018).
+//!
+//! # Contract
+//! The storage knows the term of every entry, also of one that it cannot read. Index and term
+//! identify an entry in every log. So any member that has the entry can replace it, and no leader is
+//! needed.
+//!
+//! [`Repair`] exists from the start of a damaged node until its log is complete. It restores the log
+//! in order, from the journal where that is readable and otherwise from the members. Meanwhile the
+//! node takes no step of Raft and executes nothing. It only introduces itself, and serves what it
+//! has ([`RepairSource`]).
+//!
+//! | the members answer | the node |
+//! |---|---|
+//! | with the entry | stores it, and goes on |
+//! | that a snapshot has replaced it | receives a snapshot, and begins again behind that |
+//! | with a proof that it was never committed | drops it and all later entries |
+//! | anything else, or nothing | asks again, and reports what is missing |
+//!
+//! # Invariants
+//! - The node never votes or acknowledges as if it lacked an entry that it has acknowledged, unless
+//!   no leader can ever count that acknowledgement.
+//! - The repair ends only when the storage has the same log.
+
+mod search;
+mod source;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use r2p2::Instant;
+
+use self::search::{Outcome, Search};
+use super::output::Outbox;
+use super::peers::Peers;
+use super::replica::{Needed, Replica, Restoration, Restored};
+use super::snapshots::Transfer;
+use crate::config::NodeConfig;
+use crate::id::{LogIndex, MemberId};
+use crate::log::recalled;
+use crate::message::{Holding, Message, RepairReply};
+use crate::snapshot::{ArchiveWork, SnapshotInfo};
+use crate::storage::{StorageError, Stored, StoredRecord};
+
+pub(super) use self::source::RepairSource;
+
+/// Maximum number of batches with fetched entries that wait for the disk. The next request waits
+/// too.
+const BATCHES_MAX: u64 = 64;
+
+/// The repair of a node's storage. See the [module](self).
+pub(super) struct Repair {
+    config: Arc<NodeConfig>,
+    restoration: Restoration,
+    /// Index from which the journal is being read.
+    reading: Option<LogIndex>,
+    /// The search among the members, once the journal has failed to return the needed entry.
+    search: Option<Search>,
+    /// The member that has sent the last records, and the bytes behind them.
+    last_source: Option<(MemberId, Vec<u8>)>,
+    /// Number of the last batch with fetched or dropped entries.
+    last_batch: u64,
+    is_given_up: bool,
+}
+
+impl Repair {
+    /// Takes over a restoration that the storage cannot complete.
+    ///
+    /// # Errors
+    /// [`StorageError::Damaged`] if this node has never had another member that it could ask.
+    pub(super) fn new(
+        config: &Arc<NodeConfig>,
+        restoration: Restoration,
+        out: &mut Outbox,
+    ) -> Result<Self, StorageError> {
+        let what = restoration.needed().map(describe).unwrap_or_default();
+        let is_other = |member: &MemberId| *member != config.me;
+        let has_members = restoration.log().membership().members.keys().any(is_other);
+        if !has_members && restoration.stored().peers.is_empty() {
+            return Err(StorageError::Damaged(format!("{what} cannot be read, and the group has no other member")));
+        }
+        tracing::warn!(
+            node = %config.me.node(),
+            "{what} cannot be read from the disk. The node asks the other members for it, and does not vote until \
+             then. Check its disk"
+        );
+        match restoration.needed() {
+            // Those are counted when they are replaced.
+            Some(Needed::Snapshot(..)) if !restoration.stored().damaged_snapshots.is_empty() => {}
+            Some(Needed::Snapshot(..)) => out.counters_mut().snapshots_damaged += 1,
+            _ => out.counters_mut().journal_damaged += 1,
+        }
+        let config = Arc::clone(config);
+        Ok(Self {
+            config,
+            restoration,
+            reading: None,
+            search: None,
+            last_source: None,
+            last_batch: 0,
+            is_given_up: false,
+        })
+    }
+
+    /// Whether a node handles this message during a repair.
+    pub(super) fn permits(message: &Message) -> bool {
+        use Message::{RepairFetch, RepairReply, SnapshotChunk, SnapshotFetch, SnapshotMissing};
+        matches!(message, RepairFetch(_) | RepairReply(_) | SnapshotFetch(_) | SnapshotChunk(_) | SnapshotMissing(_))
+    }
+
+    /// The contents of the storage, with the terms of all entries that it had.
+    pub(super) fn stored(&self) -> &Stored {
+        self.restoration.stored()
+    }
+
+    /// Index of the entry at which the repair stands.
+    pub(super) fn position(&self) -> LogIndex {
+        match self.restoration.needed() {
+            Some(Needed::Snapshot(index, _) | Needed::Entry(index, _)) => index,
+            None => self.restoration.log().last(),
+        }
+    }
+
+    /// Time at which [`Self::advance`] asks the members again.
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.search.as_ref().map(Search::next_due)
+    }
+
+    /// Begins the next read or request, if one is due. Returns whether the repair is complete.
+    pub(super) fn advance(
+        &mut self,
+        now: Instant,
+        peers: &Peers,
+        replica: &Replica,
+        transfer: &mut Transfer,
+        out: &mut Outbox,
+    ) -> bool {
+        let unsafe_batches = self.last_batch.saturating_sub(replica.persisted_batch());
+        let Some(needed) = self.restoration.needed() else { return self.reading.is_none() && unsafe_batches == 0 };
+        match (&mut self.search, needed) {
+            (Some(search), _) => {
+                if search.ask_if_due(now, peers.sources(), replica.raft().term(), out) {
+                    transfer.repair(now, search.index(), peers.sources());
+                }
+            }
+            (None, Needed::Snapshot(..)) => {
+                self.search = Some(Search::new(now, &self.config, needed, None));
+                transfer.repair(now, self.position(), peers.sources());
+            }
+            (None, Needed::Entry(first, _)) if self.reading.is_none() && unsafe_batches < BATCHES_MAX => {
+                self.reading = Some(first);
+                let bytes_max = recalled::run_bytes(&self.config.limits.retention);
+                out.archive(ArchiveWork::ReadJournal { first, bytes_max });
+            }
+            (None, Needed::Entry(..)) => {}
+        }
+        false
+    }
+
+    /// Takes the records that the journal has returned from the index `first` on.
+    pub(super) fn handle_read(
+        &mut self,
+        now: Instant,
+        (first, read): (LogIndex, Result<Vec<StoredRecord>, StorageError>),
+        out: &mut Outbox,
+    ) {
+        self.reading = None;
+        // A snapshot may have arrived meanwhile.
+        let needed = self.restoration.needed().filter(|needed| matches!(needed, Needed::Entry(at, _) if *at == first));
+        let Some(needed) = needed else { return };
+        let last_source = self.last_source.take();
+        match self.restoration.append(now, &self.restoration.readable(first, read)) {
+            Ok(0) => self.search = Some(Search::new(now, &self.config, needed, last_source)),
+            Ok(_) => {}
+            Err(error) => out.stop(error.into()),
+        }
+    }
+
+    /// Takes the answer of a member.
+    pub(super) fn handle_reply(
+        &mut self,
+        now: Instant,
+        (from, reply): (MemberId, RepairReply),
+        replica: &mut Replica,
+        out: &mut Outbox,
+    ) {
+        let is_outdated = self.is_outdated_by(&reply.holding);
+        let membership = self.restoration.log().membership();
+        let outcome = self.search.as_mut().and_then(|search| search.handle_reply(now, from, reply, membership));
+        let first = self.position();
+        match outcome {
+            None => return out.counters_mut().repair_replies_ignored += 1,
+            Some(Outcome::Found(mut records, rest)) => {
+                // The member's log may differ behind the requested entry.
+                _ = self.restoration.append(now, &records);
+                let count = (self.restoration.log().last() + 1 - first) as usize;
+                if count == 0 {
+                    return out.counters_mut().repair_replies_ignored += 1;
+                }
+                self.last_source = Some((from, if count == records.len() { rest } else { Vec::new() }));
+                records.truncate(count);
+                out.counters_mut().entries_repaired += count as u64;
+                if !mutated!(RepairNotStored) {
+                    self.last_batch = replica.store_repaired(first, records);
+                }
+            }
+            Some(outcome) if (is_outdated || outcome == Outcome::Nowhere) && self.may_drop() => {
+                self.drop_rest(replica, out);
+            }
+            Some(Outcome::Open | Outcome::Nowhere) => return,
+        }
+        self.search = None;
+    }
+
+    /// Drops the needed entry and all later ones.
+    fn drop_rest(&mut self, replica: &mut Replica, out: &mut Outbox) {
+        let (node, first, last) = (self.config.me.node(), self.position(), self.stored().log.last());
+        tracing::warn!(%node, first, last, "dropping the entries from a damaged one on");
+        out.counters_mut().entries_replaced += last + 1 - first;
+        self.restoration.truncate();
+        self.last_batch = replica.store_repaired(first, Vec::new());
+    }
+
+    /// Ends the search and drops the rest of the log, because an operator lets this node continue alone.
+    /// Returns false if the snapshot is missing, without which nothing is left.
+    pub(super) fn give_up(&mut self, replica: &mut Replica, out: &mut Outbox) -> bool {
+        match self.restoration.needed() {
+            Some(Needed::Snapshot(..)) => return false,
+            Some(Needed::Entry(..)) if self.search.take().is_some() => {
+                self.drop_rest(replica, out);
+                self.is_given_up = true;
+            }
+            // The journal may have more.
+            Some(Needed::Entry(..)) | None => {}
+        }
+        true
+    }
+
+    /// Whether [`Self::give_up`] has dropped entries.
+    pub(super) fn is_given_up(&self) -> bool {
+        self.is_given_up
+    }
+
+    /// Index of the last entry of the log so far.
+    pub(super) fn last(&self) -> LogIndex {
+        self.restoration.log().last()
+    }
+
+    /// Whether an answer proves that no leader has counted or will count this node for the entry.
+    ///
+    /// The member has an entry of a leader that lacked it, and so it was not committed before that
+    /// leader's term. This node has acknowledged nothing to a later leader.
+    fn is_outdated_by(&self, holding: &Holding) -> bool {
+        let Holding::Absent { last_term, .. } = *holding else { return false };
+        let is_later = last_term > self.stored().log.last_term() && last_term >= self.stored().hard_state.term;
+        is_later || mutated!(AbsentEntryDropped)
+    }
+
+    fn may_drop(&self) -> bool {
+        matches!(self.restoration.needed(), Some(Needed::Entry(index, _)) if index > self.restoration.confirmed())
+    }
+
+    /// Begins again behind a received snapshot, if that reaches beyond the log so far.
+    ///
+    /// # Errors
+    /// See [`Restoration::new`].
+    pub(super) fn handle_snapshot(
+        &mut self,
+        now: Instant,
+        info: SnapshotInfo,
+        meta: Bytes,
+    ) -> Result<(), StorageError> {
+        if info.index > self.stored().snapshot_index() {
+            let stored = Stored { snapshot: Some((info, meta)), ..self.stored().clone() };
+            self.restoration = Restoration::new(now, &self.config, stored)?;
+            (self.search, self.last_source) = (None, None);
+        }
+        Ok(())
+    }
+
+    /// Returns the complete log, and the contents of the storage.
+    pub(super) fn finish(self) -> (Restored, Stored) {
+        tracing::info!(node = %self.config.me.node(), last = self.restoration.log().last(), "the log is complete again");
+        self.restoration.finish()
+    }
+
+    /// Checks that only something that is needed is searched.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let searched = self.search.as_ref().map(Search::index);
+        invariant!(searched.is_none_or(|index| index == self.position()), "entry {searched:?} is searched in vain");
+        Ok(())
+    }
+}
+
+/// Names a missing part of the storage for the operator.
+fn describe(needed: Needed) -> String {
+    match needed {
+        Needed::Snapshot(index, _) => format!("the snapshot of the entries up to {index}"),
+        Needed::Entry(index, term) => format!("entry {index} of term {term}"),
+    }
+}

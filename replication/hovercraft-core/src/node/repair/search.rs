@@ -1,0 +1,210 @@
+//! The search for one missing entry or snapshot among the members.
+//!
+//! All members are asked again and again. The first one that sends a part of the entry is asked for
+//! the rest at once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use super::describe;
+use crate::config::NodeConfig;
+use crate::id::{LogIndex, MemberId, NodeId, Term};
+use crate::membership::Membership;
+use crate::message::{Holding, Message, RepairFetch, RepairReply};
+use crate::node::output::Outbox;
+use crate::node::replica::Needed;
+use crate::storage::StoredRecord;
+
+/// Time after which all members are asked again. Later answers count too.
+const ASK_EVERY: Duration = Duration::from_millis(100);
+
+/// Number of requests without progress after which a search is reported, and between two reports.
+/// They take 3 s and a minute.
+const REPORT_AFTER: u64 = 30;
+const REPORT_EVERY: u64 = 600;
+
+/// Number of successive polls in which all other members must lack an entry. In a single poll, a
+/// leader could pass the entry to a member that has answered, and lose it before it answers itself.
+const POLLS: u32 = 2;
+
+/// The result of an answer.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum Outcome {
+    /// The search goes on.
+    Open,
+    /// The records from the requested one on, and the first bytes of the next one.
+    Found(Vec<StoredRecord>, Vec<u8>),
+    /// No other member has the entry, or can still get it.
+    Nowhere,
+}
+
+/// See the [module](self).
+#[derive(Debug)]
+pub(super) struct Search {
+    me: MemberId,
+    needed: Needed,
+    /// The request, without its offset.
+    fetch: RepairFetch,
+    /// The first bytes of the entry's record.
+    partial: Vec<u8>,
+    /// The only member to ask next, because it has just sent bytes.
+    source: Option<MemberId>,
+    ask_at: Instant,
+    /// Number of requests since the last progress.
+    asked: u64,
+    /// The last answer of each member, as far as it has no records.
+    answers: BTreeMap<NodeId, Holding>,
+    /// The members that lack the entry and know no leader, in the present poll.
+    lacking: BTreeSet<MemberId>,
+    /// Number of polls in which all other members have lacked the entry.
+    polls: u32,
+}
+
+impl Search {
+    /// Begins a search. `last_source` has sent the entry before this one, and perhaps the first bytes
+    /// of this one.
+    pub(super) fn new(
+        now: Instant,
+        config: &NodeConfig,
+        needed: Needed,
+        last_source: Option<(MemberId, Vec<u8>)>,
+    ) -> Self {
+        let (Needed::Snapshot(index, term) | Needed::Entry(index, term)) = needed;
+        let (poll, ends_snapshot) = (u64::from(config.process()) << 32, matches!(needed, Needed::Snapshot(..)));
+        let (source, partial) = last_source.unzip();
+        Self {
+            me: config.me,
+            needed,
+            fetch: RepairFetch { poll, index, term, offset: 0, ends_snapshot },
+            // The bytes may be those of another term's entry.
+            partial: partial.filter(|bytes| bytes.starts_with(&term.to_be_bytes())).unwrap_or_default(),
+            source,
+            ask_at: now,
+            asked: 0,
+            answers: BTreeMap::new(),
+            lacking: BTreeSet::new(),
+            polls: 0,
+        }
+    }
+
+    /// Index of the entry, or of the snapshot's last entry.
+    pub(super) fn index(&self) -> LogIndex {
+        self.fetch.index
+    }
+
+    /// Time of the next request.
+    pub(super) fn next_due(&self) -> Instant {
+        self.ask_at
+    }
+
+    /// Sends the next request if it is due. Returns whether only a snapshot has been on offer since
+    /// the last one.
+    pub(super) fn ask_if_due(&mut self, now: Instant, members: &[MemberId], term: Term, out: &mut Outbox) -> bool {
+        if now < self.ask_at {
+            return false;
+        }
+        self.ask_at = now + ASK_EVERY;
+        let (source, fetch) = (self.source.take(), Message::RepairFetch(self.next_fetch()));
+        for member in members.iter().filter(|member| source.is_none_or(|source| source == **member)) {
+            out.counters_mut().repair_fetches += 1;
+            out.send(member.node(), term, &fetch);
+        }
+        let is_compacted = self.answers.values().any(|holding| *holding == Holding::Compacted);
+        self.asked += 1;
+        if self.asked % REPORT_EVERY == REPORT_AFTER {
+            self.report(members);
+        }
+        source.is_none() && (is_compacted || self.fetch.ends_snapshot)
+    }
+
+    fn next_fetch(&self) -> RepairFetch {
+        RepairFetch { offset: self.partial.len() as u32, ..self.fetch }
+    }
+
+    /// Takes an answer; `None` if it belongs to another request. `membership` is that of the log before
+    /// the entry.
+    pub(super) fn handle_reply(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        RepairReply { fetch, holding }: RepairReply,
+        membership: &Membership,
+    ) -> Option<Outcome> {
+        if fetch != self.next_fetch() {
+            return None;
+        }
+        if let Holding::Records(bytes) = holding {
+            return Some(self.take_bytes(now, from, &bytes));
+        }
+        if matches!(holding, Holding::Absent { has_leader: false, .. }) {
+            self.lacking.insert(from);
+        } else {
+            self.lacking.remove(&from);
+            self.polls = 0;
+        }
+        self.answers.insert(from.node(), holding);
+        // Learners count, because a lost entry may have made one of them a voter. All others commit
+        // only together with a voter from before, unless this node was a quorum alone.
+        let mut others = membership.members.keys().filter(|member| **member != self.me);
+        if !membership.is_quorum(|member| member == self.me) && others.all(|member| self.lacking.contains(member)) {
+            self.lacking.clear();
+            (self.fetch.poll, self.polls) = (self.fetch.poll.wrapping_add(1), self.polls.saturating_add(1));
+            if self.polls < POLLS {
+                self.ask_at = now;
+            }
+        }
+        Some(if self.polls >= POLLS { Outcome::Nowhere } else { Outcome::Open })
+    }
+
+    fn take_bytes(&mut self, now: Instant, from: MemberId, bytes: &[u8]) -> Outcome {
+        self.lacking.remove(&from);
+        self.polls = 0;
+        if self.fetch.ends_snapshot || bytes.is_empty() {
+            return Outcome::Open;
+        }
+        self.partial.extend_from_slice(bytes);
+        let (mut rest, mut records) = (&self.partial[..], Vec::new());
+        while let Some(record) = StoredRecord::parse(&mut rest) {
+            records.push(record);
+        }
+        if !records.is_empty() || rest.len() >= StoredRecord::LEN_MAX {
+            let rest = rest.to_vec();
+            self.partial = Vec::new();
+            return Outcome::Found(records, rest);
+        }
+        (self.source, self.ask_at, self.asked) = (Some(from), now, 0);
+        Outcome::Open
+    }
+
+    fn report(&self, members: &[MemberId]) {
+        let answer = |member: &MemberId| {
+            let answer = match self.answers.get(&member.node()) {
+                None => "does not answer",
+                Some(Holding::Compacted | Holding::Records(_)) => "has it in a snapshot, or can take one",
+                Some(Holding::Unreadable) => "cannot read it either",
+                Some(Holding::Absent { .. }) => "does not have it",
+            };
+            format!("{} {answer}", member.node())
+        };
+        let (node, what) = (self.me.node(), describe(self.needed));
+        let answers = members.iter().map(answer).collect::<Vec<_>>().join(", ");
+        let holdings = || members.iter().map(|member| self.answers.get(&member.node()));
+        if holdings().any(|holding| holding == Some(&Holding::Compacted)) {
+            tracing::info!(%node, answers, "{what} is damaged on this node, which waits for a snapshot");
+        } else if members.is_empty() || holdings().any(|holding| holding.is_none()) {
+            tracing::warn!(
+                %node, answers,
+                "{what} is damaged on this node, which does not vote without it. Start the members that do not answer"
+            );
+        } else {
+            tracing::error!(
+                %node, answers,
+                "{what} is damaged on this node, and no other member has it. It may have been committed, so the node \
+                 does not vote without it. If the cluster has no leader, restore a backup, or let the node with the highest \
+                 `last` in `hovercraft status` continue alone (`hovercraft cluster recover`)"
+            );
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Answers the members that repair their storage. A node does that also while it repairs its own.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use crate::config::NodeConfig;
+use crate::consensus::Consensus;
+use crate::id::{LogIndex, MemberId};
+use crate::log::recalled;
+use crate::message::{Holding, Message, PIECE_LEN, RepairFetch, RepairReply};
+use crate::node::output::Outbox;
+use crate::snapshot::ArchiveWork;
+use crate::storage::{StorageError, Stored, StoredRecord};
+
+/// Time after which records that nobody has asked for leave the memory.
+const IDLE_AFTER: Duration = Duration::from_secs(2);
+
+/// See the [module](self). It keeps one run of records, and reads one at a time.
+#[derive(Debug)]
+pub(in crate::node) struct RepairSource {
+    config: Arc<NodeConfig>,
+    /// The request for which the journal is being read.
+    waiting: Option<(MemberId, RepairFetch)>,
+    /// The records that were read last, the index of the first one, and the time of their last use.
+    run: Option<(Vec<StoredRecord>, LogIndex, Instant)>,
+}
+
+impl RepairSource {
+    pub(in crate::node) fn new(config: &Arc<NodeConfig>) -> Self {
+        Self { config: Arc::clone(config), waiting: None, run: None }
+    }
+
+    /// Answers a request, or begins to read for it. `damaged` are the contents of this node's storage
+    /// while it repairs that, because the log of `raft` is incomplete until then.
+    pub(in crate::node) fn handle_fetch(
+        &mut self,
+        now: Instant,
+        (from, fetch): (MemberId, RepairFetch),
+        raft: &Consensus,
+        damaged: Option<&Stored>,
+        out: &mut Outbox,
+    ) {
+        let (log, index) = (raft.log(), fetch.index);
+        let damaged = damaged.filter(|_| !mutated!(DamagedEntryDenied));
+        let (snapshot, term, last_term) = match damaged {
+            Some(stored) => (stored.snapshot_index(), stored.log.term_at(index), stored.log.last_term()),
+            None => (log.oldest() - 1, log.term_at(index), log.last_term()),
+        };
+        let holding = if index <= snapshot {
+            Holding::Compacted
+        } else if damaged.is_some_and(|stored| index <= stored.log.base().0) {
+            Holding::Unreadable
+        } else if fetch.ends_snapshot && term == Some(fetch.term) {
+            if damaged.is_some() { Holding::Unreadable } else { Holding::Compacted }
+        } else if term != Some(fetch.term) {
+            Holding::Absent { last_term, has_leader: raft.leader().is_some() }
+        } else if log.get(index).is_some() {
+            piece(&fetch, (index..).map_while(|index| log.get(index)).map(StoredRecord::from))
+        } else if let Some(holding) = self.piece_of_run(now, &fetch) {
+            holding
+        } else {
+            if self.waiting.is_none() {
+                self.waiting = Some((from, fetch));
+                let bytes_max = recalled::run_bytes(&self.config.limits.retention);
+                out.archive(ArchiveWork::ReadJournal { first: index, bytes_max });
+            }
+            return;
+        };
+        out.send(from.node(), raft.term(), &Message::RepairReply(RepairReply { fetch, holding }));
+    }
+
+    /// Whether this part waits for a read of the journal from the index `first` on.
+    pub(in crate::node) fn awaits(&self, first: LogIndex) -> bool {
+        self.waiting.is_some_and(|(_, fetch)| fetch.index == first)
+    }
+
+    /// Answers the waiting request with the result of the read.
+    ///
+    /// # Errors
+    /// The error of the read.
+    pub(in crate::node) fn handle_read(
+        &mut self,
+        now: Instant,
+        read: Result<Vec<StoredRecord>, StorageError>,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) -> Result<(), StorageError> {
+        let Some((to, fetch)) = self.waiting.take() else { return Ok(()) };
+        let result = read.map(|records| self.run = Some((records, fetch.index, now)));
+        let holding = self.piece_of_run(now, &fetch).unwrap_or(Holding::Unreadable);
+        out.send(to.node(), raft.term(), &Message::RepairReply(RepairReply { fetch, holding }));
+        result
+    }
+
+    /// Frees the records that are no longer used, at every tick.
+    pub(in crate::node) fn tick(&mut self, now: Instant) {
+        self.run.take_if(|(.., used)| now.since(*used) >= IDLE_AFTER);
+    }
+
+    fn piece_of_run(&mut self, now: Instant, fetch: &RepairFetch) -> Option<Holding> {
+        let (records, first, used) = self.run.as_mut()?;
+        let records = records.get(usize::try_from(fetch.index.checked_sub(*first)?).ok()?..)?;
+        records.first().filter(|record| record.term == fetch.term)?;
+        *used = now;
+        Some(piece(fetch, records.iter().cloned()))
+    }
+}
+
+/// The requested bytes of `records`, of which the first is the requested entry.
+fn piece(fetch: &RepairFetch, records: impl Iterator<Item = StoredRecord>) -> Holding {
+    let (mut piece, mut skipped) = (Vec::new(), fetch.offset as usize);
+    for record in records {
+        for part in [&record.head()[..], &record.body] {
+            let rest = part.get(skipped..).unwrap_or_default();
+            skipped = skipped.saturating_sub(part.len());
+            piece.extend_from_slice(&rest[..rest.len().min(PIECE_LEN - piece.len())]);
+        }
+        // An offset beyond the first record is invalid, and must not cost a walk through the log.
+        if piece.len() == PIECE_LEN || skipped > 0 {
+            break;
+        }
+    }
+    Holding::Records(piece.into())
+}

@@ -1,0 +1,56 @@
+//! A log entry as disks keep it, and as nodes send it for a repair.
+
+use bytes::{Buf, Bytes};
+
+use crate::id::Term;
+use crate::log::LogRecord;
+use crate::log::entry::ENTRY_LEN;
+use crate::log::settings::MESSAGE_LEN_MAX;
+
+/// A log entry with its body.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StoredRecord {
+    /// Term in which the entry was proposed.
+    pub term: Term,
+    /// The encoded entry; see [`crate::log::entry::Entry::parse`].
+    pub entry: [u8; ENTRY_LEN],
+    /// The request's body; empty if there is none.
+    pub body: Bytes,
+}
+
+impl StoredRecord {
+    /// Length of the encoded record without its body.
+    pub const HEAD_LEN: usize = 8 + ENTRY_LEN + 4;
+
+    /// Maximum length of an encoded record.
+    pub const LEN_MAX: usize = Self::HEAD_LEN + MESSAGE_LEN_MAX;
+
+    /// The encoded record without its body: term, entry and length of the body, big-endian.
+    pub fn head(&self) -> [u8; Self::HEAD_LEN] {
+        let mut head = [0; Self::HEAD_LEN];
+        head[..8].copy_from_slice(&self.term.to_be_bytes());
+        head[8..8 + ENTRY_LEN].copy_from_slice(&self.entry);
+        head[8 + ENTRY_LEN..].copy_from_slice(&(self.body.len() as u32).to_be_bytes());
+        head
+    }
+
+    /// Takes a [head](Self::head) and its body from the start of `from`. Returns `None` and takes
+    /// nothing if they are incomplete.
+    pub fn parse(from: &mut impl Buf) -> Option<Self> {
+        let mut head = from.chunk().get(..Self::HEAD_LEN)?;
+        let (term, mut entry) = (head.get_u64(), [0; ENTRY_LEN]);
+        head.copy_to_slice(&mut entry);
+        let len = head.get_u32() as usize;
+        if from.remaining() - Self::HEAD_LEN < len {
+            return None;
+        }
+        from.advance(Self::HEAD_LEN);
+        Some(Self { term, entry, body: from.copy_to_bytes(len) })
+    }
+}
+
+impl From<&LogRecord> for StoredRecord {
+    fn from(record: &LogRecord) -> Self {
+        Self { term: record.term, entry: record.entry.to_bytes(), body: record.body.clone() }
+    }
+}

@@ -1,0 +1,127 @@
+//! The state of a store without its records, as its batches have changed it.
+//!
+//! Most batches only append entries of the last term. All others begin a new *revision*. Each record
+//! states the revision and the end of the log before it, so it tells what a lost batch has appended.
+//! A *summary* repeats the whole state, and so makes up for any lost batch before it.
+
+use std::borrow::Cow;
+
+use hovercraft_core::storage::{HardState, PeerStorage, Persist, Stored};
+
+use super::codec::{Payload, Position};
+
+/// See the [module](self).
+#[derive(Clone, Debug, Default)]
+pub(super) struct Contents {
+    stored: Stored,
+    revision: u32,
+}
+
+impl Contents {
+    pub(super) fn stored(&self) -> &Stored {
+        &self.stored
+    }
+
+    /// Revision and end of the log.
+    pub(super) fn position(&self) -> Position {
+        Position { revision: self.revision, last: self.stored.log.last() }
+    }
+
+    /// The payload of the record for the next batch.
+    pub(super) fn payload<'a>(&self, batch: &'a Persist) -> Payload<'a> {
+        Payload { before: self.position(), batch: Cow::Borrowed(batch), log: None }
+    }
+
+    /// A payload that changes nothing, for the place behind `batch`. That must be no
+    /// [revision](Self::is_revision).
+    pub(super) fn mark_after(&self, batch: &Persist) -> Payload<'static> {
+        let appended = if batch.is_repair { 0 } else { batch.records.len() as u64 };
+        let before = Position { last: self.stored.log.last() + appended, ..self.position() };
+        let mark = Persist { number: self.stored.number.max(batch.number), first: 1, ..Persist::default() };
+        Payload { before, batch: Cow::Owned(mark), log: None }
+    }
+
+    /// A payload that repeats the state. The hashes are many, and losing some of them does no harm.
+    /// So they are only included on request.
+    pub(super) fn summary(&self, with_hashes: bool) -> Payload<'static> {
+        let Stored { number, hard_state, boot_ids, peers, starts, hashes, log, .. } = &self.stored;
+        let batch = Persist {
+            number: *number,
+            hard_state: Some(HardState {
+                vote: hard_state.vote.filter(|_| !mutated!(SegmentWithoutVote)),
+                ..*hard_state
+            }),
+            boot_ids: boot_ids.clone(),
+            peers: peers.clone(),
+            starts: if mutated!(SegmentWithoutStarts) { Default::default() } else { starts.clone() },
+            hashes: if with_hashes { hashes.clone() } else { Default::default() },
+            first: 1,
+            ..Persist::default()
+        };
+        Payload { before: self.position(), batch: Cow::Owned(batch), log: Some(log.clone()) }
+    }
+
+    /// Whether `batch` changes something that later records do not state.
+    pub(super) fn is_revision(&self, batch: &Persist) -> bool {
+        let Stored { hard_state, boot_ids, log, .. } = &self.stored;
+        let is_other_log = |term| term != log.last_term() || batch.first != log.last() + 1;
+        batch.hard_state.is_some_and(|new| new != *hard_state)
+            || batch.compacted.is_some()
+            || batch.is_truncation()
+            || !batch.starts.is_empty()
+            || batch.boot_ids.iter().any(|boot_id| !boot_ids.contains(boot_id))
+            || !batch.is_repair && batch.records.last().is_some_and(|record| is_other_log(record.term))
+    }
+
+    /// Applies a batch. Its records must continue or replace the end of the log.
+    pub(super) fn apply(&mut self, batch: &Persist) {
+        self.revision = self.revision.wrapping_add(self.is_revision(batch).into());
+        self.apply_without_log(batch);
+        if let Some(compacted) = batch.compacted {
+            self.stored.log.compact(compacted);
+        }
+        // A quorum may confirm the hash of an entry after its compaction.
+        self.stored.hashes.remove_up_to(self.stored.log.base().0);
+        if batch.is_truncation() {
+            self.stored.log.truncate(batch.first);
+            self.stored.hashes.remove_from(batch.first);
+        } else if !batch.is_repair {
+            self.stored.log.put(batch.first, batch.records.iter().map(|record| record.term));
+        }
+    }
+
+    /// Applies those parts of a batch that do not depend on the batches before it.
+    pub(super) fn apply_without_log(&mut self, batch: &Persist) {
+        let stored = &mut self.stored;
+        stored.number = stored.number.max(batch.number);
+        stored.hard_state = batch.hard_state.unwrap_or(stored.hard_state);
+        PeerStorage::update(&mut stored.peers, &batch.peers);
+        stored.starts.update(&batch.starts);
+        stored.hashes.update(&batch.hashes);
+        for boot_id in &batch.boot_ids {
+            if !stored.boot_ids.contains(boot_id) {
+                stored.boot_ids.push(*boot_id);
+            }
+        }
+    }
+
+    /// Takes the state from a summary. Returns false if the payload is none.
+    pub(super) fn adopt(&mut self, payload: &Payload<'_>) -> bool {
+        let Some(log) = &payload.log else { return false };
+        (self.stored.boot_ids, self.stored.peers) = (Vec::new(), Vec::new());
+        self.apply_without_log(&payload.batch);
+        self.stored.hashes.remove_up_to(log.base().0);
+        (self.stored.log, self.revision) = (log.clone(), payload.before.revision);
+        true
+    }
+
+    /// Makes up for lost batches before a record that states `position`. Returns false if one of them
+    /// was a revision.
+    pub(super) fn skip_to(&mut self, position: Position) -> bool {
+        let is_same = position.revision == self.revision;
+        if is_same && !mutated!(LostEntriesForgotten) {
+            self.stored.log.extend_to(position.last, self.stored.log.last_term());
+        }
+        is_same
+    }
+}

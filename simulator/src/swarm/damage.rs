@@ -1,0 +1,59 @@
+//! Flipped bits on disks, and the help for a cluster that has lost too many (protocol.md §7.5).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use crate::World;
+
+/// Time after the last fault for which damaged nodes get no help.
+pub(super) const HELP_AFTER: Duration = Duration::from_millis(500);
+
+/// Flips a bit on the disk of the running node `id`, or on any number of disks at their next start.
+pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option<()> {
+    if rng.random_bool(0.6) {
+        for id in (1..=world.hosts()).filter(|_| rng.random_bool(0.7)) {
+            world.host_mut(id).volume_mut().rot_while_stopped();
+        }
+        return Some(());
+    }
+    let applied = world.node(id)?.applied();
+    // A node stops if it cannot read an entry for its replay, or a batch shortly before that.
+    let replays = world.node(id)?.consensus().log().first() > applied + 1;
+    let volume = world.host_mut(id).volume_mut();
+    let base = volume.stored()?.log.base().0;
+    if applied > base && !replays && rng.random_bool(0.5) {
+        volume.damage_record(rng.random_range(base + 1..=applied)).then_some(())
+    } else {
+        volume.damage_snapshot(rng.random()).then_some(())
+    }
+}
+
+/// Restarts each damaged node with its lost data, if there is no leader and no member can send that
+/// data. The protocol then waits for ever. The nodes that are `affected` by lasting faults do not count.
+pub(super) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
+    let waiting = |id: &u16| !affected.contains(id) && world.leader().is_none() && is_lost(world, *id, affected);
+    for id in world.running().into_iter().filter(waiting).collect::<Vec<_>>() {
+        world.kill(id);
+        world.host_mut(id).volume_mut().return_lost_data();
+        world.start(id);
+    }
+}
+
+fn is_lost(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
+    let Some((node, index)) = world.node(id).and_then(|node| Some((node, node.damaged_at()?))) else { return false };
+    let log = world.host(id).volume().stored().map(|stored| &stored.log);
+    let (term, needs_snapshot) = (log.and_then(|log| log.term_at(index)), log.is_some_and(|log| index <= log.base().0));
+    let can_send = |other: u16| {
+        let Some(peer) = world.node(other).filter(|peer| node.membership().get(peer.me()).is_some()) else {
+            return false;
+        };
+        let has_entry = world.host(other).volume().intact_term_at(index) == term;
+        peer.old_copy().is_none()
+            && (peer.snapshots().any(|info| info.index >= index)
+                || has_entry && (!needs_snapshot || peer.damaged_at().is_none()))
+    };
+    !world.running().into_iter().any(|other| other != id && !affected.contains(&other) && can_send(other))
+}

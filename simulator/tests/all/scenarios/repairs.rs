@@ -1,0 +1,197 @@
+//! Damage that nodes find at their start (protocol.md §7.5).
+
+use std::time::Duration;
+
+use hovercraft_core::LogIndex;
+use hovercraft_core::node::CommandError;
+use r2p2::client::Kind;
+use simulator::registers::Request;
+
+use super::disks::{add, counters, durable, take_snapshot};
+use crate::common::{Cluster, call, cluster, converge, drain};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn last(world: &Cluster, id: u16) -> LogIndex {
+    world.node(id).expect("the node runs").consensus().log().last()
+}
+
+fn others(id: u16) -> (u16, u16) {
+    (id % 3 + 1, (id + 1) % 3 + 1)
+}
+
+/// Writes an entry in a batch of its own, and returns its index.
+fn write(world: &mut Cluster, len: usize) -> LogIndex {
+    let mut request = Request::Add(1, 1).encode().to_vec();
+    request.resize(len.max(request.len()), 0);
+    world.submit(0, Kind::Write, request);
+    drain(world, 0, 1);
+    world.run_for(Duration::from_millis(30));
+    last(world, world.leader().expect("there is a leader"))
+}
+
+/// Stops a node in an orderly way, and flips a bit in the batch of an entry.
+fn damage(world: &mut Cluster, id: u16, index: LogIndex) {
+    world.host_mut(id).volume_mut().close_at_next_kill();
+    assert!(world.host_mut(id).volume_mut().damage_record(index));
+    world.kill(id);
+}
+
+fn start_damaged(world: &mut Cluster, id: u16, index: LogIndex) {
+    world.start(id);
+    assert_eq!(world.node(id).expect("the node runs").damaged_at(), Some(index));
+}
+
+/// Lets the leader append an entry that no other node gets, and returns its index.
+fn append_alone(world: &mut Cluster, leader: u16) -> LogIndex {
+    let before = last(world, leader);
+    let (one, two) = others(leader);
+    [one, two].into_iter().for_each(|id| world.kill(id));
+    world.submit(0, Kind::Write, Request::Add(2, 1).encode());
+    world.run_for(Duration::from_millis(30));
+    world.abandon(0);
+    assert!(last(world, leader) > before);
+    before + 1
+}
+
+#[test]
+pub(super) fn all_nodes_are_damaged_at_different_entries() {
+    // A long entry takes several requests.
+    for len in [0, 20_000] {
+        let (mut world, _) = durable();
+        let entries = [(); 3].map(|()| write(&mut world, len));
+        (1..=3).zip(entries).for_each(|(id, index)| damage(&mut world, id, index));
+        (1..=3).zip(entries).for_each(|(id, index)| start_damaged(&mut world, id, index));
+        assert_eq!(call(&mut world, 0, Request::Get(1)), 3);
+        converge(&mut world);
+        for id in 1..=3 {
+            assert!(counters(&world, id).entries_repaired > 0 && counters(&world, id).snapshots_received == 0);
+            world.kill(id);
+            world.start(id);
+            assert_eq!(world.node(id).unwrap().damaged_at(), None, "the repair lasts");
+        }
+    }
+}
+
+/// The other running node lacks the entry, so the two must not elect a leader.
+#[test]
+pub(super) fn a_node_waits_for_the_only_intact_copy() {
+    let (mut world, leader) = durable();
+    let (damaged, behind) = others(leader);
+    write(&mut world, 0);
+    world.kill(behind);
+    let index = write(&mut world, 0);
+    world.kill(leader);
+    damage(&mut world, damaged, index);
+    world.start(behind);
+    world.start(damaged);
+    world.run_for(2 * SECOND);
+    assert_eq!((world.leader(), world.node(damaged).unwrap().damaged_at()), (None, Some(index)));
+    world.start(leader);
+    assert_eq!(call(&mut world, 0, Request::Get(1)), 2);
+    converge(&mut world);
+}
+
+#[test]
+fn a_committed_entry_that_is_intact_nowhere_stops_the_cluster() {
+    // The checkers would object to the loss that the operator accepts at the end.
+    let mut world = cluster(3, |config| (config.node.durable, config.checks) = (true, false));
+    let leader = world.elect();
+    let (other, behind) = others(leader);
+    write(&mut world, 0);
+    world.kill(behind);
+    let index = write(&mut world, 0);
+    [leader, other].into_iter().for_each(|id| damage(&mut world, id, index));
+    (1..=3).for_each(|id| world.start(id));
+    world.run_for(5 * SECOND);
+    assert_eq!(world.leader(), None);
+    let obstacle = world.node(other).unwrap().status(world.now()).obstacle.unwrap();
+    assert!(obstacle.contains(&format!("damaged at entry {index}")), "{obstacle}");
+    // The operator gives the entry up.
+    [leader, behind].into_iter().for_each(|id| world.kill(id));
+    assert_eq!(world.recover(other), Err(CommandError::NotNow));
+    assert!(world.run_until(SECOND, |world| world.leader() == Some(other)));
+}
+
+#[test]
+fn an_entry_that_a_later_leader_lacks_is_dropped() {
+    let (mut world, leader) = durable();
+    write(&mut world, 0);
+    let index = append_alone(&mut world, leader);
+    damage(&mut world, leader, index);
+    let (one, two) = others(leader);
+    [one, two].into_iter().for_each(|id| world.start(id));
+    let next = world.elect();
+    converge(&mut world);
+    world.kill(next);
+    start_damaged(&mut world, leader, index);
+    world.elect();
+    converge(&mut world);
+    assert_eq!(counters(&world, leader).entries_repaired, 0);
+}
+
+/// The journal still has the record of the old leader's entry.
+#[test]
+pub(super) fn a_replaced_entry_does_not_come_back() {
+    let (mut world, leader) = durable();
+    write(&mut world, 0);
+    let index = append_alone(&mut world, leader);
+    world.kill(leader);
+    let (one, two) = others(leader);
+    [one, two].into_iter().for_each(|id| world.start(id));
+    world.elect();
+    world.start(leader);
+    converge(&mut world);
+    damage(&mut world, leader, index);
+    start_damaged(&mut world, leader, index);
+    converge(&mut world);
+}
+
+#[test]
+fn an_entry_that_no_other_member_has_is_dropped() {
+    let (mut world, leader) = durable();
+    write(&mut world, 0);
+    let index = append_alone(&mut world, leader);
+    damage(&mut world, leader, index);
+    let (one, two) = others(leader);
+    // Without each other, these two elect no leader.
+    world.block(simulator::Party::Node(one), simulator::Party::Node(two));
+    world.block(simulator::Party::Node(two), simulator::Party::Node(one));
+    [one, two].into_iter().for_each(|id| world.start(id));
+    start_damaged(&mut world, leader, index);
+    assert!(world.run_until(SECOND, |world| world.leader().is_some()));
+    assert_eq!((world.node(leader).unwrap().damaged_at(), counters(&world, leader).entries_repaired), (None, 0));
+}
+
+#[test]
+fn two_nodes_have_lost_their_snapshots() {
+    let (mut world, leader) = durable();
+    add(&mut world, 100, 0);
+    let (one, two) = others(leader);
+    for id in [one, two] {
+        take_snapshot(&mut world, id);
+    }
+    world.run_for(Duration::from_millis(30));
+    assert!([one, two].into_iter().all(|id| world.host_mut(id).volume_mut().damage_snapshot(0)));
+    (1..=3).for_each(|id| world.kill(id));
+    (1..=3).for_each(|id| world.start(id));
+    assert!(world.node(one).unwrap().damaged_at().is_some());
+    assert_eq!(call(&mut world, 0, Request::Get(1)), 100);
+    converge(&mut world);
+    assert_eq!([one, two].map(|id| counters(&world, id).snapshots_received), [1, 1]);
+}
+
+#[test]
+fn a_compacted_entry_is_replaced_by_a_snapshot() {
+    let (mut world, leader) = durable();
+    let (damaged, other) = others(leader);
+    let index = write(&mut world, 0);
+    damage(&mut world, damaged, index);
+    add(&mut world, 100, 0);
+    [leader, other].into_iter().for_each(|id| take_snapshot(&mut world, id));
+    world.run_for(Duration::from_millis(30));
+    world.kill(leader);
+    start_damaged(&mut world, damaged, index);
+    assert_eq!(call(&mut world, 0, Request::Get(1)), 101);
+    converge(&mut world);
+}
