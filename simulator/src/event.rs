@@ -37,6 +37,8 @@ pub enum EventKind {
     Datagram { id: u64, from: Party, to: Party, what: &'static str, len: usize, fate: Fate },
     /// A node starts.
     Started(u16),
+    /// Something happens to the process of a node that does not run yet.
+    Start(u16, &'static str),
     /// A host gets the program of this number, whose service has this version.
     Installed { id: u16, number: usize, version: u32 },
     /// A node is killed.
@@ -98,6 +100,7 @@ impl fmt::Display for EventKind {
                 write!(f, "{from} {arrow} {to}  {what} ({len} B){why}")
             }
             Self::Started(id) => write!(f, "n{id} starts"),
+            Self::Start(id, what) => write!(f, "n{id} {what}"),
             Self::Installed { id, number, version } => write!(f, "n{id} gets program {number} (version {version})"),
             Self::Killed(id) => write!(f, "n{id} is killed"),
             Self::Stopped(id) => write!(f, "n{id} stops"),

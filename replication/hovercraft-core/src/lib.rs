@@ -47,6 +47,7 @@ pub mod requests;
 pub mod service;
 pub mod session;
 pub mod snapshot;
+pub mod start;
 pub mod storage;
 
 pub use config::{Limits, Mode, NodeConfig, Timing};

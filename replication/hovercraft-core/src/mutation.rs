@@ -194,6 +194,32 @@ mutations! {
         "A node believes the membership of a stranger that names no cluster";
     IncarnationReused "incarnation-reused" "§7.5"
         "A node that has lost its state joins under its previous incarnation";
+    // The start of a node.
+    BootMarkerIgnored "boot-marker-ignored" "§7.5" "A node that finds its boot marker starts as an initial member";
+    BootMarkerOnlyWhenAdded "boot-marker-only-when-added" "§7.5"
+        "A node creates a boot marker only if a group has added it";
+    JoinIgnoredOnEmptyDisk "join-ignored-on-empty-disk" "§7.5"
+        "A durable node without data starts as an initial member, although it is to join";
+    UsedLearnerTaken "used-learner-taken" "§7.5" "A node without data takes the identity of a learner that has run";
+    OutdatedReportBelieved "outdated-report-believed" "§7.5"
+        "A joining node takes any incarnation after the one that a deposed leader has named";
+    MarkRemovedFirst "mark-removed-first" "§7.5" "A node removes the mark of an old copy before it replaces the copy";
+    MarkWithoutDataIgnored "mark-without-data-ignored" "§7.5"
+        "A node that has died after it set its old copy aside starts as an initial member";
+    WaitingCopyVotes "waiting-copy-votes" "§7.5"
+        "A node that finds no leader forgets that its data is marked as an old copy";
+    RecordedMembersIgnored "recorded-members-ignored" "§7.5"
+        "A node without state surveys the initial members, and not those that it has recorded";
+    NewerMembersIgnored "newer-members-ignored" "§7.5"
+        "A node without state ignores the newer membership that another node has recorded";
+    MajorityStartsEmpty "majority-starts-empty" "§7.5"
+        "A cluster starts empty when a majority of its voters has lost its state";
+    EveryNodeStartsEmpty "every-node-starts-empty" "§7.5"
+        "Each node that finds all members without state starts an empty cluster";
+    NewOverridesRunning "new-overrides-running" "§7.5"
+        "A node with `--new` starts an empty cluster although a member runs";
+    BackupsOrderedByIndex "backups-ordered-by-index" "§3.7"
+        "A restore takes the backup with the highest index, whichever history it belongs to";
     // Durability.
     VoteNotPersisted "vote-not-persisted" "§6.1" "A restarted node has forgotten its vote";
     PromiseBeforeDisk "promise-before-disk" "§6.1"
@@ -837,12 +863,10 @@ impl Mutation {
             | Self::ReplacedRecordRestored
             | Self::SilentProgramBelieved
             | Self::AwaitedNodeLeftBehind => "It needs several faults in an order that runs hardly ever draw.",
+            Self::OutdatedReportBelieved => "A node must lose two disks while one deposed leader still answers.",
+            Self::BackupsOrderedByIndex => "No run restores from a directory with the backups of several histories.",
             Self::FollowersUnheard
-            | Self::OldCopyAccepted
-            | Self::StartUncounted
-            | Self::WritersNotCompared
             | Self::UnintroducedHeard
-            | Self::WelcomeBeforeDisk
             | Self::IntroducedOnce
             | Self::ToldMembersUnasked
             | Self::WelcomeInherited

@@ -1,9 +1,6 @@
 //! The backups in a directory, and which of them is the latest.
 //!
-//! A backup is a snapshot file with a label beside it. A log index orders only the states of one
-//! history. A cluster that was restored, recovered or started empty is another cluster, and counts
-//! on from another index. Its later backup may even be the worthless one. So [`latest`] chooses
-//! only within one history.
+//! A backup is a snapshot file with a label beside it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,6 +8,7 @@ use std::path::{Path, PathBuf};
 use hovercraft_core::id::ClusterId;
 use hovercraft_core::node::cluster_of_snapshot;
 use hovercraft_core::snapshot::{Archive as _, SnapshotInfo};
+use hovercraft_core::start::restore::{self, BackupPlace};
 use hovercraft_core::storage::{StorageError, io_error};
 use serde::{Deserialize, Serialize};
 
@@ -112,27 +110,13 @@ fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageEr
     label.map(Some).ok_or_else(|| StorageError::Damaged(format!("the label {} cannot be parsed", path.display())))
 }
 
-/// The latest backup of each history, ordered by the time at which they were written.
-///
-/// A backup supersedes another one if it is of the same cluster, has a higher index, and was not
-/// written earlier. The last condition notices a cluster that has kept its id while all its data
-/// went back, as with snapshots of its machines.
+/// The latest backup of each history, ordered by the time at which they were written; see
+/// [`restore::latest`].
 pub fn latest(all: &[Backup]) -> Vec<&Backup> {
-    let supersedes = |new: &Backup, old: &Backup| {
-        let is_earlier = new.written_us().zip(old.written_us()).is_some_and(|(new, old)| new < old);
-        new.cluster == old.cluster && new.info.index > old.info.index && !is_earlier
-    };
-    let is_copy = |at: usize, old: &Backup| {
-        // Two nodes write different files for the same entry.
-        let position = |backup: &Backup| (backup.cluster, backup.info.index, backup.info.term);
-        all.iter()
-            .enumerate()
-            .any(|(other, new)| position(new) == position(old) && (new.written_us(), other) > (old.written_us(), at))
-    };
-    let is_latest = |(at, old): &(usize, &Backup)| !is_copy(*at, old) && !all.iter().any(|new| supersedes(new, old));
-    let mut latest: Vec<&Backup> = all.iter().enumerate().filter(is_latest).map(|(_, backup)| backup).collect();
-    latest.sort_by_key(|backup| backup.written_us());
-    latest
+    restore::latest(all, |backup| {
+        let SnapshotInfo { index, term, .. } = backup.info;
+        BackupPlace { cluster: backup.cluster, index, term, written_us: backup.written_us() }
+    })
 }
 
 #[cfg(test)]

@@ -290,7 +290,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self
     }
 
-    /// Lets runs end with the overload phase that their seeds draw.
+    /// Lets runs end with the phases of overload and of starts that their seeds draw.
     pub(crate) fn overload(mut self) -> Self {
         self.plan.has_overload = true;
         self

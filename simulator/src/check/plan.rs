@@ -32,7 +32,8 @@ pub(crate) struct Plan {
     pub(crate) has_oversized: bool,
     /// Whether clients without sessions may send writes. These may take effect more than once.
     pub(crate) has_sessionless_writes: bool,
-    /// Whether runs may have an overload phase. It tests the cluster, and does not use the service.
+    /// Whether runs may have the phases of overload and of starts. They test the cluster, and do not
+    /// use the service.
     pub(crate) has_overload: bool,
 }
 

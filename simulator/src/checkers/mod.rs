@@ -47,7 +47,8 @@
 //! | 5.8 | the place of a direct read is proposed after the question | [`read_places`] |
 //! | 5.8 | a direct read waits for an entry that is committed after it was sent | [`stated`] |
 //! | 7.5 | a restart loads what was reported as safe | [`durable`] |
-//! | 7.5 | an identity is never reused | [`identities`] |
+//! | 7.5 | an identity is never reused; a known old copy does not vote | [`identities`] |
+//! | 7.5 | no cluster starts empty while a voter has the state | [`empty_start`] |
 //! | 7.6 | memberships change one step at a time, and their majorities overlap | [`changes`] |
 //! | 7.6 | an epoch names one membership; nodes announce only committed ones | [`epochs`] |
 //! | 7.7 | a node requests votes only after a majority of pre-votes | [`pre_vote`] |
@@ -72,6 +73,7 @@ pub mod changes;
 pub mod commit_index;
 pub mod durable;
 pub mod elected;
+pub mod empty_start;
 pub mod epochs;
 pub mod fence;
 pub mod identities;
@@ -111,6 +113,7 @@ use hovercraft_core::log::Log;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::node::StopReason;
+use hovercraft_core::start::Startup;
 use hovercraft_core::{
     Class, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Term,
 };
@@ -141,6 +144,7 @@ pub struct Checkers {
     elected: elected::Elected,
     epochs: epochs::Epochs,
     identities: identities::Identities,
+    empty_start: empty_start::EmptyStart,
     one_leader: one_leader::OneLeader,
     log_matching: log_matching::LogMatching,
     leader_completeness: leader_completeness::LeaderCompleteness,
@@ -181,6 +185,7 @@ impl Checkers {
             elected: elected::Elected::default(),
             epochs: epochs::Epochs::new(first),
             identities: identities::Identities::default(),
+            empty_start: empty_start::EmptyStart::default(),
             one_leader: one_leader::OneLeader::default(),
             log_matching: log_matching::LogMatching::default(),
             leader_completeness: leader_completeness::LeaderCompleteness::default(),
@@ -226,7 +231,6 @@ impl Checkers {
         } else {
             self.votes.started(member);
         }
-        self.identities.started(member);
         let node = member.node();
         self.pre_vote.started(node);
         self.elected.started(node);
@@ -256,12 +260,36 @@ impl Checkers {
         self.same_state.distrusts(node, changed.index())
     }
 
-    /// Records that the group admits an empty node as this member.
+    /// Checks the identity that a start has decided. `joins`: the node has the option `--join`.
     ///
     /// # Errors
     /// See [`identities`].
-    pub fn admitted(&self, member: MemberId) -> Result {
-        self.identities.admitted(member)
+    pub fn starts(&mut self, startup: &Startup, joins: bool) -> Result {
+        // An unreplicated node promises nothing.
+        if self.mode == Mode::Unreplicated { Ok(()) } else { self.identities.starts(startup, joins) }
+    }
+
+    /// Returns the checker of identities, to tell it what has happened to the files of a node.
+    pub(crate) fn identities(&mut self) -> &mut identities::Identities {
+        &mut self.identities
+    }
+
+    /// Records that a survey may miss a voter from now on; see [`empty_start`].
+    pub(crate) fn excuse_missed_voters(&mut self) {
+        self.empty_start.excuse_missed_voters();
+    }
+
+    /// Checks the start of an empty cluster while a process runs as `survivor`; see [`empty_start`].
+    pub(crate) fn starts_empty(&self, starter: MemberId, survivor: MemberId, is_found: bool) -> Result {
+        self.empty_start.check(starter, survivor, is_found, self.epochs.latest())
+    }
+
+    /// Continues with `new` checkers, because an empty cluster starts with the membership `first`.
+    /// Only the knowledge about the machines stays.
+    pub(crate) fn replace_cluster(&mut self, new: Self, first: &Membership) {
+        let old = std::mem::replace(self, new);
+        (self.identities, self.empty_start) = (old.identities, old.empty_start);
+        self.epochs = epochs::Epochs::new(first);
     }
 
     /// Records that a node receives a message from another node.

@@ -292,10 +292,25 @@ pub enum Violation {
     UncommittedMembershipSent { node: NodeId, told: Box<Membership> },
     /// See [`super::identities`].
     #[error(
-        "an identity is not reused (protocol.md §7.5): the group admits {member:?}, although a process has already \
-         run under this identity"
+        "an identity is not reused (protocol.md §7.5): a process without data starts as {member:?}, although \
+         another one has already run under this identity"
     )]
     IdentityReused { member: MemberId },
+    /// See [`super::identities`].
+    #[error(
+        "a refused node neither votes nor stores entries (protocol.md §7.5): {member:?} starts as if its data were \
+         complete, although an earlier process has learnt that it is an old copy"
+    )]
+    OldCopyForgotten { member: MemberId },
+    /// A member that knows of later data has accepted a process with an old copy.
+    #[error("a witness never accepts an old copy (protocol.md §7.5): {witness:?} welcomes that of {member:?}")]
+    OldCopyWelcomed { member: MemberId, witness: MemberId },
+    /// See [`super::empty_start`].
+    #[error(
+        "a cluster starts empty only if all members have lost their state (protocol.md §7.5): {starter:?} starts one \
+         while {survivor:?} runs"
+    )]
+    StateAbandoned { starter: MemberId, survivor: MemberId },
     /// See [`super::at_most_once`].
     #[error(
         "an operation takes effect at most once (protocol.md §6.8): seq {seq} of session {client} takes effect at \

@@ -120,6 +120,8 @@ impl fmt::Display for Options {
             ("rollbacks", self.rolls_back()),
             ("restarts", self.restarts_nodes()),
             ("backups", self.backs_up()),
+            ("late-starts", self.late_starts),
+            ("launch-crashes", self.launch_crashes > 0.0),
             ("settings", self.settings),
             ("upgrades", self.upgrades()),
             ("downgrades", self.upgrades() && self.downgrades),
@@ -148,6 +150,9 @@ impl fmt::Display for Options {
         writeln!(f, "lasting    {:?}", self.lasting)?;
         if let Some(overload) = &self.overload {
             writeln!(f, "overload   {overload}")?;
+        }
+        if let Some(starts) = &self.starts {
+            writeln!(f, "starts     {starts}")?;
         }
         let schedule = faults::schedule(self);
         if schedule.len() <= LISTED_MAX {

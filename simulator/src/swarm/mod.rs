@@ -3,7 +3,7 @@
 //! A run has three phases. During the faults only safety is checked. Then the faults end, and a
 //! majority must recover and answer all clients. In the third phase the cluster must work as well as
 //! a new one, and survive the end of its leader. Some runs then overload a second cluster
-//! ([`Overload`]).
+//! ([`Overload`]), or end and start its nodes in all ways ([`Starts`]).
 
 mod background_work;
 mod backups;
@@ -40,6 +40,7 @@ mod rollout;
 mod seal_faults;
 mod sessions;
 pub mod shrink;
+mod starts;
 mod stragglers;
 mod terminal;
 mod traps;
@@ -56,6 +57,7 @@ pub use overload::{Bottleneck, Overload};
 pub use overrides::Overrides;
 pub use recovery::HEAL_BOUND;
 pub use registers::{LongRegisters, registers};
+pub use starts::Starts;
 pub use verdict::{Report, Verdict, VerdictKind};
 
 use crate::recording::{Recording, RecordingConfig};

@@ -29,7 +29,7 @@ use super::rollout::is_outdated;
 use super::terminal::{BRIEFLY, Purpose, Terminal, UNLIMITED};
 use crate::World;
 use crate::checkers::Violation;
-use crate::world::DataCopy;
+use crate::world::{DataCopy, Launch};
 
 /// Interval between two steps that do not follow the end of a command.
 const ATTEMPT_EVERY: Duration = Duration::from_millis(2);
@@ -55,7 +55,9 @@ pub(super) struct Operator {
     /// The recipe of [`Task::Follows`].
     recipe: Option<Recipe>,
     /// The node that has started without data, and is not admitted yet.
-    joining: Option<Joining>,
+    joining: Option<u16>,
+    /// The options with which nodes start.
+    launch: Launch,
     /// The newest membership that any node has known to be committed.
     committed: Membership,
     /// Nodes that a command may still add or remove, each with the time by which all datagrams of that
@@ -78,23 +80,14 @@ pub(super) struct Operator {
     pub(super) affected: BTreeSet<u16>,
 }
 
-/// A node that asks the group to admit it.
-#[derive(Clone, Copy, Debug)]
-struct Joining {
-    id: u16,
-    promote: bool,
-    every: Duration,
-    next: Instant,
-}
-
 /// The operator's current task.
 #[derive(Clone, Copy, Debug)]
 enum Task {
     /// Keeps a copy of a node's data, which ends with batch `number`, until the group must
     /// recognise it as old.
     KeepsCopy { id: u16, number: u64, epoch: u64 },
-    /// Waits until the group refuses the old copy.
-    RollsBack { id: u16 },
+    /// Waits until the group has replaced the member with the old copy.
+    RollsBack { id: u16, member: MemberId },
     /// Restarts a node that has lost its state under the same identity, as a careless operator
     /// would, until the group refuses it.
     ReusesIdentity { id: u16, until: Instant },
@@ -118,6 +111,7 @@ impl Default for Operator {
             terminal: Terminal::new(Purpose::Members),
             recipe: None,
             joining: None,
+            launch: Launch::default(),
             committed: Membership::default(),
             commanded: BTreeMap::new(),
             deaths: 0,
@@ -135,7 +129,8 @@ impl Default for Operator {
 impl Operator {
     pub(super) fn new(options: &Options) -> Self {
         let upgrades = options.upgrades();
-        Self { upgrades, replaces_all: upgrades && options.disk.is_none(), ..Self::default() }
+        let launch = Launch { crashes: options.launch_crashes, ..Launch::default() };
+        Self { upgrades, launch, replaces_all: upgrades && options.disk.is_none(), ..Self::default() }
     }
 
     pub(super) fn terminal(&mut self) -> &mut Terminal<Agrees> {
@@ -218,7 +213,7 @@ impl Operator {
     /// Returns whether a node has an old copy of its data. The operator replaces it, so it must not
     /// restart.
     fn has_rolled_back(&self, id: u16) -> bool {
-        matches!(self.task, Some(Task::RollsBack { id: other }) if other == id)
+        matches!(self.task, Some(Task::RollsBack { id: other, .. }) if other == id)
     }
 
     /// Ends the fault phase. The operator finishes its current task and starts no other.
@@ -276,9 +271,18 @@ impl Operator {
                 Some(_) => self.roll_back(world, id, epoch),
                 None => (!self.healed).then_some(task),
             },
-            Task::RollsBack { id } => {
-                let is_refused = world.node(id).is_none_or(|node| node.old_copy().is_some());
-                if is_refused { self.admits(world, id, true) } else { Some(task) }
+            Task::RollsBack { id, member } if world.host(id).member() == Some(member) => {
+                // The next start lets the group replace the copy. The node would make it by itself, but
+                // logs an error if it hears no leader for long.
+                if !world.is_starting(id) && world.node(id).is_none_or(|node| node.old_copy().is_some()) {
+                    world.kill(id);
+                    world.start_with(id, self.launch);
+                }
+                Some(task)
+            }
+            Task::RollsBack { id, .. } => {
+                self.joining = Some(id);
+                Some(Task::Admits)
             }
             Task::ReusesIdentity { id, until } => {
                 let over = world.node(id).is_none() || world.now() >= until;
@@ -303,14 +307,12 @@ impl Operator {
         };
     }
 
-    /// Lets the joining node ask the leader again, if it is time to.
-    fn join(&mut self, world: &mut World) {
-        let Some(joining) = self.joining.as_mut().filter(|joining| joining.next <= world.now()) else { return };
-        joining.next = world.now() + joining.every;
-        if let Ok(Some(_)) = world.admit(joining.id, joining.promote) {
+    /// Notes that the joining node has started.
+    fn join(&mut self, world: &World) {
+        if let Some(id) = self.joining.take_if(|id| !world.is_starting(*id)) {
             // A fault may have killed the previous process on this host during the task.
-            self.dead.remove(&joining.id);
-            self.joining = None;
+            self.dead.remove(&id);
+            self.commanded.insert(id, world.last_arrival());
         }
     }
 
@@ -366,6 +368,15 @@ impl Operator {
                 self.can_remove(world, &members, anybody).then(|| self.removes(world, anybody, kills))
             }
             FaultKind::Restart => self.follows(Recipe::rolling_restart(world, &members, self, rng)),
+            // The node would take the learner's identity again, if a leader has not heard it. Other
+            // members then refuse it, and the operator has to wipe the disk once more.
+            FaultKind::Replace
+                if world.is_durable()
+                    && members.learners().any(|learner| learner.node().0 == anybody)
+                    && !world.is_known_to_all(anybody) =>
+            {
+                None
+            }
             FaultKind::Replace if !self.upgrades && !self.dead.contains(&anybody) && rng.random_bool(PLANNED) => {
                 self.follows(Recipe::replacement(anybody, self, rng))
             }
@@ -380,9 +391,10 @@ impl Operator {
                 // that was started as the only voter elects itself without asking other nodes.
                 let knows = |id: u16| match world.node(id) {
                     Some(node) => node.has_heard(member),
-                    None => world.is_gone(id) || world.host(id).member().is_none(),
+                    None => !world.is_starting(id) && (world.is_gone(id) || world.host(id).member().is_none()),
                 };
-                let refused = !world.host(anybody).began_alone() && (1..=world.hosts()).all(knows);
+                let host = world.host(anybody);
+                let refused = host.is_initial() && !host.began_alone() && (1..=world.hosts()).all(knows);
                 if refused && rng.random_bool(0.5) {
                     world.start(anybody);
                     return Some(Task::ReusesIdentity { id: anybody, until: now + REFUSED_WITHIN });
@@ -421,18 +433,19 @@ impl Operator {
         world.kill(id);
         world.put_back_data(id, copy);
         world.start(id);
-        Some(Task::RollsBack { id })
+        Some(Task::RollsBack { id, member: world.host(id).member()? })
     }
 
-    /// Starts a node on an empty host. The node asks the group to admit it, at intervals of `every`.
-    pub(super) fn start_empty(&mut self, world: &mut World, id: u16, promote: bool, every: Duration) {
+    /// Starts a node on an empty host. The node asks the group to admit it; see [`Launch::speed`].
+    pub(super) fn start_empty(&mut self, world: &mut World, id: u16, promote: bool, speed: u32) {
         world.kill(id);
         world.replace_disk(id);
-        self.joining = Some(Joining { id, promote, every, next: world.now() + every });
+        world.start_with(id, Launch { join: true, learner: !promote, speed, ..self.launch });
+        self.joining = Some(id);
     }
 
     fn admits(&mut self, world: &mut World, id: u16, promote: bool) -> Option<Task> {
-        self.start_empty(world, id, promote, ATTEMPT_EVERY);
+        self.start_empty(world, id, promote, self.launch.speed);
         Some(Task::Admits)
     }
 
@@ -518,7 +531,7 @@ fn judge_failure(world: &mut World, error: &OperatorError) -> bool {
 }
 
 /// Returns the last batch of a node of which all other members know, even after a crash.
-fn known_batch(world: &World, id: u16) -> Option<u64> {
+pub(super) fn known_batch(world: &World, id: u16) -> Option<u64> {
     let member = world.host(id).member()?;
     let others = world.members()?.members.keys().filter(|other| **other != member);
     let known = |other: &MemberId| {

@@ -15,8 +15,9 @@ use super::fault_kinds::{FaultId, LastingFault};
 use super::network::network;
 use super::overload::Overload;
 use super::random::Draw;
+use super::starts::Starts;
 use super::terminal::TERMINALS;
-use crate::world::{ClockConfig, DiskConfig, ExitDetectionConfig, StorageConfig};
+use crate::world::{ClockConfig, DiskConfig, ExitDetectionConfig, Launch, StorageConfig};
 use crate::{NetworkConfig, WorldConfig};
 
 /// All options that a seed determines.
@@ -176,6 +177,13 @@ pub struct Options {
     pub drill: bool,
     /// A last phase, in which clients overload a second cluster. Only with the project's own service.
     pub overload: Option<Overload>,
+    /// A last phase, in which the nodes of another cluster end and start. Only with the project's own
+    /// service.
+    pub starts: Option<Starts>,
+    /// Whether the initial members start at different times.
+    pub late_starts: bool,
+    /// See [`Launch::crashes`].
+    pub launch_crashes: f64,
     /// Unit of the intervals between faults; see [`FaultKind`](super::FaultKind).
     pub fault_every: Duration,
     /// Duration of the fault phase.
@@ -359,6 +367,11 @@ impl Options {
         config.disk = self.disk.unwrap_or_default();
         config.storage = self.storage;
         config.ends = self.ends;
+        if self.late_starts && self.mode != Mode::Unreplicated {
+            // An initial member in memory mode that dies after its boot marker is lost to its group.
+            let crashes = if self.disk.is_some() { self.launch_crashes } else { 0.0 };
+            config.launch = Launch { delay_max: self.fault_time / 4, crashes, ..Launch::default() };
+        }
         let node = &mut config.node;
         node.mode = self.mode;
         if self.keys {
@@ -563,6 +576,9 @@ impl Options {
             lasting: if draw.chance("lasting", 0.4) { *draw.pick("lasting fault", &LASTING) } else { None },
             drill: true,
             overload: Overload::draw(draw),
+            starts: Starts::draw(draw),
+            late_starts: draw.chance("late starts", 0.15),
+            launch_crashes: draw.share("launch crashes", 0.3),
             fault_every: draw.micros("fault every", 5_000..=150_000),
             fault_time: draw.micros("fault time", 100_000..=2_000_000),
             tick: draw.micros("tick", 1_000..=5_000),

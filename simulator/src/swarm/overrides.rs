@@ -47,6 +47,14 @@ pub const FEATURES: &[Feature] = &[
     feature("restarts", |o| o.restarts = false),
     feature("backups", |o| o.backups = false),
     feature("rollbacks", |o| o.rollbacks = false),
+    feature("late-starts", |o| o.late_starts = false),
+    feature("launch-crashes", |o| {
+        o.launch_crashes = 0.0;
+        o.starts.iter_mut().for_each(|starts| starts.crashes = 0.0);
+    }),
+    feature("starts", |o| o.starts = None),
+    feature("forced-starts", |o| o.starts.iter_mut().for_each(|starts| starts.forces = false)),
+    feature("lost-markers", |o| o.starts.iter_mut().for_each(|starts| starts.loses_markers = false)),
     feature("settings", |o| o.settings = false),
     feature("upgrades", |o| o.upgrade = false),
     feature("downgrades", |o| o.downgrades = false),

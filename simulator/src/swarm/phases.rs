@@ -12,6 +12,7 @@ use super::neighbour::Neighbour;
 use super::options::Options;
 use super::overload::Overload;
 use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
+use super::starts::Starts;
 use super::verdict::{Report, Verdict};
 use super::workload::{Workload, age_of_client};
 use super::{background_work, damage, drill};
@@ -73,6 +74,8 @@ pub(crate) fn run_plan(
     };
     let overload = options.overload.filter(|_| plan.has_overload && !has_failed);
     let failure = overload.and_then(|overload| run_overload(&overload, options, recording, &mut report));
+    let starts = options.starts.filter(|_| plan.has_overload && !report.has_failed());
+    let failure = failure.or_else(|| run_starts(&starts?, options, recording, &mut report));
     (report, failure.or(recorded))
 }
 
@@ -85,13 +88,35 @@ fn run_overload(
 ) -> Option<Recording> {
     let (mut slot, watch) = (None, ErrorWatch::default());
     let verdict = panics::catch(|| watch.over(|| overload.run(options, recording, &mut slot)));
+    add_phase(report, verdict, &watch, slot.as_mut().map(|experiment| experiment.world_mut()))
+}
+
+/// Executes the phase of starts, and adds it to the report. If the phase fails, returns its recording.
+fn run_starts(
+    starts: &Starts,
+    options: &Options,
+    recording: Option<RecordingConfig>,
+    report: &mut Report,
+) -> Option<Recording> {
+    let (mut slot, watch) = (None, ErrorWatch::default());
+    let verdict = panics::catch(|| watch.over(|| starts.run(options, recording, &mut slot)));
+    add_phase(report, verdict, &watch, slot.as_mut())
+}
+
+/// Adds a phase with a world of its own to the report. If it has failed, returns its recording.
+fn add_phase(
+    report: &mut Report,
+    verdict: Result<Verdict, String>,
+    watch: &ErrorWatch,
+    world: Option<&mut World>,
+) -> Option<Recording> {
     let logged = watch.first().map(|what| Verdict::Safety(Violation::ErrorLogged { what }));
     let verdict = logged.unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
     let has_failed = verdict != Verdict::Clean;
     if has_failed {
         (report.verdict, report.recent) = (verdict, Vec::new());
     }
-    let world = slot.as_mut()?.world_mut();
+    let world = world?;
     report.delivered += world.transit().delivered();
     report.trace ^= world.transit().trace();
     report.time += world.now().since(Instant::ZERO);

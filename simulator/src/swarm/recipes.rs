@@ -30,9 +30,9 @@ use crate::checkers::Violation;
 /// Maximum time for which a stopping leader waits for its successor.
 const RESIGNS_FOR: Duration = Duration::from_millis(20);
 
-/// Intervals between two requests of a node that joins, in milliseconds. With a long one, `cluster
-/// wait` sees each step of the replacement.
-const JOINS_EVERY: [u64; 4] = [2, 2, 20, 80];
+/// Speeds of the start of a node that joins. With a low one, `cluster wait` sees each step of the
+/// replacement.
+const JOIN_SPEEDS: [u32; 4] = [10, 10, 2, 1];
 
 /// Role of a member that never gets a vote.
 const PERMANENT_LEARNER: MemberRole = MemberRole::Learner { promote: false };
@@ -47,7 +47,7 @@ pub(super) struct Recipe {
     loses_data: bool,
     /// Whether the operator asks about each node. Otherwise it only waits for the whole cluster.
     names_nodes: bool,
-    joins_every: Duration,
+    join_speed: u32,
     /// Number of machines that had failed for good when the recipe began.
     deaths: usize,
 }
@@ -78,7 +78,7 @@ impl Recipe {
             step: Step::Begins,
             loses_data: true,
             names_nodes: true,
-            joins_every: Duration::from_millis(*JOINS_EVERY.choose(rng).expect("the list is not empty")),
+            join_speed: *JOIN_SPEEDS.choose(rng).expect("the list is not empty"),
             deaths: operator.deaths(),
         }
     }
@@ -159,7 +159,7 @@ impl Recipe {
         world.count("nodes_stopped_by_recipes");
         if self.loses_data {
             let promote = members.of_node(NodeId(id)).is_none_or(|(_, member)| member.role != PERMANENT_LEARNER);
-            operator.start_empty(world, id, promote, self.joins_every);
+            operator.start_empty(world, id, promote, self.join_speed);
         } else {
             operator.restart(world, id);
         }

@@ -9,6 +9,8 @@ use crate::flight::Party;
 
 pub(super) const REQUEST_PORT: u16 = 9000;
 pub(super) const PEER_PORT: u16 = 9100;
+/// Port from which a starting node sends its requests to the members.
+pub(super) const START_PORT: u16 = 9300;
 
 /// Returns the address at which a node receives requests.
 pub fn request_address(id: u16) -> Address {

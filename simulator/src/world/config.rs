@@ -15,6 +15,7 @@ use super::clock::ClockConfig;
 use super::disk::DiskConfig;
 use super::drive::StorageConfig;
 use super::exits::ExitDetectionConfig;
+use super::starter::Launch;
 use crate::NetworkConfig;
 use crate::recording::RecordingConfig;
 
@@ -26,8 +27,10 @@ pub struct WorldConfig {
     /// Number of nodes with which the group starts.
     pub nodes: u16,
     /// Number of hosts without a node at first, numbered after those of the nodes. See
-    /// [`World::admit`](crate::World::admit).
+    /// [`World::start_with`](crate::World::start_with).
     pub spares: u16,
+    /// The options and faults of the first start of the initial members.
+    pub launch: Launch,
     /// Number of hosts for aggregators. One aggregator runs from the start, on the first of them.
     /// Only mode `hovercraft++` uses aggregators.
     ///
@@ -100,6 +103,7 @@ impl WorldConfig {
             seed,
             nodes,
             spares: 0,
+            launch: Launch { is_prompt: true, ..Launch::default() },
             aggregators: 0,
             gateway: None,
             router: None,

@@ -9,16 +9,17 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::log::settings::Settings;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::session::SessionLimits;
+use hovercraft_core::start::{StartConfig, Startup, Write};
 use hovercraft_core::storage::Stored;
 use hovercraft_core::{
-    Addresses, ClusterId, Destination, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, Term, UnixTime,
+    Addresses, Destination, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, Term, UnixTime,
 };
 use prost::Message as _;
 use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use super::addresses::{addresses, after_moves, octets};
+use super::addresses::{addresses, after_moves, first_membership, member, octets};
 use super::archive::Job;
 use super::backlog::{Backlog, Notice};
 use super::clock::{Clock, true_time_of_day};
@@ -26,8 +27,10 @@ use super::config::WorldConfig;
 use super::drive::DataCopy;
 use super::process::{Drained, End, Process};
 use super::program::Program;
+use super::starter::{Launch, Starter};
 use super::timeline::{ScheduledEvent, Timeline};
 use super::timer::Timer;
+use super::traces::Traces;
 use super::transit::Datagram;
 use super::volume::Volume;
 use crate::checkers::{self, Checkers};
@@ -56,12 +59,19 @@ pub(super) struct Started {
     pub(super) has_other_program: bool,
 }
 
+/// Time for which a node tries to join, on the clock of its start.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A machine for one node, with its clock, its sockets and its storage.
 ///
 /// The public methods read the machine and change its settings. None of them makes the node act.
 pub struct Host {
     id: u16,
     process: Option<Process>,
+    /// The process that is to run the node, until it has decided its identity.
+    starter: Option<Starter>,
+    /// Number of starters here so far.
+    launches: u64,
     /// Number of processes started here so far, which is the number of the current one.
     starts: u64,
     /// Number of the program of the current or last process.
@@ -72,8 +82,7 @@ pub struct Host {
     identity: Option<(MemberId, Membership)>,
     /// Whether the state of the identity that ran here last is lost.
     is_gone: bool,
-    /// The cluster that the node was told when it was admitted.
-    cluster: ClusterId,
+    traces: Traces,
     stopped: Option<StopReason>,
     backlog: Backlog,
     timer: Timer,
@@ -133,12 +142,14 @@ impl Host {
         Self {
             id,
             process: None,
+            starter: None,
+            launches: 0,
             starts: 0,
             program: 0,
             boot_id: 0,
             identity: None,
             is_gone: false,
-            cluster: ClusterId::UNKNOWN,
+            traces: Traces::default(),
             stopped: None,
             backlog: Backlog::default(),
             timer: Timer::default(),
@@ -189,6 +200,11 @@ impl Host {
     /// that membership, it elects itself without asking other nodes.
     pub fn began_alone(&self) -> bool {
         self.identity.as_ref().is_some_and(|(me, first)| first.voters().eq([*me]))
+    }
+
+    /// Returns whether the node that runs here, or ran here last, is an initial member.
+    pub fn is_initial(&self) -> bool {
+        self.identity.as_ref().is_some_and(|(_, first)| first.epoch == 1)
     }
 
     /// Returns the epoch of the latest membership in the node's log. The membership may be
@@ -256,6 +272,22 @@ impl Host {
         self.process.as_mut().map(Process::node_mut)
     }
 
+    pub(super) fn starter(&self) -> Option<&Starter> {
+        self.starter.as_ref()
+    }
+
+    pub(super) fn starter_mut(&mut self) -> Option<&mut Starter> {
+        self.starter.as_mut()
+    }
+
+    pub(super) fn take_starter(&mut self) -> Option<Starter> {
+        self.starter.take()
+    }
+
+    pub(super) fn traces(&mut self) -> &mut Traces {
+        &mut self.traces
+    }
+
     pub(super) fn backlog(&mut self) -> &mut Backlog {
         &mut self.backlog
     }
@@ -276,11 +308,6 @@ impl Host {
     /// Returns the boot id of the current or last process.
     pub(super) fn boot_id(&self) -> u64 {
         self.boot_id
-    }
-
-    /// Returns the identity that ran here last, and the membership with which it was first started.
-    pub(super) fn identity(&self) -> Option<&(MemberId, Membership)> {
-        self.identity.as_ref()
     }
 
     /// Returns whether the state of the identity that ran here last is lost.
@@ -341,10 +368,57 @@ impl Host {
 
     // The life of processes.
 
-    /// Prepares the host for a node that was admitted to `cluster`, which begins with empty storage.
-    pub(super) fn join(&mut self, cluster: ClusterId, world: &WorldConfig) {
-        self.cluster = cluster;
-        self.volume.replace(world, self.starts);
+    /// Creates the process that decides the identity of the node. `hosts` are the present addresses of
+    /// all hosts.
+    pub(super) fn launch(
+        &mut self,
+        now: Instant,
+        launch: Launch,
+        hosts: &[Addresses],
+        world: &WorldConfig,
+        programs: &[Program],
+    ) {
+        let mut rng = stream(world.seed, "start", u64::from(self.id) << 32 | self.launches);
+        let alone = || Membership::of_voters([(member(self.id), addresses(self.id))]);
+        let others = (1..=world.nodes).zip(hosts).filter(|(id, _)| *id != self.id && !launch.is_prompt);
+        let config = StartConfig {
+            group: world.node.group,
+            node: NodeId(self.id),
+            addresses: self.addresses(),
+            first: if world.router.is_some() { alone() } else { first_membership(world.nodes) },
+            configured: (1..=world.nodes).map(|id| (NodeId(id), addresses(id))).collect(),
+            others: others.map(|(_, at)| at.requests).collect(),
+            join: launch.join,
+            new: launch.new,
+            learner: launch.learner,
+            versions: Arc::clone(programs[self.settings.program].versions()),
+            process: rng.random(),
+            join_timeout: JOIN_TIMEOUT,
+        };
+        self.starter = Some(Starter::new(now, launch, config, self.traces.found(&world.node), hosts, rng));
+        (self.launches, self.stopped) = (self.launches + 1, None);
+    }
+
+    /// Carries out a write of the starter.
+    pub(super) fn write(&mut self, write: Write, world: &WorldConfig) {
+        if matches!(write, Write::SetAside(_)) {
+            self.volume.replace(world, self.starts);
+        }
+        let has_succeeded = self.traces.write(write);
+        self.starter.iter_mut().for_each(|starter| starter.written(has_succeeded));
+    }
+
+    /// Notes that the cluster has refused the program of the settings, which so has run here last.
+    pub(super) fn note_refused_program(&mut self) {
+        self.program = self.settings.program;
+    }
+
+    /// Prepares the host for a node that a script has had admitted, which begins with empty storage.
+    pub(super) fn join(&mut self, member: MemberId, membership: Membership, world: &WorldConfig) {
+        let (old, new) = (Write::SetAside(member.incarnation()), Write::Store { member, membership });
+        for write in [old, new, Write::RemoveMark, Write::BootMarker(member.incarnation())] {
+            self.write(write, world);
+        }
     }
 
     /// Replaces the storage with an empty one.
@@ -355,6 +429,7 @@ impl Host {
         let id = self.id;
         assert!(self.process.is_none(), "the disk of n{id} can be replaced only while the node does not run");
         self.volume.replace(world, self.starts);
+        self.traces.lose_data();
         self.is_gone = true;
     }
 
@@ -365,18 +440,19 @@ impl Host {
     pub(super) fn put_back(&mut self, copy: DataCopy) {
         assert!(self.process.is_none(), "the data of n{} can be replaced only while the node does not run", self.id);
         self.volume.put_back(copy);
+        self.traces.write(Write::RemoveMark);
         self.is_put_back = true;
     }
 
-    /// Starts a process as the member `me`, which was first started with the membership `first`.
+    /// Runs the node with the identity that its start has decided.
     pub(super) fn start(
         &mut self,
         now: Instant,
-        me: MemberId,
-        first: Membership,
+        startup: Startup,
         world: &WorldConfig,
         programs: &[Program],
     ) -> Started {
+        let Startup { member: me, membership: first, cluster, old_copy, .. } = startup;
         let has_other_program = std::mem::replace(&mut self.program, self.settings.program) != self.program;
         let program = &programs[self.program];
         let number = u64::from(self.id) << 32 | self.starts;
@@ -391,9 +467,10 @@ impl Host {
         settings.sessions = self.settings.sessions.unwrap_or(settings.sessions);
         settings.service = Arc::new(program.versions().own().with_version(0));
         let config = NodeConfig {
-            settings: Settings { cluster: self.cluster, ..settings.clone() },
+            settings: Settings { cluster, ..settings.clone() },
             me,
             boot_id,
+            old_copy,
             membership: first.clone(),
             addresses: Some(self.addresses()),
             seed,
@@ -431,6 +508,8 @@ impl Host {
     /// disk has not synced. `reason` says why the node has stopped, if it has done so by itself.
     pub(super) fn end_process(&mut self, reason: Option<StopReason>) -> Option<Process> {
         self.is_gone |= self.process.is_some() && self.volume.stored().is_none();
+        self.starter = None;
+        self.process.iter().for_each(|process| self.traces.follow(process.node()));
         self.stopped = reason.or(self.stopped.take());
         self.backlog.clear();
         self.timer.clear();
@@ -558,6 +637,7 @@ impl Host {
                     self.epoch = members.epoch;
                     let all = members.members.values().map(|member| member.addresses.peers);
                     self.others = all.filter(|at| octets(*at)[3] != self.id as u8).collect();
+                    self.traces.write(Write::Membership(members));
                 }
                 Output::Admin(request) => {
                     if process.node_mut().serve_admin(now, &request).is_some() {
@@ -656,12 +736,16 @@ fn new_twin(number: u64, config: &ApplierConfig, world: &WorldConfig, program: &
 
 #[cfg(test)]
 mod tests {
-    use super::super::addresses::{first_membership, member};
+    use hovercraft_core::ClusterId;
+    use hovercraft_core::start::Origin;
+
     use super::*;
     use crate::Registers;
 
     fn start(host: &mut Host, world: &WorldConfig) -> Started {
-        host.start(Instant::ZERO, member(1), first_membership(3), world, &[Program::new(Registers::default)])
+        let (membership, cluster) = (first_membership(3), ClusterId::UNKNOWN);
+        let startup = Startup { member: member(1), membership, cluster, old_copy: None, origin: Origin::Initial };
+        host.start(Instant::ZERO, startup, world, &[Program::new(Registers::default)])
     }
 
     #[test]

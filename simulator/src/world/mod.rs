@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `Timeline` | the time, and the scheduled events |
 //! | [`Transit`] | the network, with its rules and partitions |
-//! | [`Host`] | the machine of a node: its `Process`, `Backlog`, `Timer` and [`Volume`] |
+//! | [`Host`] | the machine of a node: its `Starter` or `Process`, `Backlog`, `Timer`, `Traces` and [`Volume`] |
 //! | `ClientHost` | a client, its NAT and its results |
 //! | `RoleHost` | an aggregator, the gateway or the router |
 //! | [`Seals`], `Eavesdropper` | the keys and guards of all processes; recorded datagrams |
@@ -35,14 +35,16 @@ mod program;
 mod role_host;
 mod seals;
 mod service_thread;
+mod starter;
 mod tally;
 mod timeline;
 mod timer;
+mod traces;
 mod traffic;
 mod transit;
 mod volume;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,8 +58,9 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::snapshot::Opened;
+use hovercraft_core::start::{Answer, Origin, Refusal, Startup, Write};
 use hovercraft_core::{
-    Destination, Incarnation, LogIndex, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime,
+    ClusterId, Destination, Incarnation, LogIndex, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime,
 };
 use network_roles::aggregator::Aggregator;
 use network_roles::gateway::Gateway;
@@ -82,12 +85,13 @@ pub use observer::Faults;
 pub use program::{Program, SERVICE_NAME};
 pub use r2p2_seal::Rotation;
 pub use seals::Seals;
+pub use starter::Launch;
 pub use tally::CounterTotals;
 pub use traffic::{Fates, Traffic};
 pub use transit::Transit;
 pub use volume::{DiskTrap, Volume};
 
-use addresses::{GROUP, PEER_GROUP, PEER_PORT, first_membership};
+use addresses::{GROUP, PEER_GROUP, PEER_PORT, START_PORT, first_membership};
 use backlog::Notice;
 use client_host::ClientHost;
 use clock::Clock;
@@ -100,6 +104,7 @@ use outside::Outside;
 use process::{End, Process};
 use role_host::RoleHost;
 use seals::Thread;
+use starter::{Action, Decision, Failure};
 use timeline::{ScheduledEvent, Timeline};
 use timer::Timer;
 use transit::Datagram;
@@ -112,6 +117,13 @@ use crate::streams::stream;
 
 /// Names of the counters of what operators have done.
 const OPERATOR_COUNTERS: [&str; 3] = ["operator_commands", "nodes_stopped_by_recipes", "backups_checked"];
+
+/// Names of the counters of starts.
+const START_COUNTERS: [&str; 5] =
+    ["launches_crashed", "starts_refused", "starts_with_old_copy", "old_copies_set_aside", "clusters_started_empty"];
+
+/// Maximum time after which a supervisor repeats a start that has failed.
+const RESTART_WITHIN: Duration = Duration::from_millis(10);
 
 /// A virtual world. Nodes have the ids of their hosts, from 1; clients are numbered from 0.
 pub struct World {
@@ -137,6 +149,8 @@ pub struct World {
     checkers: Vec<Checkers>,
     observer: Observer,
     failovers: Failovers,
+    /// The clusters of the nodes that have ended, each with whether an empty one has replaced it.
+    clusters: BTreeMap<ClusterId, bool>,
     /// Counters of the nodes and aggregators that have ended, and of the programs that hosts have
     /// got.
     ended_totals: CounterTotals,
@@ -180,22 +194,21 @@ impl World {
             checkers: Vec::new(),
             observer: Observer::new(&config),
             failovers: Failovers::default(),
+            clusters: BTreeMap::new(),
             ended_totals: CounterTotals::from([("programs_replaced", 0), ("programs_refused", 0)]),
             config,
             programs,
         };
         world.ended_totals.extend(OPERATOR_COUNTERS.map(|name| (name, 0)));
+        world.ended_totals.extend(START_COUNTERS.map(|name| (name, 0)));
         let is_routed = world.config.router.is_some();
         world.checkers = (0..if is_routed { world.config.nodes } else { 1 }).map(|_| world.new_checkers()).collect();
         if !world.aggregators.is_empty() {
             world.start_aggregator(0);
         }
         world.start_gateway();
-        let first = first_membership(world.config.nodes);
-        for (&me, member) in &first.members {
-            world.start_as(me, if is_routed { Membership::of_voters([(me, member.addresses)]) } else { first.clone() });
-        }
         (0..world.clients.len()).for_each(|number| world.start_guards(Party::Client(number)));
+        (1..=world.config.nodes).for_each(|id| world.start_with(id, world.config.launch));
         (0..world.clients.len()).for_each(|number| world.drive_client(number));
         world
     }
@@ -283,6 +296,7 @@ impl World {
                 }
             }
             ScheduledEvent::Stored { id, process, notice } => self.end_storage_work(id, process, notice),
+            ScheduledEvent::Start { id } => self.drive_start(id),
             ScheduledEvent::Applied { id } => {
                 if self.host_mut(id).report_applied(now) {
                     self.drive_node(id);
@@ -440,6 +454,21 @@ impl World {
         self.host(id).is_gone() && self.config.router.is_none()
     }
 
+    /// Returns whether a process on this host has yet to decide under which identity it runs.
+    pub fn is_starting(&self, id: u16) -> bool {
+        self.host(id).starter().is_some()
+    }
+
+    /// Returns whether there is a leader, and the disks of all its other members have the boot id of
+    /// this node.
+    pub fn is_known_to_all(&self, id: u16) -> bool {
+        let (Some(member), Some(members)) = (self.host(id).member(), self.members()) else { return false };
+        members.members.keys().filter(|other| **other != member).all(|other| {
+            let stored = self.host(other.node().0).volume().stored();
+            stored.is_some_and(|stored| stored.boot_ids.iter().any(|(known, _)| *known == member))
+        })
+    }
+
     /// Returns the latest committed membership that the leader knows, if there is a leader.
     pub fn members(&self) -> Option<&Membership> {
         Some(self.node(self.leader()?)?.committed_membership())
@@ -456,15 +485,130 @@ impl World {
 
     // Nodes: their processes and disks.
 
-    /// Starts a new process for a node that does not run, under the same identity. With a disk it
-    /// continues from its data. Without a disk it has forgotten its promises; only a careless
-    /// operator does that.
+    /// Starts a new process for a node that does not run. With a disk it continues from its data.
+    /// Without a disk it has lost its boot markers too, so an initial member takes its first identity
+    /// again. Only a careless operator does that.
     ///
-    /// # Panics
-    /// If no node has ever run on this host.
+    /// The node runs at once, unless it has to join; see [`World::start_with`].
     pub fn start(&mut self, id: u16) {
-        let (me, first) = self.host(id).identity().cloned().unwrap_or_else(|| panic!("n{id} has never been started"));
-        self.start_as(me, first);
+        if !self.config.node.durable {
+            self.lose_markers(id);
+        }
+        self.start_with(id, Launch { is_prompt: true, ..Launch::default() });
+    }
+
+    /// Starts a process on a host where no node runs. It decides its identity as a real one does, and
+    /// then runs the node. If the start fails, a supervisor repeats it with the same options.
+    pub fn start_with(&mut self, id: u16, launch: Launch) {
+        if launch.new {
+            self.checkers[0].excuse_missed_voters();
+        }
+        let launch = Launch { join: launch.join || id > self.config.nodes, ..launch };
+        let hosts: Vec<_> = self.hosts.iter().map(Host::addresses).collect();
+        self.hosts[slot(id)].launch(self.timeline.now(), launch, &hosts, &self.config, &self.programs);
+        self.start_guards(Party::Node(id));
+        if !launch.is_prompt {
+            self.record(EventKind::Start(id, "is launched"));
+        }
+        self.drive_start(id);
+    }
+
+    /// Hands a datagram to the process that starts on a host, if there is one.
+    fn hand_to_starter(&mut self, id: u16, datagram: Datagram) {
+        let now = self.now();
+        self.record_delivery(&datagram, self.is_starting(id));
+        if let Some(datagram) = self.is_starting(id).then(|| self.open(datagram)).flatten()
+            && let Some(starter) = self.host_mut(id).starter_mut()
+        {
+            starter.receive(now, datagram.from, &datagram.packet);
+            self.drive_start(id);
+        }
+    }
+
+    /// Executes all actions of the process that starts on a host, if there is one.
+    fn drive_start(&mut self, id: u16) {
+        let (now, me, mut address) = (self.now(), Party::Node(id), self.host(id).addresses().requests);
+        address.set_port(START_PORT);
+        while let Some(action) = self.host_mut(id).starter_mut().map(|starter| starter.poll(now)) {
+            match action {
+                Action::Send(to, packet) => {
+                    self.transmit((me, address), to, Via::Unicast, packet);
+                    self.flush(me, Thread::Network);
+                }
+                Action::Connect(to) => {
+                    let (answer, loss) = (self.answer_survey(me, to), self.transit.config().loss);
+                    self.host_mut(id)
+                        .starter_mut()
+                        .into_iter()
+                        .for_each(|starter| starter.connected(answer.clone(), loss));
+                }
+                Action::Write(write) => {
+                    if matches!(write, Write::SetAside(_)) {
+                        self.count("old_copies_set_aside");
+                    }
+                    self.hosts[slot(id)].write(write, &self.config);
+                }
+                Action::Wait(None) => return,
+                Action::Wait(Some(at)) => return self.timeline.schedule(at, ScheduledEvent::Start { id }),
+                Action::End(decision) => return self.end_start(id, decision),
+            }
+        }
+    }
+
+    /// Returns the answer to a connection from `from` to a `peers` address; `None` if that is
+    /// unreachable.
+    fn answer_survey(&self, from: Party, address: Address) -> Option<Answer> {
+        let to @ Party::Node(id) = self.party(address) else { return None };
+        let host = self.host(id);
+        let is_cut = self.transit.is_blocked(from, to) || self.transit.is_blocked(to, from) || host.has_left(address);
+        (!is_cut).then(|| match host.starter() {
+            Some(starter) => starter.answer(),
+            None if host.node().is_some() => Answer::Running,
+            None => Answer::None,
+        })
+    }
+
+    /// Runs the node whose start has succeeded, or repeats the start.
+    fn end_start(&mut self, id: u16, decision: Decision) {
+        let Some(starter) = self.host_mut(id).take_starter() else { return };
+        let is_replaced = |cluster| cluster != ClusterId::UNKNOWN && self.clusters.get(&cluster) == Some(&true);
+        let (counter, what) = match decision {
+            // A world has one cluster at a time. A real node would wait until its operator restarts it.
+            Ok(startup) if is_replaced(startup.cluster) => ("starts_refused", "has joined a cluster that has ended"),
+            Ok(startup) => {
+                if startup.origin == Origin::Empty {
+                    self.replace_cluster(&startup, |address| starter.has_found_running(address));
+                }
+                return self.run_node(startup, starter.launch().join);
+            }
+            Err(Refusal::Host(Failure::Crashed)) => ("launches_crashed", "dies during its start"),
+            Err(Refusal::Misfit(_)) => {
+                self.host_mut(id).note_refused_program();
+                ("programs_refused", "may not start with its program")
+            }
+            Err(Refusal::Host(Failure::WriteRefused)) => ("starts_refused", "cannot create its boot marker"),
+            Err(Refusal::Unreadable | Refusal::NotJoined(_)) => ("starts_refused", "may not start"),
+        };
+        self.count(counter);
+        self.record(EventKind::Start(id, what));
+        self.start_with(id, Launch { delay_max: RESTART_WITHIN, ..starter.launch() });
+    }
+
+    /// Checks the start of an empty cluster, and ends the previous one. `is_found` tells whether the
+    /// survey has found a running process at an address.
+    fn replace_cluster(&mut self, startup: &Startup, is_found: impl Fn(Address) -> bool) {
+        self.count("clusters_started_empty");
+        self.record(EventKind::Start(startup.member.node().0, "starts an empty cluster"));
+        for id in self.running() {
+            let (survivor, address) = (self.host(id).member(), self.host(id).addresses().peers);
+            let check = |survivor| self.checkers[0].starts_empty(startup.member, survivor, is_found(address));
+            self.judge(survivor.map_or(Ok(()), check));
+            // The operator has given this process up.
+            self.kill(id);
+        }
+        self.clusters.values_mut().for_each(|is_replaced| *is_replaced = true);
+        let new = self.new_checkers();
+        self.checkers[0].replace_cluster(new, &startup.membership);
     }
 
     /// Kills a node, and [starts](World::start) it again with the program of this number.
@@ -474,11 +618,16 @@ impl World {
         self.start(id);
     }
 
-    /// Starts a process on a host where none runs. `first` is the membership with which this
-    /// identity was first started.
-    fn start_as(&mut self, me: MemberId, first: Membership) {
-        let id = me.node().0;
-        let started = self.hosts[slot(id)].start(self.timeline.now(), me, first, &self.config, &self.programs);
+    /// Runs a node with the identity that its start has decided. `joins`: it has the option `--join`.
+    fn run_node(&mut self, startup: Startup, joins: bool) {
+        let (me, id) = (startup.member, startup.member.node().0);
+        let found = self.checkers[self.config.group_of(id)].starts(&startup, joins);
+        self.judge(found);
+        self.observer.faults_mut().admissions += u64::from(startup.origin == Origin::Added);
+        if startup.old_copy.is_some() {
+            self.count("starts_with_old_copy");
+        }
+        let started = self.hosts[slot(id)].start(self.timeline.now(), startup, &self.config, &self.programs);
         self.observer.faults_mut().restarts += u64::from(started.has_data);
         if started.has_other_program {
             *self.ended_totals.entry("programs_replaced").or_default() += 1;
@@ -497,8 +646,8 @@ impl World {
         self.drive_node(id);
     }
 
-    /// Kills a node. Its memory is lost, and so is any part of the data that its disk has not
-    /// synced.
+    /// Kills a node, also during its start. Its memory is lost, and so is any part of the data that
+    /// its disk has not synced.
     pub fn kill(&mut self, id: u16) {
         let host = &self.hosts[slot(id)];
         if host.node().is_some() {
@@ -517,6 +666,9 @@ impl World {
         }
         let Some(ended) = self.host_mut(id).end_process(reason) else { return };
         ended.add_counters(&mut self.ended_totals);
+        self.clusters.entry(ended.node().cluster()).or_default();
+        let identities = self.checkers[self.config.group_of(id)].identities();
+        identities.set_old_copy(ended.node().me(), ended.node().old_copy().is_some());
         let (member, boot_id) = (ended.node().me(), self.host(id).boot_id());
         for host in self.hosts.iter().filter(|host| host.id() != id) {
             if let Some(delay) = self.config.ends.draw_delay(&mut self.exit_delays) {
@@ -591,10 +743,22 @@ impl World {
 
     /// Replaces the disk of a node that does not run with an empty one.
     pub fn replace_disk(&mut self, id: u16) {
+        if self.config.node.durable {
+            let is_known = self.is_known_to_all(id);
+            self.checkers[0].identities().traces_lost(NodeId(id), is_known);
+        }
         self.hosts[slot(id)].replace_disk(&self.config);
         if let Some(me) = self.host(id).member() {
             self.checkers[0].started(me, false);
         }
+    }
+
+    /// Removes the boot markers of a node, as a reboot does to a runtime directory in memory.
+    pub fn lose_markers(&mut self, id: u16) {
+        self.host_mut(id).traces().lose_markers();
+        let checkers = &mut self.checkers[self.config.group_of(id)];
+        checkers.identities().traces_lost(NodeId(id), false);
+        checkers.excuse_missed_voters();
     }
 
     /// Replaces the data of a node that does not run by a copy. If the copy is old, the node has
@@ -604,6 +768,7 @@ impl World {
     /// If the node runs, or has no disk.
     pub fn put_back_data(&mut self, id: u16, copy: DataCopy) {
         self.host_mut(id).put_back(copy);
+        self.hosts[slot(id)].member().into_iter().for_each(|me| self.checkers[0].identities().set_old_copy(me, false));
         self.observer.faults_mut().rollbacks += 1;
     }
 
@@ -624,6 +789,9 @@ impl World {
     /// Asks the leader to admit a node on this host, and starts the node once it is admitted. The
     /// host must run nothing, or a process without state.
     ///
+    /// This lets a script choose the moment of each step, because it sends no datagram. A real node
+    /// asks for its admission itself; see [`World::start_with`].
+    ///
     /// The caller repeats this until it returns the identity of the new node. That is the
     /// incarnation after the last one that ran here.
     ///
@@ -635,14 +803,15 @@ impl World {
         let Some(me) = self.command(|node, now| node.admit(now, NodeId(id), at, promote, last))? else {
             return Ok(None);
         };
-        self.judge(self.checkers[0].admitted(me));
         // An operator may ask any node; this one asks the leader.
         let leader = self.leader().and_then(|leader| self.node(leader));
         let told = leader.map(|node| (node.committed_membership().clone(), node.cluster()));
         let Some((members, cluster)) = told.filter(|(members, _)| members.get(me).is_some()) else { return Ok(None) };
-        self.observer.faults_mut().admissions += 1;
-        self.hosts[slot(id)].join(cluster, &self.config);
-        self.start_as(me, members);
+        self.hosts[slot(id)].join(me, members.clone(), &self.config);
+        self.run_node(
+            Startup { member: me, membership: members, cluster, old_copy: None, origin: Origin::Added },
+            true,
+        );
         Ok(Some(me))
     }
 
@@ -715,7 +884,10 @@ impl World {
     /// Tells one node the present address of another one, as a name server does.
     pub fn tell_address(&mut self, to: u16, of: u16) {
         let addresses = self.host(of).addresses();
-        if let Some(seals) = self.seals.as_mut().filter(|_| to == of) {
+        if to == of
+            && self.node(to).is_some()
+            && let Some(seals) = &mut self.seals
+        {
             seals.set_addresses(to, addresses);
         }
         if let Some(node) = self.host_mut(to).node_mut() {
@@ -765,6 +937,9 @@ impl World {
 
     /// Handles a datagram that reaches a node's socket.
     fn receive(&mut self, id: u16, datagram: Datagram) {
+        if datagram.address.port() == START_PORT {
+            return self.hand_to_starter(id, datagram);
+        }
         let NetworkConfig { processing, socket_max, .. } = *self.transit.config();
         let (now, host) = (self.timeline.now(), self.host_mut(id));
         if host.node().is_none() || host.reads_at_once(processing) && host.backlog().is_idle() {
@@ -1411,7 +1586,10 @@ impl World {
 
     /// Gives a process new guards, if the world has seals.
     fn start_guards(&mut self, party: Party) {
-        let addresses = if let Party::Node(id) = party { Some(self.host(id).addresses()) } else { None };
+        let addresses = match party {
+            Party::Node(id) if !self.is_starting(id) => Some(self.host(id).addresses()),
+            _ => None,
+        };
         let date = self.date(party);
         self.seals.iter_mut().for_each(|seals| seals.start(party, addresses, date));
     }
@@ -1431,12 +1609,15 @@ impl World {
     fn open(&mut self, datagram: Datagram) -> Option<Datagram> {
         let (now, me, date) = (self.now(), datagram.to, self.date(datagram.to));
         let Some(seals) = &mut self.seals else { return Some(datagram) };
-        if let Party::Node(id) = me {
+        if let Party::Node(id) = me
+            && datagram.address.port() != START_PORT
+        {
             seals.set_members(id, self.hosts[slot(id)].others().len() + 1);
         }
         let (opened, found) = seals.open(now, date, &datagram);
         self.judge(found);
         let source = match me {
+            Party::Node(_) if datagram.address.port() == START_PORT => datagram.address,
             Party::Node(id) if datagram.address.port() == PEER_PORT => self.host(id).addresses().peers,
             Party::Node(id) => self.host(id).addresses().requests,
             Party::Client(number) => client_address(number),

@@ -145,7 +145,7 @@ impl Seals {
         self.machines.entry(Party::Client(client)).or_default().change.get_or_insert_default();
     }
 
-    /// Gives a process new guards with the keys of its machine. `addresses` are those of a node, and
+    /// Gives a process new guards with the keys of its machine. `addresses` are those of a running node, and
     /// `date` is the time of day of the machine.
     pub(super) fn start(&mut self, party: Party, addresses: Option<Addresses>, date: WallTime) {
         let machine = self.machines.entry(party).or_default();
@@ -164,6 +164,8 @@ impl Seals {
                     machine.client_key = keys.request.name.number();
                     keys.guard(blank, self.frontend)
                 }
+                // A node that does not run yet asks the members as an operator does.
+                (Party::Node(_), None) => secrets.owner().guard(blank, self.frontend),
                 (Party::Aggregator(_), _) => {
                     let own = SocketRole { address: aggregator_address(), answers: 0 };
                     secrets.aggregator().guard(blank, vec![own; 2], AGGREGATED)

@@ -26,6 +26,8 @@ pub(super) enum ScheduledEvent {
     ProcessExit { to: u16, process: u64, member: MemberId, boot_id: u64 },
     /// The disk or the archive of a node has finished work for the process with this number.
     Stored { id: u16, process: u64, notice: Notice },
+    /// The process that starts on a host may have waited long enough.
+    Start { id: u16 },
     /// A slow service reports to its node.
     Applied { id: u16 },
 }

@@ -46,6 +46,7 @@ pub use connection::Connection;
 pub use hovercraft_core::client::Obstacle;
 pub use hovercraft_core::operator::{Accepted, BackupError, Copied, OperatorError, TransferError};
 pub use operator::Operator;
+pub(crate) use operator::finish;
 pub use pipelined::PipelinedClient;
 pub use r2p2::client::{
     ActsFor, ClientCounters, Completion, Event, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Ticket,

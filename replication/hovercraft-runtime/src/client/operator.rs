@@ -40,6 +40,11 @@ impl Operator {
         Ok(Self { core: operator::Operator::new(Connection::open(&options)?) })
     }
 
+    /// Returns the core with its socket.
+    pub(crate) fn into_core(self) -> operator::Operator<Connection> {
+        self.core
+    }
+
     /// Returns the status of the node whose `requests` address is `address`.
     ///
     /// # Errors
@@ -249,7 +254,7 @@ impl Operator {
 }
 
 /// Runs a command to its end.
-fn finish<R>(command: impl Future<Output = R>) -> R {
+pub(crate) fn finish<R>(command: impl Future<Output = R>) -> R {
     match pin!(command).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
         Poll::Pending => unreachable!("a command waits only for its connection, which blocks"),

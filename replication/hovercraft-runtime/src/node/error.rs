@@ -7,11 +7,12 @@ use hovercraft_core::applier::{ApplyPanic, RestoreError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::service::Misfit;
+use hovercraft_core::start::NotJoined;
 use hovercraft_core::storage::StorageError;
 use r2p2_udp::SetupError;
 
 use super::startup::{BootMarkerError, DataMisfit};
-use crate::client::{ConnectError, OperatorError};
+use crate::client::ConnectError;
 use crate::config::ConfigError;
 use crate::keys::KeyError;
 use crate::metrics::MetricsError;
@@ -97,43 +98,9 @@ pub enum JoinGroupError {
     /// The node cannot open a socket to contact the members.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// No running member was found, and some members cannot be asked whether they have the state.
-    #[error(
-        "{why}; no member has answered that it still has the state, and these members cannot be asked: {unreachable}. \
-         Start them: the cluster starts empty when all its members have lost their state. If they are lost for good, \
-         start this node with `hovercraft node --new`, and the cluster starts empty without them"
-    )]
-    Unreachable {
-        /// Why the node has to be added.
-        why: String,
-        /// The members that did not answer, with their addresses.
-        unreachable: String,
-    },
-    /// The node may not start an empty cluster, because members still run.
-    #[error(
-        "{why}; `--new` does not start an empty cluster, because these members run and may still have the state: \
-         {running}. They have not added the node: {source}. Start the missing nodes without `--new`, or see \
-         `hovercraft cluster recover --help`"
-    )]
-    StillRunning {
-        /// Why the node has to be added.
-        why: String,
-        /// Addresses of the running members.
-        running: String,
-        /// Why the group did not add the node.
-        source: Box<OperatorError>,
-    },
-    /// The members did not add the node.
-    #[error(
-        "{why}; the group did not add it: {source}. A group can add nodes only while a majority of its voters is \
-         running: start the missing nodes, or, if they are lost for good, see `hovercraft cluster recover --help`"
-    )]
-    Refused {
-        /// Why the node has to be added.
-        why: String,
-        /// Why the group did not add it.
-        source: Box<OperatorError>,
-    },
+    /// The node has neither joined nor started an empty cluster.
+    #[error(transparent)]
+    NotJoined(#[from] NotJoined),
 }
 
 /// Reason why a node stopped without being asked to.

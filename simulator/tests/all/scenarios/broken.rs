@@ -8,7 +8,7 @@ use hovercraft_core::mutation::{self, Mutation};
 use super::{
     aggregator, bodies, callers, changes, client_keys, clients, clusters, congestion, disks, divergence, elections,
     forgetful, introductions, leaders, leases, members, messages, moves, multicast, old_copies, overload, paths, plain,
-    reads, recordings, repairs, replay, routers, timers_and_messages,
+    reads, recordings, repairs, replay, routers, starts, timers_and_messages,
 };
 use crate::{durability, normal_path};
 
@@ -28,6 +28,8 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
         disks::a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_journal,
     ),
     (Mutation::OldCopyAccepted, old_copies::a_node_with_an_old_copy_elects_no_leader),
+    (Mutation::BackupsOrderedByIndex, starts::a_restore_does_not_choose_between_the_backups_of_two_histories),
+    (Mutation::OutdatedReportBelieved, starts::a_node_with_a_new_disk_does_not_believe_a_deposed_leader),
     (Mutation::StartUncounted, old_copies::an_old_copy_that_lacks_only_a_start_is_noticed),
     (Mutation::WelcomeBeforeDisk, old_copies::an_old_copy_that_lacks_only_a_start_is_noticed),
     (Mutation::WritersNotCompared, old_copies::an_old_copy_is_noticed_after_several_starts),

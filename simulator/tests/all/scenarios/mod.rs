@@ -207,6 +207,7 @@ mod replay;
 mod routers;
 mod seals;
 mod silence;
+mod starts;
 mod strangers;
 mod time;
 mod timers_and_messages;

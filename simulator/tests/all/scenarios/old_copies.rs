@@ -34,8 +34,9 @@ fn a_node_with_an_old_copy_joins_as_a_new_member() {
     s.put_back_data(other, copy);
     s.start(other);
     s.until("the node stops", |world| matches!(world.host(other).stopped(), Some(StopReason::OldCopy { .. })));
-    let me = s.repeat("the node is admitted", |world| world.admit(other, true));
-    assert_eq!(me.incarnation().0, 2);
+    s.start(other);
+    s.until("the node is admitted", |world| world.node(other).is_some());
+    assert_eq!(s.node(other).unwrap().me().incarnation().0, 2);
     s.until("it votes again", |world| {
         world.members_settled() && world.members().is_some_and(|all| all.voters().count() == 3)
     });

@@ -6,7 +6,8 @@
 //! identity. No process ever removes the marker, because the identity stays used.
 //!
 //! Beside the marker, the node keeps the newest membership that it knows. If the whole group has
-//! stopped, a restarted node then knows which members may still have the state ([`super::survey`]).
+//! stopped, a restarted node then knows which members may still have the state
+//! ([`hovercraft_core::start`]).
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};

@@ -10,11 +10,12 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::{Descriptor, Machine, Misfit, Versions};
+use hovercraft_core::start::FIRST_START_PATIENCE;
+use r2p2::Address;
 
 use super::rehearsal::StoredState;
 use crate::client::Operator;
@@ -25,10 +26,6 @@ use crate::system::build;
 /// Name of the stamp in the node's data directory. The file is hidden, so that it does not count as
 /// data of the node.
 const STAMP: &str = ".program";
-
-/// Time for which a node at its first start waits for other nodes to name their service. It is
-/// short, because no node answers at the first start of a cluster.
-const FIRST_START_PATIENCE: Duration = Duration::from_millis(100);
 
 /// The program cannot execute a version of the service that a node's stored data contains.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -143,18 +140,15 @@ pub(crate) fn check_data(
     }
 }
 
+/// Returns the `requests` addresses of the other nodes in the group of `node`, by the configuration.
+pub(super) fn other_nodes(config: &ClusterConfig, node: NodeId) -> Vec<Address> {
+    let others = config.nodes.iter().filter(|entry| entry.node() != node && config.mode != Mode::Unreplicated);
+    others.map(|entry| entry.requests).collect()
+}
+
 /// Asks the other nodes of the configuration once for the service in force; `None` if none names it
 /// at once.
 pub(super) fn service_of_others(config: &ClusterConfig, node: NodeId) -> Option<Arc<Descriptor>> {
-    let options = config.client_options();
-    let others: Vec<_> = options.nodes.iter().filter(|(id, _)| *id != node).map(|(_, at)| *at).collect();
-    if others.is_empty() || config.mode == Mode::Unreplicated {
-        return None;
-    }
-    Operator::connect(&options).ok()?.service_of(&others, FIRST_START_PATIENCE).ok()?
-}
-
-/// Checks the program of an initial member at its first start against the nodes that run already.
-pub(super) fn check_first_start(config: &ClusterConfig, node: NodeId, versions: &Versions) -> Result<(), StartError> {
-    service_of_others(config, node).map_or(Ok(()), |in_force| versions.check(&in_force).map_err(StartError::Misfit))
+    let others = Some(other_nodes(config, node)).filter(|others| !others.is_empty())?;
+    Operator::connect(&config.client_options()).ok()?.service_of(&others, FIRST_START_PATIENCE).ok()?
 }

@@ -1,10 +1,9 @@
 //! Creation of a node's data from a backup, before the node is started for the first time.
 
 use hovercraft_core::id::{GroupId, NodeId};
-use hovercraft_core::node::for_new_group;
 use hovercraft_core::snapshot::{Archive, Opened, SnapshotInfo};
+use hovercraft_core::start::restore::{RestoreRefusal, Restored};
 use hovercraft_core::storage::StorageError;
-use network_roles::message::NUMBER_MAX;
 
 use crate::config::{ClusterConfig, ConfigError, Durability};
 use crate::storage::archive::FileArchive;
@@ -74,14 +73,15 @@ pub fn restore(
     }
     let newest = backup.list().last().copied().ok_or(RestoreNodeError::Empty)?;
     let Opened { info, meta, state } = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
-    if info.index.max(info.term) >= NUMBER_MAX {
-        return Err(StorageError::Damaged("the backup names an index or a term that no log has".to_owned()).into());
-    }
-    let nodes = || config.nodes.iter().filter(|entry| !entry.join).map(|entry| (entry.node(), entry.addresses()));
-    let (meta, membership, known_in) =
-        for_new_group(&meta, &|old| old.for_new_group(nodes())).ok_or(RestoreNodeError::Version)?;
-    let (member, _) = membership.of_node(node).ok_or_else(|| config.no_such_node(node))?;
-    let (snapshot, term) = (Opened { info, meta, state }, known_in.max(info.term));
+    let restored = Restored::new(node, &config.first_membership(), &info, &meta).map_err(|refusal| match refusal {
+        RestoreRefusal::Damaged => {
+            StorageError::Damaged("the backup names an index or a term that no log has".to_owned()).into()
+        }
+        RestoreRefusal::Version => RestoreNodeError::Version,
+        RestoreRefusal::NoMember => config.no_such_node(node).into(),
+    });
+    let Restored { member, membership, meta, term } = restored?;
+    let snapshot = Opened { info, meta, state };
     Ok(hovercraft_storage::restore::restore(
         &path,
         (group, member, &membership),

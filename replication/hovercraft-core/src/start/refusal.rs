@@ -1,0 +1,59 @@
+//! The reasons why a node does not start.
+
+use crate::operator::OperatorError;
+use crate::service::Misfit;
+
+/// The reason why a node may not run. `E` is the error of its [`Host`](super::Host).
+#[derive(Debug)]
+pub enum Refusal<E> {
+    /// The program cannot execute the service that the cluster has in force.
+    Misfit(Misfit),
+    /// The data directory cannot be read, and is not marked as an old copy.
+    Unreadable,
+    /// The node has neither joined nor started an empty cluster.
+    NotJoined(NotJoined),
+    /// The host cannot open a socket or change a file.
+    Host(E),
+}
+
+/// The reason why a node has neither joined its group nor started an empty one.
+#[derive(Debug, thiserror::Error)]
+pub enum NotJoined {
+    /// No running member was found, and some members cannot be asked whether they have the state.
+    #[error(
+        "{why}; no member has answered that it still has the state, and these members cannot be asked: {unreachable}. \
+         Start them: the cluster starts empty when all its members have lost their state. If they are lost for good, \
+         start this node with `hovercraft node --new`, and the cluster starts empty without them"
+    )]
+    Unreachable {
+        /// Why the node has to be added.
+        why: String,
+        /// The members that did not answer, with their addresses.
+        unreachable: String,
+    },
+    /// The node may not start an empty cluster, because members still run.
+    #[error(
+        "{why}; `--new` does not start an empty cluster, because these members run and may still have the state: \
+         {running}. They have not added the node: {source}. Start the missing nodes without `--new`, or see \
+         `hovercraft cluster recover --help`"
+    )]
+    StillRunning {
+        /// Why the node has to be added.
+        why: String,
+        /// Addresses of the running members.
+        running: String,
+        /// Why the group did not add the node.
+        source: Box<OperatorError>,
+    },
+    /// The members did not add the node.
+    #[error(
+        "{why}; the group did not add it: {source}. A group can add nodes only while a majority of its voters is \
+         running: start the missing nodes, or, if they are lost for good, see `hovercraft cluster recover --help`"
+    )]
+    Refused {
+        /// Why the node has to be added.
+        why: String,
+        /// Why the group did not add it.
+        source: Box<OperatorError>,
+    },
+}

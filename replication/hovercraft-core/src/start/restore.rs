@@ -1,0 +1,94 @@
+//! The decisions of a restore: which backup it takes, and how a new group continues from it.
+//!
+//! A log index orders only the states of one history (protocol.md §3.7). A cluster that was
+//! restored, recovered or started empty is another cluster, and counts on from another index. Its
+//! later backup may even be the worthless one. So [`latest`] chooses only within one history.
+
+use bytes::Bytes;
+use network_roles::message::NUMBER_MAX;
+
+use crate::id::{ClusterId, LogIndex, MemberId, NodeId, Term};
+use crate::membership::Membership;
+use crate::node::for_new_group;
+use crate::snapshot::SnapshotInfo;
+
+/// The place of a backup in the history of its cluster, and in time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct BackupPlace {
+    /// The cluster that has taken the snapshot.
+    pub cluster: ClusterId,
+    /// Index of the last entry in the snapshot.
+    pub index: LogIndex,
+    /// Term of that entry.
+    pub term: Term,
+    /// Time at which the backup was written, in microseconds since 1970, if it is known.
+    pub written_us: Option<u64>,
+}
+
+impl BackupPlace {
+    /// Returns whether this backup is of the same cluster as `old`, has a higher index, and was not
+    /// written earlier. The last condition notices a cluster that has kept its id while all its
+    /// data went back, as with snapshots of its machines.
+    fn supersedes(&self, old: &Self) -> bool {
+        let is_earlier = self.written_us.zip(old.written_us).is_some_and(|(new, old)| new < old);
+        self.index > old.index && (self.cluster == old.cluster && !is_earlier || mutated!(BackupsOrderedByIndex))
+    }
+}
+
+/// Returns the latest backup of each history, ordered by the time at which they were written. If
+/// there are several, the operator has to choose.
+pub fn latest<T>(all: &[T], place: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
+    let places: Vec<BackupPlace> = all.iter().map(&place).collect();
+    let is_copy = |at: usize, old: &BackupPlace| {
+        // Two nodes write different files for the same entry.
+        let entry = |backup: &BackupPlace| (backup.cluster, backup.index, backup.term);
+        let mut others = places.iter().enumerate();
+        others.any(|(other, new)| entry(new) == entry(old) && (new.written_us, other) > (old.written_us, at))
+    };
+    let is_latest = |at: &usize| !is_copy(*at, &places[*at]) && !places.iter().any(|new| new.supersedes(&places[*at]));
+    let mut latest: Vec<&T> = (0..all.len()).filter(is_latest).map(|at| &all[at]).collect();
+    latest.sort_by_key(|backup| place(backup).written_us);
+    latest
+}
+
+/// The data with which a member of a restored group begins, beside the state in the backup.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Restored {
+    /// The identity of the node, which the old group has not known.
+    pub member: MemberId,
+    /// The members of the new group.
+    pub membership: Membership,
+    /// The metadata of the node's snapshot. It names the new members and another cluster.
+    pub meta: Bytes,
+    /// The term in which the node begins.
+    pub term: Term,
+}
+
+/// The reason why a node cannot continue from a backup.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RestoreRefusal {
+    /// The backup names an index or a term that no log has.
+    Damaged,
+    /// Another version of the program wrote the backup.
+    Version,
+    /// The node is not one of the initial members.
+    NoMember,
+}
+
+impl Restored {
+    /// Decides how `node` continues from the snapshot `info` with the metadata `meta`. The new
+    /// group consists of the nodes in `first`, and each of them gets the same membership.
+    ///
+    /// # Errors
+    /// See [`RestoreRefusal`].
+    pub fn new(node: NodeId, first: &Membership, info: &SnapshotInfo, meta: &[u8]) -> Result<Self, RestoreRefusal> {
+        if info.index.max(info.term) >= NUMBER_MAX {
+            return Err(RestoreRefusal::Damaged);
+        }
+        let nodes = || first.members.iter().map(|(id, member)| (id.node(), member.addresses));
+        let (meta, membership, known_in) =
+            for_new_group(meta, &|old| old.for_new_group(nodes())).ok_or(RestoreRefusal::Version)?;
+        let (member, _) = membership.of_node(node).ok_or(RestoreRefusal::NoMember)?;
+        Ok(Self { member, membership, meta, term: known_in.max(info.term) })
+    }
+}
