@@ -161,7 +161,9 @@ impl ChunkWindow {
             self.asked.remove(&number);
             if self.arrivals >= ARRIVALS_PER_RARE_LOSS && self.flow.size() < TOLERANT_BELOW * CHUNK_LEN {
                 self.arrivals -= ARRIVALS_PER_RARE_LOSS;
-            } else {
+            } else if self.path.base().is_some() {
+                // A timeout from before the first measurement may be shorter than the round trip.
+                // Taken for a loss, it would end the doubling of the window.
                 self.flow.lost(now, asked.at, CHUNK_LEN);
             }
             self.flow.forget(CHUNK_LEN);
@@ -217,6 +219,14 @@ mod tests {
             assert_eq!(window.take_overtaken(at(252)), [1]);
             assert!(window.room() > room, "{changes_source}");
         }
+    }
+
+    #[test]
+    fn a_timeout_before_the_first_round_trip_is_no_loss() {
+        let mut window = ChunkWindow::new(50);
+        let room = window.room();
+        (0..room as u64).for_each(|number| window.ask(at(0), number));
+        assert_eq!((window.take_all(at(32)).len(), window.room()), (room, room));
     }
 
     #[test]

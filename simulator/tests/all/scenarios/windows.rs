@@ -137,6 +137,22 @@ pub(crate) fn a_distant_node_catches_up_although_datagrams_are_lost() {
     assert!(s.last(far) >= goal && sent < 2600, "at {} of {goal} after {sent} Appends", s.last(far));
 }
 
+/// §7.2 [each report of a gap starts the transfer again]
+///
+/// The leader has dropped the lost entries from its memory when the follower reports the gap.
+#[test]
+fn gaps_in_entries_from_the_journal_cost_only_the_lost_appends() {
+    let (mut s, [leader, _, far]) = cluster(0, |config| config.node.limits.retention.entries_max = 50);
+    miss(&mut s, far, 1300, 1000, 30 * MS);
+    s.set_network(NetworkConfig { bandwidth: Some(20_000_000), in_order: true, ..NetworkConfig::default() });
+    lose_some(&mut s, far);
+    let (before, goal) = (s.counters(leader).appends_unicast, s.last(leader));
+    let (took, _) = load(&mut s, (0, 0), 2000, |s| s.last(far) >= goal);
+    let sent = s.counters(leader).appends_unicast - before;
+    println!("{took:?}, {sent} Appends");
+    assert!(s.last(far) >= goal && sent < 1600, "at {} of {goal} after {sent} Appends", s.last(far));
+}
+
 /// Narrows all links to 20 Mbit/s, and runs light load until the node `id` has all entries so far.
 /// It needs about 2 MB for that. Checks that it uses the link, and that clients hardly wait.
 fn share_a_narrow_link(s: &mut Scenario, leader: u16, id: u16) {

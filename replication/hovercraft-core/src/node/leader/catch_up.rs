@@ -43,6 +43,8 @@ pub(super) struct CatchUp {
     congested_at: Option<Instant>,
     /// When each gap was last repaired, by its last index.
     repairs: BTreeMap<LogIndex, Instant>,
+    /// When a gap has last made the leader send everything behind it again.
+    restarted_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +73,7 @@ impl CatchUp {
             round_trip: None,
             congested_at: None,
             repairs: BTreeMap::new(),
+            restarted_at: None,
         }
     }
 
@@ -143,7 +146,10 @@ impl CatchUp {
         let count = self.flying.partition_point(|sent| sent.last <= end);
         for sent in self.flying.drain(..count) {
             self.flow.arrived(now, sent.at, sent.len, queue);
-            (self.arrived_sent, self.round_trip) = (sent.at, Some(now.since(sent.at)));
+            self.arrived_sent = sent.at;
+            // The report may be about an earlier copy, and would make the path look too short.
+            let least = self.round_trip.filter(|_| sent.is_repeated).unwrap_or_default();
+            self.round_trip = Some(now.since(sent.at).max(least));
         }
         count > 0
     }
@@ -159,13 +165,18 @@ impl CatchUp {
     }
 
     /// Returns whether to repair the gap that ends at `last`. The follower reports a gap again and
-    /// again, so the last repair gets the time `wait` to arrive.
+    /// again, so the last repair or [restart](Self::note_restart) gets the time `wait` to arrive.
     pub(super) fn begin_repair(&mut self, now: Instant, last: LogIndex, wait: Duration) -> bool {
-        let is_due = self.repairs.get(&last).is_none_or(|at| now.since(*at) >= wait);
+        let is_due = self.repairs.get(&last).copied().max(self.restarted_at).is_none_or(|at| now.since(at) >= wait);
         if is_due {
             self.repairs.insert(last, now);
         }
         is_due
+    }
+
+    /// Notes that the leader sends all unacknowledged entries again, which repairs every gap.
+    pub(super) fn note_restart(&mut self, now: Instant) {
+        self.restarted_at = Some(now);
     }
 
     /// Shrinks the window for an Append in a gap.

@@ -601,7 +601,9 @@ impl Replicator {
         // A follower that catches up receives the shared Appends too. It takes the entries before
         // them for a gap, although they are in flight or not sent yet.
         let end = gap.index.min(follower.catch_up.flying_after().unwrap_or(follower.sent));
-        if prev >= end || !follower.catch_up.begin_repair(now, end, follower.timeout()) {
+        // The lookup makes the node read the entry from its journal, for the next report of the gap.
+        let is_unread = || prev + 1 >= log.oldest() && log.recall(prev + 1).is_none();
+        if prev >= end || is_unread() || !follower.catch_up.begin_repair(now, end, follower.timeout()) {
             return;
         }
         let range = prev + 1..=end.min(prev + self.config.limits.catch_up_entries_max);
@@ -612,6 +614,7 @@ impl Replicator {
             appends.iter().for_each(|append| follower.catch_up.lost(now, append));
         }
         if prev + 1 < log.oldest() || appends.last().map(Append::last) != Some(end) || mutated!(GapRepeatsAll) {
+            follower.catch_up.note_restart(now);
             return follower.fall_out_of_step();
         }
         if prev == follower.matched {
