@@ -754,9 +754,7 @@ impl Mutation {
     /// The reason why the swarm need not find the mutation; `None` if it must.
     pub const fn exemption(self) -> Option<&'static str> {
         Some(match self {
-            Self::JournalKeptInMemory
-            | Self::GapRepeatsAll
-            | Self::TimeoutsIgnoreDistance
+            Self::TimeoutsIgnoreDistance
             | Self::RepliesUnpaced
             | Self::LongBodiesPushed
             | Self::LongRequestsRepeated
@@ -780,10 +778,9 @@ impl Mutation {
             | Self::SilentClientsFlooded => {
                 "It only costs memory or traffic, and no checker has a bound that it breaks."
             }
-            Self::FlowWindowFixed
-            | Self::FlowIgnoresQueue
+            Self::GapRepeatsAll => "It breaks a budget only in a catch-up with loss, which few runs have.",
+            Self::FlowIgnoresQueue
             | Self::BodiesStayBehind
-            | Self::FetchesOneAppend
             | Self::BodiesSearchedOnce
             | Self::LackingPeerAsked
             | Self::AbsentBodyAwaited

@@ -1,6 +1,6 @@
 //! Everything is bounded (protocol.md §6.11).
 
-use hovercraft_core::NodeId;
+use hovercraft_core::{Limits, Node, NodeId};
 
 use super::{Result, Violation};
 
@@ -10,6 +10,20 @@ use super::{Result, Violation};
 /// It holds more: `found`.
 pub fn within(node: NodeId, what: &'static str, found: usize, limit: usize) -> Result {
     if found <= limit { Ok(()) } else { Err(Violation::Unbounded { node, what, found, limit }) }
+}
+
+/// Checks the most entries that a node has had in memory while it read its journal.
+///
+/// The node may keep as many as while it runs, or all that it does not know to be committed. It
+/// reads an eighth of its limit at a time.
+///
+/// # Errors
+/// It has had more.
+pub fn restarted(node: &Node, limits: &Limits) -> Result {
+    let (log, commit, retained) = (node.consensus().log(), node.consensus().commit(), limits.retention.entries_max);
+    let undecided = if log.may_compact(commit) { log.last().saturating_sub(commit) } else { log.last() };
+    let limit = retained.max(undecided as usize).saturating_add(retained / 8 + 1);
+    within(node.me().node(), "log entries during its start", log.len_peak(), limit)
 }
 
 #[cfg(test)]

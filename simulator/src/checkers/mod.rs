@@ -44,6 +44,7 @@
 //! | § | invariant | checker |
 //! |---|---|---|
 //! | 3.5 | guards pass on no copy and no altered packet, and repeat no nonce | [`sealed`] |
+//! | 4 | no two processes answer each other for ever | [`exchanges`] |
 //! | 5.8 | the place of a direct read is proposed after the question | [`read_places`] |
 //! | 5.8 | a direct read waits for an entry that is committed after it was sent | [`stated`] |
 //! | 7.5 | a restart loads what was reported as safe | [`durable`] |
@@ -75,6 +76,7 @@ pub mod durable;
 pub mod elected;
 pub mod empty_start;
 pub mod epochs;
+pub mod exchanges;
 pub mod fence;
 pub mod identities;
 pub mod leader_completeness;
@@ -661,9 +663,9 @@ impl Checkers {
         let limits = &self.limits;
         // A leader keeps more entries for nodes that receive a snapshot, and still has them after
         // it becomes a follower.
-        let entries_max = limits.retention.entries_max.max(limits.snapshots.hold_entries_max);
+        let held = if node.counters().elections_won > 0 { limits.snapshots.hold_entries_max } else { 0 };
         let ahead = log.last() - node.applied().min(log.last());
-        memory::within(id, "log entries", log.len(), entries_max + ahead as usize)?;
+        memory::within(id, "log entries", log.len(), limits.retention.entries_max.max(held) + ahead as usize)?;
         // Two things may exceed the bound. Bodies return from a replaced part of the log, by as
         // many as that part held. Fetched bodies that entries wait for are kept, by as many as may
         // be held back.

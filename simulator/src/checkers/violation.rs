@@ -21,6 +21,15 @@ pub enum Violation {
     /// See [`super::self_check`].
     #[error("the state of {party} is inconsistent: {what}")]
     InconsistentState { party: Party, what: String },
+    /// See [`super::exchanges`].
+    #[error(
+        "no processes answer each other for ever: {from} sends a datagram of the kind {what} after {len} datagrams \
+         of which each has caused the next, and none any progress"
+    )]
+    EndlessExchange { from: Party, what: &'static str, len: u32 },
+    /// A cluster without faults sends more than its timers and its work explain.
+    #[error("traffic stays within its budget: {what}")]
+    TooMuchTraffic { what: String },
     /// See [`super::sealed`].
     #[error("seals hold (protocol.md §3.5): the guard of {party} {what}")]
     SealBroken { party: Party, what: String },

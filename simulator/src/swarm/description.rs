@@ -154,6 +154,9 @@ impl fmt::Display for Options {
         if let Some(starts) = &self.starts {
             writeln!(f, "starts     {starts}")?;
         }
+        if let Some(catch_up) = &self.catch_up {
+            writeln!(f, "catch-up   {catch_up}")?;
+        }
         let schedule = faults::schedule(self);
         if schedule.len() <= LISTED_MAX {
             let faults: Vec<String> = schedule.iter().map(ToString::to_string).collect();

@@ -15,9 +15,11 @@ use r2p2::client::{Kind, NotExecuted, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
 
+use super::budget::Meter;
 use super::fault_kinds::LastingFault;
 use super::options::Options;
 use super::workload::Workload;
+use crate::check::operation::Operation;
 use crate::streams::stream;
 use crate::world::ExitDetectionConfig;
 use crate::{Party, World};
@@ -104,6 +106,7 @@ impl Drill<'_> {
             world.run_for(REST);
         }
         let before = elections(world);
+        let start = (Meter::start(world), self.workload.operations.len(), setbacks(world, self.is_healthy));
         // In mode `raft` a sessionless client does not find the leader, because it never sends
         // again.
         let first = if self.options.mode == Mode::Raft { self.options.plain_clients } else { 0 };
@@ -115,6 +118,7 @@ impl Drill<'_> {
         if more > 0 && self.is_healthy {
             return Err(format!("{more} elections took place without any fault"));
         }
+        self.check_traffic(world, start);
         if self.options.mode == Mode::Unreplicated || !self.is_healthy {
             return Ok(());
         }
@@ -134,6 +138,22 @@ impl Drill<'_> {
             self.lose_leader(world)?;
         }
         Ok(())
+    }
+
+    /// Checks the traffic since a meter was started, unless a fault or a setback explains more.
+    /// `first` is the number of the operations before, and `before` are the [`setbacks`] then.
+    fn check_traffic(&self, world: &mut World, (meter, first, before): (Meter, usize, Vec<u64>)) {
+        if !self.is_healthy || setbacks(world, true) != before {
+            return;
+        }
+        let lengths = |operation: &Operation| match &operation.end {
+            Some((_, Outcome::Ok(reply) | Outcome::ServiceError(reply))) => (operation.request.len(), reply.len()),
+            _ => (operation.request.len(), 0),
+        };
+        let operations: Vec<_> = self.workload.operations[first..].iter().map(lengths).collect();
+        if let Err(violation) = meter.check(world, "a healthy cluster", &operations, false) {
+            world.report(violation);
+        }
     }
 
     /// Loses retransmissions from now on.

@@ -3,11 +3,14 @@
 //! A run has three phases. During the faults only safety is checked. Then the faults end, and a
 //! majority must recover and answer all clients. In the third phase the cluster must work as well as
 //! a new one, and survive the end of its leader. Some runs then overload a second cluster
-//! ([`Overload`]), or end and start its nodes in all ways ([`Starts`]).
+//! ([`Overload`]), let a follower of one catch up ([`CatchUp`]), or end and start its nodes in all ways
+//! ([`Starts`]).
 
 mod background_work;
 mod backups;
+mod budget;
 pub(crate) mod case;
+mod catch_up;
 pub mod coverage;
 mod damage;
 mod description;
@@ -49,6 +52,7 @@ pub(crate) mod verdict;
 mod workload;
 
 pub use case::Case;
+pub use catch_up::{CatchUp, Missed};
 pub use explorer::Explorer;
 pub use fault_kinds::{FaultId, FaultKind, LastingFault};
 pub use faults::Fault;

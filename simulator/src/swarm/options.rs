@@ -11,6 +11,7 @@ use network_roles::router::{Choice, RouterConfig};
 use r2p2::client::Route;
 use r2p2::wire::Policy;
 
+use super::catch_up::CatchUp;
 use super::fault_kinds::{FaultId, LastingFault};
 use super::network::network;
 use super::overload::Overload;
@@ -184,6 +185,11 @@ pub struct Options {
     pub late_starts: bool,
     /// See [`Launch::crashes`].
     pub launch_crashes: f64,
+    /// A last phase, in which a follower of a second cluster catches up. Only with the project's own
+    /// service.
+    pub catch_up: Option<CatchUp>,
+    /// Whether the cluster must come to rest after the drill.
+    pub idle: bool,
     /// Unit of the intervals between faults; see [`FaultKind`](super::FaultKind).
     pub fault_every: Duration,
     /// Duration of the fault phase.
@@ -579,6 +585,8 @@ impl Options {
             starts: Starts::draw(draw),
             late_starts: draw.chance("late starts", 0.15),
             launch_crashes: draw.share("launch crashes", 0.3),
+            catch_up: CatchUp::draw(draw),
+            idle: true,
             fault_every: draw.micros("fault every", 5_000..=150_000),
             fault_time: draw.micros("fault time", 100_000..=2_000_000),
             tick: draw.micros("tick", 1_000..=5_000),

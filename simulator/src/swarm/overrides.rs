@@ -131,6 +131,8 @@ pub const FEATURES: &[Feature] = &[
     feature("wrong-kinds", |o| (o.wrong_kinds, o.policy) = (0.0, None)),
     feature("lasting", |o| o.lasting = None),
     feature("drill", |o| o.drill = false),
+    feature("idle", |o| o.idle = false),
+    feature("catch-up", |o| o.catch_up = None),
     feature("overload", |o| o.overload = None),
     feature("narrow-links", |o| o.overload.iter_mut().for_each(Overload::widen_links)),
     feature("mixed-lengths", |o| o.overload.iter_mut().for_each(|overload| overload.mixes_lengths = false)),

@@ -10,17 +10,16 @@ use super::events::ErrorWatch;
 use super::injector::Injector;
 use super::neighbour::Neighbour;
 use super::options::Options;
-use super::overload::Overload;
 use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
-use super::starts::Starts;
 use super::verdict::{Report, Verdict};
 use super::workload::{Workload, age_of_client};
-use super::{background_work, damage, drill};
+use super::{background_work, budget, damage, drill};
 use crate::check::executed::Logs;
 use crate::check::judge;
 use crate::check::observed::Observed;
 use crate::check::plan::{Age, Plan};
 use crate::checkers::Violation;
+use crate::overload::Experiment;
 use crate::recording::{Recording, RecordingConfig};
 use crate::world::Program;
 use crate::{World, WorldConfig, panics};
@@ -72,51 +71,35 @@ pub(crate) fn run_plan(
         recent: world.map_or(Vec::new(), |world| world.recent().map(ToString::to_string).collect()),
         log: if has_failed { judge::evidence(plan, &logs) } else { Vec::new() },
     };
-    let overload = options.overload.filter(|_| plan.has_overload && !has_failed);
-    let failure = overload.and_then(|overload| run_overload(&overload, options, recording, &mut report));
-    let starts = options.starts.filter(|_| plan.has_overload && !report.has_failed());
-    let failure = failure.or_else(|| run_starts(&starts?, options, recording, &mut report));
+    let mut failure = None;
+    if let Some(overload) = options.overload.filter(|_| plan.has_overload && !has_failed) {
+        failure = run_apart(&mut report, |slot| overload.run(options, recording, slot), Experiment::world_mut);
+    }
+    if let Some(catch_up) = options.catch_up.filter(|_| plan.has_overload && !report.has_failed()) {
+        failure = run_apart(&mut report, |slot| catch_up.run(options, recording, slot), |world| world);
+    }
+    if let Some(starts) = options.starts.filter(|_| plan.has_overload && !report.has_failed()) {
+        failure = run_apart(&mut report, |slot| starts.run(options, recording, slot), |world| world);
+    }
     (report, failure.or(recorded))
 }
 
-/// Executes the overload phase, and adds it to the report. If the phase fails, returns its recording.
-fn run_overload(
-    overload: &Overload,
-    options: &Options,
-    recording: Option<RecordingConfig>,
+/// Executes a phase that has a cluster of its own, and adds it to the report. If the phase fails,
+/// returns its recording.
+fn run_apart<C>(
     report: &mut Report,
+    phase: impl FnOnce(&mut Option<C>) -> Verdict,
+    world_of: fn(&mut C) -> &mut World,
 ) -> Option<Recording> {
     let (mut slot, watch) = (None, ErrorWatch::default());
-    let verdict = panics::catch(|| watch.over(|| overload.run(options, recording, &mut slot)));
-    add_phase(report, verdict, &watch, slot.as_mut().map(|experiment| experiment.world_mut()))
-}
-
-/// Executes the phase of starts, and adds it to the report. If the phase fails, returns its recording.
-fn run_starts(
-    starts: &Starts,
-    options: &Options,
-    recording: Option<RecordingConfig>,
-    report: &mut Report,
-) -> Option<Recording> {
-    let (mut slot, watch) = (None, ErrorWatch::default());
-    let verdict = panics::catch(|| watch.over(|| starts.run(options, recording, &mut slot)));
-    add_phase(report, verdict, &watch, slot.as_mut())
-}
-
-/// Adds a phase with a world of its own to the report. If it has failed, returns its recording.
-fn add_phase(
-    report: &mut Report,
-    verdict: Result<Verdict, String>,
-    watch: &ErrorWatch,
-    world: Option<&mut World>,
-) -> Option<Recording> {
+    let verdict = panics::catch(|| watch.over(|| phase(&mut slot)));
     let logged = watch.first().map(|what| Verdict::Safety(Violation::ErrorLogged { what }));
     let verdict = logged.unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
     let has_failed = verdict != Verdict::Clean;
     if has_failed {
         (report.verdict, report.recent) = (verdict, Vec::new());
     }
-    let world = world?;
+    let world = world_of(slot.as_mut()?);
     report.delivered += world.transit().delivered();
     report.trace ^= world.transit().trace();
     report.time += world.now().since(Instant::ZERO);
@@ -181,6 +164,12 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
         drill::meet_again(options, world, workload).and_then(|()| background_work::finish(options, world, workload));
     if options.drill {
         result = result.and_then(|()| drill::run(options, world, workload, injector.affected()));
+    }
+    if options.idle
+        && result.is_ok()
+        && let Err(violation) = budget::come_to_rest(world, !injector.affected().is_empty())
+    {
+        world.report(violation);
     }
     workload.check_sessions(options, world);
     world.finish_workers();

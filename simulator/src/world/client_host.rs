@@ -131,6 +131,11 @@ impl ClientHost {
         std::mem::take(&mut self.events)
     }
 
+    /// Returns whether the application has taken an event at the moment `now`.
+    pub(super) fn has_event_of(&self, now: Instant) -> bool {
+        self.events.last().is_some_and(|(at, ..)| *at == now)
+    }
+
     pub(super) fn ignore_events(&mut self, ignores: bool) {
         self.ignores_events = ignores;
     }

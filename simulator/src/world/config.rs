@@ -140,6 +140,12 @@ impl WorldConfig {
         self.gateway.is_some() || self.router.is_some()
     }
 
+    /// Returns the number of packets of the longest request and the longest reply together.
+    pub(super) fn packets_max(&self) -> usize {
+        let payload = self.client.packet_max.saturating_sub(r2p2::wire::HEADER_LEN_MAX).max(1);
+        self.node.limits.request_max.div_ceil(payload) + self.node.limits.reply_max.div_ceil(payload)
+    }
+
     /// Returns the number of a node's group. Behind a router, each node is a group of its own.
     pub(super) fn group_of(&self, id: u16) -> usize {
         if self.router.is_some() { usize::from(id - 1) } else { 0 }

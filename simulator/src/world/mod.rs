@@ -87,7 +87,7 @@ pub use r2p2_seal::Rotation;
 pub use seals::Seals;
 pub use starter::Launch;
 pub use tally::CounterTotals;
-pub use traffic::{Fates, Traffic};
+pub use traffic::{Fates, Sent, Traffic};
 pub use transit::Transit;
 pub use volume::{DiskTrap, Volume};
 
@@ -109,6 +109,7 @@ use timeline::{ScheduledEvent, Timeline};
 use timer::Timer;
 use transit::Datagram;
 
+use crate::checkers::exchanges::Exchanges;
 use crate::checkers::{self, Checkers, Violation};
 use crate::flight::{Flight, Party, message};
 use crate::network::{Full, NetworkConfig};
@@ -147,6 +148,7 @@ pub struct World {
     exit_delays: SmallRng,
     /// Checkers of each group. Behind a router, each node is a group of its own.
     checkers: Vec<Checkers>,
+    exchanges: Exchanges,
     observer: Observer,
     failovers: Failovers,
     /// The clusters of the nodes that have ended, each with whether an empty one has replaced it.
@@ -192,6 +194,7 @@ impl World {
             eavesdropper: Eavesdropper::default(),
             exit_delays: stream(config.seed, "ends", 0),
             checkers: Vec::new(),
+            exchanges: Exchanges::new(config.packets_max()),
             observer: Observer::new(&config),
             failovers: Failovers::default(),
             clusters: BTreeMap::new(),
@@ -218,6 +221,11 @@ impl World {
         let classifiers =
             self.programs.iter().map(|program| (program.versions().version(), program.classifier())).collect();
         Checkers::new(&self.config.node, &first_membership(self.config.nodes), classifiers).switched(self.config.checks)
+    }
+
+    /// Returns the configuration, with the settings that follow from the others.
+    pub fn config(&self) -> &WorldConfig {
+        &self.config
     }
 
     /// Returns the programs that hosts can run.
@@ -303,6 +311,7 @@ impl World {
                 }
             }
         }
+        self.exchanges.end();
         true
     }
 
@@ -643,6 +652,7 @@ impl World {
         self.checkers[group].started(me, started.remembers);
         self.record(EventKind::Started(id));
         self.start_guards(Party::Node(id));
+        self.judge(self.node(id).map_or(Ok(()), |node| checkers::memory::restarted(node, &self.config.node.limits)));
         self.drive_node(id);
     }
 
@@ -1012,6 +1022,7 @@ impl World {
         }
         let drained = host.drain(now, &mut self.checkers[self.config.group_of(id)]);
         self.observer.judge(now, drained.found);
+        host.node().into_iter().for_each(|node| self.exchanges.acted(node));
         if let Some(change) = host.take_role_change() {
             self.observer.record(now, change);
         }
@@ -1182,7 +1193,11 @@ impl World {
         let follow = |seals: &mut Seals| seals.follow_key(number, self.clients[number].endpoint_mut(), local, date);
         let key_due = self.seals.as_mut().map_or(Instant::FAR_FUTURE, follow);
         loop {
-            match self.clients[number].poll_output(now, local) {
+            let output = self.clients[number].poll_output(now, local);
+            if self.clients[number].has_event_of(now) {
+                self.exchanges.end();
+            }
+            match output {
                 EndpointOutput::Transmit { to, packet } => {
                     // Behind a router no client has a session, and each node has its own checkers.
                     self.checkers[0].client_sends(address, &packet);
@@ -1214,6 +1229,7 @@ impl World {
                     self.failovers.answered(now, completion.entry_index);
                     self.clients[number].complete(now, completion);
                     self.completed.insert(number);
+                    self.exchanges.end();
                 }
                 EndpointOutput::Timeout(at, _) => {
                     if self.config.checks {
@@ -1689,7 +1705,11 @@ impl World {
     }
 
     /// Hands a datagram to the network.
-    fn launch(&mut self, sender: Party, datagram: Datagram) {
+    fn launch(&mut self, sender: Party, mut datagram: Datagram) {
+        datagram.position = self.exchanges.position();
+        if self.config.checks {
+            self.judge(self.exchanges.sent(sender, datagram.what));
+        }
         if datagram.is_multicast() {
             return self.launch_multicast(sender, datagram);
         }
@@ -1792,6 +1812,7 @@ impl World {
         let Datagram { id, to, what, .. } = *datagram;
         let (from, len) = (self.party(datagram.from), datagram.wire().len());
         self.transit.count_delivery(self.now(), from, datagram);
+        self.exchanges.received(datagram.position);
         let fate = if is_heard { Fate::Delivered(self.now()) } else { Fate::Unheard(self.now()) };
         self.record(EventKind::Datagram { id, from, to, what, len, fate });
         from

@@ -20,6 +20,15 @@ pub struct Fates {
     pub corrupted: u64,
 }
 
+/// An amount that processes have sent. A multicast datagram counts once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Sent {
+    /// Number of datagrams.
+    pub datagrams: u64,
+    /// Their UDP payload in bytes.
+    pub bytes: u64,
+}
+
 /// Statistics of every kind of message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Traffic {

@@ -14,7 +14,7 @@ use super::config::WorldConfig;
 use super::eavesdropper::alter;
 use super::observer::Observer;
 use super::timeline::{ScheduledEvent, Timeline};
-use super::traffic::Traffic;
+use super::traffic::{self, Traffic};
 use crate::event::EventKind;
 use crate::flight::{Flight, Party, describe, internal};
 use crate::network::{Crossing, Network, NetworkConfig};
@@ -39,6 +39,8 @@ pub(super) struct Datagram {
     pub(super) packet: Bytes,
     /// The packet with its seal, if it has one. The box keeps all other datagrams small.
     pub(super) sealed: Option<Box<Bytes>>,
+    /// Position in its [exchange](crate::checkers::exchanges); 0 until it is sent.
+    pub(super) position: u32,
     /// Whether the network flipped a bit.
     pub(super) is_corrupt: bool,
 }
@@ -53,7 +55,7 @@ impl Datagram {
         packet: Bytes,
     ) -> Self {
         let what = describe(now, sender, to, via, &packet).what;
-        Self { id: 0, to, address, via, from, what, packet, sealed: None, is_corrupt: false }
+        Self { id: 0, to, address, via, from, what, packet, sealed: None, position: 0, is_corrupt: false }
     }
 
     /// Returns a copy for another receiver.
@@ -89,6 +91,8 @@ pub struct Transit {
     traffic: Traffic,
     /// Number of datagrams sent. Each receiver and each copy counts.
     sent: u64,
+    /// All that has left the hosts of the world.
+    departed: traffic::Sent,
     delivered: u64,
     trace: u64,
 }
@@ -109,6 +113,7 @@ impl Transit {
             blocked: BTreeSet::new(),
             traffic: Traffic::default(),
             sent: 0,
+            departed: traffic::Sent::default(),
             delivered: 0,
             trace: 0,
         }
@@ -117,6 +122,11 @@ impl Transit {
     /// Returns the number of datagrams delivered so far.
     pub fn delivered(&self) -> u64 {
         self.delivered
+    }
+
+    /// Returns what the processes of the world have sent so far.
+    pub fn sent(&self) -> traffic::Sent {
+        self.departed
     }
 
     /// Returns the number of datagrams lost so far.
@@ -181,7 +191,10 @@ impl Transit {
 
     /// Returns when a datagram of `len` bytes has left its host, or `None` if the queue was full.
     pub(super) fn depart(&mut self, now: Instant, from: Party, len: usize) -> Option<Instant> {
-        self.link_of(from).map_or(Some(now), |link| self.network.depart(now, link, len))
+        let Some(link) = self.link_of(from) else { return Some(now) };
+        self.departed.datagrams += 1;
+        self.departed.bytes += len as u64;
+        self.network.depart(now, link, len)
     }
 
     /// Decides the fate of a datagram that has [departed](Self::depart), and schedules its arrival

@@ -81,6 +81,8 @@ pub struct Log {
     /// Log time at the last entry before `records`.
     compacted_time: Instant,
     bytes: usize,
+    /// Highest number of `records` so far.
+    len_peak: usize,
     request_index: RequestIndex,
     memberships: ConfigHistory<Membership>,
     settings: ConfigHistory<Settings>,
@@ -104,6 +106,7 @@ impl Log {
             recalled: Recalled::default(),
             compacted_time: Instant::ZERO,
             bytes: 0,
+            len_peak: 0,
             request_index: RequestIndex::default(),
             memberships: ConfigHistory::new(base),
             settings: ConfigHistory::new(Settings::default()),
@@ -255,6 +258,11 @@ impl Log {
         self.records.len()
     }
 
+    /// Highest number of entries that were in memory at the same time.
+    pub fn len_peak(&self) -> usize {
+        self.len_peak
+    }
+
     /// Whether no entry is in memory.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
@@ -283,6 +291,7 @@ impl Log {
         }
         self.bytes += record.bytes();
         self.records.push_back(record);
+        self.len_peak = self.len_peak.max(self.records.len());
     }
 
     /// Removes the entries from `from` on, because another leader's entries replace them. Returns

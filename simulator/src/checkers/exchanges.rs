@@ -1,0 +1,96 @@
+//! No two processes answer each other for ever.
+//!
+//! A datagram that a process sends in reaction to another one continues the *exchange* of that one.
+//! A timer, an application or a disk begins a new exchange, and so does a process that makes
+//! progress. So an exchange that goes on and on costs traffic at the speed of the network, and
+//! achieves nothing.
+
+use hovercraft_core::Node;
+
+use super::{Result, Violation};
+use crate::flight::Party;
+
+/// Datagrams of an exchange besides those of one long request and its reply: proofs, a search for
+/// the leader or for a body among nine nodes, and the way through the log.
+const DETOURS: usize = 64;
+
+/// The length of the exchange that the present step of a world continues.
+#[derive(Debug)]
+pub struct Exchanges {
+    len_max: u32,
+    /// Number of datagrams that have led to the present step, one after the other.
+    len: u32,
+    /// The [`progress`] of each node at its last step, by id.
+    progress: Vec<u64>,
+}
+
+impl Exchanges {
+    /// Creates a checker for a world in which a request and its reply have up to so many packets. In
+    /// the worst case the receiver asks for each of them.
+    pub fn new(packets_max: usize) -> Self {
+        Self { len_max: u32::try_from(2 * packets_max + DETOURS).unwrap_or(u32::MAX), len: 0, progress: Vec::new() }
+    }
+
+    /// Ends the present exchange: the next datagram begins a new one.
+    pub fn end(&mut self) {
+        self.len = 0;
+    }
+
+    /// Records that a process reads the datagram with this position in its exchange.
+    pub fn received(&mut self, position: u32) {
+        self.len = self.len.max(position);
+    }
+
+    /// Ends the present exchange if the node has made progress since its last step.
+    pub fn acted(&mut self, node: &Node) {
+        let (id, now) = (usize::from(node.me().node().0), progress(node));
+        if self.progress.len() <= id {
+            self.progress.resize(id + 1, 0);
+        }
+        if std::mem::replace(&mut self.progress[id], now) != now {
+            self.end();
+        }
+    }
+
+    /// Returns the position in its exchange of a datagram that is sent now, from 1.
+    pub fn position(&self) -> u32 {
+        self.len + 1
+    }
+
+    /// Checks a datagram of the kind `what` that is sent now.
+    ///
+    /// # Errors
+    /// Its exchange is longer than any useful one.
+    pub fn sent(&self, from: Party, what: &'static str) -> Result {
+        if self.len < self.len_max { Ok(()) } else { Err(Violation::EndlessExchange { from, what, len: self.len }) }
+    }
+}
+
+/// Returns a number that changes when a node fetches, stores, commits or executes anything new.
+fn progress(node: &Node) -> u64 {
+    let (consensus, counters) = (node.consensus(), node.counters());
+    consensus.log().last()
+        + consensus.commit()
+        + node.applied()
+        + counters.snapshot_chunks_received
+        + counters.bodies_fetched
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_exchange_is_found_one_past_the_limit() {
+        let mut exchanges = Exchanges::new(3);
+        for _ in 0..2 * 3 + DETOURS {
+            assert_eq!(exchanges.sent(Party::Gateway, "ack"), Ok(()));
+            let position = exchanges.position();
+            exchanges.end();
+            exchanges.received(position);
+        }
+        assert!(exchanges.sent(Party::Gateway, "ack").is_err());
+        exchanges.end();
+        assert_eq!(exchanges.sent(Party::Gateway, "ack"), Ok(()));
+    }
+}

@@ -1,0 +1,290 @@
+//! The traffic that a cluster without faults may cause.
+//!
+//! A [`Meter`] counts what all processes send, and compares it with a budget. The budget follows
+//! from the normal case of the protocol (protocol.md §5): so much for each heartbeat, for each log
+//! entry and for each operation. A multicast counts once, as on the link of its sender.
+
+use std::ops::{Add, Mul};
+use std::time::Duration;
+
+use hovercraft_core::log::entry::ENTRY_LEN;
+use hovercraft_core::message::ENVELOPE_LEN;
+use hovercraft_core::{LogIndex, Mode, Timing};
+use r2p2::Instant;
+use r2p2::wire::{HEADER_LEN, SEAL_LEN};
+
+use crate::World;
+use crate::checkers::{self, Violation};
+use crate::world::{Sent, Traffic};
+
+/// Factor by which the traffic may exceed that of the normal case. Timers are not exact, and a
+/// timeout may end just before the answer arrives.
+const SLACK: f64 = 1.25;
+/// Interval at which nodes state their hashes, and announce themselves to a gateway or router.
+const ANNOUNCED_EVERY: Duration = Duration::from_millis(250);
+/// Shortest interval at which a node asks another one for the members, or introduces itself.
+const ASKED_EVERY: Duration = Duration::from_millis(100);
+/// Number of keep-alives within the expiry time of a session.
+const KEEP_ALIVES: u32 = 4;
+/// Length of a message without entries and bodies: header, envelope, and a dozen numbers.
+const SHORT_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 12 * 8;
+/// Bytes that a list of the members, or of their acknowledgements, has for each of them.
+const MEMBER_LEN: usize = 64;
+
+/// Length of the time in which an idle cluster is measured, in ticks.
+const IDLE_TICKS: u32 = 50;
+/// Time within which a cluster must come to rest. A follower may wait 7 s for a snapshot.
+const REST_WITHIN: Duration = Duration::from_secs(8);
+
+/// Runs a world without any operation, until its traffic is that of an idle cluster.
+///
+/// `is_impaired` says that a fault lasts, so that any follower may need copies.
+///
+/// # Errors
+/// The traffic stays higher.
+pub(super) fn come_to_rest(world: &mut World, is_impaired: bool) -> checkers::Result {
+    let end = world.now() + REST_WITHIN;
+    loop {
+        let meter = Meter::start(world);
+        world.run_for(world.config().node.timing.tick * IDLE_TICKS);
+        let found = meter.check(world, "an idle cluster", &[], is_impaired);
+        if found.is_ok() || world.now() >= end || world.violation().is_some() {
+            return found;
+        }
+    }
+}
+
+/// The lengths of the request and the reply of an operation, in bytes.
+pub(super) type Lengths = (usize, usize);
+
+/// The counts at the start of a measurement.
+pub(super) struct Meter {
+    since: Instant,
+    sent: Sent,
+    traffic: Traffic,
+    last: LogIndex,
+    messages: u64,
+}
+
+impl Meter {
+    pub(super) fn start(world: &World) -> Self {
+        let (sent, traffic) = (world.transit().sent(), world.transit().traffic().clone());
+        Self { since: world.now(), sent, traffic, last: last_index(world), messages: messages(world) }
+    }
+
+    /// Returns what all processes have sent since the start.
+    pub(super) fn sent(&self, world: &World) -> Sent {
+        let now = world.transit().sent();
+        Sent { datagrams: now.datagrams - self.sent.datagrams, bytes: now.bytes - self.sent.bytes }
+    }
+
+    /// Checks the traffic since the start, in which clients have executed these `operations`. `what`
+    /// names the cluster in a violation. For `is_impaired` see [`come_to_rest`].
+    ///
+    /// # Errors
+    /// The processes have sent more datagrams or more bytes than that needs.
+    pub(super) fn check(
+        &self,
+        world: &World,
+        what: &str,
+        operations: &[Lengths],
+        is_impaired: bool,
+    ) -> checkers::Result {
+        let prices = Prices::of(world, is_impaired);
+        let work = operations.iter().fold(Cost::default(), |sum, lengths| sum + prices.operation(*lengths));
+        self.compare(world, what, work, &prices)
+    }
+
+    /// Checks the traffic since the start, in which one node has received `count` pieces of `len`
+    /// bytes each from another. It may report that a piece has arrived, is stored, and is applied.
+    ///
+    /// # Errors
+    /// The processes have sent more datagrams or more bytes than that needs.
+    pub(super) fn check_transfer(&self, world: &World, what: &str, count: usize, len: usize) -> checkers::Result {
+        let prices = Prices::of(world, true);
+        self.compare(world, what, (prices.message(len) + prices.message(0) * 3.0) * count as f64, &prices)
+    }
+
+    fn compare(&self, world: &World, what: &str, work: Cost, prices: &Prices) -> checkers::Result {
+        let (time, sent) = (world.now().since(self.since), self.sent(world));
+        let entries = last_index(world).saturating_sub(self.last);
+        let messages = messages(world).saturating_sub(self.messages);
+        let budget =
+            (prices.idle(time) + prices.entry() * entries as f64 + prices.event() * messages as f64 + work) * SLACK;
+        if sent.datagrams as f64 <= budget.datagrams && sent.bytes as f64 <= budget.bytes {
+            return Ok(());
+        }
+        let kinds = world.transit().traffic().iter().zip(self.traffic.iter());
+        let kinds = kinds.filter(|((_, now), (_, before))| now.sent > before.sent);
+        let kinds: Vec<String> =
+            kinds.map(|((kind, now), (_, before))| format!("{} {kind}", now.sent - before.sent)).collect();
+        Err(Violation::TooMuchTraffic {
+            what: format!(
+                "{what} sends {} datagrams with {} bytes in {time:?} and for {entries} entries, but needs at most \
+                 {:.0} with {:.0} bytes; the receivers get {}",
+                sent.datagrams,
+                sent.bytes,
+                budget.datagrams,
+                budget.bytes,
+                kinds.join(", ")
+            ),
+        })
+    }
+}
+
+/// Returns the highest index in the log of any running node.
+fn last_index(world: &World) -> LogIndex {
+    let nodes = (1..=world.hosts()).filter_map(|id| world.node(id));
+    nodes.map(|node| node.consensus().log().last().max(node.applied())).max().unwrap_or(0)
+}
+
+/// Returns the number of messages that the services of the running nodes have sent to clients.
+fn messages(world: &World) -> u64 {
+    (1..=world.hosts()).filter_map(|id| world.applier(id)).map(|applier| applier.counters().messages_sent).sum()
+}
+
+/// An amount of traffic.
+#[derive(Clone, Copy, Debug, Default)]
+struct Cost {
+    datagrams: f64,
+    bytes: f64,
+}
+
+impl Add for Cost {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { datagrams: self.datagrams + other.datagrams, bytes: self.bytes + other.bytes }
+    }
+}
+
+impl Mul<f64> for Cost {
+    type Output = Self;
+
+    fn mul(self, factor: f64) -> Self {
+        Self { datagrams: self.datagrams * factor, bytes: self.bytes * factor }
+    }
+}
+
+/// The cost of each part of the normal case in one cluster.
+struct Prices {
+    mode: Mode,
+    timing: Timing,
+    /// Maximum length of a packet without its seal.
+    packet_max: usize,
+    /// Length of a seal; 0 without seals.
+    seal_len: usize,
+    /// Number of members, including dead ones.
+    members: f64,
+    /// Number of running nodes, including those that are no members any more.
+    running: f64,
+    /// Number of running nodes that may hear no leader.
+    strays: f64,
+    /// Datagrams that take one message of a node to all others.
+    to_group: f64,
+    /// Datagrams that take one packet of a client to all nodes that need it.
+    to_nodes: f64,
+    /// 1 if there is a gateway or router, else 0.
+    frontends: f64,
+    /// Number of clients with sessions.
+    clients: f64,
+    /// Expiry time of the sessions, if clients keep them alive.
+    own_expiry: Option<Duration>,
+}
+
+impl Prices {
+    fn of(world: &World, is_impaired: bool) -> Self {
+        let (config, running) = (world.config(), world.running());
+        let count = |is_counted: bool| f64::from(u8::from(is_counted));
+        let lives = |member| running.iter().any(|id| world.host(*id).member() == Some(member));
+        let members = world.members().map(|members| members.members.keys().copied());
+        let (all, living) =
+            members.map_or((running.len(), 0), |all| (all.len(), all.filter(|member| lives(*member)).count()));
+        let (members, living, running) = (all as f64, living as f64, running.len() as f64);
+        // A leader sends copies to each follower that does not answer its multicast (§7.15).
+        let copies = if is_impaired { members - 1.0 } else { members - living };
+        let frontends = count(config.gateway.is_some() || config.router.is_some());
+        // A remote client adds copies until each node has answered its probe.
+        let has_copies = config.unicast || config.client.remote || is_impaired || living < members;
+        let receivers = if config.router.is_some() { 0.0 } else { f64::from(config.hosts()) };
+        Self {
+            mode: config.node.mode,
+            timing: config.node.timing,
+            packet_max: config.client.packet_max.min(config.node.limits.packet_max),
+            seal_len: if config.seals { SEAL_LEN } else { 0 },
+            members,
+            running,
+            strays: running - living + 2.0 * count(is_impaired),
+            to_group: copies + if config.unicast { members - 1.0 + count(config.aggregators > 0) } else { 1.0 },
+            to_nodes: frontends + 1.0 + if has_copies { receivers } else { 0.0 },
+            frontends,
+            clients: config.clients.saturating_sub(config.plain_clients) as f64,
+            own_expiry: config.client.session_expiry,
+        }
+    }
+
+    /// A message with `len` bytes of entries and bodies.
+    fn message(&self, len: usize) -> Cost {
+        let datagrams = len.div_ceil(self.packet_max - SHORT_LEN).max(1);
+        Cost { datagrams: datagrams as f64, bytes: (len + datagrams * (SHORT_LEN + self.seal_len)) as f64 }
+    }
+
+    /// A message that lists all members.
+    fn list(&self) -> Cost {
+        self.message(MEMBER_LEN * self.members as usize)
+    }
+
+    /// A message of the leader to all followers, and their answers.
+    fn round(&self, len: usize) -> Cost {
+        let direct = self.message(len) * self.to_group + self.message(0) * (self.running - 1.0);
+        // The aggregator passes an Append on, and announces its commit.
+        let aggregated = self.message(len) + self.list() * self.to_group;
+        match self.mode {
+            Mode::Unreplicated => Cost::default(),
+            Mode::Raft if len > 0 => direct + self.message(len) * (self.members - 1.0),
+            Mode::HovercraftPlusPlus if len > 0 => direct + aggregated,
+            _ => direct,
+        }
+    }
+
+    /// The traffic of timers.
+    fn idle(&self, time: Duration) -> Cost {
+        // Clocks are up to a tenth too fast, and a timer may fire at the very start.
+        let times = |every: Duration| (1.1 * time.div_duration_f64(every)).ceil();
+        let others = self.members - 1.0;
+        let announcements = self.message(0) * others + self.list() * self.frontends;
+        // A node without a leader asks for votes and for the members, and each member answers.
+        let questions = (self.message(0) * 2.0 * others) * times(self.timing.election_min())
+            + (self.message(0) + self.list()) * others * times(ASKED_EVERY);
+        let has_log = f64::from(u8::from(self.mode != Mode::Unreplicated));
+        self.round(0) * times(self.timing.tick * Timing::HEARTBEAT_TICKS as u32)
+            + announcements * self.running * times(ANNOUNCED_EVERY)
+            + questions * self.strays * has_log
+            + self.update() * self.clients * self.own_expiry.map_or(0.0, |expiry| times(expiry / KEEP_ALIVES))
+    }
+
+    /// A log entry: its Append and commit notice, and the acknowledgements that it is stored and
+    /// applied.
+    fn entry(&self) -> Cost {
+        self.round(ENTRY_LEN) + self.round(0)
+    }
+
+    /// The request and the reply of an operation, and the FEEDBACK about it.
+    fn operation(&self, (request, reply): Lengths) -> Cost {
+        // In mode `raft` the body travels with its entry.
+        let replicas = if self.mode == Mode::Raft { self.members - 1.0 } else { 0.0 };
+        // A client pulls a long reply, and a direct read asks the leader for its place.
+        let questions = self.message(0) * (self.message(reply).datagrams + 1.0 + self.frontends);
+        self.message(request) * (self.to_nodes + replicas) + self.message(reply) + questions
+    }
+
+    /// A message of the service to a client, and its receipt.
+    fn event(&self) -> Cost {
+        self.message(self.packet_max - SHORT_LEN) + self.update()
+    }
+
+    /// A keep-alive or a receipt of a client, its answer, and the FEEDBACK about it.
+    fn update(&self) -> Cost {
+        self.message(0) * (self.to_nodes + 1.0 + self.frontends)
+    }
+}
