@@ -362,6 +362,18 @@ mutations! {
     // Snapshots.
     SnapshotWithoutSessions "snapshot-without-sessions" "§6.8"
         "A snapshot contains the service's state but no sessions";
+    SnapshotOfLatestMembership "snapshot-of-latest-membership" "§7.4"
+        "A snapshot has the latest membership of the log, not that of its index";
+    SnapshotOfLatestSettings "snapshot-of-latest-settings" "§7.4"
+        "A snapshot has the latest settings of the log, not those of its index";
+    SnapshotOfLatestTime "snapshot-of-latest-time" "§7.4"
+        "A snapshot has the log time of the last entry, not that of its index";
+    SnapshotRemembersLater "snapshot-remembers-later" "§7.4"
+        "A snapshot remembers sessionless writes whose entries come behind it";
+    SnapshotForgetsSessionless "snapshot-forgets-sessionless" "§7.4" "A snapshot remembers no sessionless write";
+    SnapshotWithoutMessages "snapshot-without-messages" "§5.10" "A snapshot lacks the unacknowledged messages";
+    SnapshotWithoutKeys "snapshot-without-keys" "§3.3" "A service does not restore its idempotency keys";
+    RestoredSettingsIgnored "restored-settings-ignored" "§7.12" "A replica answers by its earlier settings after it has restored a snapshot";
     CompactedBeforeSafe "compacted-before-safe" "§7.4"
         "A node compacts its journal before the snapshot is synced";
     JournalKeptInMemory "journal-kept-in-memory" "§7.4" "A restarted node keeps its whole journal in memory";
@@ -412,6 +424,10 @@ mutations! {
     TimersAcrossOfJobsLost "timers-across-of-jobs-lost" "§5.12" "The scheduler ignores a job's timers of several partitions";
     CallbacksOvertaken "callbacks-overtaken" "§5.12" "Requests overtake the callback of a session";
     ExpiryOvertaken "expiry-overtaken" "§5.12" "Requests overtake the expiry of a session";
+    EvictionOvertaken "eviction-overtaken" "§5.12" "Requests overtake a new session that evicts another one";
+    SessionEndOvertaken "session-end-overtaken" "§5.12" "A request overtakes the entry that ends its session";
+    CorrectionOvertaken "correction-overtaken" "§5.12" "Requests overtake a correction of the time of day";
+    SettingsOvertaken "settings-overtaken" "§5.12" "Requests overtake a change of the settings";
     CheckpointOvertaken "checkpoint-overtaken" "§5.12" "Writes overtake the computation of a state hash";
     PanicFreesPartitions "panic-frees-partitions" "§5.12" "Requests use the partitions of a write that has panicked";
     PanicCancelsTimers "panic-cancels-timers" "§5.12" "Requests overtake the timers of a write that has panicked";
@@ -424,6 +440,7 @@ mutations! {
         "A snapshot contains neither timers nor messages to clients";
     OwnExpiryIgnored "own-expiry-ignored" "§5.11"
         "A session expires by the expiry time of the cluster, not by that of its client";
+    EvictionUntold "eviction-untold" "§5.11" "The service does not learn of sessions that were evicted";
     AnonymousSessionShown "anonymous-session-shown" "§5.11" "The service sees the client of an anonymous session";
     AbandonedClosed "abandoned-closed" "§5.11" "The service learns that an abandoned session was closed";
     IdempotencyKeysShared "idempotency-keys-shared" "§3.3" "All client keys share their idempotency keys";
@@ -662,6 +679,7 @@ mutations! {
         "A diverged replica gives its snapshots to others";
     DivergedStays "diverged-stays" "§7.13"
         "A diverged replica fetches no fresh state";
+    RepairedFromOwnState "repaired-from-own-state" "§7.13" "A diverged replica continues from a snapshot of its own";
     ReplayUnchecked "replay-unchecked" "§7.13"
         "A restarted node does not compare its replay with the stored hashes";
     UnverifiedAnswers "unverified-answers" "§7.13"
@@ -678,6 +696,7 @@ mutations! {
         "Replicas keep their own states although an operator has decided for that of the leader";
     // Settings and service versions.
     ExecutedSkipped "executed-skipped" "§7.9" "The leader skips entries that nodes have executed";
+    SkippedTimersStay "skipped-timers-stay" "§5.12" "A partition keeps the timers that were due with a skipped entry";
     SettingsOfConfig "settings-of-config" "§7.12"
         "A node executes entries with the session limits of its own configuration";
     VersionBeforeAllCan "version-before-all-can" "§7.11"
@@ -800,7 +819,6 @@ impl Mutation {
                 "It only weakens congestion control, which still meets the bounds that hold for every seed."
             }
             Self::TurnsIgnored
-            | Self::NobodyInherits
             | Self::NoticesOmitted
             | Self::DeadLeaderBelieved
             | Self::SilenceTolerated
@@ -846,14 +864,11 @@ impl Mutation {
                 "It only ends a session or delays a notice to its client, which the swarm permits during faults."
             }
             Self::OwnMoveForgotten
-            | Self::MoveUnproved
             | Self::MovesNotRecorded
             | Self::StrangersNotAsked
-            | Self::OwnRemovalTaken
             | Self::LeaderRemovesItself
             | Self::AggregatorCountsLearners
             | Self::AggregatorBelowFirst
-            | Self::AggCommitOfAnyTerm
             | Self::ReadPlaceOfAnyTerm
             | Self::ReadPlaceOfAnyProcess
             | Self::CopyIgnored
@@ -862,8 +877,7 @@ impl Mutation {
             | Self::AwaitedNodeLeftBehind => "It needs several faults in an order that runs hardly ever draw.",
             Self::OutdatedReportBelieved => "A node must lose two disks while one deposed leader still answers.",
             Self::BackupsOrderedByIndex => "No run restores from a directory with the backups of several histories.",
-            Self::FollowersUnheard
-            | Self::UnintroducedHeard
+            Self::UnintroducedHeard
             | Self::IntroducedOnce
             | Self::ToldMembersUnasked
             | Self::WelcomeInherited
@@ -896,13 +910,6 @@ impl Mutation {
             Self::LogTimeStops | Self::IdleTimeForgotten => {
                 "It only lets log time fall behind, for which the swarm has no bound."
             }
-            Self::SessionsOfOthersUsed
-            | Self::ReadersWrite
-            | Self::RevocationIgnored
-            | Self::FirstComeFirstServed
-            | Self::OneClientBelieved
-            | Self::AnyClientOperates
-            | Self::IdempotencyKeysShared => "It needs clients with different keys, which the swarm lacks.",
             Self::NoncesIgnored | Self::UpdateNumbersIgnored | Self::AggregatorTrusted => {
                 "It needs an attacker who replays or invents this message."
             }
@@ -915,57 +922,44 @@ impl Mutation {
             | Self::RouterKeepsReplacedRequests => {
                 "It needs a sessionless client that uses its request ids again, which the swarm lacks."
             }
-            Self::IntroductionIgnored
-            | Self::RefusedReadForgotten
-            | Self::SessionsNotJudgedAgain
-            | Self::DirectReadTrusted
-            | Self::DirectReadRefused
-            | Self::RefusedReadRepeated => "It needs a client of another service or interface, which the swarm lacks.",
-            Self::AnonymousSessionShown | Self::AbandonedClosed | Self::MessagesCounted => {
-                "It needs a client that is anonymous, abandons its session or takes no messages."
-            }
             Self::ProbesIgnored => "It needs paths with different MTUs, which the swarm lacks.",
-            Self::NewFieldsKept
-            | Self::UnknownRequestExecuted
-            | Self::UndecodableIsRead
-            | Self::SnapshotOfProgram
-            | Self::MigrationSkipped
-            | Self::SchemasNotCompared => "It needs a service with schemas.",
-            Self::HoldIgnored | Self::StoredVersionsUnchecked | Self::NoSnapshotAtChange | Self::OldVersionReplayed => {
-                "No checker looks at this step of an upgrade."
-            }
-            Self::PanicFreesPartitions
-            | Self::PanicCancelsTimers
-            | Self::UndeclaredPartitionsGiven
-            | Self::AnsweredWriteSkipped
-            | Self::ExecutedSkipped
-            | Self::ChangeSkipped
-            | Self::FailedChangeCounts => "It needs a service that panics.",
-            Self::CopiesBegun
-            | Self::CopiesOvertake
-            | Self::WaitingReadsOvertaken
-            | Self::TimersAcrossOvertaken
-            | Self::TimersAcrossOfJobsLost
-            | Self::CallbacksOvertaken
-            | Self::ExpiryOvertaken => {
-                "It needs requests that overtake each other in a way that the swarm's service does not show."
-            }
-            Self::HashesIgnored
-            | Self::RepliesNotCompared
-            | Self::HashesOfAnyVersion
-            | Self::OtherVersionsIgnored
-            | Self::MinorityConvicts
-            | Self::DivergedAnswers
-            | Self::DivergedLeads
-            | Self::DivergedServes
-            | Self::DivergedStays
-            | Self::DisputeEndless => "It needs a replica whose state diverges.",
             Self::ReplayUnchecked
             | Self::UnverifiedAnswers
             | Self::UnverifiedSnapshot
             | Self::UnverifiedUpgrades
             | Self::AnyChangeAccepted
             | Self::AcceptanceForgotten => "It needs a restart with a program that executes the old log differently.",
+            Self::FirstComeFirstServed | Self::OneClientBelieved => {
+                "It needs a client that floods the group, or that sends only to followers."
+            }
+            Self::DirectReadTrusted | Self::DirectReadRefused | Self::RefusedReadRepeated => {
+                "It needs a read that meets the change of the version, which few runs have."
+            }
+            Self::MessagesCounted => {
+                "It needs a client that leaves more than 1024 short messages unacknowledged for long."
+            }
+            Self::SchemasNotCompared => "It needs two different programs of the same version.",
+            Self::StoredVersionsUnchecked | Self::OldVersionReplayed => {
+                "A later check makes up for it, because the swarm's new program can execute the old version."
+            }
+            Self::AnsweredWriteSkipped | Self::ChangeSkipped | Self::FailedChangeCounts => {
+                "It needs a timer or a migration that panics. In the swarm only writes do."
+            }
+            Self::PanicFreesPartitions | Self::PanicCancelsTimers | Self::SkippedTimersStay => {
+                "It needs a certain timer or request right beside a write that panics, which few runs have."
+            }
+            Self::CopiesOvertake | Self::SessionEndOvertaken | Self::EvictionOvertaken => {
+                "It needs a request right behind an entry that excludes it, which few logs have."
+            }
+            Self::CopiesBegun => {
+                "It needs a service that begins requests early, which the record of a run does not permit."
+            }
+            Self::RepliesNotCompared | Self::OtherVersionsIgnored => {
+                "It needs replicas that differ in their replies. The swarm damages only their state hashes."
+            }
+            Self::DivergedAnswers | Self::DivergedServes | Self::DisputeEndless => {
+                "It needs a request in the short time before a repair, or a damage that half of the replicas have."
+            }
             _ => return None,
         })
     }

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use hovercraft_core::service::{Machine, Timers};
 use hovercraft_core::{ClientId, Context, LogIndex, QueryContext, Reply, SessionEnd};
+use r2p2::Instant;
 
 use super::plan::{Age, Plan};
 
@@ -198,6 +199,9 @@ pub(crate) struct Executed {
     pub(crate) reads: BTreeMap<LogIndex, Vec<(Call, Done, Replica)>>,
     /// States after some of the calls.
     pub(crate) states: BTreeMap<Place, State>,
+    /// The entries whose write has panicked on purpose, with their log times. An operator skips
+    /// them, together with their timers and session callbacks.
+    pub(crate) skipped: BTreeMap<LogIndex, Instant>,
     /// The state of the service right after the version has changed, and the first replica with it.
     migrated: Option<(Bytes, Replica)>,
     /// Requests that any replica has refused.
@@ -243,6 +247,10 @@ impl Executed {
         state: impl FnOnce() -> Result<State, String>,
     ) -> bool {
         let (index, me) = (call.context.index(), progress.replica);
+        // This replica does not know yet that the entry is skipped, and is about to panic.
+        if self.skipped.contains_key(&index) {
+            return false;
+        }
         self.note(call, done);
         let at = match progress.last {
             Some((last, number)) if last == index => (index, number + 1),
@@ -279,6 +287,15 @@ impl Executed {
             };
         }
         false
+    }
+
+    /// Records that the write with this context has panicked on purpose. The calls that have come
+    /// before it with the same entry take no effect.
+    pub(super) fn halted(&mut self, context: &QueryContext) {
+        let index = context.index();
+        self.skipped.insert(index, context.now());
+        self.calls.retain(|(at, _), _| *at != index);
+        self.states.retain(|(at, _), _| *at != index);
     }
 
     /// Records the state of a replica right after the version has changed, or why it has none.

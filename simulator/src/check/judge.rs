@@ -62,12 +62,15 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
     let executes_copies = options.mode == Mode::Unreplicated && options.network.duplicate > 0.0;
     let is_long =
         |operation: &Operation| matches!(&operation.end, Some((_, Outcome::Ok(reply))) if reply.len() > UNMIXED_MAX);
-    let may_mix = |operation: &Operation| executes_copies || operation.is_read && is_long(operation);
+    let may_mix = |operation: &Operation| (executes_copies || operation.is_read) && is_long(operation);
     let mut checked = operations.iter().filter(|operation| operation.has_session || !may_mix(operation));
     if let Some(what) = checked.find_map(|operation| wrong_answer(plan, &logs, operation)) {
         return Verdict::Safety(Violation::InvalidAnswer { what });
     }
     if let Some(what) = wrong_refusal(plan, &logs, operations) {
+        return Verdict::Safety(Violation::InvalidAnswer { what });
+    }
+    if let Some(what) = logs.iter().find_map(|log| (plan.audit)(log)) {
         return Verdict::Safety(Violation::InvalidAnswer { what });
     }
     for log in &mut logs {
@@ -112,6 +115,7 @@ fn wrong_answer(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operation: &Oper
         is_equal(answer) && (operation.is_read || matches!(call.action, Action::Write(_)))
     };
     let is_known = |log: &Executed| match operation.index {
+        Some(index) if log.skipped.contains_key(&index) && !operation.is_read => matches!(received, Answer::Error(_)),
         Some(index) => log.answers(index, &operation.request).any(is_right),
         None => log.indices(&operation.request).any(|index| log.answers(index, &operation.request).any(is_right)),
     };

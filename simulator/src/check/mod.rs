@@ -83,6 +83,7 @@ use plan::{Build, Generator, Invariant, Plan, Texts};
 
 use crate::checkers::Violation;
 use crate::recording::{Recording, RecordingConfig};
+use crate::swarm::Schemas;
 use crate::swarm::case::Case;
 use crate::swarm::options::Options;
 use crate::swarm::phases::run_plan;
@@ -122,6 +123,8 @@ where
         has_oversized: true,
         has_sessionless_writes: true,
         has_overload: false,
+        audit: |_| None,
+        typed: Vec::new(),
     };
     Check { plan, seed: 1, kind: PhantomData }
 }
@@ -296,6 +299,18 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self
     }
 
+    /// Adds a check of the executed calls, which describes the first mistake.
+    pub(crate) fn audit(mut self, audit: fn(&executed::Executed) -> Option<String>) -> Self {
+        self.plan.audit = audit;
+        self
+    }
+
+    /// Lets the runs that draw these `schemas` test another service.
+    pub(crate) fn or_typed(mut self, schemas: Schemas, other: Simulation) -> Self {
+        self.plan.typed.push((schemas, other.0));
+        self
+    }
+
     /// States that equal seeds always give equal runs, so that a failure need not be searched for.
     pub(crate) fn deterministic(mut self) -> Self {
         self.plan.is_deterministic = true;
@@ -370,7 +385,7 @@ impl Simulation {
     /// Executes a run and records it, with the last `datagrams_max` datagrams. A run that panics
     /// before its cluster exists has no recording.
     pub fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>) {
-        let Texts { request, reply, .. } = self.0.new.texts;
+        let Texts { request, reply, .. } = self.0.of_run(&case.options()).new.texts;
         let recording = RecordingConfig { datagrams_max, request, reply, ..RecordingConfig::default() };
         self.run_options(&case.options(), Some(recording))
     }

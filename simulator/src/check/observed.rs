@@ -1,9 +1,15 @@
 //! A state machine that records what it executes, and checks the invariants of the service.
+//!
+//! It also stands for a fault that damages the state of one replica. The damage changes the state
+//! hash and travels with snapshots, but changes no reply. So the checks of replies need no excuse.
 
-use std::io::Read;
+use std::any::Any;
+use std::cell::Cell;
+use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hovercraft_core::applier::Applier;
 use hovercraft_core::service::{Descriptor, Effects, Machine, Partitions, SnapshotView, Versions};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
 use r2p2::client::Kind;
@@ -12,6 +18,9 @@ use super::executed::{Action, Answer, Call, Done, Finding, Log, Logs, Progress, 
 use super::plan::{Age, Plan};
 use crate::panics;
 
+/// Message of a panic that a request has asked for. It is no mistake of the service.
+pub(crate) const PLANNED_PANIC: &str = "the request asks for a panic";
+
 /// One replica of a service under test.
 pub(crate) struct Observed {
     machine: Box<dyn Machine>,
@@ -19,13 +28,32 @@ pub(crate) struct Observed {
     /// `None` for a [twin](crate::workers::Twin), which executes calls out of order.
     log: Option<Log>,
     progress: Progress,
+    is_damaged: bool,
+    next_write_damages: Cell<bool>,
 }
 
 impl Observed {
     /// Creates the initial state on a node. The node id 0 stands for a twin.
     pub(crate) fn new(plan: Arc<Plan>, age: Age, logs: &Logs, node: u16) -> Self {
         let progress = Progress::new(Replica::new(&plan, node, age));
-        Self { machine: plan.build(age).machine(), plan, log: (node > 0).then(|| logs.join()), progress }
+        let (machine, log) = (plan.build(age).machine(), (node > 0).then(|| logs.join()));
+        Self { machine, plan, log, progress, is_damaged: false, next_write_damages: Cell::new(false) }
+    }
+
+    /// Returns the service of an applier, if it is observed.
+    pub(crate) fn of(applier: &Applier) -> Option<&Self> {
+        (applier.service() as &dyn Any).downcast_ref()
+    }
+
+    /// Returns whether a fault has damaged the state of an applier's service.
+    pub(crate) fn is_damaged(applier: &Applier) -> bool {
+        Self::of(applier).is_some_and(|service| service.is_damaged)
+    }
+
+    /// Sets whether the next write damages the state. It does not if the service has no state hash,
+    /// because no replica could notice the damage.
+    pub(crate) fn set_next_write_damages(&self, damages: bool) {
+        self.next_write_damages.set(damages && self.machine.state_hash().is_some());
     }
 
     /// Executes a call that may change the state, and records it.
@@ -117,6 +145,7 @@ impl Machine for Observed {
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         self.call(Action::Write(request.clone()), context, reply);
+        self.is_damaged |= self.next_write_damages.take();
     }
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
@@ -144,7 +173,7 @@ impl Machine for Observed {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.machine.state_hash()
+        self.machine.state_hash().map(|hash| hash ^ u64::from(self.is_damaged))
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
@@ -152,17 +181,33 @@ impl Machine for Observed {
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {
-        self.machine.view()
+        Box::new(View { is_damaged: self.is_damaged, service: self.machine.view() })
     }
 
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
         self.progress.restored();
+        let mut is_damaged = [0];
+        from.read_exact(&mut is_damaged).map_err(|error| error.to_string())?;
+        self.is_damaged = is_damaged != [0];
         let restored = restore(&mut *self.machine, from);
         if let (Some(log), Err(error)) = (&self.log, &restored) {
             let finding = Finding::Unrestorable { from: None, by: self.progress.replica, error: error.clone() };
             lock(log).finding.get_or_insert(finding);
         }
         restored
+    }
+}
+
+/// A snapshot of an [`Observed`] service.
+struct View {
+    is_damaged: bool,
+    service: Box<dyn SnapshotView>,
+}
+
+impl SnapshotView for View {
+    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(&[self.is_damaged.into()])?;
+        self.service.write(to)
     }
 }
 
@@ -197,7 +242,9 @@ struct PanicReporter<'a> {
 
 impl Drop for PanicReporter<'_> {
     fn drop(&mut self) {
-        if std::thread::panicking() {
+        if std::thread::panicking() && panics::last().starts_with(PLANNED_PANIC) {
+            lock(self.log).halted(&self.call.context);
+        } else if std::thread::panicking() {
             let finding = Finding::Panicked { call: self.call.clone(), message: panics::last() };
             lock(self.log).finding.get_or_insert(finding);
         }

@@ -10,8 +10,9 @@ use r2p2::client::Kind;
 use rand::rngs::SmallRng;
 use subject::{Value, shorten};
 
-use super::executed::{Action, Answer, Call, Done};
+use super::executed::{Action, Answer, Call, Done, Executed};
 use super::operation::Operation;
+use crate::swarm::Schemas;
 use crate::swarm::options::Options;
 use crate::swarm::verdict::Verdict;
 use crate::world::SERVICE_NAME;
@@ -35,6 +36,10 @@ pub(crate) struct Plan {
     /// Whether runs may have the phases of overload and of starts. They test the cluster, and do not
     /// use the service.
     pub(crate) has_overload: bool,
+    /// Describes a mistake in the executed calls that only the test of this service knows.
+    pub(crate) audit: fn(&Executed) -> Option<String>,
+    /// Plans that replace this one in the runs that draw their schemas.
+    pub(crate) typed: Vec<(Schemas, Arc<Self>)>,
 }
 
 /// One of the two programs of an upgrade. Without an upgrade there is only the new one.
@@ -45,6 +50,11 @@ pub(crate) enum Age {
 }
 
 impl Plan {
+    /// Returns the plan of the run with these options.
+    pub(crate) fn of_run(&self, options: &Options) -> &Self {
+        self.typed.iter().find(|(schemas, _)| Some(*schemas) == options.schemas).map_or(self, |(_, plan)| plan)
+    }
+
     /// Returns the programs of a run. The cluster begins with the first one.
     pub(crate) fn ages(&self) -> &'static [Age] {
         if self.old.is_some() { &[Age::Old, Age::New] } else { &[Age::New] }

@@ -24,6 +24,8 @@ pub(super) struct ServiceCopy<'a> {
     effects: Effects,
     /// The version in force.
     version: u32,
+    /// Index of the last call.
+    index: LogIndex,
 }
 
 impl<'a> ServiceCopy<'a> {
@@ -35,7 +37,7 @@ impl<'a> ServiceCopy<'a> {
     fn of_version(plan: &'a Plan, age: Age, version: u32) -> Self {
         let mut machine = plan.build(age).machine();
         machine.follow(plan.build_of(version).versions().own());
-        Self { plan, me: Replica::new(plan, 0, age), machine, effects: Effects::default(), version }
+        Self { plan, me: Replica::new(plan, 0, age), machine, effects: Effects::default(), version, index: 0 }
     }
 
     /// Creates a copy with the state of a snapshot.
@@ -68,12 +70,25 @@ impl<'a> ServiceCopy<'a> {
     fn hand_over(&mut self, age: Age, at: Place) -> Result<(), Box<Finding>> {
         let state = self.state().map_err(|error| Finding::Unwritable { at, by: self.me, error })?;
         let (from, by) = (Some(self.me), Replica::new(self.plan, 0, age));
-        *self = Self::restored(self.plan, age, &state).map_err(|error| Finding::Unrestorable { from, by, error })?;
+        let copy = Self::restored(self.plan, age, &state).map_err(|error| Finding::Unrestorable { from, by, error })?;
+        *self = Self { index: self.index, ..copy };
         Ok(())
     }
 
-    /// Puts the version of a call into force, if it is a later one.
+    /// Drops the timers of the skipped entries up to `index`.
+    fn skip_to(&mut self, index: LogIndex, log: &Executed) {
+        let last = std::mem::replace(&mut self.index, index);
+        for (_, &time) in log.skipped.iter().filter(|(skipped, _)| (last + 1..=index).contains(skipped)) {
+            while let Some(id) = self.effects.timers.take_due(time) {
+                self.machine.partitions().into_iter().for_each(|of| of.drop_timer(id, &mut self.effects.timers));
+            }
+        }
+    }
+
+    /// Passes the skipped entries before a call, and puts its version into force if that is a later
+    /// one.
     pub(super) fn advance(&mut self, call: &Call, log: &Executed) -> Result<(), Box<Finding>> {
+        self.skip_to(call.context.index(), log);
         if call.context.version() <= self.version {
             return Ok(());
         }

@@ -47,6 +47,8 @@
 //! | 4 | no two processes answer each other for ever | [`exchanges`] |
 //! | 5.8 | the place of a direct read is proposed after the question | [`read_places`] |
 //! | 5.8 | a direct read waits for an entry that is committed after it was sent | [`stated`] |
+//! | 7.4 | a snapshot and a log hold the membership and the settings of their index | [`snapshots`] |
+//! | 7.4 | a replica that continues from a snapshot behaves like its source | [`restored`] |
 //! | 7.5 | a restart loads what was reported as safe | [`durable`] |
 //! | 7.5 | an identity is never reused; a known old copy does not vote | [`identities`] |
 //! | 7.5 | no cluster starts empty while a voter has the state | [`empty_start`] |
@@ -93,6 +95,7 @@ pub mod read_only;
 pub mod read_places;
 pub mod recent;
 pub mod replier_queue;
+pub mod restored;
 pub mod routing;
 pub mod same_answer;
 pub mod same_log;
@@ -100,6 +103,7 @@ pub mod same_state;
 pub mod sealed;
 pub mod self_check;
 pub mod session_model;
+pub mod snapshots;
 pub mod stated;
 pub mod verified;
 mod violation;
@@ -115,6 +119,7 @@ use hovercraft_core::log::Log;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::node::StopReason;
+use hovercraft_core::snapshot::ArchiveWork;
 use hovercraft_core::start::Startup;
 use hovercraft_core::{
     Class, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Term,
@@ -122,6 +127,8 @@ use hovercraft_core::{
 use r2p2::{Address, DigestKey};
 
 pub use violation::Violation;
+
+use crate::check::observed::Observed;
 
 /// Number of items that each checker keeps for nodes that lag behind: twice as many as nodes keep
 /// of their logs by default.
@@ -157,6 +164,7 @@ pub struct Checkers {
     read_only: read_only::ReadOnly,
     read_places: read_places::ReadPlaces,
     same_state: same_state::SameState,
+    snapshots: snapshots::Snapshots,
     replier_queue: replier_queue::ReplierQueue,
     at_most_once: at_most_once::AtMostOnce,
     fence: fence::Fence,
@@ -198,6 +206,7 @@ impl Checkers {
             read_only: read_only::ReadOnly::default(),
             read_places: read_places::ReadPlaces::default(),
             same_state: same_state::SameState::default(),
+            snapshots: snapshots::Snapshots::new(config.limits.plain),
             replier_queue: replier_queue::ReplierQueue::default(),
             at_most_once: at_most_once::AtMostOnce::default(),
             fence: fence::Fence::default(),
@@ -241,6 +250,40 @@ impl Checkers {
         self.same_log.started(node);
         self.read_only.started(node);
         self.replier_queue.started(node);
+        self.same_state.settled(node, false);
+    }
+
+    /// Returns the checker of snapshots.
+    pub(crate) fn snapshots(&self) -> &snapshots::Snapshots {
+        &self.snapshots
+    }
+
+    /// Records the time of the world.
+    pub(crate) fn advance(&mut self, now: r2p2::Instant) {
+        self.snapshots.advance(now);
+    }
+
+    /// Records work that a node gives to its archive.
+    pub(crate) fn archives(&mut self, work: &ArchiveWork) {
+        if let ArchiveWork::Read { id, .. } = work {
+            self.snapshots.chunk_read(*id);
+        }
+    }
+
+    /// Checks a node that gives work to its applier.
+    pub(crate) fn gives_work(&self, node: &Node) -> Result {
+        node.diverged_at().map_or(Ok(()), |_| self.same_state.works_diverged(node.me().node()))
+    }
+
+    /// Records an entry that workers may answer before any node has executed it in log order.
+    pub(crate) fn scheduled(&mut self, entry: &Entry) {
+        self.same_answer.ordered(entry);
+    }
+
+    /// Records that a node executes its log again from the beginning, to skip an entry.
+    pub(crate) fn reset(&mut self, node: NodeId) {
+        self.same_log.installed(node, 0);
+        self.read_only.started(node);
     }
 
     /// Returns the term of the entry at `index`, if a node has executed it.
@@ -414,16 +457,26 @@ impl Checkers {
             self.read_only.started(id);
         }
         self.read_only.applied(id, index, entry, effect, hash)?;
+        if effect == Effect::Wrote && entry.request.only_reads {
+            return Err(Violation::RightsExceeded {
+                index,
+                what: "an executed write of a key that permits only reads",
+            });
+        }
         self.at_most_once.applied(id, index, entry, effect)?;
         self.stated.applied(index, entry)?;
         self.fence.applied(index, entry, effect)?;
 
         self.session_model.start_with(&applier.settings().service);
-        self.session_model.applied(sessions.limits(), index, (entry, body), effect)?;
+        // The session of a skipped write keeps an error as its reply.
+        let is_skipped = effect == Effect::Skipped && consensus.log().settings().skips(index);
+        let in_session = if is_skipped { Effect::Wrote } else { effect };
+        self.session_model.applied(sessions.limits(), index, (entry, body), in_session)?;
         self.session_model.counts(index, sessions.len())?;
         // Without a log, nodes do not remember sessionless requests.
         if self.mode != Mode::Unreplicated {
             self.plain_once.applied(index, entry)?;
+            self.snapshots.applied(node, (entry, body), applier)?;
         }
         self.log_time.applied(index, entry)?;
         self.same_answer.ordered(entry);
@@ -442,6 +495,7 @@ impl Checkers {
         self_check::applier(id, applier)?;
         self.same_log.installed(id, index);
         self.read_only.started(id);
+        self.snapshots.check_log(id, node.consensus().log(), applier)?;
         self.check_hash(id, index, applier)
     }
 
@@ -452,6 +506,10 @@ impl Checkers {
     }
 
     fn check_hash(&mut self, id: NodeId, index: LogIndex, applier: &Applier) -> Result {
+        if Observed::is_damaged(applier) {
+            self.same_state.damaged(id);
+            return Ok(());
+        }
         // If the service has no state hash, compare at least the session tables.
         let hash = applier.state_hash().unwrap_or_else(|| applier.sessions().hash());
         self.same_state.applied((id, applier.service().version()), index, hash)
@@ -564,6 +622,7 @@ impl Checkers {
     /// Checks that the queues of a node are within their limits after it has finished its current
     /// work.
     pub fn settled(&mut self, node: &Node) -> Result {
+        self.same_state.settled(node.me().node(), node.diverged_at().is_some());
         if self.mode == Mode::Unreplicated { Ok(()) } else { self.check_memory(node) }
     }
 
@@ -580,6 +639,10 @@ impl Checkers {
             let Some(record) = log.get(index) else { continue };
             self.log_matching.holds(id, index, record.term, log.term_at(index - 1), &record.entry)?;
             bodies::holds(&self.digest_key, id, index, &record.entry, &record.body)?;
+            self.snapshots.holds(&record.entry);
+            if record.entry.is_request() && log.settings_at(index).revoked.contains(&record.entry.request.key) {
+                return Err(Violation::RightsExceeded { index, what: "a request of a revoked key" });
+            }
             // An old program takes a read that it cannot decode for a write.
             let version = log.settings_at(index).service_version();
             let marked =

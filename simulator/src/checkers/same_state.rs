@@ -13,6 +13,10 @@ pub struct SameState {
     hashes: BTreeMap<(LogIndex, u32), u64>,
     /// Nodes whose service a scenario damages on purpose.
     pub(super) excused: BTreeSet<NodeId>,
+    /// Nodes that have had a state which a fault of the swarm has damaged.
+    damaged: BTreeSet<NodeId>,
+    /// Nodes that were diverged when they last had no more outputs.
+    quarantined: BTreeSet<NodeId>,
 }
 
 impl SameState {
@@ -29,12 +33,32 @@ impl SameState {
         if known == hash { Ok(()) } else { Err(Violation::StatesDiffer { node, index, found: hash, known }) }
     }
 
+    /// Records that the state of a node is damaged by a fault, on this node or on the source of a
+    /// snapshot.
+    pub fn damaged(&mut self, node: NodeId) {
+        self.damaged.insert(node);
+    }
+
+    /// Records whether a node without further outputs knows that it has diverged.
+    pub fn settled(&mut self, node: NodeId, is_diverged: bool) {
+        _ = if is_diverged { self.quarantined.insert(node) } else { self.quarantined.remove(&node) };
+    }
+
+    /// Checks a node that gives work to its applier while it knows that it has diverged.
+    ///
+    /// # Errors
+    /// The node knew that already before it has decided on the work.
+    pub fn works_diverged(&self, node: NodeId) -> Result {
+        if self.quarantined.contains(&node) { Err(Violation::DivergedWorks { node }) } else { Ok(()) }
+    }
+
     /// Checks a node that takes its own state at `index` for wrong (protocol.md §7.13).
     ///
     /// # Errors
-    /// No scenario has damaged a state.
+    /// No scenario has damaged a state, and a fault has damaged at most that of one other node.
     pub fn distrusts(&self, node: NodeId, index: LogIndex) -> Result {
-        if self.excused.is_empty() { Err(Violation::StateDistrusted { node, index }) } else { Ok(()) }
+        let may_differ = !self.excused.is_empty() || self.damaged.contains(&node) || self.damaged.len() > 1;
+        if may_differ { Ok(()) } else { Err(Violation::StateDistrusted { node, index }) }
     }
 }
 

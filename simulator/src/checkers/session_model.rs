@@ -24,6 +24,8 @@ pub struct SessionModel {
     executed: LogIndex,
     /// Log time.
     time: Instant,
+    /// Expiry time of the cluster after the last entry.
+    expiry: Option<Duration>,
     sessions: BTreeMap<u64, Session>,
     /// The version of the service in force.
     service: Arc<Descriptor>,
@@ -35,7 +37,7 @@ struct Session {
     owner: u32,
     /// Index and log time of the last entry that used the session.
     used: (LogIndex, Instant),
-    /// Time without use after which it expires.
+    /// Time without use after which it expires, unless that of the cluster is shorter.
     expiry: Duration,
     first_unacked: u64,
     written: BTreeSet<u64>,
@@ -92,7 +94,10 @@ impl SessionModel {
         self.executed = index;
         self.time = self.time.max(entry.time);
         let time = self.time;
-        self.sessions.retain(|_, session| time.since(session.used.1) < session.expiry.min(limits.session_expiry));
+        // An entry that changes the expiry time ends sessions by the old one and by the new one.
+        let before = self.expiry.replace(limits.session_expiry).unwrap_or(Duration::MAX);
+        let expiry = before.min(limits.session_expiry);
+        self.sessions.retain(|_, session| time.since(session.used.1) < session.expiry.min(expiry));
         let expected = match (entry.kind, entry.request.session) {
             (EntryKind::SessionOpen, _) => {
                 let owner = entry.request.key;
@@ -100,7 +105,7 @@ impl SessionModel {
                     self.evict(owner);
                 }
                 let own = r2p2::wire::SessionTerms::of(entry.request.session).expiry;
-                let expiry = if own.is_zero() { limits.session_expiry } else { own.max(OWN_EXPIRY_MIN) };
+                let expiry = if own.is_zero() { Duration::MAX } else { own.max(OWN_EXPIRY_MIN) };
                 let client = Introduction::parse(body);
                 let fit = client.as_ref().map_or(Fit::Foreign(String::new()), |client| client.fit(&self.service));
                 let written = BTreeSet::new();

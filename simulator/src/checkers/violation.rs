@@ -452,6 +452,24 @@ pub enum Violation {
     /// See [`crate::workers::Twin`].
     #[error("workers change no result (protocol.md §5.12): {node} differs with {workers} workers: {what}")]
     WorkersDiffer { node: NodeId, workers: usize, what: String },
+    /// See [`super::snapshots`].
+    #[error("a state is that of its index (protocol.md §7.4): at index {index} the {holder} of {node} has {what}")]
+    NotOfItsIndex { node: NodeId, holder: &'static str, index: LogIndex, what: String },
+    /// See [`super::restored`].
+    #[error(
+        "a snapshot holds the whole state (protocol.md §7.4): a replica continues from that of {node} at index \
+         {index}, but {what}"
+    )]
+    RestoredDiffers { node: NodeId, index: LogIndex, what: String },
+    /// A client has done more than its key permits.
+    #[error("a client has only the rights of its key (protocol.md §3.5): index {index} holds {what}")]
+    RightsExceeded { index: LogIndex, what: &'static str },
+    /// A command has changed the settings in another way than it says.
+    #[error("a command changes only its own setting (protocol.md §7.12): {what}")]
+    WrongSettings { what: String },
+    /// See [`super::same_state`].
+    #[error("a diverged replica executes nothing (protocol.md §7.13): {node} gives work to its applier")]
+    DivergedWorks { node: NodeId },
     /// A session has begun or ended at the wrong time.
     #[error("sessions begin and end as the log demands (protocol.md §5.11): {what}")]
     WrongSession { what: String },
@@ -459,7 +477,7 @@ pub enum Violation {
     #[error("messages arrive once and in order (protocol.md §6.14): {what}")]
     WrongMessage { what: String },
     /// The time that a service sees has decreased.
-    #[error("log time and the time of day never decrease: one of them does at index {index}")]
+    #[error("log time and the time of day never decrease, and tokens rise: not so at index {index}")]
     TimeDecreases { index: LogIndex },
     /// A command of an operator has not kept its promise.
     #[error("a recipe of operating.md loses no more than it states: {what}")]

@@ -144,6 +144,14 @@ impl fmt::Display for Options {
             ("keep-alives", self.own_expiry.is_some()),
             ("reminders", self.reminders > 0.0),
             ("large-states", self.large_states),
+            ("schemas", self.schemas.is_some()),
+            ("panics", self.panics()),
+            ("damaged-state", self.damages_state()),
+            ("laggards", self.laggards),
+            ("snapshot-commands", self.snapshot_commands),
+            ("intruder", self.intruder),
+            ("anonymous", self.anonymous),
+            ("abandons", self.abandons && self.closes > 0.0),
         ];
         let others: Vec<&str> = others.into_iter().filter_map(|(name, is_drawn)| is_drawn.then_some(name)).collect();
         writeln!(f, "also       {}", others.join(", "))?;

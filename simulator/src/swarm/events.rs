@@ -9,11 +9,22 @@ use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
+use super::options::Options;
+
 /// A subscriber that keeps the first `error!` event of the current thread.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ErrorWatch(Arc<Mutex<Option<String>>>);
+pub(super) struct ErrorWatch {
+    first: Arc<Mutex<Option<String>>>,
+    /// Whether a fault damages a state, which the replicas must report.
+    expects_divergence: bool,
+}
 
 impl ErrorWatch {
+    /// Creates the watch for a run with these options.
+    pub(super) fn of(options: &Options) -> Self {
+        Self { expects_divergence: options.damages_state(), ..Self::default() }
+    }
+
     /// Runs `f` and watches what this thread logs. Other subscribers do not receive these events.
     pub(super) fn over<T>(&self, f: impl FnOnce() -> T) -> T {
         tracing::subscriber::with_default(self.clone(), f)
@@ -21,7 +32,7 @@ impl ErrorWatch {
 
     /// Returns the first error, with its message and fields.
     pub(super) fn first(&self) -> Option<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.first.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
@@ -35,7 +46,10 @@ impl Subscriber for ErrorWatch {
     }
 
     fn event(&self, event: &Event<'_>) {
-        let mut first = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.expects_divergence && event.metadata().target().ends_with("::divergence") {
+            return;
+        }
+        let mut first = self.first.lock().unwrap_or_else(PoisonError::into_inner);
         first.get_or_insert_with(|| {
             let mut text = Text(event.metadata().target().to_owned());
             event.record(&mut text);

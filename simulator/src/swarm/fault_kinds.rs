@@ -91,6 +91,14 @@ pub enum FaultKind {
     Rollback,
     /// A setting of the cluster changes, and the configuration of a host contradicts it.
     Setting,
+    /// The next write damages the state of a replica.
+    DamagedState,
+    /// A minority of the nodes is cut off from all other nodes.
+    Laggards,
+    /// A client tries what its key does not permit, or an operator revokes that key.
+    Intrusion,
+    /// An operator asks some nodes for a snapshot.
+    Snapshot,
     /// A service is slow or hangs for a while.
     SlowService,
     /// The time of day of some hosts is set wrong.
@@ -164,7 +172,11 @@ pub(super) const PROFILES: &[Profile] = &[
     kind(FaultKind::GuardClock, "guardclock", (2, 2), |o| any(o.seals && o.guard_clocks)),
     kind(FaultKind::KeyReload, "keyreload", (4, 0), |o| any(o.seals && o.key_reloads)),
     kind(FaultKind::Rollback, "rollback", (2, 0), |o| any(o.rolls_back())),
-    kind(FaultKind::Setting, "setting", (4, 0), |o| any(o.settings)),
+    kind(FaultKind::Setting, "setting", (2, 0), |o| any(o.settings)),
+    kind(FaultKind::DamagedState, "damagedstate", (2, 0), |o| any(o.damages_state())),
+    kind(FaultKind::Laggards, "laggards", (2, 2), |o| any(o.laggards)),
+    kind(FaultKind::Intrusion, "intrusion", (1, 0), |o| any(o.intruder && o.mode != Mode::Unreplicated)),
+    kind(FaultKind::Snapshot, "snapshot", (3, 0), |o| any(o.snapshot_commands)),
     kind(FaultKind::SlowService, "slowservice", (4, 5), |o| any(o.slow_services)),
     kind(FaultKind::WrongDate, "wrongdate", (5, 0), |o| any(o.wrong_dates)),
     kind(FaultKind::ArchiveFull, "archivefull", (6, 5), |o| any(o.disk_faults)),

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use hovercraft_core::session::SessionLimits;
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -12,13 +11,18 @@ use super::backups::Backups;
 use super::fault_kinds::{FaultId, FaultKind};
 use super::faults::{Fault, schedule};
 use super::forger::Forger;
+use super::intruder;
 use super::lasting;
 use super::operator::Operator;
 use super::options::Options;
-use super::partitions::{aggregator_pairs, around_leader, gateway_pairs, pairs, sides, with_operators};
+use super::partitions::{
+    aggregator_pairs, around_leader, around_minority, gateway_pairs, pairs, sides, with_operators,
+};
 use super::paths::PathFaults;
 use super::rollout::Rollout;
 use super::seal_faults::{self, SealFaults};
+use super::service_faults::ServiceFaults;
+use super::settings;
 use super::stragglers::Stragglers;
 use super::traps::Traps;
 use crate::streams::stream;
@@ -27,6 +31,8 @@ use crate::{NetworkConfig, Party, World};
 
 /// Exclusive upper bound on the number of outputs after which a node crashes.
 const OUTPUTS_MAX: u32 = 60;
+/// Share of the snapshot chunks that a run with laggards loses, so that their transfers overlap.
+const CHUNK_LOSS: f64 = 0.4;
 /// Maximum error of a time of day, in nanoseconds.
 const DATE_ERROR_MAX: i64 = 5_000_000_000;
 
@@ -52,6 +58,7 @@ pub(super) struct Injector {
     seals: SealFaults,
     stragglers: Stragglers,
     traps: Traps,
+    service: ServiceFaults,
 }
 
 /// Start or end of a fault.
@@ -94,13 +101,14 @@ impl Injector {
         &self.operator.affected
     }
 
-    /// Describes the next membership change, backup or upgrade that is not finished, if there is one.
+    /// Describes the next membership change, backup, upgrade or repair that is not finished, if any.
     pub(super) fn unfinished(&self, world: &World) -> Option<String> {
         self.traps
             .unfinished()
             .or_else(|| self.operator.unfinished(world))
             .or_else(|| self.backups.unfinished())
             .or_else(|| self.rollout.as_ref()?.unfinished(world))
+            .or_else(|| self.service.unfinished(world))
     }
 
     /// Starts and ends all faults that are due.
@@ -112,6 +120,7 @@ impl Injector {
         self.backups.act(world);
         self.stragglers.act(world);
         self.traps.act(world, &self.operator);
+        self.service.act(options, world);
         while self.next() <= world.now() {
             match self.due.pop_first() {
                 Some((_, FaultChange::Start(fault))) => self.start_fault(options, world, fault),
@@ -219,7 +228,17 @@ impl Injector {
                         .set_speed(DiskConfig { latency: latency * 100, jitter: Duration::ZERO });
                 }
             }
-            FaultKind::Setting => change_settings(options, world, rng),
+            FaultKind::Setting => {
+                settings::change(options, world, rng)?;
+                // The snapshot must lack the change, which is not committed yet.
+                if options.snapshot_commands {
+                    ask_for_snapshots(world, rng);
+                }
+            }
+            FaultKind::DamagedState => self.service.damage(world, victim(world, rng)?),
+            FaultKind::Laggards => self.cut(world, fault.id, around_minority(world, rng)),
+            FaultKind::Intrusion => intruder::act(options, world, rng)?,
+            FaultKind::Snapshot => ask_for_snapshots(world, rng),
             FaultKind::SlowService => {
                 let id = victim(world, rng)?;
                 self.impaired.insert(fault.id, id);
@@ -354,6 +373,7 @@ impl Injector {
         }
         self.stragglers.heal(world);
         self.traps.heal(world);
+        self.service.heal(world);
         self.operator.affected = lasting::begin(options, world);
         if !self.operator.affected.is_empty() {
             // The operator may be unable to reach the leader.
@@ -388,20 +408,13 @@ fn repair(world: &mut World, id: u16) {
     world.host_mut(id).volume_mut().set_archive_full(false);
 }
 
-/// Changes a setting of the cluster, and gives the next process on a host other limits than the log
-/// has.
-fn change_settings(options: &Options, world: &mut World, rng: &mut SmallRng) {
-    // Until the first settings are committed, any configuration may still become that of the
-    // cluster.
-    if !world.leader().and_then(|id| world.node(id)).is_some_and(|node| node.cluster().is_complete()) {
-        return;
+/// Asks about half of the nodes for a snapshot.
+fn ask_for_snapshots(world: &mut World, rng: &mut SmallRng) {
+    for id in world.running() {
+        if rng.random() && !world.host(id).is_paused() {
+            world.take_snapshot(id);
+        }
     }
-    let limits = SessionLimits { sessions_max: 1, seq_window: 3, ..SessionLimits::default() };
-    world.host_mut(rng.random_range(1..=world.hosts())).settings_mut().sessions = Some(limits);
-    let name = if rng.random_bool(0.7) { "limits.sessions_max" } else { "seed" };
-    let value = options.clients as u64 + rng.random_range(0..3);
-    // The leader may refuse, for example during a leader transfer.
-    _ = world.command(|node, now| node.change_setting(now, name, value));
 }
 
 /// Draws a running node. In half of the draws it is the leader.
@@ -426,7 +439,7 @@ fn up_to(most: Duration, rng: &mut SmallRng) -> Duration {
     Duration::from_nanos(rng.random_range(0..=most.as_nanos() as u64))
 }
 
-/// Adds the loss at single receivers, and the node that receives nothing from clients.
+/// Adds the loss at single receivers and of chunks, and the node that receives nothing from clients.
 fn lasting_rules(options: &Options, world: &mut World) {
     for (at, &share) in options.receiver_loss.iter().enumerate() {
         if share > 0.0 {
@@ -435,6 +448,10 @@ fn lasting_rules(options: &Options, world: &mut World) {
             let receiver = Party::Node(id);
             world.lose_when(move |flight| flight.to == receiver && rng.random_bool(share));
         }
+    }
+    if options.laggards {
+        let mut rng = stream(options.seed, "chunk loss", 0);
+        world.lose_when(move |flight| flight.what == "snapshot_chunk" && rng.random_bool(CHUNK_LOSS));
     }
     if let Some(deaf) = options.deaf {
         world.lose_when(move |flight| {

@@ -21,6 +21,7 @@ mod fault_kinds;
 pub mod faults;
 mod forger;
 mod injector;
+mod intruder;
 mod lasting;
 pub mod model;
 #[cfg(feature = "mutations")]
@@ -41,14 +42,18 @@ mod registers;
 mod reminders;
 mod rollout;
 mod seal_faults;
+mod service_faults;
 mod sessions;
+mod settings;
 pub mod shrink;
 mod starts;
 mod stragglers;
 mod terminal;
 mod traps;
+mod typed;
 mod variation;
 pub(crate) mod verdict;
+mod witness;
 mod workload;
 
 pub use case::Case;
@@ -62,6 +67,7 @@ pub use overrides::Overrides;
 pub use recovery::HEAL_BOUND;
 pub use registers::{LongRegisters, registers};
 pub use starts::Starts;
+pub use typed::Schemas;
 pub use verdict::{Report, Verdict, VerdictKind};
 
 use crate::recording::{Recording, RecordingConfig};

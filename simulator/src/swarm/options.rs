@@ -8,7 +8,7 @@ use hovercraft_core::requests::repliers::ReplierChoice;
 use hovercraft_core::{Mode, Timing};
 use network_roles::gateway::GatewayConfig;
 use network_roles::router::{Choice, RouterConfig};
-use r2p2::client::Route;
+use r2p2::client::{ActsFor, Route};
 use r2p2::wire::Policy;
 
 use super::catch_up::CatchUp;
@@ -18,6 +18,7 @@ use super::overload::Overload;
 use super::random::Draw;
 use super::starts::Starts;
 use super::terminal::TERMINALS;
+use super::typed::Schemas;
 use crate::world::{ClockConfig, DiskConfig, ExitDetectionConfig, Launch, StorageConfig};
 use crate::{NetworkConfig, WorldConfig};
 
@@ -265,6 +266,22 @@ pub struct Options {
     pub reminders: f64,
     /// Whether snapshots have several chunks.
     pub large_states: bool,
+    /// If set, the project's own swarm has a service with these schemas in place of its registers.
+    pub schemas: Option<Schemas>,
+    /// Whether some writes panic; see [`Options::panics`].
+    pub panics: bool,
+    /// Whether the state of a replica is damaged; see [`Options::damages_state`].
+    pub damaged_state: bool,
+    /// Whether a minority is cut off at times, until it needs snapshots.
+    pub laggards: bool,
+    /// Whether an operator asks nodes for snapshots.
+    pub snapshot_commands: bool,
+    /// Whether a client tries what its key does not permit.
+    pub intruder: bool,
+    /// Whether the sessions of the clients are anonymous.
+    pub anonymous: bool,
+    /// Whether clients abandon their sessions instead of closing them.
+    pub abandons: bool,
 }
 
 /// Time after which a client of a router gives up. Lost datagrams are not retransmitted there.
@@ -346,6 +363,25 @@ impl Options {
         self.upgrade && self.mode != Mode::Unreplicated && (self.disk.is_some() || self.nodes >= REPLACEABLE_MIN)
     }
 
+    /// Returns whether some writes of the registers panic, and an operator skips them.
+    ///
+    /// A skip needs the report of each member, and a state from before the entry on each. A write
+    /// that its client has given up could be ordered when the operator has left.
+    pub fn panics(&self) -> bool {
+        let keeps_states = self.retained_entries_max >= LONG_LOG && !(self.disk_faults && self.disk.is_some());
+        self.panics && self.schemas.is_none() && self.keeps_members() && keeps_states && self.cancels == 0.0
+    }
+
+    /// Returns whether the state of a replica is damaged. Only a majority of the others can tell.
+    pub fn damages_state(&self) -> bool {
+        self.damaged_state && self.keeps_members() && self.nodes >= 3
+    }
+
+    /// Returns whether the group has a log, and all its first members work in the end.
+    fn keeps_members(&self) -> bool {
+        self.mode != Mode::Unreplicated && self.kills == 0 && !self.changes_members() && self.lasting.is_none()
+    }
+
     /// Returns whether nodes continue from old copies of their data.
     pub fn rolls_back(&self) -> bool {
         self.rollbacks && self.disk.is_some()
@@ -360,6 +396,7 @@ impl Options {
     pub fn world(&self) -> WorldConfig {
         let mut config = WorldConfig::new(self.seed, self.nodes);
         config.collect = true;
+        config.may_halt = self.panics();
         config.spares = self.spares;
         config.aggregators = self.aggregators();
         config.clients = self.clients + self.plain_clients;
@@ -419,6 +456,7 @@ impl Options {
         }
         config.client.needs_cluster = self.names_cluster();
         config.client.session_expiry = self.own_expiry;
+        config.client.acts_for = if self.anonymous { ActsFor::Anyone } else { ActsFor::Itself };
         config.sessions.session_expiry = self.session_expiry;
         config.sessions.sessions_max = self.sessions_max;
         config.sessions.seq_window = self.seq_window;
@@ -594,7 +632,7 @@ impl Options {
             replier_queue_max: *draw.pick("B", &[1, 2, 4, 32, 1024]),
             window_entries_max: *draw.pick("P", &[1, 3, 16, 256, 4096, 4096]),
             batch_entries_max: *draw.pick("batch", &[1, 2, 16, 512, 512]),
-            retained_entries_max: if short_log { draw.range("retained", 10..300) } else { 65_536 },
+            retained_entries_max: if short_log { draw.range("retained", 10..300) } else { LONG_LOG },
             snapshot_after: *draw.pick("snapshot after", &[10, 40, 200, 8_000_000]),
             chunks_max: *draw.pick("chunks", &[1, 3, 64]),
             held_entries_max: *draw.pick("held", &[20, 1_000, 1 << 20]),
@@ -632,6 +670,14 @@ impl Options {
             own_expiry: draw.chance("keep-alives", 0.2).then(|| draw.micros("own expiry", 100_000..=300_000)),
             reminders: if draw.chance("reminders", 0.3) { 0.3 } else { 0.0 },
             large_states: draw.chance("large states", 0.4),
+            schemas: None,
+            panics: draw.chance("panics", 0.45),
+            damaged_state: draw.chance("damaged state", 0.35),
+            laggards: short_log && draw.chance("laggards", 0.4),
+            snapshot_commands: draw.chance("snapshot commands", 0.3),
+            intruder: draw.chance("intruder", 0.15),
+            anonymous: draw.chance("anonymous", 0.05),
+            abandons: draw.chance("abandons", 0.3),
         };
         // Most mistakes show during faults, so as many faults in less time find more for the same
         // work.
@@ -653,6 +699,28 @@ impl Options {
         // Clients must still have operations when the version changes, or the last node restarts.
         if options.upgrades() || options.restarts_nodes() {
             options.think = options.think.max(options.fault_time / (2 * options.operations as u32));
+        }
+        if draw.chance("schemas", if options.upgrades() { 0.6 } else { 0.08 }) {
+            options.schemas = Some(*draw.pick("successor", &[Schemas::Extended, Schemas::Migrated]));
+        }
+        // Few runs would meet all conditions for these faults by chance.
+        let mut helped = Self { lasting: None, cancels: 0.0, ..options.clone() };
+        if helped.panics() || helped.damages_state() {
+            helped.cancels = if helped.panics() { 0.0 } else { options.cancels };
+            options = helped;
+        }
+        // Laggards must miss more than the log keeps, and their transfers must last.
+        if options.laggards {
+            (options.retained_entries_max, options.large_states) = (options.retained_entries_max.min(12), true);
+        }
+        // Timers must be due with an entry that panics, and later entries must wait behind it.
+        if options.panics() {
+            options.reminders = 0.3;
+            options.service_time = options.service_time.max(draw.micros("time before a panic", 0..=600));
+        }
+        // Clients must still have operations while these faults are repaired.
+        if options.laggards || options.damages_state() {
+            options.think = options.think.max(options.fault_time / options.operations as u32);
         }
         options
     }
@@ -707,6 +775,9 @@ const JUMPS: [Duration; 6] = [
     Duration::from_secs(1),
     Duration::from_secs(1200),
 ];
+
+/// More entries than any run has.
+const LONG_LOG: usize = 65_536;
 
 /// Longer than any run.
 const LONG: Duration = Duration::from_secs(600);

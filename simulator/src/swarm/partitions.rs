@@ -88,3 +88,13 @@ fn some_directions(connections: impl Iterator<Item = (Party, Party)>, rng: &mut 
     };
     connections.flat_map(cut).collect()
 }
+
+/// Returns the pairs that cut off some of the last running nodes: a minority without the leader.
+pub(super) fn around_minority(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+    let running = world.running();
+    let followers = running.iter().rev().filter(|id| Some(**id) != world.leader());
+    let minority =
+        followers.take(running.len().saturating_sub(1) / 2).filter(|_| rng.random_bool(0.7)).map(|id| Party::Node(*id));
+    let pairs = minority.flat_map(|one| running.iter().map(move |other| (one, Party::Node(*other))));
+    pairs.filter(|(one, other)| one != other).flat_map(|(one, other)| [(one, other), (other, one)]).collect()
+}

@@ -40,9 +40,9 @@ pub(crate) fn run_plan(
     // Without a log, each process executes requests of its own.
     let logs = Logs::new(options.mode != Mode::Unreplicated);
     let (mut slot, mut workload) = (None, None);
-    let watch = ErrorWatch::default();
+    let watch = ErrorWatch::of(options);
     let verdict = panics::catch(|| {
-        let config = WorldConfig { recording, workers: true, ..options.world() };
+        let config = WorldConfig { recording, workers: true, restores: plan.is_deterministic, ..options.world() };
         let workload = workload.insert(Workload::new(options, plan.clone(), logs.clone()));
         let world = slot.insert(observed_world(options, config, plan, &logs));
         let waits_for = watch.over(|| run_phases(options, world, workload, &watch));
@@ -115,6 +115,7 @@ fn run_apart<C>(
 
 /// Returns options and a plan that agree on whether the run has an upgrade.
 fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
+    let plan = plan.of_run(options);
     let old = plan.old.clone().filter(|_| options.upgrades());
     (Options { upgrade: old.is_some(), ..options.clone() }, Arc::new(Plan { old, ..plan.clone() }))
 }
@@ -304,11 +305,13 @@ mod tests {
     #[test]
     fn the_log_order_proves_histories_linearizable() {
         for number in 0..10 {
-            let (options, plan) = reconcile(&Options::draw(seed_of(2, number)), &registers().plan());
+            let options = Options { schemas: None, ..Options::draw(seed_of(2, number)) };
+            let (options, plan) = reconcile(&options, &registers().plan());
             let logs = Logs::new(options.mode != Mode::Unreplicated);
             let mut workload = Workload::new(&options, plan.clone(), logs.clone());
             let mut world = observed_world(&options, options.world(), &plan, &logs);
-            assert_eq!(run_phases(&options, &mut world, &mut workload, &ErrorWatch::default()), None);
+            let phases = || run_phases(&options, &mut world, &mut workload, &ErrorWatch::default());
+            assert_eq!(panics::catch(phases), Ok(None));
             let log = logs.all().remove(0);
             let indices = judge::indices(&lock(&log), &workload.operations);
             // Without a budget there is no search.

@@ -141,6 +141,12 @@ pub(super) fn unfinished(options: &Options, world: &World, workload: &Workload, 
         if world.host(id).volume().is_damaged() && !injector.affected().contains(&id) {
             return Some(format!("{:?} has not replaced the damaged data on its disk", node.me()));
         }
+        // Without that snapshot, a restart needs a program that can execute the previous version.
+        let changed_at = node.consensus().log().settings().version_since;
+        let has_snapshot = changed_at == 0 || node.snapshots().any(|info| info.index >= changed_at);
+        if options.disk.is_some() && !has_snapshot && !injector.affected().contains(&id) {
+            return Some(format!("{:?} has taken no snapshot since the version has changed", node.me()));
+        }
         together.insert(node.me());
     }
     (!members.is_quorum(|id| together.contains(&id)))

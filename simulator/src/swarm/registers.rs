@@ -2,13 +2,15 @@
 //! requests of their clients and their model.
 //!
 //! The service has two versions. The second one knows further requests, fills long answers in
-//! another way, and hashes its state differently.
+//! another way, and hashes its state differently. Some runs have a [service with schemas](typed)
+//! instead.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::service::{Needs, Parallel, ParallelMachine, Parts, decode, encode};
-use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
+use hovercraft_core::{Class, ClientId, Context, Mode, QueryContext, Reply, SessionEnd, StateMachine};
 use r2p2::client::Kind;
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -16,7 +18,9 @@ use rand::seq::IndexedRandom;
 
 use super::model::{RegisterModel, RegisterOp};
 use super::options::Options;
-use super::reminders::Reminders;
+use super::typed::{self, Schemas};
+use super::witness::{self, Witness};
+use crate::check::observed::PLANNED_PANIC;
 use crate::check::plan::SimulatedClient;
 use crate::check::{Bytewise, Check, Simulation, check};
 use crate::registers::{Registers, Request, decode_reply, describe_reply, describe_request};
@@ -28,10 +32,12 @@ const UNCHECKED: u64 = 1 << 32;
 
 /// The register that only the drill uses.
 const DRILL: u64 = 1 << 40;
-/// Bit in the tag of a write that sets timers or sends messages.
-const REMINDS: u64 = 1 << 63;
+/// Bit in the tag of a write that panics, after it has changed the state.
+const PANICS: u64 = 1 << 59;
+/// Mean number of such writes in a run that has any, if all its requests were writes.
+const PANICS_MEAN: usize = 10;
 /// Bit in the tag of a write after which snapshots have [`PADDING`] more bytes.
-const PADS: u64 = 1 << 62;
+const PADS: u64 = 1 << 60;
 /// Bit in the tag of a request that only version 2 knows.
 const NEWER: u64 = 1 << 61;
 /// Share of such requests in a run with an upgrade.
@@ -41,14 +47,20 @@ const PADDING: usize = 33_000;
 
 /// Lengths of long answers: around the ends of the first packets, many packets, and more than a node
 /// sends unasked.
-const REPLY_LENS: [usize; 8] = [9, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 52_000];
+const REPLY_LENS: [usize; 8] = [17, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 52_000];
 
 /// Returns the simulation of the project's own service, which `hovercraft sim` runs.
 pub fn registers() -> Simulation {
-    check_of(Parallel::<LongRegisters<2>, Bytewise>::default)
-        .upgrade_from(Parallel::<LongRegisters<1>, Bytewise>::default)
-        .overload()
-        .into()
+    // All runs share the schemas, which take time to trace.
+    static SIMULATION: LazyLock<Simulation> = LazyLock::new(|| {
+        check_of(Parallel::<LongRegisters<2>, Bytewise>::default)
+            .upgrade_from(Parallel::<LongRegisters<1>, Bytewise>::default)
+            .overload()
+            .or_typed(Schemas::Extended, typed::simulation(Schemas::Extended))
+            .or_typed(Schemas::Migrated, typed::simulation(Schemas::Migrated))
+            .into()
+    });
+    SIMULATION.clone()
 }
 
 /// Returns the check of a service that answers like [`LongRegisters`].
@@ -68,7 +80,8 @@ pub(super) fn check_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync + 'sta
                     Request::Cas(register, old, new) => (register, RegisterOp::Cas(old, new)),
                     Request::Add(register, amount) => (register, RegisterOp::Add(amount)),
                 };
-                (register < UNCHECKED).then_some((register, op))
+                // A write that panics is skipped, and takes no effect.
+                (register < UNCHECKED && tag_of(&request) & PANICS == 0).then_some((register, op))
             },
             |reply| decode_reply(&reply),
         )
@@ -79,8 +92,7 @@ pub(super) fn check_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync + 'sta
 /// Draws a request of a client. Every request is different.
 fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) -> Bytes {
     let register = rng.random_range(0..options.registers);
-    // No other client writes this value.
-    let value = (client.number as u64 + 1) << 24 | (client.sent + 1);
+    let value = witness::unique(client);
     let last_seen = client.last_reply_bytes().and_then(|reply| decode_reply(reply)).unwrap_or(0);
     let [get, set, cas, _] = options.mix;
     let draw = rng.random_range(0..options.mix.iter().sum());
@@ -109,14 +121,18 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
     let reply_len = if client.details.random_bool(options.long_replies) && !may_mix {
         *REPLY_LENS.choose(&mut client.details).expect("the list is not empty")
     } else {
-        8
+        REPLY_MIN
     };
     // Every node executes copies of a sessionless read.
-    let reply_len = if !client.has_session && matches!(request, Request::Get(_)) { 8 } else { reply_len };
-    let reminds = if client.details.random_bool(options.reminders) { REMINDS } else { 0 };
+    let reply_len = if !client.has_session && matches!(request, Request::Get(_)) { REPLY_MIN } else { reply_len };
+    let witnessed = witness::draw_bits(options, &mut client.details);
+    // The operator skips entries only until all operations with a session have ended.
+    let may_panic = options.panics() && client.has_session && !matches!(request, Request::Get(_));
+    let is_chosen = || scramble(options.seed ^ value) as usize % (options.clients * options.operations) < PANICS_MEAN;
+    let panics = if may_panic && is_chosen() { PANICS } else { 0 };
     let pads = if options.large_states { PADS } else { 0 };
     let newer = if options.upgrades() && client.details.random_bool(NEWER_SHARE) { NEWER } else { 0 };
-    tagged(&request, len_min, reply_len, value | reminds | pads | newer).into()
+    tagged(&request, len_min, reply_len, value | witnessed | panics | pads | newer).into()
 }
 
 /// Returns a request that wants an answer of `reply_len` bytes, with a tag at its end. The tag
@@ -129,41 +145,52 @@ fn tagged(request: &Request, len_min: usize, reply_len: usize, tag: u64) -> Vec<
     body
 }
 
+/// Minimum length of an answer: the value of the register, and the hash of the [`Witness`].
+const REPLY_MIN: usize = 16;
 /// Maximum length of an answer that a request can want.
 const REPLY_MAX: usize = 1 << 16;
 
-/// Makes an answer as long as its request wants. Each further word exceeds the word before by the
-/// version in force, so that no part of an answer fits into another one.
-fn lengthen(request: &[u8], version: u32, reply: &mut Reply) {
+/// Makes an answer as long as its request wants, with at least one further word. Each word exceeds
+/// `hash` by a multiple of the version in force, so that no part of an answer fits into another one.
+fn lengthen(request: &[u8], (hash, version): (u64, u32), reply: &mut Reply) {
     let wanted = request.len().checked_sub(16).and_then(|at| request[at..].first_chunk::<8>());
     let wanted = wanted.map_or(0, |len| u64::from_be_bytes(*len) as usize);
     // Requests of the drill state no length.
-    let wanted = if wanted > REPLY_MAX { 0 } else { wanted };
-    let Some(value) = decode_reply(reply.as_bytes()) else { return };
-    let words: Vec<[u8; 8]> = (1..wanted.div_ceil(8) as u64)
-        .map(|word| value.wrapping_add(word * u64::from(version)).to_be_bytes())
-        .collect();
-    reply.write(&words.as_flattened()[..wanted.saturating_sub(8)]);
+    let wanted = if wanted > REPLY_MAX { REPLY_MIN } else { wanted.max(REPLY_MIN) };
+    let words: Vec<[u8; 8]> =
+        (1..wanted.div_ceil(8) as u64).map(|word| hash.wrapping_add(word * u64::from(version)).to_be_bytes()).collect();
+    reply.write(&words.as_flattened()[..wanted - 8]);
 }
 
-/// [`Registers`] that give answers of any length, set timers and send messages, in a program of the
-/// version `VERSION`.
+/// [`Registers`] that give answers of any length, set timers, send messages and panic on request, in
+/// a program of the version `VERSION`.
 #[derive(Clone, Debug, Default)]
 pub struct LongRegisters<const VERSION: u32> {
     registers: Registers,
-    reminders: Reminders,
+    witness: Witness,
     is_padded: bool,
 }
 
 impl<const VERSION: u32> LongRegisters<VERSION> {
-    /// Executes the part of a write that its tag asks for.
-    fn remind(&mut self, context: &mut Context<'_>, request: &[u8]) {
-        self.reminders.check(context);
+    /// Executes a write on the partition of its register. `hash` is that of the witnesses.
+    fn write(&mut self, hash: u64, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let tag = tag_of(request);
         self.is_padded |= tag & PADS != 0 && register_of(request).is_multiple_of(Self::PARTITIONS as u64);
-        if let Some(client) = context.client().filter(|_| tag & REMINDS != 0) {
-            self.reminders.act(client, tag, context);
+        self.registers.apply(context, request, reply);
+        assert!(tag & PANICS == 0, "{PLANNED_PANIC}");
+        lengthen(request, (hash, context.version()), reply);
+    }
+
+    /// Executes a read on the partition of its register. `hash` is that of the witnesses.
+    fn read(&self, hash: u64, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        if !refuses(context, request, reply) {
+            self.registers.query(context, request, reply);
+            lengthen(request, (hash, context.version()), reply);
         }
+    }
+
+    fn witness(&mut self) -> &mut Witness {
+        &mut self.witness
     }
 }
 
@@ -186,15 +213,18 @@ fn register_of(request: &[u8]) -> u64 {
 
 /// The tag of a request decides its cost, and whether it claims a second partition.
 impl<const VERSION: u32> ParallelMachine for LongRegisters<VERSION> {
-    const PARTITIONS: usize = 4;
+    const PARTITIONS: usize = witness::PARTITIONS;
 
     fn cost(request: &[u8]) -> Duration {
-        Duration::from_micros([0, 10, 100][(scramble(tag_of(request)) % 3) as usize])
+        witness::cost(tag_of(request))
     }
 
     fn needs(request: &[u8]) -> Needs {
-        let (register, drawn) = (register_of(request), scramble(tag_of(request)));
-        if drawn % 5 == 0 { Needs::several([register, drawn]) } else { Needs::one(register) }
+        witness::needs(register_of(request), tag_of(request))
+    }
+
+    fn session_needs(client: ClientId, _: Option<SessionEnd>) -> Needs {
+        witness::session_needs(client)
     }
 
     fn read_view(&self) -> Option<Self> {
@@ -205,13 +235,18 @@ impl<const VERSION: u32> ParallelMachine for LongRegisters<VERSION> {
         if refuses(context, request, reply) {
             return;
         }
-        parts.iter_mut().take(1).for_each(|with_timers| with_timers.remind(context, request));
-        parts[register_of(request)].registers.apply(context, request, reply);
-        lengthen(request, context.version(), reply);
+        let tag = tag_of(request);
+        let hash = witness::across(parts, Self::witness, context, |first, context| first.write(tag, context));
+        parts[register_of(request)].write(hash, context, request, reply);
     }
 
     fn query_across(parts: &Parts<Self>, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        parts[register_of(request)].query(context, request, reply);
+        let hash = parts.iter().fold(0, |hash, part| scramble(hash ^ part.witness.read(context)));
+        parts[register_of(request)].read(hash, context, request, reply);
+    }
+
+    fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_>) {
+        witness::across(parts, Self::witness, context, |first, context| first.fire(id, context));
     }
 }
 
@@ -226,30 +261,32 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
         if refuses(context, request, reply) {
             return;
         }
-        self.remind(context, request);
-        self.registers.apply(context, request, reply);
-        lengthen(request, context.version(), reply);
+        self.witness.write(tag_of(request), context);
+        self.write(self.witness.hash(), context, request, reply);
     }
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        if refuses(context, request, reply) {
-            return;
-        }
-        self.reminders.check(context);
-        self.registers.query(context, request, reply);
-        lengthen(request, context.version(), reply);
+        self.read(self.witness.read(context), context, request, reply);
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        self.reminders.fire(id, context);
+        self.witness.fire(id, context);
+    }
+
+    fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
+        self.witness.call_back(client, None, context);
+    }
+
+    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
+        self.witness.call_back(client, Some(reason), context);
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.registers.state_hash().map(|hash| hash ^ u64::from(VERSION))
+        self.registers.state_hash().map(|hash| hash ^ self.witness.hash() ^ u64::from(VERSION))
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        let mut snapshot = Vec::from(encode(&(self.registers.snapshot(), &self.reminders)));
+        let mut snapshot = Vec::from(encode(&(self.registers.snapshot(), &self.witness)));
         snapshot.resize(snapshot.len() + if self.is_padded { PADDING } else { 0 }, 0);
         snapshot
     }
@@ -258,7 +295,7 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
         self.is_padded = snapshot.len() > PADDING;
         let state = &snapshot[..snapshot.len() - if self.is_padded { PADDING } else { 0 }];
         let registers: Vec<u8>;
-        (registers, self.reminders) = decode(state).map_err(|error| error.to_string())?;
+        (registers, self.witness) = decode(state).map_err(|error| error.to_string())?;
         self.registers.restore(&registers)
     }
 }
@@ -269,10 +306,10 @@ mod tests {
 
     #[test]
     fn answers_have_the_wanted_length_and_no_two_parts_are_equal() {
-        for wanted in [8, 9, 15, 16, 17, 3001] {
+        for wanted in [16, 17, 23, 24, 25, 3001] {
             let mut reply = Reply::new(1 << 16);
             reply.write(&5u64.to_be_bytes());
-            lengthen(&tagged(&Request::Get(1), 0, wanted, 7), 1, &mut reply);
+            lengthen(&tagged(&Request::Get(1), 0, wanted, 7), (u64::MAX / 3, 1), &mut reply);
             assert_eq!((reply.as_bytes().len(), decode_reply(reply.as_bytes())), (wanted, Some(5)));
             let parts: std::collections::BTreeSet<&[u8]> = reply.as_bytes().chunks(8).collect();
             assert_eq!(parts.len(), wanted.div_ceil(8));

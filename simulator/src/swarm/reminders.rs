@@ -4,7 +4,6 @@
 //! (protocol.md §6.13).
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use hovercraft_core::{ClientId, Context, QueryContext};
 use r2p2::Instant;
@@ -19,24 +18,39 @@ const GRID: u64 = 4_000_000;
 /// More messages than nodes keep for a session.
 const FLOOD: u64 = 1_030;
 
-/// Pending timers by id, each with its time in nanoseconds and the client that it notifies.
+/// The timers of one partition, as the service expects them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Reminders(BTreeMap<u64, (u64, ClientId)>);
+pub(super) struct Reminders {
+    /// Pending timers by id, each with its time in nanoseconds and the client that it notifies.
+    pending: BTreeMap<u64, (u64, ClientId)>,
+    /// Whether timers may never fire, because an operator skips entries.
+    may_lose: bool,
+}
 
 impl Reminders {
-    /// Sets or cancels a timer, or sends messages. The seed of the entry decides.
-    pub(super) fn act(&mut self, client: ClientId, seed: u64, context: &mut Context<'_>) {
+    /// Stops expecting that each timer fires.
+    pub(super) fn permit_losses(&mut self) {
+        self.may_lose = true;
+    }
+
+    /// Sets or cancels a timer, or sends messages. The seed of the entry decides. Returns the id and
+    /// the time of a timer that it has set.
+    pub(super) fn act(&mut self, client: ClientId, seed: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
         let mut rng = SmallRng::seed_from_u64(context.seed() ^ seed);
         let (id, now) = (rng.random_range(0..IDS), context.now().as_nanos());
         let (count, words) = match rng.random_range(0..1_000) {
             0..400 => {
                 // The first of these times has passed.
                 let at = (now / GRID + rng.random_range(0..5u64).pow(2)) * GRID;
-                context.set_timer(id, Instant::ZERO + Duration::from_nanos(at)).expect("there are few timers");
-                self.0.insert(id, (at.max(now + 1), client));
-                return;
+                context.set_timer(id, Instant::from_nanos(at)).expect("there are few timers");
+                self.pending.insert(id, (at.max(now + 1), client));
+                return Some((id, Instant::from_nanos(at)));
             }
-            400..500 => return assert_eq!(context.cancel_timer(id), self.0.remove(&id).is_some(), "timer {id}"),
+            400..500 => {
+                let (was_pending, is_expected) = (context.cancel_timer(id), self.pending.remove(&id).is_some());
+                assert!(was_pending == is_expected || is_expected && self.may_lose, "timer {id}");
+                return None;
+            }
             500 => (FLOOD, 1),
             // Longer than any reply, and longer than a packet.
             501..510 => (1, 8_200),
@@ -46,23 +60,26 @@ impl Reminders {
         for _ in 0..count {
             context.send_bytes(client, rng.random::<[u8; 8]>().repeat(words));
         }
+        None
     }
 
     /// Handles a timer, which may set the next one.
-    pub(super) fn fire(&mut self, id: u64, context: &mut Context<'_>) {
-        assert_eq!(Some(id), self.due(context), "this timer fires, but is not the next one that is due");
-        if let Some((_, client)) = self.0.remove(&id) {
-            self.act(client, id, context);
+    pub(super) fn fire(&mut self, id: u64, context: &mut Context<'_>) -> Option<(u64, Instant)> {
+        while let Some(lost) = self.due(context).filter(|due| *due != id && self.may_lose) {
+            self.pending.remove(&lost);
         }
+        assert_eq!(Some(id), self.due(context), "this timer fires, but is not the next one that is due");
+        let (_, client) = self.pending.remove(&id)?;
+        self.act(client, id, context)
     }
 
     /// Checks that all timers have fired that are due before a request.
     pub(super) fn check(&self, context: &QueryContext) {
-        assert_eq!(self.due(context), None, "this timer is due, but has not fired");
+        assert_eq!(self.due(context).filter(|_| !self.may_lose), None, "this timer is due, but has not fired");
     }
 
     fn due(&self, context: &QueryContext) -> Option<u64> {
-        let (at, id) = self.0.iter().map(|(id, (at, _))| (*at, *id)).min()?;
+        let (at, id) = self.pending.iter().map(|(id, (at, _))| (*at, *id)).min()?;
         (at <= context.now().as_nanos()).then_some(id)
     }
 }

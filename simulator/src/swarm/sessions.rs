@@ -5,13 +5,15 @@
 //! - Its application takes the messages once and in order, and misses only those that exceed a
 //!   limit.
 //! - It does not expire while its client relies on it. So leases are exclusive.
-//! - Log time and the time of day never decrease.
+//! - The service learns of its end, and takes it for closed only if the client has closed it.
+//! - The service never sees an anonymous session.
+//! - Log time and the time of day never decrease, and tokens rise.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use hovercraft_core::{Limits, QueryContext, SessionEnd};
+use hovercraft_core::{Limits, LogIndex, QueryContext, SessionEnd};
 use r2p2::client::Event;
 use r2p2::wire::MESSAGE_COST;
 
@@ -32,6 +34,10 @@ pub(super) struct Sessions {
     /// The last call of the service that was checked.
     last: Option<(Place, QueryContext)>,
     bytes: usize,
+    /// The lowest limit of a message's length that the cluster has had.
+    len_max: usize,
+    /// The applied index at which the open sessions were last compared with a session table.
+    compared: LogIndex,
     /// Clients whose interface the new version of the service does not have. They miss its
     /// messages.
     outdated: Vec<usize>,
@@ -50,7 +56,12 @@ struct Session {
 impl Sessions {
     /// Creates the record of a run in which these clients do not fit the new version.
     pub(super) fn new(outdated: Vec<usize>) -> Self {
-        Self { outdated, ..Self::default() }
+        Self { outdated, len_max: Limits::default().reply_max, ..Self::default() }
+    }
+
+    /// Records that the cluster may drop messages that are longer than `len_max` bytes.
+    pub(super) fn limit_messages(&mut self, len_max: usize) {
+        self.len_max = self.len_max.min(len_max);
     }
 
     /// Checks all calls of the service and all events of clients since the last check.
@@ -60,17 +71,42 @@ impl Sessions {
         let from = self.last.map_or(Bound::Unbounded, |(place, _)| Bound::Excluded(place));
         for (place, (call, done, _)) in lock(log).calls.range((from, Bound::Unbounded)) {
             self.called(*place, call)?;
-            if let Action::SessionClosed(client, SessionEnd::Expired) = call.action {
-                check_lease(options, world, client.0)?;
+            match call.action {
+                Action::SessionClosed(client, SessionEnd::Expired) => check_lease(options, world, client.0)?,
+                Action::SessionClosed(client, SessionEnd::Closed) if options.closes == 0.0 || options.abandons => {
+                    return Err(Violation::WrongSession { what: format!("{client} has not closed its session") });
+                }
+                Action::SessionOpened(client) if options.anonymous => {
+                    return Err(Violation::WrongSession { what: format!("the service sees the anonymous {client}") });
+                }
+                _ => {}
             }
             for (client, message) in &done.messages {
                 self.bytes += message.len() + MESSAGE_COST;
                 self.all.entry(client.0).and_modify(|session| session.sent.push(message.clone()));
             }
         }
+        self.compare_with_table(world, !lock(log).skipped.is_empty())?;
         for client in 0..options.clients + options.plain_clients {
             for (_, session, event) in world.events_with_sessions(client) {
                 self.taken(session.unwrap_or_default(), &event, self.outdated.contains(&client))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the service knows the end of each session that has left the session table. It
+    /// need not if an entry `was_skipped`, because the callbacks of that entry are dropped.
+    fn compare_with_table(&mut self, world: &World, was_skipped: bool) -> Result {
+        let from = self.last.map_or(0, |((index, _), _)| index).max(self.compared + 1);
+        let mut appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
+        let Some(applier) = appliers.find(|of| of.applied() >= from && of.halted().is_none()) else { return Ok(()) };
+        self.compared = applier.applied();
+        for (id, session) in self.all.iter_mut().filter(|(_, session)| session.is_opened && !session.has_ended) {
+            session.has_ended = applier.sessions().owner(*id).is_none();
+            if session.has_ended && !was_skipped {
+                let what = format!("session {id} has ended before index {}, unknown to the service", self.compared);
+                return Err(Violation::WrongSession { what });
             }
         }
         Ok(())
@@ -94,7 +130,9 @@ impl Sessions {
     fn called(&mut self, place: Place, Call { action, context, .. }: &Call) -> Result {
         let index = context.index();
         if let Some((_, last)) = self.last.replace((place, *context))
-            && (context.now() < last.now() || last.clock().is_set() && context.wall_clock() < last.wall_clock())
+            && (context.now() < last.now()
+                || index > last.index() && context.token() <= last.token()
+                || last.clock().is_set() && context.wall_clock() < last.wall_clock())
         {
             return Err(Violation::TimeDecreases { index });
         }
@@ -120,7 +158,7 @@ impl Sessions {
         let Session { sent, taken, .. } = self.all.entry(id).or_default();
         let may_miss = |at: usize| {
             let is_displaced = is_outdated || self.bytes > KEPT_BYTES;
-            sent.get(at).is_some_and(|message| is_displaced || message.len() > Limits::default().reply_max)
+            sent.get(at).is_some_and(|message| is_displaced || message.len() > self.len_max)
         };
         match event {
             Event::SessionEnded | Event::ContactLost { .. } => {}

@@ -41,6 +41,8 @@ pub(super) struct Workload {
     /// Whether sessionless clients send nothing. Nodes cannot tell for which interface their
     /// requests are meant.
     needs_sessions: bool,
+    /// The lowest limit of the cached replies that the cluster has had, in bytes.
+    cache_bytes_min: usize,
     /// Number of operations that were answered.
     pub(super) answered: u64,
     /// First answer that refuses an operation, or loses a reply, without need.
@@ -100,6 +102,7 @@ impl Workload {
             sessions: Sessions::new(outdated),
             clients,
             operations: Vec::new(),
+            cache_bytes_min: options.reply_cache_bytes_max,
             answered: 0,
             invalid_answer: None,
         }
@@ -155,6 +158,11 @@ impl Workload {
     pub(super) fn act(&mut self, options: &Options, world: &mut World) {
         let now = world.now();
         self.check_sessions(options, world);
+        if let Some(leader) = world.leader().and_then(|id| world.node(id)).filter(|_| options.settings) {
+            let settings = leader.consensus().log().settings();
+            self.cache_bytes_min = self.cache_bytes_min.min(settings.sessions.cache_bytes_max);
+            self.sessions.limit_messages(settings.reply_max);
+        }
         if self.version < self.plan.new.version() {
             let appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
             self.version = appliers.map(|applier| applier.settings().service_version()).fold(self.version, u32::max);
@@ -166,7 +174,7 @@ impl Workload {
                 // A further operation waits until the session has ended, so the run does too.
                 let client = &mut self.clients[number];
                 if client.left > 0 && client.state.details.random_bool(options.closes) {
-                    world.close(number);
+                    if options.abandons { world.abandon(number) } else { world.close(number) }
                 }
             }
             for (&ticket, (_, cancel_at)) in &mut self.clients[number].outstanding {
@@ -310,7 +318,7 @@ impl Workload {
             }
             Outcome::ClusterReplaced => true,
             Outcome::TooLarge { limit } => len <= options.request_max || *limit != options.request_max,
-            Outcome::ReplyGone => options.reply_cache_bytes_max >= ENOUGH_FOR_ALL_REPLIES,
+            Outcome::ReplyGone => self.cache_bytes_min >= ENOUGH_FOR_ALL_REPLIES,
             // Another node may still order the request.
             Outcome::NotExecuted(NotExecuted::Dropped) => options.mode != Mode::Unreplicated && !options.has_frontend(),
             Outcome::Expired

@@ -26,6 +26,8 @@ pub struct Twin {
     rng: SmallRng,
     /// Probability that a running job ends in one step of the twin.
     haste: f64,
+    /// Probability that the twin works when it gets work. A low one fills the scheduler's window.
+    diligence: f64,
     expected: Expected,
 }
 
@@ -36,15 +38,18 @@ struct Expected {
     packets: BTreeMap<(Address, Bytes), usize>,
     checkpoints: VecDeque<Checkpoint>,
     difference: Option<String>,
+    /// After a panic of the original's service: the packets that only the twin has sent.
+    early: Option<Vec<Bytes>>,
 }
 
 impl Twin {
     /// Creates a twin with `config.workers` workers.
     pub fn new(service: Box<dyn Machine>, config: ApplierConfig, mut rng: SmallRng) -> Self {
         let (backlog, jobs, packets, checkpoints) = Default::default();
-        let expected = Expected { node: config.me, packets, checkpoints, difference: None };
+        let expected = Expected { node: config.me, packets, checkpoints, difference: None, early: None };
         let (workers, haste) = (config.workers, [0.05, 0.3, 0.7][rng.random_range(0..3)]);
-        Self { applier: Applier::new(service, config), backlog, jobs, workers, rng, haste, expected }
+        let diligence = [0.5, 0.1][rng.random_range(0..2)];
+        Self { applier: Applier::new(service, config), backlog, jobs, workers, rng, haste, diligence, expected }
     }
 
     /// The applier with workers.
@@ -64,13 +69,25 @@ impl Twin {
         self.expected.checkpoints.extend(checkpoint);
         self.backlog.push_back(work);
         // Work also comes in batches.
-        if self.rng.random() {
+        if self.rng.random_bool(self.diligence) {
             self.advance(self.haste);
         }
         if checkpoint.is_some() {
             self_check::applier(self.expected.node, &self.applier)?;
         }
         self.expected.verdict(self.workers)
+    }
+
+    /// Takes the entry on which the service of the original has panicked, or a later one.
+    pub fn follow_halted(&mut self, work: Work) {
+        self.expected.early.get_or_insert_default();
+        self.backlog.push_back(work);
+    }
+
+    /// Returns the answers to requests that have overtaken a panic, after the twin has
+    /// [caught up](Self::catch_up). From now on it must agree with the original again.
+    pub fn take_early_packets(&mut self) -> Vec<Bytes> {
+        self.expected.early.take().unwrap_or_default()
     }
 
     /// Finishes all work, and compares the whole state. After a panic of the twin's service, only
@@ -82,6 +99,8 @@ impl Twin {
         self.advance(1.0);
         if !self.backlog.is_empty() || !self.applier.is_idle() {
             self.expected.differs(format!("it is stuck after entry {}", self.applier.applied()));
+        } else if original.halt().is_some() && self.applier.halt() != original.halt() {
+            self.expected.differs(format!("it halts at {:?} instead of {:?}", self.applier.halt(), original.halt()));
         } else if self.applier.halted().is_none() {
             if let Some(((to, packet), _)) = self.expected.packets.pop_first() {
                 self.expected.differs(format!("it has not sent {packet:?} to {to}"));
@@ -104,8 +123,10 @@ impl Twin {
     fn advance(&mut self, haste: f64) {
         loop {
             let has_moved = self.step().unwrap_or_else(|panic| {
-                // A logged error fails a run of the swarm.
-                tracing::error!("with {} workers: {panic}", self.workers);
+                if self.expected.early.is_none() {
+                    // A logged error fails a run of the swarm.
+                    tracing::error!("with {} workers: {panic}", self.workers);
+                }
                 true
             });
             if let Some(found) = self.applier.take_checkpoint()
@@ -147,7 +168,10 @@ impl Expected {
     fn sent(&mut self, to: Address, packet: Bytes) {
         let sent = (to, packet);
         match self.packets.remove(&sent) {
-            None => self.differs(format!("only it sends {:?} to {to}", sent.1)),
+            None => match &mut self.early {
+                Some(early) => early.push(sent.1),
+                None => self.differs(format!("only it sends {:?} to {to}", sent.1)),
+            },
             Some(1) => {}
             Some(count) => _ = self.packets.insert(sent, count - 1),
         }

@@ -79,6 +79,11 @@ pub struct WorldConfig {
     /// Whether each process of a service with partitions draws a number of workers, and gets a
     /// [`Twin`](crate::workers::Twin) with these. The twin's service is created with the node id 0.
     pub workers: bool,
+    /// Whether each process gets a copy of its applier that is [restored](crate::checkers::restored)
+    /// from snapshots. The copy's service is created with the node id 0, and must be deterministic.
+    pub restores: bool,
+    /// First value of [`HostSettings::may_halt`](super::HostSettings::may_halt) on all hosts.
+    pub may_halt: bool,
     /// Whether the checkers run. Some of them read all sessions for each entry, so a measurement
     /// with thousands of clients does without them.
     pub checks: bool,
@@ -124,6 +129,8 @@ impl WorldConfig {
             loopback: true,
             read_at_once: 1,
             workers: false,
+            restores: false,
+            may_halt: false,
             checks: true,
             collect: false,
             recording: None,

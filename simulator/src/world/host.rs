@@ -33,6 +33,7 @@ use super::timer::Timer;
 use super::traces::Traces;
 use super::transit::Datagram;
 use super::volume::Volume;
+use crate::checkers::restored::Restored;
 use crate::checkers::{self, Checkers};
 use crate::event::EventKind;
 use crate::flight::{internal, message};
@@ -116,8 +117,8 @@ pub struct HostSettings {
     pub build: u64,
     /// The changed replies that the node accepts at its next start.
     pub accept_changed_replies: Option<LogIndex>,
-    /// Whether a panic of the service halts the applier of the next process until that process
-    /// ends. Otherwise the panic ends the run.
+    /// Whether a panic of the service halts the applier of the next process until an operator skips
+    /// the entry. Otherwise the panic ends the run.
     pub may_halt: bool,
     /// Limits of sessions, which the node reads at its next start. `None` for those of the world.
     pub sessions: Option<SessionLimits>,
@@ -155,7 +156,7 @@ impl Host {
             timer: Timer::default(),
             volume: Volume::new(world, id, 0, world.seed ^ u64::from(id)),
             is_put_back: false,
-            settings: HostSettings::default(),
+            settings: HostSettings { may_halt: world.may_halt, ..HostSettings::default() },
             crash_after: None,
             is_report_pending: false,
             moves: 0,
@@ -493,8 +494,10 @@ impl Host {
             ..ApplierConfig::new(NodeId(self.id))
         };
         let twin = new_twin(number, &config, world, program);
+        let restored = || Restored::new(program.make(0), config.clone(), stream(world.seed, "restored", number));
+        let copies = (twin, world.restores.then(restored));
         self.process =
-            Some(Process::new(node, Applier::new(program.make(self.id), config), twin, self.settings.may_halt));
+            Some(Process::new(node, Applier::new(program.make(self.id), config), copies, self.settings.may_halt));
 
         self.is_gone &= self.member() == Some(me);
         self.identity = Some((me, first));
@@ -587,6 +590,7 @@ impl Host {
     /// collects the packets, and runs the checkers for both.
     pub(super) fn drain(&mut self, now: Instant, checkers: &mut Checkers) -> Drained {
         let mut drained = Drained::new();
+        checkers.advance(now);
         drained.end = self.take_outputs(now, checkers, &mut drained);
         drained.sends.sort_by_key(|output| !output.is_urgent());
         if drained.found.is_ok() && checkers.are_on() {
@@ -625,11 +629,13 @@ impl Host {
             }
             match output {
                 Output::Apply(work) => {
+                    drained.judge(checkers.gives_work(process.node()));
                     if let Some(work) = process.enqueue(now, work, self.settings.service_time) {
                         process.apply(now, work, self.volume.archive(), checkers, drained);
                     }
                 }
                 Output::Archive(work) => {
+                    checkers.archives(&work);
                     drained.archive = drained.archive.or(self.volume.archive().push(Job::Work(work)))
                 }
                 Output::Persist(batch) => drained.sync = drained.sync.or(self.volume.submit(batch)),

@@ -367,6 +367,7 @@ impl World {
         self.hosts.iter().filter_map(Host::process).for_each(|process| process.add_counters(&mut totals));
         self.clients().for_each(|client| tally::add_client(&mut totals, client.counters()));
         self.hosts.iter().for_each(|host| host.volume().add_counters(&mut totals));
+        totals.insert("snapshots_interleaved", self.checkers[0].snapshots().interleavings());
         // The counters of aggregators have their names also in a world without any.
         tally::add_aggregator(&mut totals, &Default::default());
         tally::add_guard(&mut totals, &Default::default());

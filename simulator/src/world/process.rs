@@ -14,7 +14,9 @@ use super::archive::{Archive, Job};
 use super::service_thread::ServiceThread;
 use super::tally::{self, CounterTotals};
 use super::transit::Datagram;
+use crate::check::observed::Observed;
 use crate::checkers::notices::{self, Knowledge};
+use crate::checkers::restored::Restored;
 use crate::checkers::self_check::SelfCheck;
 use crate::checkers::{self, Checkers};
 use crate::flight::Party;
@@ -74,15 +76,22 @@ pub(super) struct Process {
     thread: ServiceThread,
     /// A second applier with workers, which must agree with the first.
     twin: Option<Twin>,
+    /// A further applier that continues from snapshots, and must agree too.
+    restored: Option<Restored>,
     self_check: SelfCheck,
     /// See [`HostSettings::may_halt`](super::HostSettings::may_halt).
     may_halt: bool,
 }
 
 impl Process {
-    pub(super) fn new(node: Node, applier: Applier, twin: Option<Twin>, may_halt: bool) -> Self {
+    pub(super) fn new(
+        node: Node,
+        applier: Applier,
+        (twin, restored): (Option<Twin>, Option<Restored>),
+        may_halt: bool,
+    ) -> Self {
         let self_check = SelfCheck::new(Party::Node(node.me().node().0));
-        Self { node, applier, thread: ServiceThread::default(), twin, self_check, may_halt }
+        Self { node, applier, thread: ServiceThread::default(), twin, restored, self_check, may_halt }
     }
 
     pub(super) fn node(&self) -> &Node {
@@ -154,20 +163,28 @@ impl Process {
     ) {
         let mut entry = None;
         match work {
-            _ if self.applier.halted().is_some() => return,
+            Work::Install(info) => return drained.judge(self.install(now, info, archive, checkers)),
+            Work::Reset => return drained.judge(self.reset(checkers)),
+            _ if self.applier.halted().is_some() => return self.overtake_panic(work, checkers),
             Work::Snapshot(wanted) => {
+                if checkers.are_on() {
+                    drained.judge(checkers.snapshots().taken(&self.node, &wanted, &self.applier));
+                }
+                drained.judge(self.restored.as_mut().map_or(Ok(()), |copy| copy.restore(&self.applier)));
                 let wait = archive.push(Job::Take(wanted, Box::new(self.applier.freeze())));
                 drained.archive = drained.archive.or(wait);
                 return;
             }
-            Work::Install(info) => return drained.judge(self.install(now, info, archive, checkers)),
             Work::Apply(ref committed) => entry = Some((committed.index, committed.entry, committed.body.clone())),
             Work::Query { ref request, .. } => drained.judge(checkers.read_directly(&self.node, request)),
             _ => {}
         }
-        let (twin, earlier) = (self.twin.as_mut().map(|twin| (twin, work.clone())), drained.replies.len());
+        let copy = (self.twin.is_some() || self.restored.is_some()).then(|| work.clone());
+        let earlier = drained.replies.len();
         let handled = self.applier.handle(work, &mut |to, packet| drained.replies.push((to, packet)));
         if handled.is_err() && self.may_halt {
+            self.restored.iter_mut().for_each(Restored::lose_track);
+            copy.into_iter().for_each(|work| self.overtake_panic(work, checkers));
             return self.node.handle_halted(self.applier.halt());
         }
         let effect = handled.expect("simulated services do not panic");
@@ -179,10 +196,39 @@ impl Process {
         if let Some((index, entry, body)) = entry.filter(|_| checkers.are_on()) {
             drained.judge(checkers.applied(&self.node, index, (&entry, &body), effect, &self.applier));
         }
-        if let Some((twin, work)) = twin {
-            let agrees = twin.follow(work, &drained.replies[earlier..], checkpoint);
-            drained.judge(agrees);
+        if Observed::is_damaged(&self.applier) {
+            // The copies have not met the fault.
+            (self.twin, self.restored) = (None, None);
         }
+        let (Some(work), packets) = (copy, &drained.replies[earlier..]) else { return };
+        let restored = self.restored.as_mut().map_or(Ok(()), |copy| copy.follow(&work, effect, packets, &self.applier));
+        let twin = self.twin.as_mut().map_or(Ok(()), |twin| twin.follow(work, packets, checkpoint));
+        drained.judge(restored.and(twin));
+    }
+
+    /// Gives the twin an entry on which the service has panicked, or a later one. Its workers may
+    /// answer later requests, which must get the same answers when the entry is skipped.
+    fn overtake_panic(&mut self, work: Work, checkers: &mut Checkers) {
+        let (Some(twin), Work::Apply(committed)) = (&mut self.twin, &work) else { return };
+        checkers.scheduled(&committed.entry);
+        twin.follow_halted(work);
+    }
+
+    /// Lets the twin finish, and checks the answers that it has given behind a panic.
+    fn settle_twin(&mut self, checkers: &mut Checkers) -> checkers::Result {
+        self.finish_workers()?;
+        let early = self.twin.as_mut().map(Twin::take_early_packets).unwrap_or_default();
+        early.iter().try_for_each(|packet| checkers.answered(self.node.me().node(), packet))
+    }
+
+    /// Returns the applier to its initial state, because an operator has skipped an entry.
+    fn reset(&mut self, checkers: &mut Checkers) -> checkers::Result {
+        self.settle_twin(checkers)?;
+        self.applier.handle(Work::Reset, &mut |_, _| ()).expect("a reset executes no entry");
+        self.node.handle_halted(self.applier.halt());
+        self.restored.iter_mut().for_each(Restored::lose_track);
+        checkers.reset(self.node.me().node());
+        self.twin.as_mut().map_or(Ok(()), |twin| twin.follow(Work::Reset, &[], None).and(twin.catch_up(&self.applier)))
     }
 
     /// Replaces the state of the applier by a snapshot from the archive.
@@ -197,10 +243,12 @@ impl Process {
             .open(&info)
             .expect("an archive keeps its snapshots intact")
             .expect("an archive keeps a snapshot until it is installed");
-        let finished = self.finish_workers();
+        let finished = self.settle_twin(checkers);
+        self.restored.iter_mut().for_each(Restored::lose_track);
         self.applier.restore(&mut opened.state).expect("a frozen state can be restored");
         self.twin.iter_mut().for_each(|twin| twin.install(&self.applier));
         let installed = checkers.installed(&self.node, info.index, &self.applier);
+        self.node.handle_halted(None);
         self.node.handle_archive(now, ArchiveEvent::Installed(info));
         finished.and(installed)
     }

@@ -604,7 +604,9 @@ impl Applier {
         let head = Head::read(from, self.applied(), self.service())?;
         let restored = self.replicated.restore(head, from);
         self.health.restored(restored.is_ok());
-        self.answering.follow(self.replicated.settings());
+        if !mutated!(RestoredSettingsIgnored) {
+            self.answering.follow(self.replicated.settings());
+        }
         restored
     }
 

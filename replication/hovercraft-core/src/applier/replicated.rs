@@ -203,6 +203,7 @@ impl Replicated {
         while let Some(id) = self.effects.timers.take_due(until) {
             counters.timers_fired += 1;
             if turn.is_skipped
+                && !mutated!(SkippedTimersStay)
                 && let Some(partitions) = self.service.partitions()
             {
                 partitions.drop_timer(id, &mut self.effects.timers);
@@ -217,6 +218,9 @@ impl Replicated {
         while let Some((client, reason)) = self.sessions.take_ended() {
             self.unacknowledged.forget(client);
             counters.sessions_ended += 1;
+            if reason == SessionEnd::Evicted && mutated!(EvictionUntold) {
+                continue;
+            }
             self.run(turn, Cause::SessionEnd, |service, context| {
                 service.session_closed(ClientId(client), reason, context)
             })?;
@@ -456,6 +460,9 @@ impl Replicated {
         }
         if mutated!(SnapshotWithoutTimers) {
             (tables.clock, tables.timers, tables.unacknowledged) = Default::default();
+        }
+        if mutated!(SnapshotWithoutMessages) {
+            tables.unacknowledged = Unacknowledged::default();
         }
         Frozen::new(Head { tables, hash: self.state_hash(), program: self.program }, self.service.view())
     }

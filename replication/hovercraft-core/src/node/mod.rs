@@ -158,7 +158,7 @@ pub use clocks::CLOCK_JUMP_MAX;
 pub use histogram::Histogram;
 pub use network_roles::CounterValue;
 pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
-pub use snapshots::{cluster_of_snapshot, for_new_group, service_of_snapshot};
+pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub use status::{Bottleneck, Difference, ElectionStatus, LAG_MAX, PeerStatus, Queue, StatusReport};
 
 /// Wait in a socket from which a request may have been ordered and executed long ago.

@@ -253,7 +253,7 @@ impl<S: Service> StateMachine for Typed<S> {
         }
         let (keys, state) = decode_first(snapshot)?;
         self.0 = if let InForce::Older(older) = &self.2 { decode_older(state, &older.state)? } else { decode(state)? };
-        self.1 = keys;
+        self.1 = if mutated!(SnapshotWithoutKeys) { IdempotencyTable::default() } else { keys };
         self.restrict_workers();
         Ok(())
     }

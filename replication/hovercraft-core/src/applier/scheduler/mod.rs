@@ -294,7 +294,7 @@ impl Scheduler {
                 (EntryKind::Upkeep, _) => {
                     let updates = Upkeep::parse(body).into_iter().flat_map(|upkeep| upkeep.updates);
                     // The end of a session excludes every seq.
-                    for update in updates.filter(|update| update.end.is_some()) {
+                    for update in updates.filter(|update| update.end.is_some() && !mutated!(SessionEndOvertaken)) {
                         self.fences
                             .push(*index, Session { client: update.client, seq: u64::MAX, first_unacked: u64::MAX });
                     }
@@ -347,16 +347,19 @@ impl Scheduler {
         match committed.entry.kind {
             EntryKind::Request => return self.plan_request(lender.service, work),
             EntryKind::TermStart => {}
+            EntryKind::Settings if mutated!(SettingsOvertaken) => {}
             EntryKind::Membership | EntryKind::Settings => return None,
             // The new session might evict any other.
             EntryKind::SessionOpen
-                if lender.sessions.len() + self.window.len() >= lender.sessions.limits().sessions_max =>
+                if lender.sessions.len() + self.window.len() >= lender.sessions.limits().sessions_max
+                    && !mutated!(EvictionOvertaken) =>
             {
                 return None;
             }
             EntryKind::SessionOpen => call_back(committed.index, None)?,
             EntryKind::Upkeep => {
-                let upkeep = Upkeep::parse(&committed.body).filter(|upkeep| upkeep.clock.is_none())?;
+                let upkeep = Upkeep::parse(&committed.body)
+                    .filter(|upkeep| upkeep.clock.is_none() || mutated!(CorrectionOvertaken))?;
                 for update in upkeep.updates.iter().filter(|update| update.end.is_some()) {
                     call_back(update.client, update.end)?;
                 }

@@ -581,8 +581,9 @@ impl Execution {
         kept: impl Iterator<Item = SnapshotInfo>,
         out: &mut Outbox,
     ) -> Option<LogIndex> {
-        let Some(info) = self.trusted(kept).last() else {
-            return self.divergence.may_repair(now).then(|| self.divergence.trusted_from());
+        let trusted_from = if mutated!(RepairedFromOwnState) { 0 } else { self.divergence.trusted_from() };
+        let Some(info) = kept.filter(|info| info.index >= trusted_from).last() else {
+            return self.divergence.may_repair(now).then_some(trusted_from);
         };
         if info.index <= raft.applicable() {
             self.divergence.begin_repair(now);

@@ -45,17 +45,23 @@ const REQUEST_LEN: usize = Address::LEN + 8 + 16;
 
 /// Metadata of a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Meta {
-    pub(crate) index: LogIndex,
-    pub(crate) term: Term,
+pub struct Meta {
+    /// Index of the last entry.
+    pub index: LogIndex,
+    /// Term of the last entry.
+    pub term: Term,
     /// A term in which the last entry was known to be committed: that of the node that took the
     /// snapshot. The leaders of this and of all later terms have it. The leader of an earlier term
     /// may have another entry at that index.
-    pub(crate) known_in: Term,
-    pub(crate) log_time: Instant,
-    pub(crate) membership: Membership,
-    pub(crate) settings: Settings,
-    pub(crate) sessionless: Vec<(Address, Digest, Duration)>,
+    pub known_in: Term,
+    /// Log time of the last entry.
+    pub log_time: Instant,
+    /// The membership at the last entry.
+    pub membership: Membership,
+    /// The settings at the last entry.
+    pub settings: Settings,
+    /// Client, identity and age of the recent sessionless writes up to the last entry, oldest first.
+    pub sessionless: Vec<(Address, Digest, Duration)>,
 }
 
 impl Meta {
@@ -122,7 +128,7 @@ impl Meta {
     }
 
     /// Parses metadata; `None` if the bytes are malformed or of another format version.
-    pub(crate) fn parse(mut from: &[u8]) -> Option<Self> {
+    pub fn parse(mut from: &[u8]) -> Option<Self> {
         if !is_readable(from) {
             return None;
         }

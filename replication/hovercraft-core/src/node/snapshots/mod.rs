@@ -47,8 +47,7 @@ use crate::message::{Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 use crate::snapshot::{ArchiveWork, Chunk, Reader, SnapshotInfo, SnapshotWanted};
 use crate::storage::StorageError;
 
-pub(super) use self::meta::Meta;
-pub use self::meta::{cluster_of_snapshot, for_new_group, service_of_snapshot};
+pub use self::meta::{Meta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub(super) use self::transfer::Transfer;
 
 /// Maximum number of snapshots that a node keeps, including the one that it is taking: the newest,
@@ -554,19 +553,21 @@ fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodi
         .filter(|record| record.entry.is_request() && record.entry.request.session.is_none())
         .map(|record| record.entry.request.identity)
         .collect();
-    let ordered = bodies.sessionless().newest(now, SESSIONLESS_MAX);
+    let count = if mutated!(SnapshotForgetsSessionless) { 0 } else { SESSIONLESS_MAX };
+    let ordered = bodies.sessionless().newest(now, count);
+    let is_later = |identity: &_| later.contains(identity) && !mutated!(SnapshotRemembersLater);
     Meta {
         index,
         term,
         known_in: raft.term(),
-        log_time: log.time_at(index),
-        membership: log.membership_at(index).clone(),
+        log_time: log.time_at(if mutated!(SnapshotOfLatestTime) { log.last() } else { index }),
+        membership: log.membership_at(if mutated!(SnapshotOfLatestMembership) { log.last() } else { index }).clone(),
         settings: if mutated!(SnapshotWithoutVersion) {
             log.settings_at(index).with_service_version(0)
         } else {
-            log.settings_at(index).clone()
+            log.settings_at(if mutated!(SnapshotOfLatestSettings) { log.last() } else { index }).clone()
         },
-        sessionless: ordered.filter(|(_, identity, _)| !later.contains(identity)).collect(),
+        sessionless: ordered.filter(|(_, identity, _)| !is_later(identity)).collect(),
     }
 }
 

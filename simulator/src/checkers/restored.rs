@@ -1,0 +1,106 @@
+//! A replica that continues from a snapshot behaves like the one that has taken it (protocol.md
+//! §7.4, §6.10).
+//!
+//! A second applier lags behind the original, like a follower that was away. It restores a
+//! snapshot when the original takes one, and at random indices. Then it executes the next entries
+//! too, and must send the same packets and reach the same state. So the check also covers state that
+//! both the snapshot and the state hash lack.
+
+use bytes::Bytes;
+use hovercraft_core::applier::{Applier, ApplierConfig, Effect, Work};
+use hovercraft_core::service::Machine;
+use hovercraft_core::{LogIndex, NodeId};
+use r2p2::Address;
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use super::{Result, Violation, self_check};
+
+/// Mean number of entries between two random snapshots.
+const PAUSE: u32 = 128;
+/// Number of entries that the copy executes behind a snapshot.
+const FOLLOWED: u64 = 16;
+
+/// A copy of an applier, which is restored from its snapshots.
+#[derive(Debug)]
+pub struct Restored {
+    node: NodeId,
+    copy: Applier,
+    rng: SmallRng,
+    /// Index of the last snapshot, while the copy follows the original.
+    since: Option<LogIndex>,
+}
+
+impl Restored {
+    /// Creates the copy for an applier with this service and this configuration.
+    pub fn new(service: Box<dyn Machine>, config: ApplierConfig, rng: SmallRng) -> Self {
+        Self { node: config.me, copy: Applier::new(service, config), rng, since: None }
+    }
+
+    /// Stops following the original, whose state is replaced or no longer follows from the log.
+    pub fn lose_track(&mut self) {
+        self.since = None;
+    }
+
+    /// Restores the present state of the original, unless the copy follows an earlier snapshot.
+    ///
+    /// # Errors
+    /// The copy cannot restore the snapshot, or has another state afterwards.
+    pub fn restore(&mut self, original: &Applier) -> Result {
+        // The original is behind while it executes its log again, after a skipped entry.
+        if self.since.is_some() || self.copy.applied() > original.applied() {
+            return Ok(());
+        }
+        let snapshot = original.snapshot();
+        self.since = Some(original.applied());
+        self.copy.restore(&mut &snapshot[..]).map_err(|error| self.violation(error.to_string()))?;
+        _ = self.copy.handle(Work::Epoch(original.membership_epoch()), &mut |_, _| ());
+        self_check::applier(self.node, &self.copy)?;
+        self.compare(original, &snapshot)
+    }
+
+    /// Takes work that the original has executed, with its effect and its packets.
+    ///
+    /// # Errors
+    /// The copy gets another result.
+    pub fn follow(&mut self, work: &Work, effect: Effect, packets: &[(Address, Bytes)], original: &Applier) -> Result {
+        let is_entry = matches!(work, Work::Apply(_));
+        let Some(since) = self.since else {
+            return if is_entry && self.rng.random_ratio(1, PAUSE) { self.restore(original) } else { Ok(()) };
+        };
+        // These depend on what this process has sent before, which no snapshot contains.
+        if matches!(work, Work::Pull { .. } | Work::Probe { .. } | Work::Repair { .. }) {
+            return Ok(());
+        }
+        let mut sent = Vec::new();
+        let found = self.copy.handle(work.clone(), &mut |to, packet| sent.push((to, packet)));
+        self.copy.flush_feedback(&mut |_, _| ());
+        if found != Ok(effect) || sent != packets {
+            let index = original.applied();
+            return Err(self.violation(format!("at index {index} it has {found:?} and {sent:?}, not {packets:?}")));
+        }
+        if is_entry && original.applied() >= since + FOLLOWED {
+            self.compare(original, &original.snapshot())?;
+            self.since = None;
+        }
+        Ok(())
+    }
+
+    /// Compares the state of the copy with that of the original, whose `snapshot` this is.
+    fn compare(&self, original: &Applier, snapshot: &[u8]) -> Result {
+        let facts = |of: &Applier| (of.state_hash(), of.messages(), of.sessions().len(), of.sessions().cached_bytes());
+        let is_equal = facts(&self.copy) == facts(original)
+            && self.copy.timers() == original.timers()
+            && self.copy.settings() == original.settings()
+            && self.copy.snapshot() == snapshot;
+        if is_equal {
+            Ok(())
+        } else {
+            Err(self.violation(format!("its state differs at index {}", original.applied())))
+        }
+    }
+
+    fn violation(&self, what: String) -> Violation {
+        Violation::RestoredDiffers { node: self.node, index: self.since.unwrap_or_default(), what }
+    }
+}

@@ -1,0 +1,71 @@
+//! A client with a valid key that permits only reads, and which tries more (protocol.md §3.5).
+//!
+//! It writes, uses the sessions of other clients, and gives commands. An operator revokes its key
+//! now and then, and takes that back. The checkers of entries see whether any attempt succeeds. Its
+//! packets name the key without a seal, like those that a guard has opened.
+
+use bytes::Bytes;
+use hovercraft_core::admin::AdminCommand;
+use hovercraft_core::log::entry::EntryKind;
+use r2p2::Address;
+use r2p2::message::{MessageHead, write_packets};
+use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, Session};
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use super::options::Options;
+use crate::World;
+use crate::checkers::Violation;
+use crate::world::request_address;
+
+/// The intruder's key, which no other client has.
+const KEY: ClientKey = ClientKey { number: 777, rights: 0 };
+/// The value that the intruder wants for the setting `timing.lease_wait_s`. No operator sets it.
+const LEASE_WAIT_S: u64 = 777;
+/// Maximum length of a write that the intruder copies, in bytes. It fits into one packet.
+const BODY_MAX: usize = 512;
+
+/// Makes one attempt, or lets the operator revoke the key. Returns `None` if nothing is sent.
+pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
+    let leader = world.leader()?;
+    let node = world.node(leader).filter(|node| node.cluster().is_complete())?;
+    let (log, cluster) = (node.consensus().log(), Some(node.cluster().0));
+    if log.settings().history.lease_wait_s() == LEASE_WAIT_S {
+        world.report(Violation::WrongSettings { what: "a client without that right has changed one".to_owned() });
+        return None;
+    }
+    let of_intruder = Extensions { key: Some(KEY), cluster, ..Extensions::default() };
+    let choice = rng.random_range(0..6);
+    let (extensions, body) = match choice {
+        0 => {
+            let command = AdminCommand::Revoke { key: KEY.number, undo: log.settings().revoked.contains(&KEY.number) };
+            (Extensions { admin: true, key: None, ..of_intruder }, command.encode().into())
+        }
+        1 => {
+            let command = AdminCommand::Set { name: "timing.lease_wait_s".to_owned(), value: LEASE_WAIT_S };
+            (Extensions { admin: true, ..of_intruder }, command.encode().into())
+        }
+        _ => {
+            // The intruder knows no service, so it copies the last write of another client.
+            let mut records = (log.first()..=log.last()).rev().filter_map(|index| log.get(index));
+            let write = records.find(|of| of.entry.kind == EntryKind::Request && !of.entry.read_only)?;
+            let stolen = |own: Session| Session { seq: rng.random_range(1 << 40..1 << 41), first_unacked: 0, ..own };
+            let session = write.entry.request.session.filter(|_| choice < 4).map(stolen);
+            // A clock that jumps far ahead makes a node forget sessionless requests too early.
+            if write.body.len() > BODY_MAX || session.is_none() && !options.jump_max.is_zero() {
+                return None;
+            }
+            (Extensions { session, ..of_intruder }, Bytes::clone(&write.body))
+        }
+    };
+    let (from, is_command) = (Address::new([10, 9, 7, 7], 777), extensions.admin);
+    let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: rng.random(), extensions };
+    let mut send = |packet| {
+        if is_command {
+            world.send_raw(from, request_address(leader), packet);
+        } else {
+            world.send_raw_to_group(from, packet);
+        }
+    };
+    write_packets(&head, &body, 2 * BODY_MAX, &mut send).ok()
+}

@@ -1,0 +1,65 @@
+//! Faults of the service, and the operator who deals with them.
+//!
+//! - A write panics on every replica. The operator skips its entry (protocol.md §7.9).
+//! - The state of one replica is damaged. The replicas must find that, and repair it. If snapshots
+//!   have spread the damage to half of them, the operator chooses the leader's state (§7.13).
+
+use std::collections::BTreeSet;
+
+use hovercraft_core::applier::Applier;
+
+use super::options::Options;
+use crate::World;
+use crate::check::observed::Observed;
+
+/// The faults of the service in one run.
+#[derive(Debug, Default)]
+pub(super) struct ServiceFaults {
+    /// The node whose state was to be damaged. A run has only one, because a replica waits 10 s
+    /// before it repairs its state again.
+    damaged: Option<u16>,
+}
+
+impl ServiceFaults {
+    /// Lets the next write damage the state of a node, unless the run has had such a fault.
+    pub(super) fn damage(&mut self, world: &World, id: u16) {
+        if let (None, Some(service)) = (self.damaged, world.applier(id).and_then(Observed::of)) {
+            service.set_next_write_damages(true);
+            self.damaged = Some(id);
+        }
+    }
+
+    /// Ends the fault phase. No later write damages a state.
+    pub(super) fn heal(&self, world: &World) {
+        if let Some(service) = self.damaged.and_then(|id| world.applier(id)).and_then(Observed::of) {
+            service.set_next_write_damages(false);
+        }
+    }
+
+    /// Gives the commands that a halted service or a dispute needs.
+    pub(super) fn act(&self, options: &Options, world: &mut World) {
+        if options.panics()
+            && let Some(index) = world.leader().and_then(|id| world.applier(id)).and_then(Applier::halted)
+        {
+            // The leader refuses until all members have reported that they lack the entry.
+            _ = world.command(|node, now| node.skip_entry(now, index));
+        }
+        if self.damaged.is_some() && states(world).len() > 1 {
+            // A node ignores the command unless it reports a dispute.
+            world.running().into_iter().for_each(|id| world.accept_state_of_leader(id));
+        }
+    }
+
+    /// Describes a repair that is not finished, if any.
+    pub(super) fn unfinished(&self, world: &World) -> Option<String> {
+        let id = self.damaged?;
+        let is_diverged = |id: u16| world.node(id).is_some_and(|node| node.diverged_at().is_some());
+        (states(world).len() > 1 || world.running().into_iter().any(is_diverged))
+            .then(|| format!("the replicas have not repaired the damaged state of n{id}"))
+    }
+}
+
+/// Returns for the running replicas whether their states are damaged, without repetitions.
+fn states(world: &World) -> BTreeSet<bool> {
+    (1..=world.hosts()).filter_map(|id| world.applier(id)).map(Observed::is_damaged).collect()
+}
