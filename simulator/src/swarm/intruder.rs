@@ -39,11 +39,11 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
     let (extensions, body) = match choice {
         0 => {
             let command = AdminCommand::Revoke { key: KEY.number, undo: log.settings().revoked.contains(&KEY.number) };
-            (Extensions { admin: true, key: None, ..of_intruder }, command.encode().into())
+            (Extensions { admin: true, key: None, ..of_intruder }, command.encode())
         }
         1 => {
             let command = AdminCommand::Set { name: "timing.lease_wait_s".to_owned(), value: LEASE_WAIT_S };
-            (Extensions { admin: true, ..of_intruder }, command.encode().into())
+            (Extensions { admin: true, ..of_intruder }, command.encode())
         }
         _ => {
             // The intruder knows no service, so it copies the last write of another client.

@@ -62,6 +62,7 @@ impl Backlog {
     }
 
     /// Puts a datagram that arrives `now` into its socket, which holds `bytes_max`.
+    #[expect(clippy::result_large_err, reason = "the caller gets its argument back")]
     pub(super) fn push(&mut self, now: Instant, datagram: Datagram, bytes_max: usize) -> Result<(), Full<Datagram>> {
         let socket = if datagram.address.port() == PEER_PORT { Socket::Peers } else { Socket::Clients };
         self.sockets
