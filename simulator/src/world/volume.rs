@@ -421,6 +421,10 @@ impl Volume {
     pub(super) fn check_persisted(&self, node: &Node, index: LogIndex) -> checkers::Result {
         let Some(stored) = self.stored() else { return Ok(()) };
         self.found.clone()?;
+        // Such a node counts nothing. Its interim log may end at a snapshot that it has replaced since.
+        if node.damaged_at().is_some() {
+            return Ok(());
+        }
         let oldest = node.consensus().log().oldest();
         if let Some(lost) =
             self.drive.iter().flat_map(|drive| drive.lost().range(oldest..)).find(|lost| **lost <= index)

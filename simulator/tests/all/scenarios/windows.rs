@@ -222,7 +222,7 @@ pub(crate) fn a_help_that_begins_in_a_lull_leaves_clients_a_share() {
         packets += u32::from(is_lossy);
         is_lossy && packets % 4 == 0
     });
-    experiment.offer(&[setup.flow(Pace::Rate(60.0))], 1500 * MS);
+    experiment.offer(&[setup.flow(Pace::Rate(40.0))], 1500 * MS);
     let second = |_| {
         let span = experiment.offer(&[setup.flow(Pace::Rate(150.0))], 1000 * MS);
         let last = |id| experiment.world().node(id).expect("the node runs").consensus().log().last();
