@@ -434,7 +434,7 @@ impl Options {
         node.limits.window_entries_max = self.window_entries_max;
         node.limits.batch_entries_max = self.batch_entries_max;
         node.limits.retention.entries_max = self.retained_entries_max;
-        if self.install_crashes && node.durable {
+        if self.install_crashes && node.durable && !self.panics() {
             node.limits.retention.entries_max = self.retained_entries_max.min(super::traps::RETAINED_MAX);
         }
         node.limits.snapshots.after_entries = self.snapshot_after;
