@@ -1,5 +1,8 @@
 //! An epoch names one membership: no two committed memberships have the same epoch. Nodes announce
 //! only committed memberships (protocol.md §7.6).
+//!
+//! A node that joins begins with the leader's report. That report has the addresses which members
+//! have proved, also before the log has them (§7.14), and it may lack their host names.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +14,14 @@ use super::{Result, Violation};
 #[derive(Debug)]
 pub struct Epochs {
     committed: BTreeMap<u64, Membership>,
+    /// The memberships with which nodes have joined, as far as they differ from the committed ones.
+    reported: Vec<Membership>,
 }
 
 impl Epochs {
     /// Creates the checker for a group that starts with the membership `first`.
     pub fn new(first: &Membership) -> Self {
-        Self { committed: [(first.epoch, first.clone())].into() }
+        Self { committed: [(first.epoch, first.clone())].into(), reported: Vec::new() }
     }
 
     /// Returns the committed membership with the highest epoch.
@@ -30,11 +35,26 @@ impl Epochs {
     /// Another committed membership has the same epoch.
     pub fn committed(&mut self, node: NodeId, membership: &Membership) -> Result {
         let known = self.committed.entry(membership.epoch).or_insert_with(|| membership.clone());
-        if known == membership {
+        if known == membership || self.reported.contains(membership) {
             return Ok(());
         }
         let (found, known) = (Box::new(membership.clone()), Box::new(known.clone()));
         Err(Violation::EpochReused { node, found, known })
+    }
+
+    /// Records the membership with which the log of a node begins that the group has added.
+    ///
+    /// # Errors
+    /// Its members or their roles are not those of the committed membership with this epoch.
+    pub fn joined(&mut self, node: NodeId, membership: &Membership) -> Result {
+        let roles = |of: &Membership| of.members.iter().map(|(id, member)| (*id, member.role)).collect::<Vec<_>>();
+        match self.committed.get(&membership.epoch) {
+            Some(known) if known != membership && roles(known) == roles(membership) => {
+                self.reported.push(membership.clone());
+                Ok(())
+            }
+            _ => self.committed(node, membership),
+        }
     }
 
     /// Checks a membership that a node sends to another one.
@@ -48,7 +68,8 @@ impl Epochs {
             committed.members == membership.members
                 && removed.all(|(node, last)| committed.removed.get(node) == Some(last))
         };
-        if self.committed.get(&membership.epoch).is_some_and(is_that) {
+        let reported = self.reported.iter().filter(|reported| reported.epoch == membership.epoch);
+        if self.committed.get(&membership.epoch).into_iter().chain(reported).any(is_that) {
             return Ok(());
         }
         Err(Violation::UncommittedMembershipSent { node, told: Box::new(membership.clone()) })
@@ -74,6 +95,16 @@ mod tests {
         assert_eq!(checker.committed(N1, &left(N1)), Ok(()));
         assert_eq!(checker.told(N1, &Membership { epoch: 3, ..group(2) }), Ok(()), "removed members may be left out");
         assert!(checker.told(N1, &left(N2)).is_err());
+    }
+
+    #[test]
+    fn a_node_may_join_with_other_addresses_but_not_with_other_members() {
+        let (mut checker, mut moved) = (Epochs::new(&group(3)), group(3));
+        moved.members.values_mut().for_each(|member| member.addresses.peers = member.addresses.requests);
+        assert!(checker.told(N2, &moved).is_err());
+        assert_eq!(checker.joined(N2, &moved), Ok(()));
+        assert_eq!(checker.told(N2, &moved).and(checker.committed(N2, &moved)), Ok(()));
+        assert!(checker.joined(N2, &group(2)).is_err());
     }
 
     #[test]

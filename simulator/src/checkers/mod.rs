@@ -120,7 +120,7 @@ use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::ArchiveWork;
-use hovercraft_core::start::Startup;
+use hovercraft_core::start::{Origin, Startup};
 use hovercraft_core::{
     Class, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Term,
 };
@@ -296,6 +296,11 @@ impl Checkers {
         self.same_state.excused.insert(node);
     }
 
+    /// Records that an operator has told a node in a dispute to take the state of its leader.
+    pub(crate) fn defers(&mut self, node: NodeId) {
+        self.same_state.deferring.insert(node);
+    }
+
     /// Checks a node that stops by itself.
     ///
     /// # Errors
@@ -311,7 +316,13 @@ impl Checkers {
     /// See [`identities`].
     pub fn starts(&mut self, startup: &Startup, joins: bool) -> Result {
         // An unreplicated node promises nothing.
-        if self.mode == Mode::Unreplicated { Ok(()) } else { self.identities.starts(startup, joins) }
+        if self.mode == Mode::Unreplicated {
+            return Ok(());
+        }
+        if startup.origin == Origin::Added {
+            self.epochs.joined(startup.member.node(), &startup.membership)?;
+        }
+        self.identities.starts(startup, joins)
     }
 
     /// Returns the checker of identities, to tell it what has happened to the files of a node.

@@ -15,6 +15,8 @@ pub struct SameState {
     pub(super) excused: BTreeSet<NodeId>,
     /// Nodes that have had a state which a fault of the swarm has damaged.
     damaged: BTreeSet<NodeId>,
+    /// Nodes that an operator has told to take the leader's state in a dispute.
+    pub(super) deferring: BTreeSet<NodeId>,
     /// Nodes that were diverged when they last had no more outputs.
     quarantined: BTreeSet<NodeId>,
 }
@@ -55,9 +57,11 @@ impl SameState {
     /// Checks a node that takes its own state at `index` for wrong (protocol.md §7.13).
     ///
     /// # Errors
-    /// No scenario has damaged a state, and a fault has damaged at most that of one other node.
+    /// No scenario has damaged a state, and a fault has damaged at most that of one other node. No operator
+    /// has chosen that state for this node.
     pub fn distrusts(&self, node: NodeId, index: LogIndex) -> Result {
         let may_differ = !self.excused.is_empty() || self.damaged.contains(&node) || self.damaged.len() > 1;
+        let may_differ = may_differ || !self.damaged.is_empty() && self.deferring.contains(&node);
         if may_differ { Ok(()) } else { Err(Violation::StateDistrusted { node, index }) }
     }
 }

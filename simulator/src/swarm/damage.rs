@@ -32,9 +32,10 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
 }
 
 /// Restarts each damaged node with its lost data, if there is no leader and no member can send that
-/// data. The protocol then waits for ever. The nodes that are `affected` by lasting faults do not count.
+/// data. The protocol then waits for ever. The nodes that are `affected` by lasting faults may be
+/// unable to send, and a majority may need one of them.
 pub(super) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
-    let waiting = |id: &u16| !affected.contains(id) && world.leader().is_none() && is_lost(world, *id, affected);
+    let waiting = |id: &u16| world.leader().is_none() && is_lost(world, *id, affected);
     for id in world.running().into_iter().filter(waiting).collect::<Vec<_>>() {
         world.kill(id);
         world.host_mut(id).volume_mut().return_lost_data();

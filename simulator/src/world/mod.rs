@@ -863,6 +863,9 @@ impl World {
 
     /// Lets a node defer to its leader in a dispute, as `hovercraft cluster accept-state` does.
     pub fn accept_state_of_leader(&mut self, id: u16) {
+        if self.node(id).is_some_and(|node| node.disputed_at().is_some()) {
+            self.checkers[self.config.group_of(id)].defers(NodeId(id));
+        }
         self.call_node(id, |node, _| node.accept_state_of_leader());
     }
 

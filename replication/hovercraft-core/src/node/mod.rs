@@ -1792,6 +1792,11 @@ impl Node {
         self.execution.applied()
     }
 
+    /// The index from which on the replicas differ, if no majority has agreed for a while.
+    pub fn disputed_at(&self) -> Option<LogIndex> {
+        self.execution.divergence().disputed_at()
+    }
+
     /// The index at which this replica differs from a majority, until it has a fresh state.
     pub fn diverged_at(&self) -> Option<LogIndex> {
         self.execution.divergence().diverged_at()
