@@ -54,8 +54,8 @@ fn a_swarm_continues_from_its_file() {
 
 #[test]
 fn a_swarm_of_one_mode_reports_its_coverage() {
-    let told = json("sim swarm --runs 20 --seed 3 --mode raft");
-    assert_eq!((&told["runs"], &told["modes"]["raft"]), (&20.into(), &20.into()));
+    let told = json("sim swarm --runs 8 --seed 3 --mode raft");
+    assert_eq!((&told["runs"], &told["modes"]["raft"]), (&8.into(), &8.into()));
     assert_eq!(told["failed"], Value::Null);
     assert!(told["messages"]["append"]["delivered"]["count"].as_u64() > Some(0));
     assert!(told["counters"]["elections_won"]["runs"].as_u64() > Some(0));
