@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use hovercraft_core::NodeId;
 use hovercraft_core::snapshot::Archive as _;
 use hovercraft_runtime::client::{BackupError, Copied};
-use hovercraft_runtime::storage::Safety;
 use hovercraft_runtime::storage::archive::FileArchive;
 use hovercraft_runtime::storage::backups::{Backup, latest};
 use hovercraft_runtime::storage::files;
@@ -42,7 +41,7 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let mut archive = FileArchive::open(&files(), &args.directory, Safety::Synced).map_err(Failure::new)?;
+    let mut archive = FileArchive::open_backups(&files(), &args.directory).map_err(Failure::new)?;
     let earlier = archive.list();
     let shows = std::io::stderr().is_terminal();
     let mut shown = 0;

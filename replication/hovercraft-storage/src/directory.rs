@@ -16,7 +16,7 @@ const SEGMENT_NAME: &str = "segment-";
 /// File of a removed segment, kept for the next one because its disk blocks are already allocated.
 const SPARE: &str = "spare";
 /// Directory of the registers.
-const REGISTERS: &str = "registers";
+pub const REGISTERS: &str = "registers";
 
 /// Path of the segment `number` of the store in `path`.
 pub fn segment_path(path: &Path, number: u64) -> PathBuf {

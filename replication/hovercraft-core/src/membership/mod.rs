@@ -389,8 +389,8 @@ impl Membership {
         let mut removed = self.removed.clone();
         removed.extend(self.members.keys().map(|id| (id.node(), id.incarnation())));
         let last = removed.remove(&node).map_or(after, |known| known.max(after));
-        let id = MemberId::new(node, Incarnation(last.0 + 1));
-        (id, Self { epoch: self.epoch + RECOVERY_EPOCHS, removed, ..Self::of_voters([(id, addresses)]) })
+        let id = MemberId::new(node, Incarnation(last.0.saturating_add(1)));
+        (id, Self { epoch: self.epoch.saturating_add(RECOVERY_EPOCHS), removed, ..Self::of_voters([(id, addresses)]) })
     }
 
     /// The first membership of a new group that starts with the state of this one.

@@ -219,7 +219,9 @@ pub fn keep(
 /// [`StorageError::Version`] if another version has written a snapshot.
 pub fn load_newest(archive: &mut dyn Archive, stored: &mut Stored) -> Result<(), StorageError> {
     for info in archive.list().into_iter().rev() {
-        match archive.scrub(info.id, 0, info.chunks()).and_then(|()| archive.open(info.id)) {
+        // A scrub would bypass the cache and the read-ahead, and the service reads the file next.
+        let checked = (0..info.chunks()).try_for_each(|number| archive.read(info.id, number).map(drop));
+        match checked.and_then(|()| archive.open(info.id)) {
             Err(error @ (StorageError::Damaged(_) | StorageError::Io(_))) => {
                 tracing::warn!(index = info.index, reason = error.detail(), "a snapshot on the disk cannot be read");
                 stored.damaged_snapshots.push(info);

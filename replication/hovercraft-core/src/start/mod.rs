@@ -346,7 +346,8 @@ impl<H: Host> Start<'_, H> {
             self.initial_member().await?
         } else {
             let newest = newest.filter(|_| !mutated!(RecordedMembersIgnored));
-            let newest = newest.unwrap_or_else(|| self.config.first.clone());
+            // A configuration may list only some members, so every recorded membership outranks it.
+            let newest = newest.unwrap_or_else(|| Membership { epoch: 0, ..self.config.first.clone() });
             let account = Account { group, node, process, new, newest };
             self.host.listen(Some(&account));
             let decision = self.join_or_start_empty(last, &account).await;
@@ -459,7 +460,9 @@ impl<H: Host> Start<'_, H> {
             };
             let (command, left) = (AdminCommand::Add { node, addresses, after, learner }, end.since(self.host.now()));
             let done = operator.carry_out(&command, left, |report| added(report).is_some()).await;
-            report = done.map_err(|source| not_added(why, source))?;
+            done.map_err(|source| not_added(why, source))?;
+            // A follower may never have heard a learner that has run.
+            report = operator.members_by_leader(join_timeout).await.map_err(|source| not_added(why, source))?;
             // The first report may be outdated, as that of a deposed leader. Then the group accepts
             // the command because it has a later incarnation, which has run on a disk that is lost.
             let is_new = |member: &MemberId| is_unused(&report, *member) || mutated!(OutdatedReportBelieved);

@@ -165,6 +165,16 @@ fn a_survey_asks_the_members_that_another_node_has_recorded() {
 }
 
 #[test]
+fn a_configuration_never_outranks_a_recorded_membership() {
+    // The new node 1 lists only node 4, which has restarted. Nodes 2 and 3 run behind a partition.
+    let config = StartConfig { first: membership(1, &[4]), join: true, ..config() };
+    let recorded = membership(1, &[2, 3, 4]);
+    let peer = |node| if node == 4 { Answer::Waiting(account(4, &recorded)) } else { Answer::None };
+    let (_, decision) = run(&config, Found::Memory { last: None, newest: None }, peer);
+    assert!(matches!(decision, Err(Refusal::NotJoined(NotJoined::Unreachable { .. }))), "{decision:?}");
+}
+
+#[test]
 fn only_the_first_membership_takes_the_addresses_of_the_configuration() {
     let mut moved = config();
     moved.configured.insert(NodeId(2), addresses(20));

@@ -2,7 +2,7 @@
 //!
 //! A file is written under a name that ends in `.part` and then synced. Only then does it get its
 //! final name, which consists of index and id, and the directory is synced after that. Opening an
-//! archive removes all files that end in `.part`.
+//! archive removes such unfinished files.
 
 mod format;
 #[cfg(test)]
@@ -28,7 +28,6 @@ use crate::Safety;
 use crate::directory::{create_directory, is_of_volume, names_in, parent};
 use crate::file_system::{Access, File, Files, Kind};
 
-const PART_SUFFIX: &str = ".part";
 const TAKING: &str = "taking.part";
 const RECEIVING: &str = "receiving.part";
 
@@ -56,8 +55,8 @@ struct Receiving {
 
 impl FileArchive {
     /// Opens the archive in `path`, or creates one. The caller ensures that no other process uses
-    /// it. A file with a damaged name, header or trailer is logged and left out. Chunks are checked
-    /// only when they are read.
+    /// it. A file with a damaged name, header or trailer is logged and left out, and the next
+    /// snapshot removes it. Chunks are checked only when they are read.
     ///
     /// # Errors
     /// [`StorageError::Version`] if a newer version has written a snapshot, otherwise the error from
@@ -68,7 +67,7 @@ impl FileArchive {
         let (mut kept, mut damaged) = (Vec::new(), Vec::new());
         for name in files.list(path).map_err(|error| io_error(&error))? {
             let file = path.join(&name);
-            if name.ends_with(PART_SUFFIX) {
+            if name == TAKING || name == RECEIVING {
                 files.remove(&file).map_err(|error| io_error(&error))?;
             } else if name.ends_with(SUFFIX) && !is_of_volume(&name) {
                 match identify_named(files, &file) {
@@ -87,6 +86,15 @@ impl FileArchive {
             archive.sync_directory()?;
         }
         Ok(archive)
+    }
+
+    /// Opens a directory of backups, or creates one. The files in it belong to the operator, so those
+    /// that [`open`](Self::open) leaves out stay.
+    ///
+    /// # Errors
+    /// As for [`open`](Self::open).
+    pub fn open_backups(files: &Files, path: &Path) -> Result<Self, StorageError> {
+        Ok(Self { damaged: Vec::new(), ..Self::open(files, path, Safety::Synced)? })
     }
 
     /// Opens the snapshot in the file `path`, or all in the directory `path`, for reading. Changes

@@ -235,7 +235,8 @@ impl DiskStorage {
         config: &StoreConfig,
     ) -> Result<Self, StorageError> {
         let (files, safety) = (config.files(), config.safety());
-        create_directory(files, path, safety)?;
+        // A node that has lost its whole directory would take itself for an initial member.
+        create_directory(files, path, Safety::Synced)?;
         let lock = lock(files, path)?;
         let identity = Identity { group, member, boot_id: config.boot_id(), membership: Some(membership.clone()) };
         // The store exists once the registers contain its identity.

@@ -3,11 +3,15 @@
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use hovercraft_core::id::NodeId;
 use hovercraft_core::membership::Membership;
 
 use crate::node::startup::BootMarkers;
+
+/// Pause after a failed write.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The network thread's side of the thread that records the membership in a file. Dropping it
 /// writes a pending membership and ends the thread.
@@ -37,11 +41,17 @@ impl MembershipRecord {
                 let mut guard = changed.wait_while(guard, idle).unwrap_or_else(PoisonError::into_inner);
                 let Some(membership) = guard.membership.take() else { return };
                 drop(guard);
-                if let Err(error) = markers.write_membership(&membership) {
-                    tracing::warn!(
-                        %node, epoch = membership.epoch, %error,
-                        "cannot record the membership, so this node may not know which members to ask after a restart"
-                    );
+                let Err(error) = markers.write_membership(&membership) else { continue };
+                tracing::warn!(
+                    %node, epoch = membership.epoch, %error,
+                    "cannot record the membership, so this node would not know which members to ask after a restart; \
+                     it tries again"
+                );
+                let guard = pending.lock().unwrap_or_else(PoisonError::into_inner);
+                let waited = changed.wait_timeout_while(guard, RETRY_AFTER, idle);
+                let (mut guard, _) = waited.unwrap_or_else(PoisonError::into_inner);
+                if !guard.is_closed {
+                    guard.membership.get_or_insert(membership);
                 }
             }
         };

@@ -159,6 +159,9 @@ impl BootMarkers {
 
     /// Replaces the recorded membership. After a power failure, the file has the old or the new
     /// one.
+    ///
+    /// A failure empties the file, so that the next start refuses it. With an outdated membership,
+    /// that start could miss running members, and begin an empty cluster beside them.
     pub(crate) fn write_membership(&self, membership: &Membership) -> Result<(), BootMarkerError> {
         let path = self.membership_path();
         let new = path.with_extension("members-new");
@@ -170,7 +173,9 @@ impl BootMarkers {
             file.sync_all()?;
             fs::rename(&new, &path)
         };
-        write().map_err(failed("write", &path))
+        let empty = |_: &io::Error| _ = OpenOptions::new().write(true).truncate(true).open(&path);
+        let sync_name = |()| path.parent().map_or(Ok(()), |directory| fs::File::open(directory)?.sync_all());
+        write().inspect_err(empty).and_then(sync_name).map_err(failed("write", &path))
     }
 }
 

@@ -50,7 +50,9 @@ impl OldCopyMark {
 }
 
 fn set(directory: &Path, me: MemberId, OldCopy { by, stored }: &OldCopy) -> io::Result<()> {
-    let mut file = File::create(directory.join(MARK))?;
+    // A start refuses an incomplete mark, so the file gets its name last.
+    let new = directory.join(format!("{MARK}.new"));
+    let mut file = File::create(&new)?;
     writeln!(
         file,
         "{} {} {stored}\nThe data in this directory is an old copy: node {by} knows that {me:?} had stored batch {stored}. \
@@ -58,7 +60,9 @@ fn set(directory: &Path, me: MemberId, OldCopy { by, stored }: &OldCopy) -> io::
         me.incarnation().0,
         by.0,
     )?;
-    file.sync_all()
+    file.sync_all()?;
+    fs::rename(new, directory.join(MARK))?;
+    File::open(directory)?.sync_all()
 }
 
 /// Reads the mark. Returns the incarnation to which the data belongs, and why it is old.
@@ -84,7 +88,9 @@ pub(super) fn remove(directory: &Path) -> io::Result<()> {
 
 /// Moves the data of this incarnation into a directory of its own, where nothing uses it.
 pub(super) fn set_aside(directory: &Path, of: Incarnation, safety: Safety) -> Result<PathBuf, StorageError> {
-    let names = data_in(directory)?;
+    let mut names = data_in(directory)?;
+    // Without its registers, the rest of an interrupted move does not count as a store.
+    names.sort_by_key(|name| name != hovercraft_storage::directory::REGISTERS);
     let aside = |attempt: u32| directory.join(format!("{ASIDE}{}{}", of.0, "-again".repeat(attempt as usize)));
     // An earlier attempt may have been interrupted.
     let aside = (0..).map(aside).find(|path| !path.exists()).expect("there is always another name");

@@ -47,6 +47,18 @@ fn every_flipped_bit_is_detected() {
 }
 
 #[test]
+fn a_new_backup_removes_no_file_of_the_operator() {
+    let directory = TestArchive::new();
+    let info = directory.open().put(7, 3, b"meta", Box::new(state(20))).unwrap();
+    let (files, file) = (directory.0.files(), directory.file(&info).1);
+    let others = ["before-upgrade.snapshot", "download.part"].map(|name| file.with_file_name(name));
+    files.rename(&file, &others[0]).unwrap();
+    files.open(&others[1], Access::Replace).unwrap();
+    FileArchive::open_backups(&files, parent(&file)).unwrap().put(9, 3, b"meta", Box::new(state(1))).unwrap();
+    assert_eq!(others.map(|path| files.kind(&path)), [Some(Kind::File); 2]);
+}
+
+#[test]
 fn a_newer_format_is_reported_with_its_version() {
     let directory = TestArchive::new();
     let info = directory.open().put(7, 3, b"meta", Box::new(state(20))).unwrap();
