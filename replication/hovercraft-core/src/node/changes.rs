@@ -64,6 +64,9 @@ pub enum CommandError {
          or restore a backup"
     )]
     Damaged(LogIndex),
+    /// The node has not found the end of its intact log yet.
+    #[error("this node is still reading its damaged journal, so nothing was changed; try again")]
+    Reading,
     /// The membership does not permit the change.
     #[error(transparent)]
     Change(#[from] ChangeError),
@@ -271,12 +274,6 @@ impl Changes<'_> {
         }
         let me = self.config.me;
         let alone = self.raft().membership().alone(me).ok_or(ChangeError::Unknown(me.node()))?;
-        tracing::warn!(
-            node = %me.node(),
-            last = self.raft().log().last(),
-            members = ?self.raft().membership().members.keys(),
-            "continuing alone, as commanded; requests that other nodes acknowledged without this node are lost"
-        );
         let body = Bytes::from(alone.emit());
         let entry = Entry::membership(body.len(), self.raft().log().time_at(self.raft().log().last()));
         Ok(Change::Recover(LogRecord { term: self.raft().term() + RECOVERY_TERMS, entry, body, at: self.now }))
@@ -549,7 +546,9 @@ impl Changes<'_> {
 fn reason(error: &CommandError) -> RefusalReason {
     match error {
         CommandError::NotLeader { .. } => RefusalReason::NotLeader,
-        CommandError::NotNow | CommandError::Change(ChangeError::UnderWay) => RefusalReason::Busy,
+        CommandError::NotNow | CommandError::Reading | CommandError::Change(ChangeError::UnderWay) => {
+            RefusalReason::Busy
+        }
         CommandError::NotLost { .. }
         | CommandError::CannotSkip { .. }
         | CommandError::CannotRelease(_)

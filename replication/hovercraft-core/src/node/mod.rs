@@ -893,7 +893,7 @@ impl Node {
         self.begin(now, stored);
         self.is_unsettled = true;
         if continues_alone {
-            // The operator repeats the command, and learns the result then.
+            // The operator waits until this node reports itself as the only member.
             _ = self.recover(now);
         }
     }
@@ -1607,9 +1607,11 @@ impl Node {
     /// Carries out a change. Returns the identity of an added member, once it is committed.
     fn carry_out(&mut self, now: Instant, change: Change) -> Result<Option<MemberId>, CommandError> {
         if let Some(repair) = &mut self.repair {
-            let is_soon = matches!(change, Change::Recover(_)) && repair.give_up(&mut self.replica, &mut self.out);
             self.is_unsettled = true;
-            return Err(if is_soon { CommandError::NotNow } else { CommandError::Damaged(repair.position()) });
+            return match change {
+                Change::Recover(_) => repair.give_up(&mut self.replica, &mut self.out).map(|()| None),
+                _ => Err(CommandError::Damaged(repair.position())),
+            };
         }
         match change {
             Change::None => {}
@@ -1646,6 +1648,11 @@ impl Node {
 
     /// Appends a membership without other members, and begins a new cluster with the present state.
     fn continue_alone(&mut self, now: Instant, membership: LogRecord) {
+        let raft = self.replica.raft();
+        tracing::warn!(
+            node = %self.config.me.node(), last = raft.log().last(), members = ?raft.membership().members.keys(),
+            "continuing alone, as commanded; requests that other nodes acknowledged without this node are lost"
+        );
         self.replica.append_alone(membership);
         // The lost majority may have replaced these entries, and granted the same lock to another
         // client. So their replies and messages reach no client of the former cluster.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use hovercraft_core::LogIndex;
-use hovercraft_core::node::CommandError;
 use r2p2::client::Kind;
 use simulator::registers::Request;
 
@@ -109,7 +108,7 @@ fn a_committed_entry_that_is_intact_nowhere_stops_the_cluster() {
     assert!(obstacle.contains(&format!("damaged at entry {index}")), "{obstacle}");
     // The operator gives the entry up.
     [leader, behind].into_iter().for_each(|id| world.kill(id));
-    assert_eq!(world.recover(other), Err(CommandError::NotNow));
+    assert_eq!(world.recover(other), Ok(()));
     assert!(world.run_until(SECOND, |world| world.leader() == Some(other)));
 }
 
@@ -179,6 +178,44 @@ fn two_nodes_have_lost_their_snapshots() {
     assert_eq!(call(&mut world, 0, Request::Get(1)), 100);
     converge(&mut world);
     assert_eq!([one, two].map(|id| counters(&world, id).snapshots_received), [1, 1]);
+}
+
+/// Returns a cluster whose nodes have the same snapshot of four chunks.
+fn with_equal_snapshots() -> Cluster {
+    let (mut world, _) = durable();
+    for round in 0..50 {
+        (0..32).for_each(|at| _ = world.submit(0, Kind::Write, Request::Set(round * 32 + at, 7).encode()));
+        drain(&mut world, 0, 32);
+    }
+    (1..=3).for_each(|id| take_snapshot(&mut world, id));
+    world.run_for(Duration::from_millis(30));
+    world
+}
+
+#[test]
+fn all_nodes_are_damaged_at_different_chunks_of_one_snapshot() {
+    let mut world = with_equal_snapshots();
+    for (id, from_middle) in [(1, 0), (2, 6000), (3, 15_000)] {
+        assert!(world.host_mut(id).volume_mut().damage_snapshot(from_middle));
+    }
+    (1..=3).for_each(|id| world.kill(id));
+    (1..=3).for_each(|id| world.start(id));
+    assert!((1..=3).all(|id| world.node(id).unwrap().damaged_at().is_some()));
+    assert_eq!(call(&mut world, 0, Request::Get(1599)), 7);
+    converge(&mut world);
+}
+
+#[test]
+fn a_damaged_snapshot_does_not_hide_an_intact_one() {
+    let mut world = with_equal_snapshots();
+    write(&mut world, 0);
+    assert!(world.take_snapshot(3));
+    world.run_for(SECOND / 10);
+    assert!([1, 2].into_iter().all(|id| world.host_mut(id).volume_mut().damage_snapshot(0)));
+    (1..=3).for_each(|id| world.kill(id));
+    (1..=3).for_each(|id| world.start(id));
+    assert_eq!(call(&mut world, 0, Request::Get(1599)), 7);
+    converge(&mut world);
 }
 
 #[test]

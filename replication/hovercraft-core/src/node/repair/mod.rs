@@ -32,6 +32,7 @@ use bytes::Bytes;
 use r2p2::Instant;
 
 use self::search::{Outcome, Search};
+use super::CommandError;
 use super::output::Outbox;
 use super::peers::Peers;
 use super::replica::{Needed, Replica, Restoration, Restored};
@@ -223,18 +224,18 @@ impl Repair {
     }
 
     /// Ends the search and drops the rest of the log, because an operator lets this node continue alone.
-    /// Returns false if the snapshot is missing, without which nothing is left.
-    pub(super) fn give_up(&mut self, replica: &mut Replica, out: &mut Outbox) -> bool {
+    ///
+    /// # Errors
+    /// The snapshot is missing, without which nothing is left, or the journal may have more entries.
+    pub(super) fn give_up(&mut self, replica: &mut Replica, out: &mut Outbox) -> Result<(), CommandError> {
         match self.restoration.needed() {
-            Some(Needed::Snapshot(..)) => return false,
-            Some(Needed::Entry(..)) if self.search.take().is_some() => {
-                self.drop_rest(replica, out);
-                self.is_given_up = true;
-            }
-            // The journal may have more.
-            Some(Needed::Entry(..)) | None => {}
+            Some(Needed::Snapshot(index, _)) => return Err(CommandError::Damaged(index)),
+            Some(Needed::Entry(..)) if self.search.take().is_some() => self.drop_rest(replica, out),
+            None if self.is_given_up => {}
+            Some(Needed::Entry(..)) | None => return Err(CommandError::Reading),
         }
-        true
+        self.is_given_up = true;
+        Ok(())
     }
 
     /// Whether [`Self::give_up`] has dropped entries.

@@ -198,6 +198,12 @@ impl Search {
                 %node, answers,
                 "{what} is damaged on this node, which does not vote without it. Start the members that do not answer"
             );
+        } else if self.fetch.ends_snapshot {
+            tracing::error!(
+                %node, answers,
+                "{what} is damaged on this node, and no other member has all of it. The node does not vote without it, \
+                 and tries to join the intact parts of the members. If the cluster gets no leader, restore a backup"
+            );
         } else {
             tracing::error!(
                 %node, answers,

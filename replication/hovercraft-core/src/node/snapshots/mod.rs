@@ -418,11 +418,16 @@ impl Snapshots {
 impl Snapshots {
     /// Position of the newest snapshot that answers a request: the one with its id, or with id 0
     /// any that is new enough.
-    fn find(&self, &SnapshotFetch { id, min, .. }: &SnapshotFetch, execution: &Execution) -> Option<usize> {
+    fn find(&self, fetch: &SnapshotFetch, execution: &Execution) -> Option<usize> {
         let trusted_from = if mutated!(DivergedServes) { 0 } else { execution.divergence().trusted_from() };
-        let suits =
-            |info: &SnapshotInfo| info.index >= trusted_from && if id == 0 { info.index >= min } else { info.id == id };
-        self.kept.iter().rposition(|kept| suits(&kept.info))
+        self.kept.iter().rposition(|kept| kept.info.index >= trusted_from && answers(&kept.info, fetch))
+    }
+
+    /// A damaged snapshot that answers a request, while this node can take no other one. Its intact
+    /// chunks may complete those of other members.
+    fn find_damaged(&self, fetch: &SnapshotFetch) -> Option<SnapshotInfo> {
+        let is_suspended = self.retry_at == Some(Instant::FAR_FUTURE);
+        self.damaged.iter().copied().find(|info| is_suspended && answers(info, fetch))
     }
 
     /// Whether a request needs a snapshot behind the end of the log, so that a leader must propose
@@ -445,7 +450,12 @@ impl Snapshots {
     ) {
         let SnapshotFetch { id, min, first, count } = *fetch;
         let reads_max = self.config.limits.snapshots.reads_in_flight_max;
-        let Some(kept) = self.find(fetch, execution).map(|at| &mut self.kept[at]) else {
+        let kept = self.find(fetch, execution).map(|at| {
+            let kept = &mut self.kept[at];
+            (kept.used, kept.is_read) = (now, true);
+            kept.info
+        });
+        let Some(info) = kept.or_else(|| self.find_damaged(fetch)) else {
             // A halted or diverged node takes no snapshot, so the other node must not wait for one.
             let is_sound = execution.halted().is_none() && execution.divergence().diverged_at().is_none();
             let soon = id == 0 && is_sound && self.can_take_soon(min, raft);
@@ -455,8 +465,6 @@ impl Snapshots {
             out.send(from.node(), raft.term(), &Message::SnapshotMissing(SnapshotMissing { id, min, soon }));
             return;
         };
-        (kept.used, kept.is_read) = (now, true);
-        let info = kept.info;
         for number in (first..info.chunks()).take(count as usize) {
             if self.reads >= reads_max {
                 out.counters_mut().snapshot_chunks_refused += 1;
@@ -541,6 +549,11 @@ impl Snapshots {
         let is_taking = self.taking.is_some_and(|(index, _)| index >= min);
         is_taking || self.retry_at.is_none() && raft.commit() >= min
     }
+}
+
+/// Whether a snapshot is the one that a request names, or new enough for a request with id 0.
+fn answers(info: &SnapshotInfo, fetch: &SnapshotFetch) -> bool {
+    if fetch.id == 0 { info.index >= fetch.min } else { info.id == fetch.id }
 }
 
 /// Makes the metadata with which a node core can continue from a snapshot of this index.

@@ -407,6 +407,9 @@ impl Transfer {
         out.counters_mut().snapshot_sources_changed += 1;
         let Some(receiver) = &mut self.receiver else { return };
         if receiver.next_source(now, is_missing) && receiver.chunks.take().is_some() {
+            // Each source gets the first turn, because one may offer a damaged snapshot again and again.
+            receiver.restarts += 1;
+            receiver.at = receiver.restarts % receiver.sources.len().max(1);
             out.counters_mut().snapshot_transfers_abandoned += 1;
             out.archive(ArchiveWork::Abandon);
         }
@@ -428,6 +431,8 @@ struct Receiver {
     sources: Vec<MemberId>,
     /// Position of the source that is being asked.
     at: usize,
+    /// Number of times that the transfer has begun anew.
+    restarts: usize,
     /// Number of sources in a row that were asked in vain.
     vain: usize,
     /// Whether a source in this round has said that it does not have this snapshot.
@@ -462,6 +467,7 @@ impl Receiver {
             min,
             sources,
             at: 0,
+            restarts: 0,
             vain: 0,
             is_missing: false,
             attempts: 0,
