@@ -86,9 +86,10 @@ fn without_leader(interval: &Interval) -> Option<Finding> {
             .of("MajorityLost", what)
             .todo("Start the missing nodes. If they are lost for good, read `hovercraft cluster recover --help`.")
     } else {
-        Critical
-            .of("NoLeader", format!("{alive} of {all} voters run, but they have no leader"))
-            .todo("Check that the nodes reach each other by UDP at their peer addresses, and read their logs.")
+        Critical.of("NoLeader", format!("{alive} of {all} voters run, but they have no leader")).todo(
+            "Check that the nodes reach each other by UDP at their peer addresses, and read their logs. `hovercraft \
+             status` shows nodes that withhold their vote.",
+        )
     })
 }
 
@@ -161,7 +162,7 @@ fn damaged_disk(node: &Activity) -> Option<Finding> {
     let times = node.value("node.snapshots_damaged") + node.value("node.journal_damaged");
     let what =
         format!("n{} has found damaged data on its disk {} since its start", node.now.node, counted(times, "time"));
-    let todo = "The node replaces the data by itself. Read its log and `dmesg`, and replace a failing disk.";
+    let todo = "Read its log, which says whether it could replace the data. Read `dmesg`, and replace a failing disk.";
     (times > 0).then(|| Warning.of("DiskDamaged", what).todo(todo))
 }
 
