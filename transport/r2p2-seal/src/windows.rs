@@ -81,8 +81,13 @@ impl Windows {
     }
 
     /// Whether a running node can be sealing FEEDBACK under this salt.
+    ///
+    /// An announcement shows a wrong clock only when it has an unknown salt. After a step of either
+    /// clock, the known salt may last for as long as this guard remembers it. So FEEDBACK may be that
+    /// old, or from the future.
     pub(crate) fn is_plausible(&self, now: WallTime, salt: Salt) -> bool {
-        salt.is_young(now) || self.wrong_clock_at.is_some_and(|at| now.abs_diff(at) <= FORGET_AFTER)
+        now.saturating_sub(salt.time()) <= FORGET_AFTER
+            || self.wrong_clock_at.is_some_and(|at| now.abs_diff(at) <= FORGET_AFTER)
     }
 
     /// Adds the salt of a packet. With `all_before`, earlier numbers count as seen too. Returns

@@ -53,6 +53,17 @@ fn a_node_with_a_wrong_clock_returns_credits() {
     }
 }
 
+#[test]
+fn credits_return_after_a_step_of_a_clock_that_no_announcement_shows() {
+    for (of_node, of_gateway) in [(NOW + 5 * SECOND, NOW), (NOW, NOW - 5 * SECOND), (NOW, NOW + 38 * SECOND)] {
+        let (mut node, mut gateway) = (guard(1, START), guard(2, START));
+        let announcement = node.seal(at(NOW), 0, GATEWAY, &answered(true), false).unwrap();
+        assert!(open(&mut gateway, NOW, 0, CLIENT, &announcement).is_some());
+        let sealed = node.seal(at(of_node), 0, GATEWAY, &answered(false), false).unwrap();
+        assert!(open(&mut gateway, of_gateway, 0, CLIENT, &sealed).is_some(), "{of_node}, {of_gateway}");
+    }
+}
+
 fn guard(thread: u64, started: WallTime) -> Guard {
     let (source, purposes) = (Source::new(&secret("feedback")), [Purpose::Feedback, Purpose::Announcement]);
     let [feedback, announcements] = purposes.map(|purpose| Some(source.key(KeyName::shared(purpose, 1))));
