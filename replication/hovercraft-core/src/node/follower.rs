@@ -43,6 +43,10 @@ const HINT_LAG_MAX: u64 = RequestIndex::SPAN as u64 / 2;
 /// Maximum number of gaps that a follower reports again after a heartbeat.
 const GAPS_MAX: usize = 16;
 
+/// Number of heartbeats without a new entry in the log after which a follower reports only its
+/// first gap. The leader probably does not hear it, and each gap costs a datagram.
+const STALLED_HEARTBEATS: u32 = 16;
+
 /// Interval at which a follower looks for pending Appends that are too old.
 const SWEEP_EVERY: Duration = Duration::from_millis(100);
 
@@ -77,6 +81,9 @@ struct InTerm {
     new_gaps_due: bool,
     /// Whether the next batch reports the first [`GAPS_MAX`] gaps, new or not.
     all_gaps_due: bool,
+    /// Last index of the log at the latest report of all gaps, and the number of such reports in a
+    /// row with this index.
+    stalled: (LogIndex, u32),
     /// Index up to which the pending Appends were searched for missing bodies.
     searched: LogIndex,
     /// Last index of each searched Append, and the number of bytes of the bodies that it refers to.
@@ -241,7 +248,7 @@ impl Follower {
     pub(super) fn prepare(
         &mut self,
         now: Instant,
-        append: Append,
+        mut append: Append,
         raft: &Consensus,
         execution: &Execution,
         bodies: &mut Bodies,
@@ -249,8 +256,12 @@ impl Follower {
     ) -> Option<(Append, Receipt)> {
         let term = raft.term();
         if !append.entries.0.is_empty() && self.is_full(raft, execution) {
-            out.counters_mut().appends_dropped_log_full += 1;
-            return None;
+            let count = taken_when_full(&append, raft.log());
+            out.counters_mut().appends_dropped_log_full += u64::from(count < append.entries.0.len());
+            if count == 0 {
+                return None;
+            }
+            append.entries.0.truncate(count);
         }
         if append.prev > raft.log().last() {
             self.note_lag(now, append.prev, raft);
@@ -605,11 +616,15 @@ impl Follower {
         let are_all_due = std::mem::take(&mut self.term.all_gaps_due);
         let mut gaps = Vec::new();
         if self.pending.is_empty() {
+            self.term.stalled.1 = 0;
             return gaps;
         }
         let (term, end) = (raft.term(), end_of(raft.log()));
         if are_all_due {
-            gaps.extend(self.pending.gaps(now, term, end).take(GAPS_MAX));
+            let reports = if self.term.stalled.0 == end.0 { self.term.stalled.1.saturating_add(1) } else { 1 };
+            self.term.stalled = (end.0, reports);
+            let count = if reports > STALLED_HEARTBEATS { 1 } else { GAPS_MAX };
+            gaps.extend(self.pending.gaps(now, term, end).take(count));
         }
         if are_new_due {
             let listed = gaps.last().map_or(0, |gap| gap.index);
@@ -794,6 +809,23 @@ fn end_of(log: &Log) -> (LogIndex, Term) {
     (log.last(), log.term_at(log.last()).unwrap_or(0))
 }
 
+/// Returns the number of entries at the start of an Append that even a full log takes.
+///
+/// The service may wait for the committed decision to skip an entry (§7.9). The window of a halted
+/// leader is full by then. So the decision needs only entries that no window limits: settings,
+/// memberships, and the first entry of a term. All of these are rare.
+fn taken_when_full(append: &Append, log: &Log) -> usize {
+    let is_needed = |(item, index): &(&AppendEntry, LogIndex)| {
+        let begins_term = *index == append.prev + 1 && append.prev_term != append.entries_term;
+        let is_change = matches!(item.entry.kind, EntryKind::Settings | EntryKind::Membership);
+        *index <= log.last() || begins_term || is_change
+    };
+    if append.prev > log.last() {
+        return 0;
+    }
+    append.entries.0.iter().zip(append.prev + 1..).take_while(is_needed).count()
+}
+
 /// Removes the entries up to the commit index from an Append. The `raft` crate would refuse an
 /// Append that begins before the commit index as a whole, and the leader would learn that only from
 /// a timeout.
@@ -833,6 +865,7 @@ fn rest_of(append: &Append, taken: usize) -> Append {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log::entry::Entry;
     use crate::message::Welcome;
     use crate::node::fixture::*;
 
@@ -923,6 +956,36 @@ mod tests {
             take(&mut parts, &mut follower, Append { commit, ..append(0, blanks(3)) });
             assert_eq!(take(&mut parts, &mut follower, append(3, blanks(1))), acknowledged);
         }
+    }
+
+    #[test]
+    fn a_full_log_takes_a_decision_to_skip_but_no_request() {
+        let (mut parts, mut follower) =
+            following(|config| (config.limits.retention.entries_max, config.limits.window_entries_max) = (3, 3));
+        take(&mut parts, &mut follower, Append { commit: 3, ..append(0, blanks(3)) });
+        parts.insert_request(1);
+        let body = settings().skipping(1).unwrap().emit();
+        let decision = AppendEntry { entry: Entry::settings(body.len(), START), body: Some(body) };
+        assert_eq!(take(&mut parts, &mut follower, append(3, vec![decision, entry(1, 2)])), 4);
+        let next_term = Append { entries_term: 2, ..append(4, blanks(2)) };
+        assert_eq!(taken_when_full(&next_term, parts.replica.raft().log()), 1);
+    }
+
+    #[test]
+    fn a_follower_whose_gaps_stay_open_reports_only_the_first() {
+        let (mut parts, mut follower) = following(|_| {});
+        for prev in [0, 3, 5] {
+            take(&mut parts, &mut follower, append(prev, blanks(1)));
+        }
+        let reported = |parts: &mut Parts, follower: &mut Follower| {
+            let heartbeat = Heartbeat { is_copy: false, last: 6, commit: 0, time: START };
+            follower.handle_heartbeat(at(1), &heartbeat, &mut parts.replica);
+            follower.take_gaps(at(1), parts.replica.raft()).len()
+        };
+        (0..STALLED_HEARTBEATS).for_each(|_| assert_eq!(reported(&mut parts, &mut follower), 2));
+        assert_eq!(reported(&mut parts, &mut follower), 1);
+        take(&mut parts, &mut follower, append(1, blanks(1)));
+        assert_eq!(reported(&mut parts, &mut follower), 2, "the log has grown");
     }
 
     #[test]
