@@ -5,20 +5,23 @@
 //! - It forwards every session update and receipt. No run has enough clients to reach the limit for
 //!   these.
 //! - It forwards all packets of a message or none.
-//! - It refuses requests only at its limit, and never ignores one.
+//! - It refuses requests only at its limit, and ignores only those that no node would serve.
+//!
+//! A gateway cannot open a sealed request. So any field of its header may have been altered on the
+//! way, and may name another cluster, or the session of another client key.
 //!
 //! The checker keeps its own records, which know less than the gateway. An operation counts as
 //! answered as soon as any FEEDBACK of a node names it, whatever number the FEEDBACK has. So the
 //! records never show more requests in flight than the gateway knows of.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use network_roles::credit::RpcId;
 use network_roles::gateway::GatewayConfig;
 use r2p2::reassembly::COPY_AGE_MAX;
-use r2p2::wire::{Feedback, Header, MessageType, Nodes, Packet, Policy};
+use r2p2::wire::{Feedback, Header, MessageType, Nodes, Packet, Policy, Receipt, SEAL_TAG_LEN};
 use r2p2::{Address, Instant};
 
 use super::{Result, Violation};
@@ -37,15 +40,17 @@ pub struct Admission {
     by_rpc: BTreeMap<RpcId, Operation>,
     /// Time at which the first packet of a multi-packet message was refused.
     refused: BTreeMap<Operation, Instant>,
+    /// Ids of the clusters that nodes have announced.
+    clusters: BTreeSet<u64>,
 }
 
 /// Name of an operation: client and seq, or the RPC id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Operation {
-    /// Operation of a session: client id and seq.
-    Session(u64, u64),
-    /// Request for a new session: client address and nonce.
-    Opening(Address, u64),
+    /// Operation of a session: client id, seq, and the number of the client's key.
+    Session(u64, u64, u32),
+    /// Request for a new session: client address, nonce, and the number of the client's key.
+    Opening(Address, u64, u32),
     /// Request without a session.
     Plain(RpcId),
 }
@@ -78,8 +83,10 @@ impl Admission {
     ) -> Result {
         let Ok(packet) = Packet::new_checked(packet) else { return Ok(()) };
         if packet.kind() == MessageType::Feedback && is_node {
-            if let Ok(None) = Nodes::of(&packet) {
-                self.answered(packet.payload());
+            match Nodes::of(&packet) {
+                Ok(None) => self.answered(packet.payload()),
+                Ok(Some(nodes)) if nodes.cluster != 0 => _ = self.clusters.insert(nodes.cluster),
+                _ => {}
             }
             return Ok(());
         }
@@ -89,14 +96,20 @@ impl Admission {
             return Ok(());
         }
         let rpc = RpcId { client: from, rid: header.rid };
+        let key = header.extensions.key.map_or(0, |key| key.number);
         let operation = match header.extensions.session {
-            Some(session) if session.client != 0 => Operation::Session(session.client, session.seq),
-            Some(opening) => Operation::Opening(from, opening.seq),
+            Some(session) if session.client != 0 => Operation::Session(session.client, session.seq, key),
+            Some(opening) => Operation::Opening(from, opening.seq, key),
             None => Operation::Plain(rpc),
         };
         let kind_of = |packet: &Bytes| Packet::new_checked(&packet[..]).map(|packet| packet.kind()).ok();
         let says = |kind| said.iter().any(|packet| kind_of(packet) == Some(kind));
-        if matches!(operation, Operation::Session(_, 0)) && header.first && header.last {
+        let is_update = matches!(operation, Operation::Session(_, 0, _)) && header.first && header.last;
+        let is_too_long = is_update && packet.payload().len() > Receipt::LEN_MAX + SEAL_TAG_LEN;
+        let is_for_others = header.extensions.cluster.is_some_and(|named| self.clusters.iter().any(|id| *id != named));
+        if said.is_empty() && (is_too_long || is_for_others || header.extensions.forwarded.is_some()) {
+            Ok(())
+        } else if is_update {
             if says(MessageType::Request) { Ok(()) } else { Err(Violation::RequestIgnored { operation }) }
         } else if says(MessageType::Request) {
             self.passes(now, limit, rpc, operation)
@@ -210,7 +223,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use r2p2::message::{MessageHead, write_packets};
-    use r2p2::wire::{Extensions, Session, write_drop, write_feedback};
+    use r2p2::wire::{Extensions, Session, write_drop, write_feedback, write_nodes};
 
     use super::*;
 
@@ -283,6 +296,22 @@ mod tests {
         assert_eq!(Admission::needed_to_refuse(1, 2, &[write_drop(1)]), Err(needless));
         let ignored = records().check(at(0), 2, CLIENT, false, &request(0, 5)[0], &[]);
         assert!(matches!(ignored, Err(Violation::RequestIgnored { .. })));
+    }
+
+    #[test]
+    fn a_gateway_may_ignore_a_request_for_another_cluster_than_its_nodes_have_announced() {
+        for (announced, is_excused) in [(0, false), (5, false), (6, true)] {
+            let (mut records, mut packets) = (records(), Vec::new());
+            let extensions = Extensions { cluster: Some(5), ..Extensions::default() };
+            let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: 1, extensions };
+            write_packets(&head, b"write", 1472, &mut |packet| packets.push(packet)).unwrap();
+            let nodes = [r2p2::wire::NodeAddresses { requests: NODE, group_requests: NODE }];
+            assert_eq!(
+                records.check(at(0), 2, NODE, true, &write_nodes(announced, 1, 0, nodes.into_iter()), &[]),
+                Ok(())
+            );
+            assert_eq!(records.check(at(0), 2, CLIENT, false, &packets[0], &[]).is_ok(), is_excused, "{announced}");
+        }
     }
 
     #[test]

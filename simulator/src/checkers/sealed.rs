@@ -6,10 +6,13 @@
 //! - It passes on each request, announcement and message of a member at most once.
 //! - It passes on none of these from before its own start, or for another receiver.
 //! - The guard of a node passes on a request only if its answer goes to its sender, or is short.
+//!   An attacker who reads the packets to another host can also bring that host's token to the
+//!   sender. The token then proves all that it can.
 //!
 //! The checker reads seals by the layout in the document, without the code of the guards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use bytes::Bytes;
 use r2p2::Address;
@@ -27,6 +30,8 @@ const CLOCK_TOLERANCE: WallTime = 1_000_000;
 const TELLING_LEN: usize = 8;
 /// Type of the extension *forwarded*.
 const FORWARDED: u8 = 6;
+/// Offset of the address token in a seal.
+const TOKEN_AT: usize = 36;
 
 /// Number of a guard in its run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,7 +42,12 @@ pub struct GuardId(usize);
 pub struct SealedPackets {
     guards: Vec<GuardRecord>,
     packets: BTreeMap<PacketName, PacketRecord>,
+    /// Each address token that a node has issued, with the host to which it has sent the token.
+    tokens: BTreeSet<(Token, IpAddr)>,
 }
+
+/// The address token in a seal.
+type Token = [u8; 8];
 
 #[derive(Debug)]
 struct GuardRecord {
@@ -69,8 +79,7 @@ struct PacketName([u8; 28]);
 
 impl PacketName {
     fn of(wire: &[u8]) -> Option<Self> {
-        let header = wire.get(..usize::from(*wire.get(1)?))?;
-        let mut name = *header.last_chunk::<SEALED_KEY_LEN>()?.first_chunk()?;
+        let mut name = *seal_of(wire)?.first_chunk()?;
         name[7] = 0;
         Some(Self(name))
     }
@@ -118,6 +127,14 @@ impl SealedPackets {
         }
     }
 
+    /// Records the destination of a sealed packet. An answer or a challenge to a client has the
+    /// token for that address.
+    pub fn addressed(&mut self, wire: &[u8], to: Address) {
+        if PacketName::of(wire).is_some_and(|name| name.has(&[Purpose::Answer])) {
+            self.tokens.extend(token_of(wire).map(|token| (token, to.ip())));
+        }
+    }
+
     /// Checks a packet that a guard has passed on to its process, in the form in which it has
     /// arrived from the address `from`.
     ///
@@ -148,8 +165,10 @@ impl SealedPackets {
         if packet.position < guard.packets_before && packet.salt_time_max <= guard.started + CLOCK_TOLERANCE {
             return broken(format!("accepts a packet that {sender} has sealed before the start of this guard"));
         }
+        let has_token_for = |at: Address| token_of(wire).is_some_and(|token| self.tokens.contains(&(token, at.ip())));
         if let (Party::Node(_), Party::Client(number)) = (guard.party, sender)
             && let Some(at) = answered_at(wire, from).filter(|at| at.ip() != client_address(number).ip())
+            && (!has_token_for(at) || has_token_for(client_address(number)))
         {
             return broken(format!("accepts a request of {sender} whose answer goes to {at}"));
         }
@@ -163,6 +182,14 @@ impl SealedPackets {
             _ => Ok(()),
         }
     }
+}
+
+fn seal_of(wire: &[u8]) -> Option<&[u8; SEALED_KEY_LEN]> {
+    wire.get(..usize::from(*wire.get(1)?))?.last_chunk()
+}
+
+fn token_of(wire: &[u8]) -> Option<Token> {
+    seal_of(wire)?[TOKEN_AT..].first_chunk().copied()
 }
 
 /// Returns the address that gets the answer to a request from the address `from`. `None` for a
@@ -213,6 +240,19 @@ mod tests {
                 && checker.passed(three, client_address(0), &packet).is_err()
         );
         assert!(checker.sealed(one, NOW, None, None, &packet).is_err());
+    }
+
+    #[test]
+    fn an_answer_may_go_to_another_host_only_with_a_token_for_that_host_alone() {
+        for (hosts, is_excused) in [(&[][..], false), (&[1], false), (&[0], true), (&[0, 1], false)] {
+            let (mut checker, mut request) = (SealedPackets::default(), wire(Purpose::Request, 1).to_vec());
+            // The request has a single packet.
+            (request[3], request[7]) = (0xc0, 1);
+            let [client, node] = [Party::Client(1), N1].map(|party| checker.started(party, NOW));
+            hosts.iter().for_each(|host| checker.addressed(&wire(Purpose::Answer, 1), client_address(*host)));
+            assert_eq!(checker.sealed(client, NOW, None, None, &request.clone().into()), Ok(()));
+            assert_eq!(checker.passed(node, client_address(0), &request).is_ok(), is_excused, "{hosts:?}");
+        }
     }
 
     #[test]

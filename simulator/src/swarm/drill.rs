@@ -93,6 +93,11 @@ type Result = std::result::Result<(), String>;
 impl Drill<'_> {
     fn all(&mut self, world: &mut World) -> Result {
         world.run_for(world.last_arrival().since(world.now()) + REST);
+        // A late packet of a long request takes a credit, which only its deadline returns.
+        if let Some(gateway) = &self.options.gateway {
+            let is_free = |world: &mut World| world.gateway().is_none_or(|gateway| gateway.in_flight() == 0);
+            world.run_until(gateway.credit_deadline, is_free);
+        }
         // A node that was behind keeps old requests until they expire. As the next leader it would
         // order them again, before those of the drill.
         let end = world.now() + self.options.order_age_max * 4 + ANSWERED_WITHIN;

@@ -466,7 +466,10 @@ impl Options {
         config.client.give_up = Duration::from_secs(3600);
         config.client.remote = self.nats || self.multicast_failures;
         config.client.direct_reads = self.direct_reads;
-        config.client.policy = self.policy.filter(|_| !self.has_frontend());
+        // With the policy `Fixed`, every copy of a read is a direct one. But only an entry can
+        // refuse a read that the version in force does not know (protocol.md §3.3).
+        let hides_refusals = self.policy == Some(Policy::Fixed) && self.upgrades();
+        config.client.policy = self.policy.filter(|_| !self.has_frontend() && !hides_refusals);
         if !self.mode.is_spread() {
             config.client.fan_out = Route::Sticky;
         }

@@ -131,8 +131,11 @@ impl Overload {
         // limits the bytes on it, so sessions may expire behind the bodies of ordered entries.
         let is_narrow = matches!(self.bottleneck, Bottleneck::Link { .. });
         let mode = if is_narrow && options.mode == Mode::Raft { Mode::Hovercraft } else { options.mode };
+        // On a narrow link, a client takes the wait behind its own copies for a queue. It then has
+        // one request in flight, which fills only a short path.
+        let is_long = !(self.client_distance + self.follower_distance).is_zero();
         let world = &mut setup.world;
-        (world.checks, world.collect, world.unicast) = (true, true, options.unicast);
+        (world.checks, world.collect, world.unicast) = (true, true, options.unicast && !(is_narrow && is_long));
         world.nodes = if has_log { options.nodes.min(3) } else { 1 };
         if world.nodes == 1 {
             setup.follower_distance = Duration::ZERO;

@@ -245,6 +245,7 @@ impl Seals {
             own.filter(|copies| party != Party::Gateway || copies[0].what != "request").try_for_each(|copies| {
                 let one = &copies[0];
                 let receiver = (copies.len() == 1 && !one.is_multicast()).then_some(one.to);
+                self.checker.addressed(one.wire(), one.address);
                 self.checker.sealed(*id, batch.now, receiver, Some(&one.packet), one.wire())
             });
         (datagrams, found)
@@ -280,6 +281,7 @@ impl Seals {
         let now = machine.time(date);
         let (id, guard) = machine.guards.first_mut().filter(|(_, guard)| guard.has_control())?;
         let (_, to, packet) = guard.poll_control(Batch { now, random: self.rng.random() })?;
+        self.checker.addressed(&packet, to);
         let found = self.checker.sealed(*id, now, None, None, &packet);
         Some((to, packet, found))
     }

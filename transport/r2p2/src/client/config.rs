@@ -84,7 +84,8 @@ pub struct ClientConfig {
     pub direct_reads: bool,
     /// Policy in the headers of requests. With `None` it follows from the operation's
     /// [`Kind`](super::Kind): `Replicated` or `ReplicatedNoSideEffects`. For a load-balancing
-    /// router set `Some(Policy::LoadBalanced)`.
+    /// router set `Some(Policy::LoadBalanced)`. With `Fixed`, a group takes each copy of a read for
+    /// a direct one, and so never answers a read that its service refuses.
     pub policy: Option<Policy>,
     /// Retransmission timeout before the first measured round trip.
     pub retransmit_initial: Duration,
