@@ -773,27 +773,16 @@ impl Mutation {
     /// The reason why the swarm need not find the mutation; `None` if it must.
     pub const fn exemption(self) -> Option<&'static str> {
         Some(match self {
-            Self::TimeoutsIgnoreDistance
-            | Self::RepliesUnpaced
-            | Self::LongBodiesPushed
+            Self::LongBodiesPushed
             | Self::LongRequestsRepeated
             | Self::OldBodiesFetched
             | Self::HintsOfOld
             | Self::HintsBehindLog
             | Self::HintsNeverEnd
             | Self::OverloadHinted
-            | Self::OvertakenReadHinted
-            | Self::GivenUpOrdered
-            | Self::GivenUpHinted
             | Self::RefusalAnswered
             | Self::LocateEndless
-            | Self::EveryNodeAcknowledges
-            | Self::ReplaysAnswered
-            | Self::WaitingReadRepeated
-            | Self::DropsTakenForLostMulticast
-            | Self::RepairUnlimited
             | Self::RoomIgnored
-            | Self::BacklogRepeated
             | Self::SilentClientsFlooded => {
                 "It only costs memory or traffic, and no checker has a bound that it breaks."
             }
@@ -806,62 +795,23 @@ impl Mutation {
             | Self::QueueNeverGrows
             | Self::QueueGrowsWhenSlow
             | Self::HelpNeverWidens
-            | Self::LaggingFollowerIgnored
-            | Self::GapsUntold => "It only lowers a rate, and the runs move too little data to miss a deadline.",
+            | Self::LaggingFollowerIgnored => {
+                "It only lowers a rate, and the runs move too little data to miss a deadline."
+            }
             Self::MarksIgnored
             | Self::NetworkDelayIgnored
             | Self::SocketTimeIgnored
             | Self::CommittedQueueIgnored
-            | Self::TimeoutsPause
             | Self::BacklogUnlimited
             | Self::LateRequestsExecuted
             | Self::FollowersWaitsIgnored => {
                 "It only weakens congestion control, which still meets the bounds that hold for every seed."
             }
-            Self::TurnsIgnored
-            | Self::NoticesOmitted
-            | Self::DeadLeaderBelieved
-            | Self::SilenceTolerated
-            | Self::WaitingRequestsIgnored
-            | Self::StallsRoundedUp
-            | Self::AnyPacketLeads
-            | Self::HeartbeatsQueued
-            | Self::AggregatorWaitedFor
-            | Self::AnswerAtLoggedAddress
-            | Self::RouterBelievesOldProcess => {
+            Self::StallsRoundedUp | Self::HeartbeatsQueued => {
                 "It only delays an answer or a failover, until a timeout or a retransmission makes up for it."
             }
-            Self::OldProcessAccused
-            | Self::FollowersNotExcused
-            | Self::StallsForgotten
-            | Self::OwnStallsIgnored
-            | Self::OnlyHeartbeatsHeard
-            | Self::OnlyAcknowledgementsHeard
-            | Self::DeposedLeaderForgets
-            | Self::BusyTakenForStuck
-            | Self::OverloadTakenForDeafness
-            | Self::HeartbeatCopiesLate
-            | Self::DeafTransfersNeverPause
-            | Self::DeafTransfersUntold
-            | Self::SlowDisksTakenForHang => {
-                "It only causes a needless change of the leader, which the swarm permits during faults."
-            }
-            Self::DeafLeaderStays
-            | Self::StuckLeaderStays
-            | Self::SlowLeaderStays
-            | Self::MulticastTrusted
-            | Self::AggregatorNeedsMulticast
-            | Self::DamagedJournalOffered => {
+            Self::DamagedJournalOffered => {
                 "The cluster only stays slow under a lasting fault, and still answers within the swarm's bounds."
-            }
-            Self::UpdatesWait
-            | Self::SilentSessionDropped
-            | Self::UpdatesNotPassed
-            | Self::RepeatedUpdatesNotPassed
-            | Self::UpdatesWaitForReplier
-            | Self::KeepAliveBacksOff
-            | Self::LostContactUntold => {
-                "It only ends a session or delays a notice to its client, which the swarm permits during faults."
             }
             Self::OwnMoveForgotten
             | Self::MovesNotRecorded
@@ -894,71 +844,27 @@ impl Mutation {
             }
             Self::ChangeWithoutQuorum => "The swarm's operator removes no member that the group needs.",
             Self::RecoveredTailAnswered
-            | Self::StaleTimeCorrected
             | Self::TokensIgnoreClock
             | Self::TokensFollowClockBack
             | Self::EarlierLeasesForgotten
             | Self::SessionsOutliveHistory => {
                 "It needs a recovery, a restore or `accept-time`, which the swarm's operator does not use."
             }
-            Self::ClockJumpsFollowed
-            | Self::RepairedClockRefused
-            | Self::WitnessOfJumpIgnored
-            | Self::TimeOfDayFreezes => {
-                "It needs a time of day that is wrong by more than 30 s, for which the swarm has no check."
-            }
-            Self::LogTimeStops | Self::IdleTimeForgotten => {
-                "It only lets log time fall behind, for which the swarm has no bound."
-            }
-            Self::NoncesIgnored | Self::UpdateNumbersIgnored | Self::AggregatorTrusted => {
-                "It needs an attacker who replays or invents this message."
-            }
-            Self::PlainHintIgnored
-            | Self::PlainReadsRemembered
-            | Self::PlainCountedByPort
-            | Self::PlainReadsUncounted
-            | Self::AcknowledgedIdsKept
-            | Self::GatewayKeepsRefusedIds
-            | Self::RouterKeepsReplacedRequests => {
-                "It needs a sessionless client that uses its request ids again, which the swarm lacks."
-            }
-            Self::ProbesIgnored => "It needs paths with different MTUs, which the swarm lacks.",
-            Self::ReplayUnchecked
-            | Self::UnverifiedAnswers
-            | Self::UnverifiedSnapshot
-            | Self::UnverifiedUpgrades
-            | Self::AnyChangeAccepted
-            | Self::AcceptanceForgotten => "It needs a restart with a program that executes the old log differently.",
             Self::FirstComeFirstServed | Self::OneClientBelieved => {
                 "It needs a client that floods the group, or that sends only to followers."
             }
             Self::DirectReadTrusted | Self::DirectReadRefused | Self::RefusedReadRepeated => {
                 "It needs a read that meets the change of the version, which few runs have."
             }
-            Self::MessagesCounted => {
-                "It needs a client that leaves more than 1024 short messages unacknowledged for long."
-            }
             Self::SchemasNotCompared => "It needs two different programs of the same version.",
             Self::StoredVersionsUnchecked | Self::OldVersionReplayed => {
                 "A later check makes up for it, because the swarm's new program can execute the old version."
             }
-            Self::AnsweredWriteSkipped | Self::ChangeSkipped | Self::FailedChangeCounts => {
-                "It needs a timer or a migration that panics. In the swarm only writes do."
+            Self::ChangeSkipped | Self::FailedChangeCounts => {
+                "It needs a migration that panics, which the swarm lacks."
             }
-            Self::PanicFreesPartitions | Self::PanicCancelsTimers | Self::SkippedTimersStay => {
-                "It needs a certain timer or request right beside a write that panics, which few runs have."
-            }
-            Self::CopiesOvertake | Self::SessionEndOvertaken | Self::EvictionOvertaken => {
-                "It needs a request right behind an entry that excludes it, which few logs have."
-            }
-            Self::CopiesBegun => {
-                "It needs a service that begins requests early, which the record of a run does not permit."
-            }
-            Self::RepliesNotCompared | Self::OtherVersionsIgnored => {
-                "It needs replicas that differ in their replies. The swarm damages only their state hashes."
-            }
-            Self::DivergedAnswers | Self::DivergedServes | Self::DisputeEndless => {
-                "It needs a request in the short time before a repair, or a damage that half of the replicas have."
+            Self::PanicCancelsTimers => {
+                "It needs a request beside a write that cancels a due timer and panics, which few logs have."
             }
             _ => return None,
         })

@@ -30,6 +30,9 @@ pub enum Violation {
     /// A cluster without faults sends more than its timers and its work explain.
     #[error("traffic stays within its budget: {what}")]
     TooMuchTraffic { what: String },
+    /// A cluster breaks a promise about safety in an [exercise](crate::swarm::Exercise).
+    #[error("a cluster keeps its promises: {what}")]
+    PromiseBroken { what: String },
     /// See [`super::sealed`].
     #[error("seals hold (protocol.md §3.5): the guard of {party} {what}")]
     SealBroken { party: Party, what: String },

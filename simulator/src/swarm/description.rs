@@ -165,6 +165,9 @@ impl fmt::Display for Options {
         if let Some(catch_up) = &self.catch_up {
             writeln!(f, "catch-up   {catch_up}")?;
         }
+        if let Some(exercise) = &self.exercise {
+            writeln!(f, "exercise   {exercise}")?;
+        }
         let schedule = faults::schedule(self);
         if schedule.len() <= LISTED_MAX {
             let faults: Vec<String> = schedule.iter().map(ToString::to_string).collect();

@@ -4,7 +4,7 @@
 //! majority must recover and answer all clients. In the third phase the cluster must work as well as
 //! a new one, and survive the end of its leader. Some runs then overload a second cluster
 //! ([`Overload`]), let a follower of one catch up ([`CatchUp`]), or end and start its nodes in all ways
-//! ([`Starts`]).
+//! ([`Starts`]). Each run ends with an [`Exercise`].
 
 mod background_work;
 mod backups;
@@ -16,6 +16,7 @@ mod damage;
 mod description;
 mod drill;
 mod events;
+mod exercises;
 mod explorer;
 mod fault_kinds;
 pub mod faults;
@@ -58,6 +59,7 @@ mod workload;
 
 pub use case::Case;
 pub use catch_up::{CatchUp, Missed};
+pub use exercises::Exercise;
 pub use explorer::Explorer;
 pub use fault_kinds::{FaultId, FaultKind, LastingFault};
 pub use faults::Fault;

@@ -12,6 +12,7 @@ use r2p2::client::{ActsFor, Route};
 use r2p2::wire::Policy;
 
 use super::catch_up::CatchUp;
+use super::exercises::Exercise;
 use super::fault_kinds::{FaultId, LastingFault};
 use super::network::network;
 use super::overload::Overload;
@@ -189,6 +190,9 @@ pub struct Options {
     /// A last phase, in which a follower of a second cluster catches up. Only with the project's own
     /// service.
     pub catch_up: Option<CatchUp>,
+    /// A last phase, in which another cluster meets one disturbance. Only with the project's own
+    /// service.
+    pub exercise: Option<Exercise>,
     /// Whether the cluster must come to rest after the drill.
     pub idle: bool,
     /// Unit of the intervals between faults; see [`FaultKind`](super::FaultKind).
@@ -627,6 +631,7 @@ impl Options {
             late_starts: draw.chance("late starts", 0.15),
             launch_crashes: draw.share("launch crashes", 0.3),
             catch_up: CatchUp::draw(draw),
+            exercise: Some(Exercise::draw(seed)),
             idle: true,
             fault_every: draw.micros("fault every", 5_000..=150_000),
             fault_time: draw.micros("fault time", 100_000..=2_000_000),

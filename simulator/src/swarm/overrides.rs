@@ -141,6 +141,7 @@ pub const FEATURES: &[Feature] = &[
     feature("drill", |o| o.drill = false),
     feature("idle", |o| o.idle = false),
     feature("catch-up", |o| o.catch_up = None),
+    feature("exercise", |o| o.exercise = None),
     feature("overload", |o| o.overload = None),
     feature("narrow-links", |o| o.overload.iter_mut().for_each(Overload::widen_links)),
     feature("mixed-lengths", |o| o.overload.iter_mut().for_each(|overload| overload.mixes_lengths = false)),

@@ -3,6 +3,7 @@
 //! A [`Twin`] checks results: its jobs end in random order, and it must agree with one thread. A
 //! [`Model`] measures speed: its jobs take virtual time.
 
+pub mod logs;
 mod model;
 mod twin;
 

@@ -53,6 +53,12 @@ fn every_mutation_is_found() {
 }
 
 #[test]
+fn at_most_a_quarter_of_the_mutations_is_exempt() {
+    let exempt = Mutation::ALL.iter().filter(|mutation| !mutation.shows_in_swarm()).count();
+    assert!(exempt * 4 <= Mutation::ALL.len(), "{exempt} of {} mistakes are exempt", Mutation::ALL.len());
+}
+
+#[test]
 fn a_failing_run_shrinks_to_a_smaller_one_that_fails_in_the_same_way() {
     let mutation = Mutation::QueueUnbounded;
     let found =
