@@ -100,9 +100,18 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Some(start) if args.record => start,
         _ => &app.start,
     };
+    let mut last_damage = None;
     loop {
-        let signals = StopSignals::listen()?;
-        let node = start(&config, NodeId(id)).map_err(|error| match error {
+        let mut signals = StopSignals::listen()?;
+        let mut started = start(&config, NodeId(id));
+        while let Some(error) = started.as_ref().err().filter(|error| error.awaits_leader()) {
+            if signals.take_pending() {
+                return Ok(ExitCode::SUCCESS);
+            }
+            tracing::error!(node = id, "the node waits, because {error}");
+            started = start(&config, NodeId(id));
+        }
+        let node = started.map_err(|error| match error {
             StartError::Config(error) => Failure::usage(error),
             error if error.is_misfit() => Failure::misfit(format!("cannot start node {id}: {error}")),
             error => Failure::new(format!("cannot start node {id}: {error}")),
@@ -116,6 +125,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             Err(NodeError::Stopped(StopReason::OldCopy { .. })) => {}
             Err(NodeError::Stopped(reason @ (StopReason::Misfit(_) | StopReason::ChangedReplies(_)))) => {
                 return Err(Failure::misfit(format!("node {id} stopped: {reason}")));
+            }
+            // If the same damage stops the node again, its start has not repaired that.
+            Err(error) if error.is_damage() && last_damage != Some(error.to_string()) => {
+                tracing::warn!(node = id, %error, "the node starts again to repair its data. Check the disk");
+                last_damage = Some(error.to_string());
             }
             Err(error) => return Err(Failure::new(format!("node {id} stopped because of an error: {error}"))),
         }

@@ -18,6 +18,11 @@ impl StopSignals {
         Signals::new([SIGINT, SIGTERM, SIGHUP]).map(Self).map_err(cannot)
     }
 
+    /// Takes the signals that have arrived so far. Returns whether one asks the process to stop.
+    pub fn take_pending(&mut self) -> bool {
+        self.0.pending().any(|signal| signal != SIGHUP)
+    }
+
     /// Calls `stop` for each signal that asks the process to stop.
     ///
     /// SIGHUP does not stop the process. It arrives when the terminal is closed in which the

@@ -206,6 +206,11 @@ mutations! {
     MarkRemovedFirst "mark-removed-first" "§7.5" "A node removes the mark of an old copy before it replaces the copy";
     MarkWithoutDataIgnored "mark-without-data-ignored" "§7.5"
         "A node that has died after it set its old copy aside starts as an initial member";
+    DamageUnmarked "damage-unmarked" "§7.5" "A node sets its damaged data aside without a mark";
+    LostIdentityStartsAnew "lost-identity-starts-anew" "§7.5"
+        "A node whose stored identity is damaged starts like a node without data";
+    EmptiedStoreTakenForNew "emptied-store-taken-for-new" "§7.5"
+        "A node takes a store that has lost its registers and its journal for an unfinished one";
     WaitingCopyVotes "waiting-copy-votes" "§7.5"
         "A node that finds no leader forgets that its data is marked as an old copy";
     RecordedMembersIgnored "recorded-members-ignored" "§7.5"
@@ -250,7 +255,7 @@ mutations! {
     GroupStatedSafe "group-stated-safe" "§7.5"
         "A record states that the earlier records of its own group are safe";
     LastGroupUnmarked "last-group-unmarked" "§7.5"
-        "An idle node does not mark its last group of batches as safe";
+        "A node does not mark its last group of batches as safe";
     DamageTakenForTear "damage-taken-for-tear" "§7.5"
         "A start drops a damaged batch although a later record states that it was safe";
     LostEntriesForgotten "lost-entries-forgotten" "§7.5" "A start forgets the entries that a damaged last batch has appended";

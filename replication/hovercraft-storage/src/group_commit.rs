@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use hovercraft_core::storage::{Persist, Storage, StorageError};
 
-/// Time without a batch after which a shell calls [`Storage::rest`].
-pub const REST_AFTER: Duration = Duration::from_millis(20);
+/// Time without a batch after which a shell calls [`Storage::rest`]. A rest may cost a sync, for
+/// which the next batch would wait.
+pub const REST_AFTER: Duration = Duration::from_millis(100);
 
 /// Writes `batches` and makes them safe with one sync.
 ///

@@ -5,7 +5,7 @@
 //! | `identity` | identity of the store; a store without it does not exist yet |
 //! | `first`, `last` | numbers of the first and last segment |
 //! | `secret` | random number from which the salts of the segments follow, so that a lost header loses no record |
-//! | `safe` | number of the first batch that was not safe when the store was last opened or closed, and a summary of the batches before it |
+//! | `safe` | number of the first batch that was not safe when the store was last opened, idle or closed, and a summary of the batches before it |
 
 use std::path::Path;
 use std::sync::Arc;

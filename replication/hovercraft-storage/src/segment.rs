@@ -183,6 +183,17 @@ impl Segment {
         Ok(self.window.is_some())
     }
 
+    /// Writes a safety marker for all batches before `safe`, which the next batch overwrites. These
+    /// must be all batches.
+    pub(super) fn mark(&mut self, safe: u64, safety_marker: &Payload<'_>) -> Result<(), StorageError> {
+        let end = self.end;
+        record::put(&mut self.buffer, self.salt, record::SAFETY_MARKER, safe, safety_marker)?;
+        let written = self.write();
+        self.buffer.clear();
+        self.end = end;
+        written
+    }
+
     /// Opens a window, however little is being written.
     #[cfg(test)]
     pub(super) fn open_window(&mut self) -> Result<(), StorageError> {

@@ -189,12 +189,25 @@ impl Machine for Observed {
         let mut is_damaged = [0];
         from.read_exact(&mut is_damaged).map_err(|error| error.to_string())?;
         self.is_damaged = is_damaged != [0];
-        let restored = restore(&mut *self.machine, from);
-        if let (Some(log), Err(error)) = (&self.log, &restored) {
+        let mut source = Source { from, has_failed: false };
+        let restored = restore(&mut *self.machine, &mut source);
+        if let (Some(log), Err(error), false) = (&self.log, &restored, source.has_failed) {
             let finding = Finding::Unrestorable { from: None, by: self.progress.replica, error: error.clone() };
             lock(log).finding.get_or_insert(finding);
         }
         restored
+    }
+}
+
+/// The bytes of a snapshot. If they cannot be read, the disk has failed, and not the service.
+struct Source<'a> {
+    from: &'a mut dyn Read,
+    has_failed: bool,
+}
+
+impl Read for Source<'_> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        self.from.read(to).inspect_err(|_| self.has_failed = true)
     }
 }
 

@@ -17,15 +17,17 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
         for id in (1..=world.hosts()).filter(|_| rng.random_bool(0.7)) {
             world.host_mut(id).volume_mut().rot_while_stopped();
         }
+        if rng.random_bool(0.5) {
+            world.host_mut(id).volume_mut().rot_after_start(rng.random());
+        }
         return Some(());
     }
-    let applied = world.node(id)?.applied();
-    // A node stops if it cannot read an entry for its replay, or a batch shortly before that.
-    let replays = world.node(id)?.consensus().log().first() > applied + 1;
+    // The node may have yet to replay the entries that only its journal has.
+    let last = world.node(id).map(|node| node.applied().max(node.consensus().log().first() - 1))?;
     let volume = world.host_mut(id).volume_mut();
     let base = volume.stored()?.log.base().0;
-    if applied > base && !replays && rng.random_bool(0.5) {
-        volume.damage_record(rng.random_range(base + 1..=applied)).then_some(())
+    if last > base && rng.random_bool(0.5) {
+        volume.damage_record(rng.random_range(base + 1..=last)).then_some(())
     } else {
         volume.damage_snapshot(rng.random()).then_some(())
     }

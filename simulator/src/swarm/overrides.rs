@@ -54,6 +54,7 @@ pub const FEATURES: &[Feature] = &[
     }),
     feature("starts", |o| o.starts = None),
     feature("forced-starts", |o| o.starts.iter_mut().for_each(|starts| starts.forces = false)),
+    feature("lost-votes", |o| o.starts.iter_mut().for_each(|starts| starts.loses_votes = false)),
     feature("lost-markers", |o| o.starts.iter_mut().for_each(|starts| starts.loses_markers = false)),
     feature("settings", |o| o.settings = false),
     feature("upgrades", |o| o.upgrade = false),

@@ -31,7 +31,7 @@ use crate::flight::message;
 use crate::recording::RecordingConfig;
 use crate::registers::{Request, decode_reply};
 use crate::streams::stream;
-use crate::world::Launch;
+use crate::world::{Launch, StoreDamage};
 use crate::{Flight, Registers, World, WorldConfig};
 
 /// Share of the runs that have this phase.
@@ -58,6 +58,8 @@ pub struct Starts {
     pub forces: bool,
     /// Whether machines lose their boot markers. Only without disks.
     pub loses_markers: bool,
+    /// Whether a further episode damages stores so that they lose term and vote. Only with disks.
+    pub loses_votes: bool,
     /// See [`Launch::crashes`].
     pub crashes: f64,
     /// Share of datagrams that are lost during the faults.
@@ -74,6 +76,7 @@ impl Starts {
             is_durable,
             forces: !is_durable && draw.chance("forced starts", 0.3),
             loses_markers: !is_durable && draw.chance("lost markers", 0.15),
+            loses_votes: is_durable,
             crashes: *draw.pick("crashing starts", &[0.0, 0.1, 0.25]),
             loss: draw.share("loss of starts", 0.1),
         })
@@ -101,13 +104,16 @@ impl Starts {
         let mut episode = |number| {
             phase.world.set_network(crate::NetworkConfig { loss: self.loss, ..network });
             // The faults of the first episode may hit the first start.
-            if number > 0 || phase.rng.random_bool(0.5) {
+            if number > EPISODES {
+                phase.rng = stream(options.seed, "lost votes", 0);
+                phase.lose_votes();
+            } else if number > 0 || phase.rng.random_bool(0.5) {
                 phase.disturb(number > 0);
             }
             phase.world.set_network(network);
             phase.repair().err().map(|what| format!("in the phase of starts, {what}"))
         };
-        let stall = (0..=EPISODES).find_map(&mut episode);
+        let stall = (0..=EPISODES + u32::from(self.loses_votes)).find_map(&mut episode);
         match (phase.world.violation(), stall) {
             (Some(violation), _) => Verdict::Safety(violation.clone()),
             (None, Some(what)) => Verdict::Liveness(what),
@@ -118,11 +124,11 @@ impl Starts {
 
 impl fmt::Display for Starts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { nodes, spares, is_durable, forces, loses_markers, crashes, loss } = self;
+        let Self { nodes, spares, is_durable, forces, loses_markers, loses_votes, crashes, loss } = self;
         write!(
             f,
             "{nodes} nodes and {spares} spares, disks {is_durable}, --new {forces}, lost markers {loses_markers}, \
-             crashes {:.0}%, loss {:.1}%",
+             lost votes {loses_votes}, crashes {:.0}%, loss {:.1}%",
             crashes * 100.0,
             loss * 100.0
         )
@@ -260,6 +266,32 @@ impl Phase<'_> {
             self.world.replace_disk(id);
             self.launches[usize::from(id - 1)].join = true;
             self.restart(id);
+        }
+    }
+
+    /// Damages the store of one node beyond repair, and injects a burst of faults.
+    ///
+    /// At times all nodes stop, and all others but one are damaged too. No leader may then add a
+    /// node. After the burst, the operator repairs the disks of those others.
+    fn lose_votes(&mut self) {
+        let (id, spared) = (self.any_node(), self.any_node());
+        self.write();
+        if !self.world.run_until(PREPARED_WITHIN, |world| world.is_known_to_all(id)) {
+            return;
+        }
+        let stopped: Vec<u16> = if self.rng.random_bool(0.3) { self.nodes().collect() } else { vec![id] };
+        stopped.iter().for_each(|id| self.world.kill(*id));
+        let others = stopped.iter().filter(|other| ![id, spared].contains(other));
+        let copies: Vec<_> = others.map(|other| (*other, self.world.host(*other).volume().copy())).collect();
+        for victim in copies.iter().map(|(other, _)| *other).chain([id]) {
+            let damage = [StoreDamage::Journal, StoreDamage::Registers, StoreDamage::Files].choose(&mut self.rng);
+            self.world.break_store(victim, *damage.expect("the list is not empty"));
+        }
+        stopped.iter().for_each(|id| self.restart(*id));
+        self.disturb(false);
+        for (other, copy) in copies {
+            self.world.kill(other);
+            self.world.put_back_data(other, copy);
         }
     }
 

@@ -28,8 +28,6 @@ pub(super) struct Archive {
     kept: Box<dyn snapshot::Archive>,
     /// Pending jobs; the first one is in progress.
     work: VecDeque<Job>,
-    /// Called with a snapshot before the node installs it.
-    before_install: Box<dyn Fn(&SnapshotInfo)>,
     /// Additional time for the check of a received snapshot.
     seal_delay: Duration,
 }
@@ -45,14 +43,7 @@ impl Archive {
     /// Creates an empty archive.
     pub(super) fn new(config: DiskConfig, seed: u64) -> Self {
         let rng = SmallRng::seed_from_u64(seed ^ 0xa2c4);
-        Self {
-            config,
-            rng,
-            kept: Box::new(MemoryArchive::new()),
-            work: VecDeque::new(),
-            before_install: Box::new(|_| ()),
-            seal_delay: Duration::ZERO,
-        }
+        Self { config, rng, kept: Box::new(MemoryArchive::new()), work: VecDeque::new(), seal_delay: Duration::ZERO }
     }
 
     /// Adds a job. If the job begins at once, returns its duration; the caller then calls
@@ -110,11 +101,6 @@ impl Archive {
         self.kept = kept;
     }
 
-    /// Sets a function that is called with a snapshot before the node installs it.
-    pub(super) fn set_before_install(&mut self, call: impl Fn(&SnapshotInfo) + 'static) {
-        self.before_install = Box::new(call);
-    }
-
     /// Returns the complete snapshots, ordered by index.
     pub(super) fn list(&self) -> Vec<SnapshotInfo> {
         self.kept.list()
@@ -142,7 +128,6 @@ impl Archive {
 
     /// Opens a snapshot for reading.
     pub(super) fn open(&mut self, info: &SnapshotInfo) -> Result<Option<Opened>, StorageError> {
-        (self.before_install)(info);
         self.kept.open(info.id)
     }
 

@@ -101,6 +101,9 @@ impl DiskThread {
             if !(self.is_lent && self.store.write_nonblocking(first)?) {
                 commit(&mut self.store, batches)?;
                 self.is_lent = self.store.prepare_nonblocking()?;
+                if !self.is_lent {
+                    self.store.mark_safe()?;
+                }
                 break;
             }
             batches = later;

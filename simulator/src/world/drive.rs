@@ -9,11 +9,12 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use hovercraft_core::snapshot::{Archive as _, SnapshotInfo};
+use hovercraft_core::start::Data;
 use hovercraft_core::storage::{Journal as _, Storage, StorageError, Stored};
 use hovercraft_core::{GroupId, LogIndex, MemberId, Membership, NodeId};
 use hovercraft_storage::archive::{FileArchive, SNAPSHOT_SUFFIX, file_name};
-use hovercraft_storage::directory::SNAPSHOTS;
-use hovercraft_storage::file_system::Access;
+use hovercraft_storage::directory::{REGISTERS, SNAPSHOTS};
+use hovercraft_storage::file_system::{Access, Kind};
 use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::simulated::{Fault, Loss, SimulatedDisk, Trap};
 use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig};
@@ -79,6 +80,17 @@ pub(super) enum NextStart {
     Whole,
 }
 
+/// Damage after which a store no longer knows its term and vote.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StoreDamage {
+    /// The files of all segments are gone.
+    Journal,
+    /// The registers are empty, so the identity is lost too.
+    Registers,
+    /// All files are gone, and only the directories are left.
+    Files,
+}
+
 /// See the [module](self).
 #[derive(Debug)]
 pub(super) struct Drive {
@@ -91,6 +103,8 @@ pub(super) struct Drive {
     damaged: Vec<PathBuf>,
     /// Whether a bit has ever flipped.
     was_damaged: bool,
+    /// Whether the store has a [`StoreDamage`].
+    is_broken: bool,
     next_start: NextStart,
     rng: SmallRng,
     /// Decides the details of audits.
@@ -111,6 +125,7 @@ impl Drive {
             fault: None,
             damaged: Vec::new(),
             was_damaged: false,
+            is_broken: false,
             next_start: NextStart::Unchanged,
             audits: SmallRng::from_rng(&mut rng),
             rng,
@@ -152,6 +167,7 @@ impl Drive {
     pub(super) fn put_back(&mut self, copy: DataCopy) {
         (self.disk, self.acknowledged) = (copy.disk.copy(self.rng.random()), copy.acknowledged);
         self.was_damaged |= !self.lost().is_empty();
+        self.is_broken = false;
         self.set_fault(self.fault);
     }
 
@@ -242,8 +258,32 @@ impl Drive {
         }
     }
 
-    /// Flips the bits back if the protocol cannot repair them: if the store no longer knows its term
-    /// or vote, if it takes its unmarked last group for an incomplete write, or if the node has no peer.
+    /// Removes files of the store.
+    pub(super) fn break_store(&mut self, damage: StoreDamage) {
+        let (files, data) = (self.disk.files(), Path::new(DATA));
+        let directories = match damage {
+            StoreDamage::Journal => &[""][..],
+            StoreDamage::Registers => &[REGISTERS],
+            StoreDamage::Files => &["", REGISTERS, SNAPSHOTS],
+        };
+        for directory in directories.iter().map(|name| data.join(name)) {
+            let paths = files.list(&directory).unwrap_or_default().into_iter().map(|name| directory.join(name));
+            for path in paths.filter(|path| files.kind(path) != Some(Kind::Directory)) {
+                files.remove(&path).expect("the disk has no fault");
+            }
+        }
+        self.is_broken = true;
+    }
+
+    /// Returns the data that a start finds, if the store has a [`StoreDamage`].
+    pub(super) fn broken_data(&self) -> Option<Data> {
+        let config = self.is_broken.then(|| StoreConfig::new(self.disk.copy(0).files(), self.safety(), 0))?;
+        Some(DiskStorage::find(Path::new(DATA), self.owner.0, self.owner.1, &config).0)
+    }
+
+    /// Flips the bits back if the node could not continue as the same member, because the group may
+    /// have no majority without it. The store has then lost its term or vote, or an unmarked last
+    /// group. Or the node has no peer.
     fn undo_fatal_damage(&mut self) {
         let load = |disk: SimulatedDisk| {
             let config = StoreConfig::new(disk.files(), self.safety(), 0);
@@ -313,8 +353,9 @@ impl Drive {
             Some(store) => store,
             None => DiskStorage::create(path, group, me, first, &config)?,
         };
+        let stored = store.load()?;
         let archive = FileArchive::open(store.files(), &path.join(SNAPSHOTS), safety)?;
-        Ok(Mounted { stored: store.load()?, store, archive })
+        Ok(Mounted { stored, store, archive })
     }
 
     // Audits. They need a process whose batches are all reported as safe.
@@ -366,22 +407,25 @@ impl Drive {
     }
 
     /// Checks that a flipped bit near a record would change neither term and vote, nor the log, nor
-    /// that record. Only a store that `has_rested` has marked its last group as safe, so another one
-    /// may take that for an incomplete write.
+    /// that record. In half of the audits the power fails first. That may take the marker behind
+    /// the last group, and the store then takes that group for an incomplete write.
     ///
     /// # Errors
     /// A description of what would be lost or changed.
-    pub(super) fn audit_damage(&mut self, journal: &DiskJournal, has_rested: bool) -> Result<(), String> {
+    pub(super) fn audit_damage(&mut self, journal: &DiskJournal) -> Result<(), String> {
         let Stored { number, hard_state, log, .. } = self.stored().clone();
         let (base, last) = (log.base().0, log.last());
         let index: LogIndex = if self.audits.random() { last } else { self.audits.random_range(base..=last) };
         let Some((path, offsets)) = journal.locate(index) else { return Ok(()) };
         // Batches without entries lie behind it.
         let end = offsets.end + if self.audits.random() { offsets.end - offsets.start } else { 0 };
-        let copy = self.audited_copy();
+        let (copy, is_marked) = (self.audited_copy(), !self.config.syncs || self.audits.random());
+        if !is_marked {
+            copy.lose_power(Loss::Everything);
+        }
         copy.flip(&path, self.audits.random_range(offsets.start..end), 1 << self.audits.random_range(0..8));
         let checked = match self.inspect(&copy) {
-            Ok((stored, _)) if stored.number < number && has_rested => {
+            Ok((stored, _)) if stored.number < number && is_marked => {
                 Err(format!("it drops the safe batch {}", stored.number + 1))
             }
             Ok((stored, _)) if stored.number < number => Ok(()),

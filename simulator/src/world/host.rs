@@ -396,7 +396,8 @@ impl Host {
             process: rng.random(),
             join_timeout: JOIN_TIMEOUT,
         };
-        self.starter = Some(Starter::new(now, launch, config, self.traces.found(&world.node), hosts, rng));
+        let found = self.traces.found(&world.node, self.volume.broken_data());
+        self.starter = Some(Starter::new(now, launch, config, found, hosts, rng));
         (self.launches, self.stopped) = (self.launches + 1, None);
     }
 

@@ -77,7 +77,7 @@ pub use addresses::{addresses, aggregator_address, client_address, gateway_addre
 pub use clock::ClockConfig;
 pub use config::WorldConfig;
 pub use disk::DiskConfig;
-pub use drive::{DataCopy, StorageConfig};
+pub use drive::{DataCopy, StorageConfig, StoreDamage};
 pub use exits::ExitDetectionConfig;
 pub use host::{Host, HostSettings, Packets};
 pub use nat::Nat;
@@ -120,8 +120,15 @@ use crate::streams::stream;
 const OPERATOR_COUNTERS: [&str; 3] = ["operator_commands", "nodes_stopped_by_recipes", "backups_checked"];
 
 /// Names of the counters of starts.
-const START_COUNTERS: [&str; 5] =
-    ["launches_crashed", "starts_refused", "starts_with_old_copy", "old_copies_set_aside", "clusters_started_empty"];
+const START_COUNTERS: [&str; 7] = [
+    "launches_crashed",
+    "starts_refused",
+    "starts_with_old_copy",
+    "old_copies_set_aside",
+    "clusters_started_empty",
+    "stores_broken",
+    "restarts_for_damage",
+];
 
 /// Maximum time after which a supervisor repeats a start that has failed.
 const RESTART_WITHIN: Duration = Duration::from_millis(10);
@@ -764,6 +771,15 @@ impl World {
         }
     }
 
+    /// Damages the store of a node that does not run, so that its term and vote are lost.
+    ///
+    /// # Panics
+    /// If the node runs, or has no disk.
+    pub fn break_store(&mut self, id: u16, damage: StoreDamage) {
+        self.count("stores_broken");
+        self.host_mut(id).volume_mut().break_store(damage);
+    }
+
     /// Removes the boot markers of a node, as a reboot does to a runtime directory in memory.
     pub fn lose_markers(&mut self, id: u16) {
         self.host_mut(id).traces().lose_markers();
@@ -1045,7 +1061,12 @@ impl World {
                 self.judge(self.checkers[self.config.group_of(id)].stopped(NodeId(id), &reason));
                 *self.ended_totals.entry("programs_refused").or_default() +=
                     u64::from(matches!(reason, StopReason::Misfit(_)));
+                let is_damage = reason.is_damage();
                 self.end_process(id, Some(reason));
+                if is_damage {
+                    self.count("restarts_for_damage");
+                    self.start(id);
+                }
             }
             End::Waits(timeout) => {
                 self.set_alarm(Party::Node(id), timeout);

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use hovercraft_core::applier::{Applier, Work};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::{ArchiveEvent, SnapshotInfo};
+use hovercraft_core::storage::StorageError;
 use hovercraft_core::{Node, Output};
 use r2p2::{Address, Instant};
 
@@ -81,6 +82,8 @@ pub(super) struct Process {
     self_check: SelfCheck,
     /// See [`HostSettings::may_halt`](super::HostSettings::may_halt).
     may_halt: bool,
+    /// Whether a damaged snapshot has left the applier without a state, so that the node stops.
+    has_lost_state: bool,
 }
 
 impl Process {
@@ -91,7 +94,16 @@ impl Process {
         may_halt: bool,
     ) -> Self {
         let self_check = SelfCheck::new(Party::Node(node.me().node().0));
-        Self { node, applier, thread: ServiceThread::default(), twin, restored, self_check, may_halt }
+        Self {
+            node,
+            applier,
+            thread: ServiceThread::default(),
+            twin,
+            restored,
+            self_check,
+            may_halt,
+            has_lost_state: false,
+        }
     }
 
     pub(super) fn node(&self) -> &Node {
@@ -163,6 +175,7 @@ impl Process {
     ) {
         let mut entry = None;
         match work {
+            _ if self.has_lost_state => return,
             Work::Install(info) => return drained.judge(self.install(now, info, archive, checkers)),
             Work::Reset => return drained.judge(self.reset(checkers)),
             _ if self.applier.halted().is_some() => return self.overtake_panic(work, checkers),
@@ -239,13 +252,20 @@ impl Process {
         archive: &mut Archive,
         checkers: &mut Checkers,
     ) -> checkers::Result {
-        let mut opened = archive
-            .open(&info)
-            .expect("an archive keeps its snapshots intact")
-            .expect("an archive keeps a snapshot until it is installed");
         let finished = self.settle_twin(checkers);
         self.restored.iter_mut().for_each(Restored::lose_track);
-        self.applier.restore(&mut opened.state).expect("a frozen state can be restored");
+        let restored = archive.open(&info).and_then(|opened| {
+            let mut opened = opened.expect("an archive keeps a snapshot until it is installed");
+            self.applier.restore(&mut opened.state).map_err(|error| {
+                assert!(error.is_damage(), "a frozen state cannot be restored: {error}");
+                StorageError::Damaged(error.to_string())
+            })
+        });
+        if let Err(error) = restored {
+            self.has_lost_state = true;
+            self.node.handle_storage_error(error);
+            return finished;
+        }
         self.twin.iter_mut().for_each(|twin| twin.install(&self.applier));
         let installed = checkers.installed(&self.node, info.index, &self.applier);
         self.node.handle_halted(None);

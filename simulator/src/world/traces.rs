@@ -15,16 +15,20 @@ pub(super) struct Traces {
     newest: Option<Membership>,
     /// The owner of the store, and the membership with which its log begins.
     store: Option<(MemberId, Membership)>,
-    /// The mark of an old copy.
-    mark: Option<(Incarnation, OldCopy)>,
+    /// The mark of an old copy, or of damaged data.
+    mark: Option<(Incarnation, Option<OldCopy>)>,
 }
 
 impl Traces {
-    /// Returns the traces that a node with this configuration reads.
-    pub(super) fn found(&self, node: &NodeConfig) -> Found {
+    /// Returns the traces that a node with this configuration reads. `broken` is the data that a
+    /// start finds in a store that a fault has broken.
+    pub(super) fn found(&self, node: &NodeConfig, broken: Option<Data>) -> Found {
         if node.durable {
             let store = |(member, first)| Data::Store { member, membership: Some(first) };
-            Found::Disk { data: self.store.clone().map_or(Data::None, store), mark: self.mark }
+            Found::Disk {
+                data: broken.unwrap_or_else(|| self.store.clone().map_or(Data::None, store)),
+                mark: self.mark,
+            }
         } else if node.mode == Mode::Unreplicated {
             Found::Unreplicated
         } else {
@@ -37,6 +41,7 @@ impl Traces {
         match write {
             Write::BootMarker(incarnation) => return self.markers.insert(incarnation),
             Write::Membership(membership) => self.newest = Some(membership),
+            Write::Mark(incarnation) => self.mark = Some((incarnation, None)),
             Write::SetAside(_) => self.store = None,
             Write::Store { member, membership } => self.store = Some((member, membership)),
             Write::RemoveMark => self.mark = None,
@@ -46,7 +51,7 @@ impl Traces {
 
     /// Sets or removes the mark of an old copy, as the process of `node` has done before its end.
     pub(super) fn follow(&mut self, node: &Node) {
-        self.mark = node.old_copy().map(|proof| (node.me().incarnation(), proof));
+        self.mark = node.old_copy().map(|proof| (node.me().incarnation(), Some(proof)));
     }
 
     /// Removes the boot markers, and the membership beside them.

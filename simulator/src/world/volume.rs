@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hovercraft_core::message::{AppendAck, Envelope, Message};
 use hovercraft_core::snapshot::{ArchiveEvent, MemoryArchive, load_newest};
+use hovercraft_core::start::Data;
 use hovercraft_core::storage::{Journal, MemoryJournal, Persist, StorageError, Stored, Terms};
 use hovercraft_core::{Destination, LogIndex, MemberId, Membership, Node, NodeId, Term};
 use hovercraft_storage::file_system::Access;
@@ -17,7 +18,7 @@ use rand::rngs::SmallRng;
 use super::archive::Archive;
 use super::config::WorldConfig;
 use super::disk::{DiskConfig, DiskThread};
-use super::drive::{DataCopy, Drive, Mounted, NextStart, snapshot_path};
+use super::drive::{DataCopy, Drive, Mounted, NextStart, StoreDamage, snapshot_path};
 use super::tally::CounterTotals;
 use crate::checkers::{self, Checkers, Violation, persisted};
 use crate::event::DiskFault;
@@ -63,6 +64,8 @@ pub struct Volume {
     trap: Option<DiskTrap>,
     /// See [`Volume::crash_at_install`].
     crashes_at_install: bool,
+    /// See [`Volume::rot_after_start`].
+    rot_after_start: Option<u64>,
     /// Whether a trap has killed the last process.
     was_trapped: bool,
     /// Whether the process closes its store when it is killed.
@@ -90,6 +93,7 @@ impl Volume {
             is_archive_full: false,
             trap: None,
             crashes_at_install: false,
+            rot_after_start: None,
             was_trapped: false,
             closes: false,
             loaded: None,
@@ -114,8 +118,6 @@ impl Volume {
 
     /// Flips a bit in the file of the newest snapshot, at a place that `choice` selects; 0 is the
     /// middle. Returns whether a durable node runs and has a snapshot.
-    ///
-    /// A running node stops if it installs a damaged snapshot. The bit is flipped back before that.
     pub fn damage_snapshot(&mut self, choice: u64) -> bool {
         let (Some(drive), Some(info)) = (&mut self.drive, self.archive.list().pop()) else { return false };
         let path = snapshot_path(&info);
@@ -135,9 +137,26 @@ impl Volume {
         self.drive.iter_mut().for_each(|drive| drive.set_next_start(NextStart::Damaged));
     }
 
+    /// Flips a bit in the snapshot that the next process installs, after its start has checked the
+    /// file.
+    pub fn rot_after_start(&mut self, choice: u64) {
+        self.rot_after_start = Some(choice);
+    }
+
+    pub(super) fn break_store(&mut self, damage: StoreDamage) {
+        assert!(self.thread.is_none(), "a store is broken only while its node does not run");
+        self.drive.as_mut().expect("only durable nodes have data").break_store(damage);
+    }
+
+    /// Returns the data that a start finds, if a fault has broken the store.
+    pub(super) fn broken_data(&self) -> Option<Data> {
+        self.drive.as_ref()?.broken_data()
+    }
+
     /// Lets the next start find all data that damage has taken.
     pub(crate) fn return_lost_data(&mut self) {
         self.drive.iter_mut().for_each(|drive| drive.set_next_start(NextStart::Whole));
+        self.rot_after_start = None;
     }
 
     /// Lets the current process close its store when it is killed, as after an orderly stop.
@@ -264,14 +283,14 @@ impl Volume {
         if let Some((newest, _)) = &stored.snapshot {
             self.counters.starts_behind_snapshot += u64::from(stored.log.term_at(newest.index) != Some(newest.term));
         }
-        // A node that needs a damaged snapshot itself stops; see `damage_snapshot`.
-        let disk = drive.disk().clone();
-        self.archive.set_before_install(move |info| disk.undo_flips(Some(&snapshot_path(info))));
         self.archive.restart(Box::new(archive));
         (self.thread, self.was_trapped, self.loaded) = (Some(thread), false, Some(stored.log.clone()));
         self.counters.starts_crashed += crashes;
         self.judge(checked);
         self.audit();
+        if let Some(choice) = self.rot_after_start.take() {
+            self.damage_snapshot(choice);
+        }
         Some((boot_id, stored))
     }
 
@@ -364,7 +383,7 @@ impl Volume {
         if thread.rest_if_idle(now)? {
             drive.disk().run_background();
             if self.is_audited && self.rng.random_ratio(1, 16) {
-                let checked = drive.audit_damage(thread.journal(), true);
+                let checked = drive.audit_damage(thread.journal());
                 self.judge(checked);
             }
         }
@@ -403,7 +422,7 @@ impl Volume {
         if let Some(drive) = self.drive.as_mut().filter(|_| self.is_audited) {
             let mut checked = drive.audit(&self.archive.list());
             if let Some(thread) = self.thread.as_mut().filter(|_| self.counters.audits % 3 == 2) {
-                checked = checked.and_then(|()| drive.audit_damage(thread.journal(), false));
+                checked = checked.and_then(|()| drive.audit_damage(thread.journal()));
             }
             self.counters.audits += 1;
             self.judge(checked);

@@ -131,6 +131,26 @@ fn a_running_node_replaces_damaged_files_and_starts_again() {
 }
 
 #[test]
+fn a_node_that_has_lost_its_vote_joins_as_a_new_member() {
+    let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
+    (config.fan_out, config.durability) = (FanOut::Unicast, Durability::Os);
+    config.client.operation_timeout_ms = 600_000;
+    let mut cluster = Nodes::new(config);
+    (1..=3).for_each(|id| cluster.start(id));
+    let load = Load::pipelined(&cluster.config.client_options(), 3, 1);
+    load.answered(200);
+    until("node 1 has executed writes", || cluster.counter(1, "applier.writes_applied") > 0);
+    cluster.kill_all();
+    let data = cluster.directory().join("data/node-1");
+    std::fs::write(data.join("registers/db"), "damaged").expect("the file can be written");
+    [2, 3, 1].into_iter().for_each(|id| cluster.start(id));
+    until("the damaged data is aside", || data.join("old-copy-of-incarnation-1/segment-0000000001").exists());
+    cluster.cluster(&["wait", "--timeout", "55"]).good();
+    load.answered(200);
+    load.finish();
+}
+
+#[test]
 fn a_killed_durable_node_rejoins_with_the_same_identity() {
     let scratch = Scratch::new();
     let up = start(&scratch, &[]);

@@ -140,6 +140,14 @@ pub enum RestoreError {
     },
 }
 
+impl RestoreError {
+    /// Whether the file of the snapshot is damaged or truncated. The next start of the node
+    /// replaces it.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Read(_) | Self::Snapshot(SnapshotError::Truncated))
+    }
+}
+
 /// Runs code of the service. Returns the message of a panic as an error.
 pub(super) fn catch<R>(run: impl FnOnce() -> R) -> Result<R, String> {
     // A panic can leave data half changed. A reply is then discarded, and a service is not used

@@ -20,6 +20,7 @@
 //! |---|---|---|
 //! | on disk | stored data | the stored identity |
 //! | on disk | an old copy of the data | the next incarnation, if the group has a leader |
+//! | on disk | data that cannot be loaded | the next incarnation, as soon as the group has a leader |
 //! | on disk | no data | an initial member, or with `join` a new member |
 //! | in memory | no boot marker | an initial member, or with `join` a new member |
 //! | in memory | a boot marker | the next incarnation, because the votes of the last one are lost |
@@ -138,8 +139,9 @@ pub enum Found {
     Disk {
         /// The contents of its data directory.
         data: Data,
-        /// The mark of an old copy: the incarnation whose data is old, and the proof.
-        mark: Option<(Incarnation, OldCopy)>,
+        /// The mark on data that is to be replaced: the last incarnation whose data that is, and
+        /// the proof if the data is an old copy. Without a proof the data is damaged.
+        mark: Option<(Incarnation, Option<OldCopy>)>,
     },
 }
 
@@ -155,7 +157,14 @@ pub enum Data {
         /// The membership with which its log begins. Early versions did not store it.
         membership: Option<Membership>,
     },
-    /// The directory has files, but they name no member.
+    /// The directory has a store that cannot be loaded, so the node's term and vote are lost.
+    Damaged {
+        /// The incarnation that owns the store, if its identity is intact.
+        owner: Option<Incarnation>,
+        /// A description of the damage.
+        what: String,
+    },
+    /// The directory has files that are no store of this node, or the disk fails.
     Unreadable,
 }
 
@@ -166,6 +175,8 @@ pub enum Write {
     BootMarker(Incarnation),
     /// Replace the membership beside the boot marker.
     Membership(Membership),
+    /// Mark the data of this incarnation and of all earlier ones as damaged.
+    Mark(Incarnation),
     /// Move the data of this incarnation out of the data directory. The mark stays.
     SetAside(Incarnation),
     /// Create a store in the empty data directory.
@@ -175,7 +186,7 @@ pub enum Write {
         /// The membership with which its log begins.
         membership: Membership,
     },
-    /// Remove the mark of an old copy.
+    /// Remove the mark.
     RemoveMark,
 }
 
@@ -240,7 +251,25 @@ impl<'a, H: Host> Start<'a, H> {
             Found::Disk { data: Data::None, .. } if mutated!(MarkWithoutDataIgnored) => {
                 self.start_on_empty_disk().await
             }
-            Found::Disk { data, mark: Some((old, proof)) } => self.replace_old_copy(data, old, proof).await,
+            // The process that has replaced the marked data has died before it could remove the
+            // mark.
+            Found::Disk { data: Data::Store { member, membership }, mark: Some((old, _)) }
+                if member.incarnation() > old =>
+            {
+                self.write(Write::RemoveMark).await?;
+                Ok(self.stored(member, membership))
+            }
+            Found::Disk { data: Data::Damaged { owner: None, .. }, .. } if mutated!(LostIdentityStartsAnew) => {
+                self.write(Write::SetAside(NEVER)).await?;
+                self.start_on_empty_disk().await
+            }
+            Found::Disk { data: Data::Damaged { owner, what }, mark } => {
+                self.replace_damaged(owner.max(mark.map(|(old, _)| old)), &what).await
+            }
+            Found::Disk { data, mark: Some((old, Some(proof))) } => self.replace_old_copy(data, old, proof).await,
+            Found::Disk { mark: Some((old, None)), .. } => {
+                self.replace_damaged(Some(old), "an earlier process has begun to set it aside").await
+            }
             Found::Disk { data: Data::Store { member, membership }, .. } => Ok(self.stored(member, membership)),
             Found::Disk { data: Data::None, .. } => self.start_on_empty_disk().await,
             Found::Disk { data: Data::Unreadable, .. } => Err(Refusal::Unreadable),
@@ -306,13 +335,8 @@ impl<H: Host> Start<'_, H> {
     async fn replace_old_copy(&mut self, data: Data, old: Incarnation, proof: OldCopy) -> Decision<H> {
         let (node, group) = (self.config.node, self.config.group.0);
         let copy = match data {
-            // The process that has replaced the copy has died before it could remove the mark.
-            Data::Store { member, membership } if member.incarnation() > old => {
-                self.write(Write::RemoveMark).await?;
-                return Ok(self.stored(member, membership));
-            }
             Data::Store { member, membership } => Some(self.stored(member, membership)),
-            Data::None | Data::Unreadable => None,
+            Data::None | Data::Damaged { .. } | Data::Unreadable => None,
         };
         let why = format!(
             "the data of node {node} is an old copy, so it has to join group {group} as a new incarnation (protocol.md \
@@ -326,8 +350,42 @@ impl<H: Host> Start<'_, H> {
             }
             (joined, _) => joined?,
         };
-        // The mark goes last. Without it, the next process would take the old copy for complete
-        // data, or an empty directory for that of an initial member.
+        self.replace_marked(old, startup).await
+    }
+
+    /// Lets the group add the node as an incarnation after `last`, because its data cannot be
+    /// loaded.
+    ///
+    /// Only a leader adds a node, and the other voters have elected it without this one. So the
+    /// damaged node counts as a crashed one, however many nodes are damaged. Until it is added, its
+    /// files stay where they are.
+    async fn replace_damaged(&mut self, last: Option<Incarnation>, what: &str) -> Decision<H> {
+        let (node, group) = (self.config.node, self.config.group.0);
+        if self.config.configured.keys().all(|other| *other == node) {
+            return Err(Refusal::NotJoined(NotJoined::Alone { what: what.to_owned() }));
+        }
+        let why = format!(
+            "the data of node {node} is damaged: {what}. The node has lost its term and its vote, so it has to join \
+             group {group} as a new incarnation (protocol.md §7.5)"
+        );
+        let startup = match self.join(last, &why, self.config.join_timeout).await {
+            Err(Refusal::NotJoined(NotJoined::Refused { why, source })) => {
+                return Err(Refusal::NotJoined(NotJoined::Damaged { why, source }));
+            }
+            joined => joined?,
+        };
+        tracing::warn!(%node, reason = what, "a new incarnation replaces the damaged data of this node. Check the disk");
+        let old = Incarnation(startup.member.incarnation().0 - 1);
+        if !mutated!(DamageUnmarked) {
+            self.write(Write::Mark(old)).await?;
+        }
+        self.replace_marked(old, startup).await
+    }
+
+    /// Replaces the marked data of the incarnation `old` by an empty store.
+    async fn replace_marked(&mut self, old: Incarnation, startup: Startup) -> Decision<H> {
+        // The mark goes last. Without it, the next process would take the remaining files for
+        // complete data, or an empty directory for that of an initial member.
         if mutated!(MarkRemovedFirst) {
             self.write(Write::RemoveMark).await?;
         }

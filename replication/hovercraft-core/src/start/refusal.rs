@@ -8,7 +8,7 @@ use crate::service::Misfit;
 pub enum Refusal<E> {
     /// The program cannot execute the service that the cluster has in force.
     Misfit(Misfit),
-    /// The data directory cannot be read, and is not marked as an old copy.
+    /// The data directory cannot be used, and has no mark.
     Unreadable,
     /// The node has neither joined nor started an empty cluster.
     NotJoined(NotJoined),
@@ -44,6 +44,27 @@ pub enum NotJoined {
         running: String,
         /// Why the group did not add the node.
         source: Box<OperatorError>,
+    },
+    /// The node's data is damaged, and the members did not add it. A later start may succeed.
+    #[error(
+        "{why}; the group did not add it: {source}. The damaged files stay in place. The other voters must be a \
+         majority without this node: start the missing ones. If too many have lost their data, let an intact node \
+         continue alone (`hovercraft cluster recover --help`), or restore a backup"
+    )]
+    Damaged {
+        /// Why the node has to be added.
+        why: String,
+        /// Why the group did not add it.
+        source: Box<OperatorError>,
+    },
+    /// The node's data is damaged, and there is no node that could add it.
+    #[error(
+        "the stored data is damaged: {what}. The configuration names no other node from which this one could get the \
+         data. Repair the disk, or restore a backup"
+    )]
+    Alone {
+        /// A description of the damage.
+        what: String,
     },
     /// The members did not add the node.
     #[error(

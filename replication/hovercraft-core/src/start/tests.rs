@@ -116,7 +116,7 @@ fn run(config: &StartConfig, found: Found, peer: impl Fn(u16) -> Answer) -> (Vec
 }
 
 fn marked(data: Data) -> Found {
-    Found::Disk { data, mark: Some((Incarnation(1), PROOF)) }
+    Found::Disk { data, mark: Some((Incarnation(1), Some(PROOF))) }
 }
 
 fn store(incarnation: u32) -> Data {
@@ -135,6 +135,21 @@ fn without_a_leader_only_a_complete_old_copy_runs() {
         let (writes, decision) = run(&config(), marked(data), silent);
         assert!(writes.is_empty() && matches!(decision, Err(Refusal::NotJoined(_))), "{decision:?}");
     }
+}
+
+#[test]
+fn without_a_leader_damaged_data_is_neither_used_nor_changed() {
+    let damaged = |owner| Data::Damaged { owner, what: "segment 3 is missing".to_owned() };
+    let begun = Some((Incarnation(1), None));
+    let found = [(damaged(None), None), (damaged(Some(Incarnation(1))), None), (store(1), begun), (Data::None, begun)];
+    for (data, mark) in found {
+        let (writes, decision) = run(&config(), Found::Disk { data, mark }, silent);
+        assert!(writes.is_empty() && matches!(decision, Err(Refusal::NotJoined(NotJoined::Damaged { .. }))));
+    }
+    let alone = StartConfig { configured: [(NodeId(1), addresses(1))].into(), ..config() };
+    let (writes, decision) = run(&alone, Found::Disk { data: damaged(None), mark: None }, silent);
+    let Err(Refusal::NotJoined(error @ NotJoined::Alone { .. })) = decision else { panic!("{decision:?}") };
+    assert!(writes.is_empty() && error.to_string().contains("segment 3 is missing"), "{error}");
 }
 
 #[test]

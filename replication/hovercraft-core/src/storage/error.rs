@@ -25,9 +25,8 @@ pub enum StorageError {
     Io(String),
     /// The data is not what was written.
     #[error(
-        "the stored data is damaged: {0}. The node does not guess the missing data. If the disk can be repaired or \
-         there is a copy of the directory, use that. Otherwise this node's data is lost, and the other nodes continue \
-         without it as long as they are a majority"
+        "the stored data is damaged: {0}. A node that starts gets the missing data from the other members of its \
+         group. If there are none, repair the disk or restore a backup"
     )]
     Damaged(String),
     /// The data has the format of another version.

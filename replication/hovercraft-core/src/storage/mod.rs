@@ -185,6 +185,16 @@ pub trait Storage {
         Ok(false)
     }
 
+    /// Notes on the disk that the last sync has succeeded, so that later damage to its batches is
+    /// not taken for an incomplete write. Called after a sync, unless
+    /// [`Storage::prepare_nonblocking`] has returned true. The note itself is not synced.
+    ///
+    /// # Errors
+    /// See [`StorageError`].
+    fn mark_safe(&mut self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Does work that nothing waits for. Called when no batch has arrived for a while after a sync.
     ///
     /// # Errors

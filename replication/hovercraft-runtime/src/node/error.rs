@@ -90,6 +90,11 @@ impl StartError {
             _ => false,
         }
     }
+
+    /// Whether the node has damaged data, and can start as soon as the other members have a leader.
+    pub fn awaits_leader(&self) -> bool {
+        matches!(self, Self::JoinGroup(JoinGroupError::NotJoined(NotJoined::Damaged { .. })))
+    }
 }
 
 /// Reason why a node cannot join the group.
@@ -127,4 +132,16 @@ pub enum NodeError {
         /// Name of the thread.
         thread: &'static str,
     },
+}
+
+impl NodeError {
+    /// Whether the node has needed data that its disk has damaged. Start the node again: it then
+    /// gets that data from the other members.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Stopped(reason) => reason.is_damage(),
+            Self::Restore(error) => error.is_damage(),
+            _ => false,
+        }
+    }
 }

@@ -46,8 +46,8 @@
 //! marker of an earlier process is there, the node asks the group to add it as its next incarnation
 //! (protocol.md §7.5). It keeps the newest membership beside the marker. An unreplicated node has
 //! no group, so it needs no marker. Any other node keeps its data in [`ClusterConfig::node_dir`]
-//! and continues from there. If that data is an old copy, the node marks it, joins as its next
-//! incarnation and keeps the copy aside.
+//! and continues from there. If that data is an old copy or cannot be loaded, the node joins as its
+//! next incarnation and keeps the files aside.
 //!
 //! A node whose program does not fit its data or its cluster changes none of these files.
 
@@ -122,8 +122,8 @@ fn start_machine(
     let metrics = entry.metrics.map(MetricsListener::bind).transpose()?;
     // This creates the boot marker, so it comes after everything else that may fail: a node that
     // did not start must be able to start later under the same identity.
-    let (startup, mut journal) = startup::determine(config, &entry, &versions, &endpoint.secrets())?;
-    let data = startup::load(config, node, journal.as_mut())?;
+    let (startup, loaded) = startup::determine(config, &entry, &versions, &endpoint.secrets())?;
+    let (data, journal) = startup::load(config, node, loaded)?;
     stamp.iter().for_each(Stamp::write);
     let realtime = config.realtime;
     if realtime && !may_be_realtime() {

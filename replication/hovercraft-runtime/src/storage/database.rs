@@ -7,6 +7,7 @@
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
@@ -116,7 +117,11 @@ fn open_database(path: &Path) -> Result<Db, StorageError> {
     let config = Config::new().path(path).flush_every_ms(None).cache_capacity(1 << 20);
     let mut attempts = OPEN_ATTEMPTS_MAX;
     loop {
-        match config.open() {
+        // sled panics on some files that it cannot parse.
+        let Ok(opened) = catch_unwind(AssertUnwindSafe(|| config.open())) else {
+            return Err(damaged("the database has panicked"));
+        };
+        match opened {
             Err(sled::Error::Io(error)) if error.to_string().contains("could not acquire lock") => {
                 attempts -= 1;
                 if attempts == 0 {
@@ -131,8 +136,18 @@ fn open_database(path: &Path) -> Result<Db, StorageError> {
 
 fn sled_error(error: sled::Error) -> StorageError {
     match error {
-        sled::Error::Io(error) => io_error(&error),
-        error @ sled::Error::Corruption { .. } => StorageError::Damaged(error.to_string()),
-        error => StorageError::Io(error.to_string()),
+        sled::Error::Io(error)
+            if !matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData) =>
+        {
+            io_error(&error)
+        }
+        sled::Error::Corruption { .. } => damaged("a checksum does not match"),
+        // The options never change, so sled calls them unsupported only if its file of them is
+        // damaged.
+        error => damaged(&error.to_string()),
     }
+}
+
+fn damaged(why: &str) -> StorageError {
+    StorageError::Damaged(format!("the directory `registers` cannot be read ({why})"))
 }

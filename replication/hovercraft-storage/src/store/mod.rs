@@ -30,11 +30,12 @@
 //! # The end of the journal
 //! A batch that is missing at the end of the last segment may never have been written completely.
 //! The store tells both cases apart in three ways. Every batch states which batches before it were
-//! safe. An idle store writes a batch that states only this. A store that is closed records its end
-//! in a register.
+//! safe. Each sync is followed by a safety marker, which states only this. A store that is closed
+//! records its end in a register, and with syncs so does one that rests. That also shows a
+//! truncated file.
 //!
-//! If a process dies directly after it has written a group of batches, nothing states that this
-//! last group was safe. If the disk later damages it, it looks like an incomplete write.
+//! A power failure may take the marker, because it is not synced. Until the next start or rest,
+//! damage to the last group then looks like an incomplete write.
 //!
 //! Stores of other versions are refused.
 
@@ -49,6 +50,7 @@ use std::sync::Arc;
 
 use hovercraft_core::id::{GroupId, LogIndex, MemberId, NodeId};
 use hovercraft_core::membership::Membership;
+use hovercraft_core::start::Data;
 use hovercraft_core::storage::{Persist, Storage, StorageError, Stored, Terms, io_error};
 
 use crate::codec::Payload;
@@ -82,8 +84,9 @@ pub struct DiskStorage {
     registers: Registers,
     /// Value of [`Register::Secret`], once the store is loaded.
     secret: u64,
-    /// The revision whose summary the registers have.
-    registered: u32,
+    /// The revision whose summary the registers have, and the first batch that they do not call
+    /// safe.
+    registered: (u32, u64),
     /// The segment that is being written, once the store has been loaded, and its number.
     current: Option<Segment>,
     number: u64,
@@ -128,8 +131,10 @@ struct JournalEnd {
     /// Salt of the last segment, and the offset after its last complete batch.
     salt: u64,
     at: u64,
-    /// Whether an incomplete batch follows.
+    /// Whether complete batches follow behind a missing one.
     is_torn: bool,
+    /// Whether the beginning of a record follows, whose rest is missing or damaged.
+    is_cut: bool,
     /// Number of the first batch that was not safe, according to the registers.
     safe: u64,
     /// Segments whose files are left over.
@@ -146,6 +151,29 @@ impl DiskStorage {
         Self::open_with(path, group, node, config, |registers| {
             Registers::open(config.files(), registers, config.safety())
         })
+    }
+
+    /// Opens and loads the store of `node` in `path`. Returns what a
+    /// [start](hovercraft_core::start) has found, and the store with its contents.
+    pub fn find(
+        path: &Path,
+        group: GroupId,
+        node: NodeId,
+        config: &StoreConfig,
+    ) -> (Data, Result<Option<(Self, Stored)>, StorageError>) {
+        let opened = Self::open(path, group, node, config);
+        let owner = opened.iter().flatten().next().map(|store| store.identity.member.incarnation());
+        let load = |mut store: Self| store.load().map(|stored| (store, stored));
+        let loaded = opened.and_then(|store| store.map(load).transpose());
+        let data = match &loaded {
+            Ok(Some((Self { identity, .. }, _))) => {
+                Data::Store { member: identity.member, membership: identity.membership.clone() }
+            }
+            Ok(None) => Data::None,
+            Err(StorageError::Damaged(what)) => Data::Damaged { owner, what: what.clone() },
+            Err(_) => Data::Unreadable,
+        };
+        (data, loaded)
     }
 
     /// Reads the store of `node` in `path` with the checks of [`open`](Self::open) and of loading
@@ -198,16 +226,21 @@ impl DiskStorage {
         // contain nothing but the header and first batch of the first segment.
         let is_incomplete =
             segments.is_empty() || segments == [FIRST_SEGMENT] && !is_used(files, path, FIRST_SEGMENT, None)?;
+        let lost =
+            || StorageError::Damaged("the store's registers, which contain its identity, are missing".to_owned());
         if !has_registers || !is_incomplete {
-            return Err(StorageError::Damaged(
-                "the store's registers, which contain its identity, are missing".to_owned(),
-            ));
+            return Err(lost());
         }
-        // Only a restore writes a snapshot before the store. A new store would lack its term.
-        if names_in(files, &path.join(SNAPSHOTS))?.is_empty() {
-            Ok(None)
-        } else {
+        let snapshots = path.join(SNAPSHOTS);
+        if !names_in(files, &snapshots)?.is_empty() {
+            // Only a restore writes a snapshot before the store. A new store would lack its term.
             Err(StorageError::NotAStore(path.to_owned()))
+        } else if files.kind(&snapshots).is_some() && !mutated!(EmptiedStoreTakenForNew) {
+            // A node creates this directory after it has loaded its store, so the store was
+            // complete.
+            Err(lost())
+        } else {
+            Ok(None)
         }
     }
 
@@ -298,12 +331,14 @@ impl DiskStorage {
         };
         // A page that cannot be read is no incomplete write.
         cursor.check_readable_from(at)?;
+        let mut rest = Cursor::open(self.files(), &self.path, last, at..u64::MAX)?;
+        let is_cut = rest.record_end(header.salt)? > at && rest.take(header.salt, |_| true)?.is_none();
         let unregistered = self.unregistered(first, last)?;
         (self.contents, self.next) = replay.finish(known_safe)?;
         self.number = last;
         self.replace_from(self.log().last() + 1);
         self.index.publish(at, &self.contents.stored().log);
-        Ok(JournalEnd { salt: header.salt, at, is_torn: written > self.next, safe, unregistered })
+        Ok(JournalEnd { salt: header.salt, at, is_torn: written > self.next, is_cut, safe, unregistered })
     }
 
     /// Opens a segment for loading, and reads its header. Returns `None` if the file is missing.
@@ -388,19 +423,21 @@ impl DiskStorage {
 
     /// Loads the store. After that, it can be written.
     fn read_all(&mut self) -> Result<Stored, StorageError> {
-        let JournalEnd { salt, at, is_torn, safe, unregistered } = self.read_journal()?;
+        let JournalEnd { salt, at, is_torn, is_cut, safe, unregistered } = self.read_journal()?;
         (self.safe, self.known_safe) = (self.next, self.next);
         if self.safe > safe {
             // This comes first, because a safety marker at the end is about to be overwritten.
             self.register_summary()?;
         }
-        self.registered = self.contents.position().revision;
+        self.registered = (self.contents.position().revision, self.safe);
         // Batches at the end may be lost.
         self.index.interrupt();
-        if is_torn {
+        if is_torn || is_cut {
             tracing::warn!(
                 number = self.next,
-                "dropped incompletely written batches at the end of the journal; no node relied on them"
+                last = self.log().last(),
+                "dropped an incomplete or damaged end of the journal, which nothing states to be safe. A crash during \
+                 a write leaves such an end. Other members refuse this node if they know that it had stored more"
             );
         }
         let current = Segment::resume(&segment_path(&self.path, self.number), salt, at, is_torn, &self.config)?;
@@ -447,7 +484,7 @@ impl DiskStorage {
             identity,
             registers,
             secret: config.secret(),
-            registered: 0,
+            registered: (0, 0),
             current: None,
             number: 0,
             highest: 0,
@@ -509,7 +546,7 @@ impl DiskStorage {
 
     /// Notes the end of the journal and a summary in the registers. All batches must be safe.
     fn register_summary(&mut self) -> Result<(), StorageError> {
-        self.registered = self.contents.position().revision;
+        self.registered = (self.contents.position().revision, self.safe);
         self.registers.put_safe(self.safe, &self.contents.summary(false))
     }
 
@@ -528,18 +565,25 @@ impl DiskStorage {
         Ok(())
     }
 
-    /// Writes an empty batch, which states that all batches before it are safe, unless the journal
-    /// already states that.
-    fn write_empty_batch(&mut self) -> Result<(), StorageError> {
-        // A summary in the journal would be in the same page as the revision.
-        if self.safe == self.next && self.registered != self.contents.position().revision {
-            self.register_summary()?;
-        }
-        if self.known_safe == self.safe || mutated!(LastGroupUnmarked) {
+    /// Writes a safety marker if all batches are safe, unless the journal already states that.
+    fn write_marker(&mut self) -> Result<(), StorageError> {
+        if self.safe != self.next || self.known_safe == self.safe || mutated!(LastGroupUnmarked) {
             return Ok(());
         }
-        self.put_mark()?;
-        self.current_mut().write()
+        let (safe, marker) = (self.safe, self.mark_after(&Persist::default()));
+        self.known_safe = safe;
+        self.current_mut().mark(safe, &marker)
+    }
+
+    /// Brings the registers up to date, because a marker is lost with the last page of the journal.
+    ///
+    /// Without syncs only a revision is worth that. The registers reach the disk before the
+    /// journal, so every power failure would otherwise look like damage.
+    fn register_end(&mut self) -> Result<(), StorageError> {
+        let (revision, safe) = self.registered;
+        let is_behind =
+            revision != self.contents.position().revision || self.safety() == Safety::Synced && safe < self.safe;
+        if self.safe == self.next && is_behind { self.register_summary() } else { Ok(()) }
     }
 
     /// Creates segment `number`, which begins with a summary.
@@ -737,10 +781,16 @@ impl Storage for DiskStorage {
         Ok(is_ready)
     }
 
-    fn rest(&mut self) -> Result<(), StorageError> {
-        let marked = self.write_empty_batch();
+    fn mark_safe(&mut self) -> Result<(), StorageError> {
+        let marked = self.write_marker();
         self.has_failed |= marked.is_err();
         marked
+    }
+
+    fn rest(&mut self) -> Result<(), StorageError> {
+        let registered = self.register_end();
+        self.has_failed |= registered.is_err();
+        registered
     }
 
     fn load(&mut self) -> Result<Stored, StorageError> {

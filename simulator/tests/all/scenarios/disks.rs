@@ -46,7 +46,7 @@ pub(super) fn take_snapshot(world: &mut Cluster, id: u16) {
 }
 
 /// Lets a quorum confirm a hash of everything so far, and stores it.
-fn confirm(world: &mut Cluster) {
+pub(super) fn confirm(world: &mut Cluster) {
     world.run_for(Duration::from_secs(2));
     call(world, 0, Request::Add(2, 1));
     world.run_for(Duration::from_secs(1));

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use hovercraft_core::LogIndex;
+use hovercraft_core::{Incarnation, LogIndex};
 use r2p2::client::Kind;
 use simulator::registers::Request;
+use simulator::world::StoreDamage;
+use simulator::{Registers, World};
 
-use super::disks::{add, counters, durable, take_snapshot};
-use crate::common::{Cluster, call, cluster, converge, drain};
+use super::disks::{add, confirm, counters, durable, take_snapshot};
+use crate::common::{Cluster, call, cluster, config_of, converge, drain};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -69,6 +71,79 @@ pub(super) fn all_nodes_are_damaged_at_different_entries() {
             world.start(id);
             assert_eq!(world.node(id).unwrap().damaged_at(), None, "the repair lasts");
         }
+    }
+}
+
+/// The node is killed directly after its acknowledgement, so only the safety marker follows the
+/// entry.
+#[test]
+fn a_damaged_last_entry_is_not_taken_for_an_incomplete_write() {
+    let mut config = config_of(1, 3);
+    // The power does not fail, and so leaves the marker.
+    (config.node.durable, config.storage.syncs) = (true, false);
+    let mut world = World::new(config, Registers::default);
+    let leader = world.elect();
+    let (damaged, behind) = others(leader);
+    write(&mut world, 0);
+    world.kill(behind);
+    call(&mut world, 0, Request::Add(1, 1));
+    let index = last(&world, leader);
+    world.kill(leader);
+    assert!(world.host_mut(damaged).volume_mut().damage_record(index));
+    world.kill(damaged);
+    world.start(behind);
+    start_damaged(&mut world, damaged, index);
+    world.start(leader);
+    assert_eq!(call(&mut world, 0, Request::Get(1)), 2);
+}
+
+#[test]
+fn a_node_starts_again_if_the_snapshot_that_it_installs_is_damaged() {
+    let (mut world, leader) = durable();
+    let id = others(leader).0;
+    add(&mut world, 100, 0);
+    take_snapshot(&mut world, id);
+    world.run_for(SECOND);
+    world.kill(id);
+    world.host_mut(id).volume_mut().rot_after_start(0);
+    world.start(id);
+    assert!(world.run_until(SECOND, |world| counters(world, id).snapshots_received > 0));
+    converge(&mut world);
+    assert_eq!((world.counter_totals()["restarts_for_damage"], world.running().len()), (1, 3));
+}
+
+#[test]
+fn a_node_starts_again_if_an_entry_of_its_replay_is_damaged() {
+    let (mut world, leader) = durable();
+    let id = others(leader).0;
+    add(&mut world, 1000, 0);
+    confirm(&mut world);
+    world.kill(id);
+    world.start(id);
+    assert!(world.node(id).unwrap().applied() < 500 && world.host_mut(id).volume_mut().damage_record(500));
+    assert!(world.run_until(SECOND, |world| counters(world, id).entries_repaired > 0));
+    converge(&mut world);
+    assert_eq!((world.counter_totals()["restarts_for_damage"], world.running().len()), (1, 3));
+}
+
+/// The node and one other member would be a majority that lacks the last entry.
+#[test]
+fn a_node_without_its_vote_waits_for_a_leader_and_joins_as_a_new_incarnation() {
+    for damage in [StoreDamage::Journal, StoreDamage::Registers, StoreDamage::Files] {
+        let (mut world, leader) = durable();
+        let (damaged, behind) = others(leader);
+        write(&mut world, 0);
+        world.kill(behind);
+        write(&mut world, 0);
+        [leader, damaged].into_iter().for_each(|id| world.kill(id));
+        world.break_store(damaged, damage);
+        [behind, damaged].into_iter().for_each(|id| world.start(id));
+        world.run_for(2 * SECOND);
+        assert_eq!((world.leader(), world.running()), (None, vec![behind]), "{damage:?}");
+        world.start(leader);
+        assert!(world.run_until(5 * SECOND, |world| world.running().len() == 3 && world.members_settled()));
+        assert_eq!(world.node(damaged).unwrap().me().incarnation(), Incarnation(2));
+        assert_eq!(call(&mut world, 0, Request::Get(1)), 2);
     }
 }
 

@@ -187,3 +187,11 @@ pub enum StopReason {
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
+
+impl StopReason {
+    /// Whether the node needs data that its disk has damaged. Its next start repairs that
+    /// (protocol.md §7.5), so its driver starts it again.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Storage(StorageError::Damaged(_)))
+    }
+}

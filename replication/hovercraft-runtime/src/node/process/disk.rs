@@ -258,6 +258,8 @@ fn write_all<S: Storage>(store: S, shared: &Shared<S>, waker: &Waker) -> Result<
         shared.sync_durations.lock().unwrap_or_else(PoisonError::into_inner).record(nanos);
         if current.prepare_nonblocking()? {
             shared.queue.lend(&mut store);
+        } else {
+            current.mark_safe()?;
         }
     }
 }

@@ -11,7 +11,7 @@ use hovercraft_core::membership::Membership;
 use hovercraft_core::operator;
 use hovercraft_core::service::Versions;
 use hovercraft_core::start::{self, Account, Answer, Data, Found, Host, Refusal, Start, StartConfig, Write};
-use hovercraft_core::storage::{StorageError, io_error};
+use hovercraft_core::storage::{Storage as _, StorageError, Stored, io_error};
 use r2p2::{Address, Instant};
 use r2p2_seal::Secret;
 use r2p2_udp::Clock;
@@ -43,7 +43,7 @@ pub(crate) struct Startup {
     pub(crate) markers: Option<BootMarkers>,
 }
 
-/// Determines the node's identity, and opens or creates its journal if it is durable. With
+/// Determines the node's identity, and loads or creates its journal if it is durable. With
 /// `secrets`, other nodes have to prove that they belong to the cluster.
 ///
 /// A node without data first checks that its program, which has `versions`, fits the cluster.
@@ -52,7 +52,7 @@ pub(crate) fn determine(
     entry: &NodeEntry,
     versions: &Arc<Versions>,
     secrets: &[Secret],
-) -> Result<(Startup, Option<DiskStorage>), StartError> {
+) -> Result<(Startup, Option<(DiskStorage, Stored)>), StartError> {
     let start_config = StartConfig {
         group: GroupId(config.group),
         node: entry.node(),
@@ -80,7 +80,7 @@ pub(crate) fn determine(
         Err(Refusal::Host(error)) => return Err(error),
     };
     let store = host.store?;
-    let boot_id = store.as_ref().map_or(process, |store| store.identity().boot_id);
+    let boot_id = store.as_ref().map_or(process, |(store, _)| store.identity().boot_id);
     Ok((Startup { member, boot_id, membership, cluster, old_copy, markers }, store))
 }
 
@@ -103,12 +103,13 @@ struct ThisHost<'a> {
     clock: Clock,
     /// Answers the surveys of other nodes, until it is dropped.
     answering: Option<Answering>,
-    /// The store in the data directory, if there is one, or why it cannot be opened.
-    store: Result<Option<DiskStorage>, StorageError>,
+    /// The store in the data directory, if there is one, and its contents; or why it cannot be
+    /// loaded.
+    store: Result<Option<(DiskStorage, Stored)>, StorageError>,
 }
 
 impl ThisHost<'_> {
-    /// Reads the traces of earlier processes, and opens the store of a durable node.
+    /// Reads the traces of earlier processes, and loads the store of a durable node.
     fn read(&mut self) -> Result<Found, StartError> {
         if self.config.durability == Durability::Memory {
             if self.config.mode == Mode::Unreplicated {
@@ -120,17 +121,18 @@ impl ThisHost<'_> {
         }
         let (path, group) = (self.directory()?, GroupId(self.config.group));
         crate::storage::check_trusted(&path)?;
-        let mark = old_copy::read(&path)?;
-        self.store = DiskStorage::open(&path, group, self.entry.node(), &store_config(self.safety()));
-        let data = match &self.store {
-            Ok(Some(store)) => {
-                Data::Store { member: store.identity().member, membership: store.identity().membership.clone() }
+        let data;
+        (data, self.store) = DiskStorage::find(&path, group, self.entry.node(), &store_config(self.safety()));
+        if let Err(error @ StorageError::InUse(_)) = &self.store {
+            return Err(error.clone().into());
+        }
+        match old_copy::read(&path) {
+            // Every mark forbids a vote with this data, also one that cannot be read.
+            Err(StorageError::Damaged(what)) => {
+                Ok(Found::Disk { data: Data::Damaged { owner: None, what }, mark: None })
             }
-            Ok(None) => Data::None,
-            Err(error @ StorageError::InUse(_)) => return Err(error.clone().into()),
-            Err(_) => Data::Unreadable,
-        };
-        Ok(Found::Disk { data, mark })
+            mark => Ok(Found::Disk { data, mark: mark? }),
+        }
     }
 
     fn directory(&self) -> Result<PathBuf, StartError> {
@@ -180,19 +182,21 @@ impl Host for ThisHost<'_> {
         match write {
             Write::BootMarker(incarnation) => boot_markers(config, self.entry).create(incarnation, self.process)?,
             Write::Membership(membership) => boot_markers(config, self.entry).write_membership(&membership)?,
+            Write::Mark(incarnation) => old_copy::set_damaged(&self.directory()?, incarnation)?,
             Write::SetAside(incarnation) => {
                 // This closes the files of the copy.
                 self.store = Ok(None);
                 let aside = old_copy::set_aside(&self.directory()?, incarnation, self.safety())?;
                 tracing::warn!(
                     %node,
-                    "the old copy of the node's data is in {}; nothing uses it any more", aside.display()
+                    "the previous data of the node is in {}; nothing uses it any more", aside.display()
                 );
             }
             Write::Store { member, membership } => {
                 let (path, group) = (self.directory()?, GroupId(config.group));
-                let store = DiskStorage::create(&path, group, member, &membership, &store_config(self.safety()))?;
-                self.store = Ok(Some(store));
+                let mut store = DiskStorage::create(&path, group, member, &membership, &store_config(self.safety()))?;
+                let stored = store.load()?;
+                self.store = Ok(Some((store, stored)));
             }
             Write::RemoveMark => old_copy::remove(&self.directory()?).map_err(|error| io_error(&error))?,
         }

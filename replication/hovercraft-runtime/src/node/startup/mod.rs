@@ -11,7 +11,7 @@ mod survey;
 
 use hovercraft_core::id::NodeId;
 use hovercraft_core::snapshot::{Archive, MemoryArchive, load_newest};
-use hovercraft_core::storage::{Storage, Stored};
+use hovercraft_core::storage::Stored;
 
 pub use boot_marker::BootMarkerError;
 pub(super) use boot_marker::BootMarkers;
@@ -43,17 +43,20 @@ fn with_snapshot(mut stored: Stored, archive: &mut FileArchive) -> Result<Stored
 /// What a node has stored, the archive of its snapshots, and the reader of its journal.
 pub(super) type Data = (Stored, Box<dyn Archive>, Option<DiskJournal>);
 
-/// Loads the data of a node. Without a journal, it is empty, and the archive is in memory.
+/// Completes the `loaded` journal of a node with its snapshots, and returns the store too. Without
+/// a journal, the data is empty, and the archive is in memory.
 pub(super) fn load(
     config: &ClusterConfig,
     node: NodeId,
-    journal: Option<&mut DiskStorage>,
-) -> Result<Data, StartError> {
-    let Some(journal) = journal else { return Ok((Stored::default(), Box::new(MemoryArchive::new()), None)) };
+    loaded: Option<(DiskStorage, Stored)>,
+) -> Result<(Data, Option<DiskStorage>), StartError> {
+    let Some((journal, stored)) = loaded else {
+        return Ok(((Stored::default(), Box::new(MemoryArchive::new()), None), None));
+    };
     let mut archive =
         FileArchive::open(journal.files(), &config.node_dir(node)?.join(restore::SNAPSHOTS), journal.safety())?;
-    let stored = with_snapshot(journal.load()?, &mut archive)?;
+    let stored = with_snapshot(stored, &mut archive)?;
     let snapshot = stored.snapshot.as_ref().map_or(0, |(info, _)| info.index);
     tracing::info!(%node, entries = stored.log.last() - stored.log.base().0, snapshot, "loaded the stored log");
-    Ok((stored, Box::new(archive), Some(journal.journal())))
+    Ok(((stored, Box::new(archive), Some(journal.journal())), Some(journal)))
 }

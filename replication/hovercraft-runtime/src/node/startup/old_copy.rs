@@ -1,9 +1,12 @@
-//! The mark on data that is an old copy (protocol.md §7.5).
+//! The mark on data that is an old copy, or damaged (protocol.md §7.5).
 //!
 //! The other members have proved that the node had stored more than its data contains. The mark
 //! keeps this knowledge over a restart: the members that know of the later data may not run by
 //! then. It goes when the node has joined as a new member, or when an operator has let it continue
 //! from the copy.
+//!
+//! Damaged data is marked only while the node sets it aside. The mark keeps the next process from
+//! using the files that a crash has left.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -19,6 +22,9 @@ use crate::storage::{Safety, create_directory, data_in, sync_directory};
 /// Name of the mark in the node's data directory. The file is hidden, so that it does not count as
 /// data of the node.
 const MARK: &str = ".old-copy";
+
+/// The word that the mark of damaged data has in place of a proof.
+const DAMAGED: &str = "damaged";
 
 /// Keeps the mark in the data directory of a running node equal to what the node core knows.
 pub(crate) struct OldCopyMark {
@@ -50,32 +56,46 @@ impl OldCopyMark {
 }
 
 fn set(directory: &Path, me: MemberId, OldCopy { by, stored }: &OldCopy) -> io::Result<()> {
-    // A start refuses an incomplete mark, so the file gets its name last.
-    let new = directory.join(format!("{MARK}.new"));
-    let mut file = File::create(&new)?;
-    writeln!(
-        file,
+    let text = format!(
         "{} {} {stored}\nThe data in this directory is an old copy: node {by} knows that {me:?} had stored batch {stored}. \
          The node joins its group as a new member, and keeps this data aside.",
         me.incarnation().0,
         by.0,
-    )?;
+    );
+    write(directory, &text)
+}
+
+/// Marks the data of this incarnation and of all earlier ones as damaged.
+pub(super) fn set_damaged(directory: &Path, Incarnation(of): Incarnation) -> Result<(), StorageError> {
+    let text = format!("{of} {DAMAGED}\nThe data in this directory is damaged. The node is setting it aside.");
+    write(directory, &text).map_err(|error| io_error(&error))
+}
+
+fn write(directory: &Path, text: &str) -> io::Result<()> {
+    // A start takes an incomplete mark for damage, so the file gets its name last.
+    let new = directory.join(format!("{MARK}.new"));
+    let mut file = File::create(&new)?;
+    writeln!(file, "{text}")?;
     file.sync_all()?;
     fs::rename(new, directory.join(MARK))?;
     File::open(directory)?.sync_all()
 }
 
-/// Reads the mark. Returns the incarnation to which the data belongs, and why it is old.
-pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, OldCopy)>, StorageError> {
-    let text = match fs::read_to_string(directory.join(MARK)) {
+/// Reads the mark. Returns the incarnation to which the data belongs, and the proof if it is old.
+pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, Option<OldCopy>)>, StorageError> {
+    let bytes = match fs::read(directory.join(MARK)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        text => text.map_err(|error| io_error(&error))?,
+        bytes => bytes.map_err(|error| io_error(&error))?,
     };
+    let text = String::from_utf8_lossy(&bytes);
     let parse = || {
         let mut numbers = text.lines().next()?.split(' ');
         let incarnation = Incarnation(numbers.next()?.parse().ok()?);
-        let (by, stored) = (NodeId(numbers.next()?.parse().ok()?), numbers.next()?.parse().ok()?);
-        Some((incarnation, OldCopy { by, stored }))
+        let proof = match numbers.next()? {
+            DAMAGED => None,
+            by => Some(OldCopy { by: NodeId(by.parse().ok()?), stored: numbers.next()?.parse().ok()? }),
+        };
+        Some((incarnation, proof))
     };
     let damaged = || StorageError::Damaged(format!("{} cannot be read", directory.join(MARK).display()));
     parse().map(Some).ok_or_else(damaged)
@@ -118,7 +138,9 @@ mod tests {
         assert_eq!(read(&directory), Ok(None));
         let (me, old_copy) = (MemberId::new(NodeId(1), Incarnation(2)), OldCopy { by: NodeId(3), stored: 40 });
         set(&directory, me, &old_copy).unwrap();
-        assert_eq!(read(&directory), Ok(Some((Incarnation(2), old_copy))));
+        assert_eq!(read(&directory), Ok(Some((Incarnation(2), Some(old_copy)))));
+        set_damaged(&directory, Incarnation(2)).unwrap();
+        assert_eq!(read(&directory), Ok(Some((Incarnation(2), None))));
         for content in ["first", "second"] {
             fs::write(directory.join("registers"), content).unwrap();
             let aside = set_aside(&directory, Incarnation(2), Safety::Written).unwrap();

@@ -215,26 +215,37 @@ fn a_segment_with_batches_that_is_not_in_the_registers_is_damage() {
     }
 }
 
-/// The only record behind the batch is the one that the idle store has written.
+/// The only record behind the batch is the safety marker.
 #[test]
-fn a_damaged_last_batch_is_detected_after_an_idle_period() {
-    for rest in [false, true] {
+fn a_damaged_last_batch_is_repaired_if_it_is_marked() {
+    for (is_marked, expected) in [(false, vec![]), (true, vec![1])] {
         let directory = TestStore::new();
         let (mut store, _) = directory.load();
         store.write(&batch(1, &[1], 100)).unwrap();
         store.sync().unwrap();
-        if rest {
-            store.rest().unwrap();
-            let next = store.next;
-            store.rest().unwrap();
-            assert_eq!(store.next, next, "a second idle period writes nothing");
+        if is_marked {
+            store.mark_safe().unwrap();
         }
         let copy = directory.copy();
         assert_eq!(terms(&copy.copy().load().1), [1]);
         drop(store);
         let last = records_in(&copy.segment(1)).1[1];
         change_file(&copy.segment(1), |bytes| bytes[last + 99] ^= 1);
-        let found = copy.try_load();
-        assert_eq!(matches!(found, Err(StorageError::Damaged(_))), rest, "{found:?}");
+        let log = DiskStorage::inspect(&copy.files(), data(), GroupId(1), N1.node()).unwrap().unwrap().1.log;
+        assert_eq!(Vec::from_iter(log.term_at(1)), expected);
     }
+}
+
+/// The truncation takes the safety marker too, and the batch is no revision.
+#[test]
+fn an_idle_store_knows_the_entries_of_a_truncated_end() {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    store.write(&batch(1, &[1], 10)).and_then(|()| store.sync()).and_then(|()| store.rest()).unwrap();
+    let at = store.current_mut().len() as usize;
+    store.write(&Persist { boot_ids: Vec::new(), hard_state: None, ..batch(2, &[1], 10) }).unwrap();
+    store.sync().and_then(|()| store.rest()).unwrap();
+    let (copy, expected) = (directory.copy(), directory.copy().load().1);
+    change_file(&copy.segment(1), |bytes| bytes.truncate(at + 40));
+    assert_eq!(expected.repair(&copy), Ok(vec![2]));
 }

@@ -127,7 +127,7 @@ proptest! {
         store.sync().unwrap();
         let before = directory.segment(store.number).read();
         // Writes the safety marker now. It is not synced by itself.
-        store.rest().unwrap();
+        store.mark_safe().unwrap();
         let mut model = stored;
         model.boot_ids.push((N1, 1000));
         model.number = 7;
