@@ -103,7 +103,9 @@ impl Routing {
         // The node that answers a direct read need not be the leader, so it does not become the
         // sticky node.
         if !config.direct_reads || kind == Kind::Write {
-            self.sticky = Some(from);
+            // No seal covers the source address. A stranger whose copy of an answer arrives first
+            // must not get the next requests.
+            self.sticky = Some(from).filter(|from| config.nodes.is_empty() || config.nodes.contains(from));
         }
     }
 
@@ -177,6 +179,14 @@ mod tests {
         routing.timed_out(NOW, &operation);
         let to = routing.choose(NOW, Ticket(0), &write(), &sessions, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Group, &NODES[..1]));
+    }
+
+    #[test]
+    fn first_copies_do_not_follow_an_answer_from_a_stranger() {
+        let config = ClientConfig { nodes: NODES.to_vec(), fan_out: Route::Sticky, ..ClientConfig::default() };
+        let mut routing = Routing::new(&NODES, 0);
+        routing.answered(NOW, Address::v4(Ipv4Addr::LOCALHOST, 3), Kind::Write, &config);
+        assert_eq!(routing.choose(NOW, Ticket(0), &write(), &Sessions::new(), &[], &config).target, Target::Group);
     }
 
     #[test]
