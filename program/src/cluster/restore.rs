@@ -8,7 +8,7 @@ use hovercraft_runtime::config::{ClusterConfig, Durability};
 use hovercraft_runtime::keys::KeySource;
 use hovercraft_runtime::node::{self, RestoreNodeError, StoredState};
 use hovercraft_runtime::storage::archive::FileArchive;
-use hovercraft_runtime::storage::backups::{Backup, latest};
+use hovercraft_runtime::storage::backups::{self, Backup};
 use hovercraft_runtime::storage::files;
 use serde_json::json;
 
@@ -115,13 +115,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 /// Chooses the latest backup. If the backups belong to several histories, it fails unless the
 /// operator has passed `--latest` (`takes_last`).
 pub(super) fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failure> {
-    let candidates = latest(all);
-    let has_times = candidates.iter().all(|backup| backup.label.is_some());
-    match candidates[..] {
-        [] => Err(Failure::new(RestoreNodeError::Empty)),
-        [only] => Ok(only),
-        [.., last] if takes_last && has_times => Ok(last),
-        _ => {
+    match backups::choose(all, takes_last) {
+        Ok(backup) => Ok(backup),
+        Err(candidates) if candidates.is_empty() => Err(Failure::new(RestoreNodeError::Empty)),
+        Err(candidates) => {
+            let has_times = candidates.iter().all(|backup| backup.label.is_some());
             let lines: Vec<String> = candidates.iter().map(|backup| describe(backup)).collect();
             let or = if has_times { ", or take the last of them with --latest" } else { "" };
             Err(Failure::new("the directory has backups of different clusters or histories, so nothing was restored")

@@ -225,6 +225,14 @@ mutations! {
         "A node with `--new` starts an empty cluster although a member runs";
     BackupsOrderedByIndex "backups-ordered-by-index" "§3.7"
         "A restore takes the backup with the highest index, whichever history it belongs to";
+    FirstHistoryRestored "first-history-restored" "§3.7"
+        "`cluster restore --latest` takes the backup of the history that was backed up first";
+    RestoreKeepsCluster "restore-keeps-cluster" "§3.4" "A restored cluster has the id of the old one";
+    RecoveryKeepsCluster "recovery-keeps-cluster" "§3.4" "A node that continues alone keeps the id of its cluster";
+    SessionCarriedOver "session-carried-over" "§3.4"
+        "A client sends the operations of its old session to the cluster that has replaced its own";
+    RestoreOverwrites "restore-overwrites" "§3.7" "A restore writes into a directory that has the data of a node";
+    JournalRestoredFirst "journal-restored-first" "§3.7" "A restore creates the journal before the snapshot";
     // Durability.
     VoteNotPersisted "vote-not-persisted" "§6.1" "A restarted node has forgotten its vote";
     PromiseBeforeDisk "promise-before-disk" "§6.1"
@@ -657,6 +665,14 @@ mutations! {
     ExtensionsUnprotected "extensions-unprotected" "§3.5" "The tag of a packet does not cover its extensions";
     ReceiverUnnamed "receiver-unnamed" "§3.5" "A packet for one node does not name that node";
     AddressUnproved "address-unproved" "§3.5" "A node accepts requests without the token of their address";
+    // The replacement of keys.
+    AddedSecretUsed "added-secret-used" "§3.5" "A node seals with a new secret before all others accept it";
+    OldClientsLockedOut "old-clients-locked-out" "§3.5" "A node accepts requests only under the secret that it uses";
+    GatewayKnowsOneSecret "gateway-knows-one-secret" "§3.5" "A gateway passes on requests only under the secret in use";
+    OldMemberSecretKept "old-member-secret-kept" "§3.5" "`key replace drop` keeps the old secret of the members";
+    OldClientSecretKept "old-client-secret-kept" "§3.5" "`key replace drop` keeps the old secret of the clients";
+    KeyChangedInFlight "key-changed-in-flight" "§3.5" "A client changes its key while operations are in flight";
+    SessionOutlivesKey "session-outlives-key" "§3.5" "A client uses the session of its old key with the new one";
     // Keys of clients.
     SessionsOfOthersUsed "sessions-of-others-used" "§3.5" "A client can use the session of another client";
     ReadersWrite "readers-write" "§3.5" "A client whose key permits only reads can write";
@@ -831,7 +847,6 @@ impl Mutation {
             | Self::SilentProgramBelieved
             | Self::AwaitedNodeLeftBehind => "It needs several faults in an order that runs hardly ever draw.",
             Self::OutdatedReportBelieved => "A node must lose two disks while one deposed leader still answers.",
-            Self::BackupsOrderedByIndex => "No run restores from a directory with the backups of several histories.",
             Self::UnintroducedHeard
             | Self::IntroducedOnce
             | Self::ToldMembersUnasked
@@ -848,13 +863,6 @@ impl Mutation {
                 "It needs a backup in the short time for which a leader is cut off from all nodes and clients."
             }
             Self::ChangeWithoutQuorum => "The swarm's operator removes no member that the group needs.",
-            Self::RecoveredTailAnswered
-            | Self::TokensIgnoreClock
-            | Self::TokensFollowClockBack
-            | Self::EarlierLeasesForgotten
-            | Self::SessionsOutliveHistory => {
-                "It needs a recovery, a restore or `accept-time`, which the swarm's operator does not use."
-            }
             Self::FirstComeFirstServed | Self::OneClientBelieved => {
                 "It needs a client that floods the group, or that sends only to followers."
             }

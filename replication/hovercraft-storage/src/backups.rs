@@ -88,6 +88,11 @@ impl Backup {
     pub fn written_us(&self) -> Option<u64> {
         self.label.as_ref().map(|label| label.written_us)
     }
+
+    fn place(&self) -> BackupPlace {
+        let SnapshotInfo { index, term, .. } = self.info;
+        BackupPlace { cluster: self.cluster, index, term, written_us: self.written_us() }
+    }
 }
 
 /// Path of the label of a snapshot file.
@@ -113,10 +118,15 @@ fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageEr
 /// The latest backup of each history, ordered by the time at which they were written; see
 /// [`restore::latest`].
 pub fn latest(all: &[Backup]) -> Vec<&Backup> {
-    restore::latest(all, |backup| {
-        let SnapshotInfo { index, term, .. } = backup.info;
-        BackupPlace { cluster: backup.cluster, index, term, written_us: backup.written_us() }
-    })
+    restore::latest(all, Backup::place)
+}
+
+/// Chooses the backup that a restore takes; see [`restore::choose`].
+///
+/// # Errors
+/// The backups among which the operator has to choose.
+pub fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Vec<&Backup>> {
+    restore::choose(all, takes_last, Backup::place)
 }
 
 #[cfg(test)]

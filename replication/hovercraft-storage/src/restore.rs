@@ -3,22 +3,62 @@
 use std::io::{self, Write};
 use std::path::Path;
 
-use hovercraft_core::id::{GroupId, MemberId, Term};
+use hovercraft_core::id::{GroupId, MemberId, NodeId, Term};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{Archive, Opened, SnapshotInfo};
+use hovercraft_core::start::restore::{RestoreRefusal, Restored};
 use hovercraft_core::storage::{HardState, Persist, StorageError};
 
 use crate::archive::FileArchive;
 use crate::directory::SNAPSHOTS;
+use crate::file_system::Files;
 use crate::{DiskStorage, StoreConfig};
+
+/// The reason why the data of a node was not created.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RestoreError {
+    /// The directory has the data of a node, or a part of an earlier restore. It is unchanged.
+    HasData,
+    /// The node cannot continue from this backup.
+    Refused(RestoreRefusal),
+    /// The backup cannot be read, or the data cannot be written. A partly written directory remains;
+    /// a node refuses to start with it.
+    Storage(StorageError),
+}
+
+/// Returns whether a restore of `node` would overwrite data in the directory `path`.
+///
+/// # Errors
+/// If the directory has other files, or cannot be read.
+pub fn has_data(files: &Files, path: &Path, group: GroupId, node: NodeId) -> Result<bool, StorageError> {
+    Ok(files.kind(&path.join(SNAPSHOTS)).is_some() || DiskStorage::inspect(files, path, group, node)?.is_some())
+}
+
+/// Creates the data of `node` in the directory `path` from `backup`. The node becomes a member of a
+/// new group, which consists of the nodes in `first`.
+///
+/// # Errors
+/// See [`RestoreError`].
+pub fn restore(
+    path: &Path,
+    (group, node): (GroupId, NodeId),
+    first: &Membership,
+    backup: Opened,
+    config: &StoreConfig,
+) -> Result<SnapshotInfo, RestoreError> {
+    if has_data(config.files(), path, group, node).map_err(RestoreError::Storage)? && !mutated!(RestoreOverwrites) {
+        return Err(RestoreError::HasData);
+    }
+    let Restored { member, membership, meta, term } =
+        Restored::new(node, first, &backup.info, &backup.meta).map_err(RestoreError::Refused)?;
+    write_files(path, (group, member, &membership), term, Opened { meta, ..backup }, config)
+        .map_err(RestoreError::Storage)
+}
 
 /// Creates the data of `member` in the empty directory `path`. The member starts in `term`, with
 /// the metadata and the state of `snapshot`.
-///
-/// # Errors
-/// See [`StorageError`]. A partly written directory remains; a node refuses to start with it.
-pub fn restore(
+fn write_files(
     path: &Path,
     (group, member, membership): (GroupId, MemberId, &Membership),
     term: Term,
@@ -26,10 +66,6 @@ pub fn restore(
     config: &StoreConfig,
 ) -> Result<SnapshotInfo, StorageError> {
     let Opened { info, meta, state } = snapshot;
-    // Write the snapshot first. If the process dies in between, a node refuses a directory without
-    // a journal. A journal without a snapshot would start from an empty state instead.
-    let mut archive = FileArchive::open(config.files(), &path.join(SNAPSHOTS), config.safety())?;
-    let restored = archive.put(info.index, info.term, &meta, Box::new(CopiedState(state)))?;
     let first = Persist {
         number: 1,
         hard_state: Some(HardState { term, vote: None }),
@@ -37,7 +73,17 @@ pub fn restore(
         first: info.index + 1,
         ..Persist::default()
     };
-    DiskStorage::create_with(path, (group, member, membership), Some(&first), config)?;
+    let create_store = || DiskStorage::create_with(path, (group, member, membership), Some(&first), config).map(drop);
+    // Write the snapshot first. If the process dies in between, a node refuses a directory without
+    // a journal. A journal without a snapshot would start from an empty state instead.
+    if mutated!(JournalRestoredFirst) {
+        create_store()?;
+    }
+    let mut archive = FileArchive::open(config.files(), &path.join(SNAPSHOTS), config.safety())?;
+    let restored = archive.put(info.index, info.term, &meta, Box::new(CopiedState(state)))?;
+    if !mutated!(JournalRestoredFirst) {
+        create_store()?;
+    }
     Ok(restored)
 }
 
@@ -52,7 +98,7 @@ impl SnapshotView for CopiedState {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::id::{Incarnation, NodeId};
+    use hovercraft_core::id::Incarnation;
     use hovercraft_core::membership::Addresses;
     use hovercraft_core::snapshot::{CHUNK_LEN, MemoryArchive};
     use hovercraft_core::storage::Storage;
@@ -60,7 +106,6 @@ mod tests {
     use super::*;
     use crate::Safety;
     use crate::backups::Backup;
-    use crate::file_system::Files;
     use crate::simulated::{Loss, SimulatedDisk, Trap};
 
     const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
@@ -125,7 +170,7 @@ mod tests {
         let config = |files: &Files| StoreConfig::new(files.clone(), Safety::Synced, 1).with_segment_bytes(4096);
         let work = |files: &Files| {
             let (mut source, info) = source();
-            restore(path, (GroupId(1), N1, &first), 5, source.open(info.id)?.unwrap(), &config(files)).map(drop)
+            write_files(path, (GroupId(1), N1, &first), 5, source.open(info.id)?.unwrap(), &config(files)).map(drop)
         };
         crash_everywhere(work, |files, is_done| match DiskStorage::open(path, GroupId(1), N1.node(), &config(files)) {
             Ok(Some(mut store)) => {

@@ -293,7 +293,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self
     }
 
-    /// Lets runs end with the phases of overload and of starts that their seeds draw.
+    /// Lets runs end with the phases that their seeds draw, and that have a cluster of their own.
     pub(crate) fn overload(mut self) -> Self {
         self.plan.has_overload = true;
         self

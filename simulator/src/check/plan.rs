@@ -33,8 +33,7 @@ pub(crate) struct Plan {
     pub(crate) has_oversized: bool,
     /// Whether clients without sessions may send writes. These may take effect more than once.
     pub(crate) has_sessionless_writes: bool,
-    /// Whether runs may have the phases of overload and of starts. They test the cluster, and do not
-    /// use the service.
+    /// Whether runs may have the phases with a cluster of their own. These do not use the service.
     pub(crate) has_overload: bool,
     /// Describes a mistake in the executed calls that only the test of this service knows.
     pub(crate) audit: fn(&Executed) -> Option<String>,

@@ -11,7 +11,7 @@ use hovercraft_core::{Membership, NodeId};
 use super::{Result, Violation};
 
 /// All committed memberships.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Epochs {
     committed: BTreeMap<u64, Membership>,
     /// The memberships with which nodes have joined, as far as they differ from the committed ones.

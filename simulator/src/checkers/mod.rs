@@ -122,7 +122,7 @@ use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::ArchiveWork;
 use hovercraft_core::start::{Origin, Startup};
 use hovercraft_core::{
-    Class, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Term,
+    Class, ClusterId, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Term,
 };
 use r2p2::{Address, DigestKey};
 
@@ -346,6 +346,41 @@ impl Checkers {
         let old = std::mem::replace(self, new);
         (self.identities, self.empty_start) = (old.identities, old.empty_start);
         self.epochs = epochs::Epochs::new(first);
+    }
+
+    /// Returns the highest index that any node has executed.
+    pub(crate) fn executed(&self) -> LogIndex {
+        self.stated.executed()
+    }
+
+    /// Continues with `new` checkers, because a cluster from a backup at `index` replaces `cluster`.
+    /// Returns the checkers of the replaced cluster.
+    pub(crate) fn restore(&mut self, mut new: Self, cluster: ClusterId, index: LogIndex) -> Self {
+        new.stated = self.stated.successor(cluster);
+        new.verified = verified::Verified::after(index);
+        new.session_model = session_model::SessionModel::after(index);
+        std::mem::replace(self, new)
+    }
+
+    /// Records the first membership of a restored cluster.
+    pub(crate) fn restored_with(&mut self, first: &Membership) {
+        self.epochs = epochs::Epochs::new(first);
+    }
+
+    /// Continues with `new` checkers, because `survivor` is to continue alone. Returns the checkers
+    /// of the replaced cluster.
+    pub(crate) fn recover(&mut self, new: Self, survivor: &Node, applier: &Applier) -> Self {
+        let (id, consensus) = (survivor.me().node(), survivor.consensus());
+        let mut old = self.restore(new, survivor.cluster(), consensus.commit());
+        self.session_model = session_model::SessionModel::after(consensus.log().last());
+        self.same_log.installed(id, applier.applied());
+        // The new cluster has the memberships of the old one in its log.
+        self.epochs = old.epochs.clone();
+        std::mem::swap(&mut self.snapshots, &mut old.snapshots);
+        // The survivor may still lead, or stand for election, with the votes of the lost nodes.
+        self.seen.entry(id).or_default().led = old.seen.get(&id).map_or(0, |seen| seen.led);
+        std::mem::swap(&mut self.pre_vote, &mut old.pre_vote);
+        old
     }
 
     /// Records that a node receives a message from another node.

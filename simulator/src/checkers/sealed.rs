@@ -8,6 +8,8 @@
 //! - The guard of a node passes on a request only if its answer goes to its sender, or is short.
 //!   An attacker who reads the packets to another host can also bring that host's token to the
 //!   sender. The token then proves all that it can.
+//! - During a replacement of keys, a node or a network role knows the key of each packet for it.
+//!   After the last step it accepts no packet under an old key.
 //!
 //! The checker reads seals by the layout in the document, without the code of the guards.
 
@@ -58,6 +60,8 @@ struct GuardRecord {
     packets_before: usize,
     /// Highest time at which the guard has sealed a packet. None of its salts is later.
     latest: WallTime,
+    /// Number of steps of replacements that its key file has taken.
+    steps: u32,
 }
 
 #[derive(Debug)]
@@ -69,6 +73,8 @@ struct PacketRecord {
     position: usize,
     /// Upper bound on the time of the packet's salt.
     salt_time_max: WallTime,
+    /// Number of the secret that its sender uses, from 0. An answer may be under an earlier one.
+    secret: u32,
     wire: Bytes,
     passed_by: Vec<GuardId>,
 }
@@ -92,8 +98,37 @@ impl PacketName {
 impl SealedPackets {
     /// Records that a guard of `party` starts, at the time `now` on its clock.
     pub fn started(&mut self, party: Party, now: WallTime) -> GuardId {
-        self.guards.push(GuardRecord { party, started: now, packets_before: self.packets.len(), latest: 0 });
+        self.guards.push(GuardRecord { party, started: now, packets_before: self.packets.len(), latest: 0, steps: 0 });
         GuardId(self.guards.len() - 1)
+    }
+
+    /// Records that the key file of a guard has taken so many steps of replacements. Three steps
+    /// replace one secret.
+    pub fn has_keys_after(&mut self, guard: GuardId, steps: u32) {
+        self.guards[guard.0].steps = steps;
+    }
+
+    /// Checks a packet whose key a guard does not know. The check needs a world in which each packet
+    /// arrives only where it was sent.
+    ///
+    /// # Errors
+    /// A replacement of keys has locked the sender out too early.
+    pub fn lacks_key(&self, id: GuardId, wire: &[u8]) -> Result {
+        let GuardRecord { party, steps, .. } = self.guards[id.0];
+        let Some((name, packet)) = PacketName::of(wire).and_then(|name| Some((name, self.packets.get(&name)?))) else {
+            return Ok(());
+        };
+        // A client has one key, and so has a node that asks to be added.
+        let is_for_it = match party {
+            Party::Aggregator(_) => name.has(&[Purpose::Aggregation]),
+            Party::Node(_) | Party::Gateway => !name.has(&[Purpose::Answer, Purpose::Refusal]),
+            Party::Client(_) | Party::Raw => false,
+        };
+        if steps > 0 && is_for_it && (steps / 3..=steps.div_ceil(3)).contains(&packet.secret) {
+            let what = format!("lacks the key of a packet of {}, after step {steps} of a replacement", packet.sender);
+            return Err(Violation::SealBroken { party, what });
+        }
+        Ok(())
     }
 
     /// Checks a packet that a guard has sealed at the time `now` on its clock. `plain` is the packet
@@ -119,8 +154,16 @@ impl SealedPackets {
         if plain.and_then(|plain| plain.get(usize::from(*plain.get(1)?)..)).is_some_and(is_readable) {
             return broken("sends a body that is not encrypted");
         }
-        let record =
-            PacketRecord { sender, receiver, position, salt_time_max, wire: wire.clone(), passed_by: Vec::new() };
+        let secret = (guard.steps + 1) / 3;
+        let record = PacketRecord {
+            sender,
+            receiver,
+            position,
+            salt_time_max,
+            secret,
+            wire: wire.clone(),
+            passed_by: Vec::new(),
+        };
         match self.packets.insert(name, record) {
             Some(_) => broken("seals two packets with the same key, salt and number"),
             None => Ok(()),
@@ -152,6 +195,9 @@ impl SealedPackets {
         let is_unopened = guard.party == Party::Gateway && name.has(&[Purpose::Request]);
         if !is_unopened && protected(wire) != protected(&packet.wire) {
             return broken(format!("accepts a packet of {sender} that was altered"));
+        }
+        if packet.secret < guard.steps / 3 {
+            return broken(format!("accepts a packet of {sender} under a key that was dropped"));
         }
         // The cores recognise old answers and old FEEDBACK by their names (rules 9 and 15).
         if name.has(&[Purpose::Answer, Purpose::Refusal, Purpose::Feedback]) {

@@ -29,6 +29,8 @@ pub struct SessionModel {
     sessions: BTreeMap<u64, Session>,
     /// The version of the service in force.
     service: Arc<Descriptor>,
+    /// Whether the sessions are those of an earlier history, which the model does not know.
+    is_inherited: bool,
 }
 
 #[derive(Debug)]
@@ -47,6 +49,12 @@ struct Session {
 }
 
 impl SessionModel {
+    /// Creates the model for a cluster that inherits the entries up to `last`. It predicts nothing
+    /// until a later entry begins a history, and so ends all sessions.
+    pub fn after(last: LogIndex) -> Self {
+        Self { executed: last, is_inherited: true, ..Self::default() }
+    }
+
     /// Takes the version in force from the settings of a node, unless an entry has set one. In mode
     /// `unreplicated` none ever does.
     pub fn start_with(&mut self, service: &Arc<Descriptor>) {
@@ -92,6 +100,11 @@ impl SessionModel {
             return Ok(());
         }
         self.executed = index;
+        let begins = || hovercraft_core::Settings::parse(body).is_some_and(|new| new.history.begins_at(index));
+        self.is_inherited = self.is_inherited && !(entry.kind == EntryKind::Settings && begins());
+        if self.is_inherited {
+            return Ok(());
+        }
         self.time = self.time.max(entry.time);
         let time = self.time;
         // An entry that changes the expiry time ends sessions by the old one and by the new one.
@@ -183,7 +196,7 @@ impl SessionModel {
     /// A session has ended too early or too late.
     pub fn counts(&self, index: LogIndex, found: usize) -> Result {
         let expected = self.sessions.len();
-        if index != self.executed || found == expected {
+        if index != self.executed || found == expected || self.is_inherited {
             return Ok(());
         }
         Err(Violation::WrongSession { what: format!("{found} are open after index {index}, instead of {expected}") })

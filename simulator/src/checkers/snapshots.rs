@@ -151,7 +151,9 @@ impl Snapshots {
             place.compare("membership", membership, expected)?;
         }
         if applier.settings().service_version() > 0 {
-            place.compare("settings", settings, applier.settings())?;
+            // A restore names the new cluster only in the metadata, until a leader completes the id.
+            let cluster = if settings.cluster.is_complete() { settings.cluster } else { applier.settings().cluster };
+            place.compare("settings", &Settings { cluster, ..settings.clone() }, applier.settings())?;
         }
         place.compare("log time", &time, &applier.sessions().time())
     }

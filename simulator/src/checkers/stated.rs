@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, RequestHead};
-use hovercraft_core::{LogIndex, NodeId};
+use hovercraft_core::{ClusterId, LogIndex, NodeId};
 use r2p2::Address;
 use r2p2::wire::{Header, MessageType, Packet};
 
@@ -21,6 +21,8 @@ pub struct Stated {
     operations: Recent<(u64, u64), Statement, HISTORY_MAX>,
     /// Highest index that any node has executed.
     applied: LogIndex,
+    /// Ids of the clusters that this one has replaced. The ids of their sessions recur here.
+    replaced: Vec<u64>,
 }
 
 /// Statement of a client about an operation, in all copies of its request.
@@ -37,11 +39,23 @@ struct Statement {
 }
 
 impl Stated {
+    /// Returns the checker for the cluster that replaces this one, which has the id `cluster`.
+    #[must_use]
+    pub fn successor(&self, cluster: ClusterId) -> Self {
+        Self { replaced: self.replaced.iter().copied().chain([cluster.0]).collect(), ..Self::default() }
+    }
+
+    /// Returns the highest index that any node has executed.
+    pub fn executed(&self) -> LogIndex {
+        self.applied
+    }
+
     /// Records a packet that a client sends.
     pub fn sends(&mut self, from: Address, packet: &Bytes) {
         let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet)) else { return };
         let Some(session) = header.extensions.session.filter(|session| session.client != 0) else { return };
-        if header.kind == MessageType::Request {
+        let is_replaced = header.extensions.cluster.is_some_and(|cluster| self.replaced.contains(&cluster));
+        if header.kind == MessageType::Request && !is_replaced {
             let (said, after) = (session.first_unacked, self.applied);
             let new =
                 || Statement { from, translated: Vec::new(), rid: header.rid, first_unacked: (said, said), after };

@@ -32,6 +32,11 @@ pub struct Verified {
 }
 
 impl Verified {
+    /// Creates the checker for a cluster that inherits the committed entries up to `last`.
+    pub fn after(last: LogIndex) -> Self {
+        Self { last, ..Self::default() }
+    }
+
     /// Records that a node has persisted the entry of this index and term.
     pub fn persisted(&mut self, node: MemberId, index: LogIndex, term: Term) {
         if index <= self.last {

@@ -69,17 +69,23 @@ impl Backups {
                 info.index, self.promised
             ),
             Some(Ok((Copied { info, from, .. }, mut archive))) => match archive.open(info.id) {
-                Ok(Some(backup)) => return world.check_backup(from.0, backup),
+                Ok(Some(backup)) => return drop(world.check_backup(from.0, backup)),
                 other => format!("the backup of {from} cannot be opened: {other:?}"),
             },
-            Some(Err(
-                BackupError::NoLeader(_)
-                | BackupError::NoSuchNode
-                | BackupError::NotTaken(_)
-                | BackupError::Operator(OperatorError::NoAnswer { .. } | OperatorError::Refused { .. }),
-            )) => return self.start(world, None),
+            Some(Err(error)) if is_excused(&error) => return self.start(world, None),
             Some(Err(error)) => format!("`cluster backup` fails: {error}"),
         };
         world.report(Violation::RecipeFails { what });
     }
+}
+
+/// Returns whether faults can make a backup fail in this way. The operator then repeats it.
+pub(super) fn is_excused(error: &BackupError) -> bool {
+    matches!(
+        error,
+        BackupError::NoLeader(_)
+            | BackupError::NoSuchNode
+            | BackupError::NotTaken(_)
+            | BackupError::Operator(OperatorError::NoAnswer { .. } | OperatorError::Refused { .. })
+    )
 }

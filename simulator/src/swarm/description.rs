@@ -162,6 +162,12 @@ impl fmt::Display for Options {
         if let Some(starts) = &self.starts {
             writeln!(f, "starts     {starts}")?;
         }
+        if let Some(histories) = &self.histories {
+            writeln!(f, "histories  {histories}")?;
+        }
+        if let Some(rekeying) = &self.rekeying {
+            writeln!(f, "rekeying   {rekeying}")?;
+        }
         if let Some(catch_up) = &self.catch_up {
             writeln!(f, "catch-up   {catch_up}")?;
         }

@@ -4,7 +4,8 @@
 //! majority must recover and answer all clients. In the third phase the cluster must work as well as
 //! a new one, and survive the end of its leader. Some runs then overload a second cluster
 //! ([`Overload`]), let a follower of one catch up ([`CatchUp`]), or end and start its nodes in all ways
-//! ([`Starts`]). Each run ends with an [`Exercise`].
+//! ([`Starts`]). Others restore or recover one ([`Histories`]), or replace its keys ([`Rekeying`]).
+//! Each run ends with an [`Exercise`].
 
 mod background_work;
 mod backups;
@@ -21,9 +22,11 @@ mod explorer;
 mod fault_kinds;
 pub mod faults;
 mod forger;
+mod histories;
 mod injector;
 mod intruder;
 mod lasting;
+mod ledger;
 pub mod model;
 #[cfg(feature = "mutations")]
 pub mod mutants;
@@ -40,6 +43,7 @@ mod random;
 mod recipes;
 mod recovery;
 mod registers;
+mod rekeying;
 mod reminders;
 mod rollout;
 mod seal_faults;
@@ -63,11 +67,13 @@ pub use exercises::Exercise;
 pub use explorer::Explorer;
 pub use fault_kinds::{FaultId, FaultKind, LastingFault};
 pub use faults::Fault;
+pub use histories::Histories;
 pub use options::Options;
 pub use overload::{Bottleneck, Overload};
 pub use overrides::Overrides;
 pub use recovery::HEAL_BOUND;
 pub use registers::{LongRegisters, registers};
+pub use rekeying::Rekeying;
 pub use starts::Starts;
 pub use typed::Schemas;
 pub use verdict::{Report, Verdict, VerdictKind};

@@ -14,9 +14,11 @@ use r2p2::wire::Policy;
 use super::catch_up::CatchUp;
 use super::exercises::Exercise;
 use super::fault_kinds::{FaultId, LastingFault};
+use super::histories::Histories;
 use super::network::network;
 use super::overload::Overload;
 use super::random::Draw;
+use super::rekeying::Rekeying;
 use super::starts::Starts;
 use super::terminal::TERMINALS;
 use super::typed::Schemas;
@@ -183,6 +185,12 @@ pub struct Options {
     /// A last phase, in which the nodes of another cluster end and start. Only with the project's own
     /// service.
     pub starts: Option<Starts>,
+    /// A last phase, in which another cluster is lost, and restored or recovered. Only with the
+    /// project's own service.
+    pub histories: Option<Histories>,
+    /// A last phase, in which the keys of another cluster are replaced. Only with the project's own
+    /// service.
+    pub rekeying: Option<Rekeying>,
     /// Whether the initial members start at different times.
     pub late_starts: bool,
     /// See [`Launch::crashes`].
@@ -628,6 +636,8 @@ impl Options {
             drill: true,
             overload: Overload::draw(draw),
             starts: Starts::draw(draw),
+            histories: Histories::draw(draw),
+            rekeying: Rekeying::draw(draw),
             late_starts: draw.chance("late starts", 0.15),
             launch_crashes: draw.share("launch crashes", 0.3),
             catch_up: CatchUp::draw(draw),

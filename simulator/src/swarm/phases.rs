@@ -81,6 +81,12 @@ pub(crate) fn run_plan(
     if let Some(starts) = options.starts.filter(|_| plan.has_overload && !report.has_failed()) {
         failure = run_apart(&mut report, |slot| starts.run(options, recording, slot), |world| world);
     }
+    if let Some(histories) = options.histories.filter(|_| plan.has_overload && !report.has_failed()) {
+        failure = run_apart(&mut report, |slot| histories.run(options, recording, slot), |world| world);
+    }
+    if let Some(rekeying) = options.rekeying.filter(|_| plan.has_overload && !report.has_failed()) {
+        failure = run_apart(&mut report, |slot| rekeying.run(options, recording, slot), |world| world);
+    }
     if let Some(exercise) = options.exercise.filter(|_| plan.has_overload && !report.has_failed()) {
         failure = exercise.add_to(&mut report, recording);
     }

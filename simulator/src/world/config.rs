@@ -1,5 +1,6 @@
 //! Configuration of a world.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +32,9 @@ pub struct WorldConfig {
     pub spares: u16,
     /// The options and faults of the first start of the initial members.
     pub launch: Launch,
+    /// The hosts whose data is that of a cluster which a restore or a recovery has replaced. The
+    /// world fills them in.
+    pub left_behind: BTreeSet<u16>,
     /// Number of hosts for aggregators. One aggregator runs from the start, on the first of them.
     /// Only mode `hovercraft++` uses aggregators.
     ///
@@ -109,6 +113,7 @@ impl WorldConfig {
             nodes,
             spares: 0,
             launch: Launch { is_prompt: true, ..Launch::default() },
+            left_behind: BTreeSet::new(),
             aggregators: 0,
             gateway: None,
             router: None,
@@ -154,8 +159,9 @@ impl WorldConfig {
     }
 
     /// Returns the number of a node's group. Behind a router, each node is a group of its own.
+    /// Otherwise the nodes that were left behind are group 1.
     pub(super) fn group_of(&self, id: u16) -> usize {
-        if self.router.is_some() { usize::from(id - 1) } else { 0 }
+        if self.router.is_some() { usize::from(id - 1) } else { self.left_behind.contains(&id).into() }
     }
 
     /// Fills in the settings of the nodes that follow from the other fields. From then on,

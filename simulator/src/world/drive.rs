@@ -8,14 +8,15 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use hovercraft_core::snapshot::{Archive as _, SnapshotInfo};
+use hovercraft_core::snapshot::{Archive as _, Opened, SnapshotInfo};
 use hovercraft_core::start::Data;
-use hovercraft_core::storage::{Journal as _, Storage, StorageError, Stored};
+use hovercraft_core::storage::{Journal as _, Persist, Storage, StorageError, Stored};
 use hovercraft_core::{GroupId, LogIndex, MemberId, Membership, NodeId};
 use hovercraft_storage::archive::{FileArchive, SNAPSHOT_SUFFIX, file_name};
 use hovercraft_storage::directory::{REGISTERS, SNAPSHOTS};
 use hovercraft_storage::file_system::{Access, Kind};
 use hovercraft_storage::group_commit::commit;
+use hovercraft_storage::restore::{RestoreError, restore};
 use hovercraft_storage::simulated::{Fault, Loss, SimulatedDisk, Trap};
 use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig};
 use rand::rngs::SmallRng;
@@ -32,6 +33,8 @@ const DATA: &str = "/data";
 const START_CHANGES_MAX: u32 = 24;
 /// Exclusive upper bound on the number of changes of a group of batches that begins a segment.
 const GROUP_CHANGES_MAX: u32 = 12;
+/// Exclusive upper bound on the number of changes after which a restore crashes.
+const RESTORE_CHANGES_MAX: u32 = 30;
 /// Number of bytes of files that one sync pays an audit for. An audit reads all files.
 const AUDITED_PER_SYNC: u64 = 1 << 10;
 
@@ -68,6 +71,19 @@ pub(super) struct Mounted {
     pub(super) archive: FileArchive,
     /// The contents of the journal, without a snapshot.
     pub(super) stored: Stored,
+}
+
+/// The result of `cluster restore` on one machine.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Restoration {
+    /// A node would start from the directory, as this member of this membership.
+    Complete(MemberId, Membership),
+    /// The command has died, and a node would not find its data.
+    Incomplete,
+    /// The command has refused a directory with data.
+    Refused,
+    /// The command has broken its promise in this way.
+    Broken(String),
 }
 
 /// What happens to the files before the next start.
@@ -301,6 +317,33 @@ impl Drive {
     }
 
     // Starts.
+
+    /// Creates the files of a member of the new group `first` from a backup. If the command
+    /// `may_crash`, it dies after a random number of changes. The power may fail afterwards.
+    pub(super) fn restore(&mut self, backup: Opened, first: &Membership, may_crash: bool) -> Restoration {
+        let (path, (group, node), SnapshotInfo { index, term, .. }) = (Path::new(DATA), self.owner, backup.info);
+        let config = StoreConfig::new(self.disk.files(), self.safety(), self.rng.random());
+        if may_crash {
+            self.crash_within(RESTORE_CHANGES_MAX);
+        }
+        let result = restore(path, self.owner, first, backup, &config.with_segment_bytes(self.config.segment_bytes));
+        let has_crashed = self.disk.has_crashed();
+        self.end_process();
+        match (result, DiskStorage::inspect(&self.disk.files(), path, group, node)) {
+            (Err(RestoreError::HasData), _) => Restoration::Refused,
+            (Err(error), _) if !has_crashed => Restoration::Broken(format!("it fails: {error:?}")),
+            (_, Ok(Some((identity, Stored { hard_state, .. }, _)))) => {
+                let (hard_state, compacted) = (Some(hard_state), Some((index, term)));
+                self.acknowledged = Acknowledged::default();
+                let batch = Persist { number: 1, hard_state, compacted, first: index + 1, ..Persist::default() };
+                self.acknowledged.written(vec![batch]);
+                self.acknowledged.synced();
+                Restoration::Complete(identity.member, identity.membership.unwrap_or_default())
+            }
+            (Ok(_), _) => Restoration::Broken("it succeeds, but the data is not safe".to_owned()),
+            (Err(_), _) => Restoration::Incomplete,
+        }
+    }
 
     /// Opens the files for a process of `me`, and creates them if there are none. Returns them with
     /// the number of attempts that have crashed.

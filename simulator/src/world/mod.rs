@@ -77,6 +77,7 @@ pub use addresses::{addresses, aggregator_address, client_address, gateway_addre
 pub use clock::ClockConfig;
 pub use config::WorldConfig;
 pub use disk::DiskConfig;
+pub(crate) use drive::Restoration;
 pub use drive::{DataCopy, StorageConfig, StoreDamage};
 pub use exits::ExitDetectionConfig;
 pub use host::{Host, HostSettings, Packets};
@@ -117,7 +118,15 @@ use crate::recording::{Fate, Recording, outcome_name};
 use crate::streams::stream;
 
 /// Names of the counters of what operators have done.
-const OPERATOR_COUNTERS: [&str; 3] = ["operator_commands", "nodes_stopped_by_recipes", "backups_checked"];
+const OPERATOR_COUNTERS: [&str; 7] = [
+    "operator_commands",
+    "nodes_stopped_by_recipes",
+    "backups_checked",
+    "clusters_restored",
+    "restores_crashed",
+    "nodes_left_behind",
+    "key_steps",
+];
 
 /// Names of the counters of starts.
 const START_COUNTERS: [&str; 7] = [
@@ -1309,8 +1318,8 @@ impl World {
     }
 
     /// Loads a backup of the node `from` into the newest program, as `cluster restore` does, and
-    /// compares its state with that of the replicas.
-    pub(crate) fn check_backup(&mut self, from: u16, mut backup: Opened) {
+    /// compares its state with that of the replicas. Returns the applier that has loaded it.
+    pub(crate) fn check_backup(&mut self, from: u16, mut backup: Opened) -> Applier {
         self.count("backups_checked");
         let program = &self.programs[self.programs.len() - 1];
         let mut config = ApplierConfig::new(NodeId(from));
@@ -1323,6 +1332,66 @@ impl World {
             }
         };
         self.judge(found);
+        applier
+    }
+
+    // Restores and recoveries (protocol.md §3.7). Each begins a history with checkers of its own.
+
+    /// Gives up the stopped `cluster`, because another one is to start from a backup at `index`.
+    pub(crate) fn begin_restore(&mut self, cluster: ClusterId, index: LogIndex) {
+        self.count("clusters_restored");
+        let new = self.new_checkers();
+        let old = self.checkers[0].restore(new, cluster, index);
+        self.leave_behind(old, None);
+    }
+
+    /// Gives up the cluster of a running node, which is to continue alone. Returns the last entry that
+    /// the cluster has executed and that is on the disk of the survivor.
+    pub(crate) fn begin_recovery(&mut self, survivor: u16) -> LogIndex {
+        let (new, process) = (self.new_checkers(), self.hosts[slot(survivor)].process().expect("the survivor runs"));
+        let old = self.checkers[0].recover(new, process.node(), process.applier());
+        let consensus = process.node().consensus();
+        let is_executed = |index: &LogIndex| old.committed_term(*index) == consensus.log().term_at(*index);
+        let kept = (consensus.commit() + 1..=consensus.persisted()).take_while(is_executed).last();
+        let kept = kept.unwrap_or(consensus.commit()).min(consensus.persisted());
+        self.leave_behind(old, Some(survivor));
+        kept
+    }
+
+    /// Hands all hosts but the `survivor` to the checkers of a replaced cluster.
+    fn leave_behind(&mut self, old: Checkers, survivor: Option<u16>) {
+        self.config.left_behind = (1..=self.hosts()).filter(|id| Some(*id) != survivor).collect();
+        self.checkers.truncate(1);
+        self.checkers.push(old);
+    }
+
+    /// Returns the last entry that a node of the cluster before the present one has executed.
+    pub(crate) fn executed_by_replaced_cluster(&self) -> LogIndex {
+        self.checkers.get(1).map_or(0, Checkers::executed)
+    }
+
+    /// Kills a node, and gives its host an empty data directory for the present cluster.
+    pub(crate) fn discard_data(&mut self, id: u16) {
+        self.kill(id);
+        self.hosts[slot(id)].replace_disk(&self.config);
+        self.config.left_behind.remove(&id);
+    }
+
+    /// Runs `cluster restore` on a host where no node runs, for a new cluster of the nodes `all`. If it
+    /// `may_crash`, it dies after a random number of changes.
+    pub(crate) fn restore(&mut self, id: u16, all: &[u16], backup: Opened, may_crash: bool) -> Restoration {
+        let first = Membership::of_voters(all.iter().map(|id| (addresses::member(*id), addresses(*id))));
+        let restoration = self.host_mut(id).volume_mut().restore(backup, &first, may_crash);
+        match restoration.clone() {
+            Restoration::Complete(member, membership) => {
+                self.record(EventKind::Start(id, "is restored from a backup"));
+                self.checkers[0].restored_with(&membership);
+                self.host_mut(id).traces().write(Write::Store { member, membership });
+            }
+            Restoration::Incomplete => self.count("restores_crashed"),
+            Restoration::Refused | Restoration::Broken(_) => {}
+        }
+        restoration
     }
 
     // Aggregators.

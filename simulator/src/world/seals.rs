@@ -56,6 +56,8 @@ pub(super) enum Thread {
 pub struct Seals {
     /// The operator's key file.
     secrets: ClusterSecrets,
+    /// Number of steps of replacements that the operator's key file has taken.
+    steps: u32,
     /// The key file with which the cluster began. Each machine has it until it gets another one.
     first: ClusterSecrets,
     machines: BTreeMap<Party, Machine>,
@@ -76,6 +78,10 @@ pub struct Seals {
 struct Machine {
     /// The secrets behind the machine's key file, if that was replaced.
     file: Option<ClusterSecrets>,
+    /// Number of steps of replacements in that file.
+    steps: u32,
+    /// The same number for the file that the current or last process has read.
+    steps_read: u32,
     /// Error of the time that its guards read, in microseconds.
     clock_error: i64,
     /// The guards of the current or last process. The first is that of the network thread.
@@ -92,6 +98,7 @@ impl Seals {
         let first = ClusterSecrets::generate(|| Secret::new(rng.random()));
         Self {
             secrets: first.clone(),
+            steps: 0,
             first,
             machines: BTreeMap::new(),
             rng,
@@ -115,7 +122,18 @@ impl Seals {
     /// # Errors
     /// The step that is due, if it is another one.
     pub fn rotate(&mut self, step: Rotation) -> Result<(), Rotation> {
-        self.secrets.rotate(step, || Secret::new(self.rng.random()))
+        self.secrets.rotate(step, || Secret::new(self.rng.random())).map(|()| self.steps += 1)
+    }
+
+    /// Returns whether the current or last process of a party uses the operator's present key file.
+    pub(crate) fn has_present_keys(&self, party: Party) -> bool {
+        self.machines.get(&party).is_some_and(|machine| machine.steps_read == self.steps)
+    }
+
+    /// Gives a machine the key file with which the cluster began.
+    pub(crate) fn put_back_first_keys(&mut self, party: Party) {
+        let machine = self.machines.entry(party).or_default();
+        (machine.file, machine.steps) = (None, 0);
     }
 
     /// Moves the clock that the guards of a machine read, by so many microseconds.
@@ -137,7 +155,8 @@ impl Seals {
 
     /// Gives a machine its part of the operator's key file.
     pub(super) fn copy_keys(&mut self, party: Party) {
-        self.machines.entry(party).or_default().file = Some(self.secrets.clone());
+        let machine = self.machines.entry(party).or_default();
+        (machine.file, machine.steps) = (Some(self.secrets.clone()), self.steps);
     }
 
     /// Lets a client read its key file again; see [`follow_key`](Self::follow_key).
@@ -175,8 +194,11 @@ impl Seals {
             if let Party::Aggregator(_) = party {
                 guard.set_audience(1, MEMBERS_MAX + 1);
             }
-            machine.guards.push((self.checker.started(party, now), guard));
+            let id = self.checker.started(party, now);
+            self.checker.has_keys_after(id, machine.steps);
+            machine.guards.push((id, guard));
         }
+        machine.steps_read = machine.steps;
     }
 
     /// Lets a client change to the key in its replaced file, as soon as its operations permit that.
@@ -268,7 +290,11 @@ impl Seals {
         let machine = self.machines.get_mut(&sealed.to).expect("a process that receives has a guard");
         let (time, mut bytes) = (machine.time(date), sealed.wire().to_vec());
         let (id, guard) = &mut machine.guards[0];
-        let Some(range) = guard.open(time, socket, sealed.from, &mut bytes) else { return (None, Ok(())) };
+        let unknown_keys = guard.counters().packets_refused_unknown_key;
+        let Some(range) = guard.open(time, socket, sealed.from, &mut bytes) else {
+            let lacks_key = guard.counters().packets_refused_unknown_key > unknown_keys && !sealed.is_corrupt;
+            return (None, if lacks_key { self.checker.lacks_key(*id, sealed.wire()) } else { Ok(()) });
+        };
         let packet = Bytes::from(bytes).slice(range);
         let what = describe(now, Party::Raw, sealed.to, sealed.via, &packet).what;
         (Some(Datagram { what, packet, sealed: None, ..*sealed }), self.checker.passed(*id, sealed.from, sealed.wire()))

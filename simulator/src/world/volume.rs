@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use hovercraft_core::message::{AppendAck, Envelope, Message};
-use hovercraft_core::snapshot::{ArchiveEvent, MemoryArchive, load_newest};
+use hovercraft_core::snapshot::{ArchiveEvent, MemoryArchive, Opened, load_newest};
 use hovercraft_core::start::Data;
 use hovercraft_core::storage::{Journal, MemoryJournal, Persist, StorageError, Stored, Terms};
 use hovercraft_core::{Destination, LogIndex, MemberId, Membership, Node, NodeId, Term};
@@ -18,7 +18,7 @@ use rand::rngs::SmallRng;
 use super::archive::Archive;
 use super::config::WorldConfig;
 use super::disk::{DiskConfig, DiskThread};
-use super::drive::{DataCopy, Drive, Mounted, NextStart, StoreDamage, snapshot_path};
+use super::drive::{DataCopy, Drive, Mounted, NextStart, Restoration, StoreDamage, snapshot_path};
 use super::tally::CounterTotals;
 use crate::checkers::{self, Checkers, Violation, persisted};
 use crate::event::DiskFault;
@@ -246,6 +246,11 @@ impl Volume {
     /// Replaces the data by a copy.
     pub(super) fn put_back(&mut self, copy: DataCopy) {
         self.drive.as_mut().expect("only durable nodes have data").put_back(copy);
+    }
+
+    /// Runs `cluster restore` on the disk; see [`Drive::restore`].
+    pub(super) fn restore(&mut self, backup: Opened, first: &Membership, may_crash: bool) -> Restoration {
+        self.drive.as_mut().expect("only durable nodes have data").restore(backup, first, may_crash)
     }
 
     pub(super) fn add_counters(&self, totals: &mut CounterTotals) {

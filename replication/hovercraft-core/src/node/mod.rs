@@ -531,7 +531,7 @@ impl Node {
                 self.leader.insert(Leader::new(now, &self.config, time, raft, applied, &self.peers, &self.bodies));
             leader.set_halted(self.execution.halted().is_some());
             if let Some(gone) = self.election.suspected_leader() {
-                leader.inherit_from(gone, raft.log());
+                leader.inherit_from(gone, raft.log(), self.out.cluster());
             }
         }
         self.intake.set_acknowledging(self.acknowledges_handshakes(now));
@@ -1190,7 +1190,7 @@ impl Node {
         let raft = self.replica.raft();
         if let Some(leader) = &mut self.leader {
             leader.replicator_mut().note_exit(member);
-            leader.inherit_from(member, raft.log());
+            leader.inherit_from(member, raft.log(), self.out.cluster());
             self.time.note_failure(raft.log().last());
         } else if raft.leader() == Some(member) {
             self.suspect_leader(now, SuspicionReason::ConnectionEnded);
@@ -1654,11 +1654,6 @@ impl Node {
             "continuing alone, as commanded; requests that other nodes acknowledged without this node are lost"
         );
         self.replica.append_alone(membership);
-        // The lost majority may have replaced these entries, and granted the same lock to another
-        // client. So their replies and messages reach no client of the former cluster.
-        if !mutated!(RecoveredTailAnswered) {
-            self.execution.silence_up_to(self.replica.raft().log().last());
-        }
         self.out.counters_mut().recoveries += 1;
         self.peers.continue_alone(&mut self.replica, &mut self.out);
         if self.execution.accept_state(&mut self.out) {

@@ -453,6 +453,61 @@ impl<T: Transport> Operator<T> {
         self.settle(&AdminCommand::Release { without: without.to_vec() }, patience, is_done).await
     }
 
+    /// Returns the status of the node at `address`, once its view of the leader has stayed unchanged
+    /// for a second. Returns `None` if that does not happen within `patience`.
+    ///
+    /// This precedes [`Operator::recover`]. A node also knows no leader during an election, and it
+    /// follows a dead one for a moment.
+    ///
+    /// # Errors
+    /// The errors of [`Operator::status`].
+    pub async fn steady_status(
+        &mut self,
+        address: Address,
+        patience: Duration,
+    ) -> Result<Option<StatusReport>, OperatorError> {
+        let end = self.now() + patience;
+        let mut status = self.status(address, patience).await?;
+        let mut since = self.now();
+        while self.now().since(since) < STEADY.min(patience / 2) {
+            if self.now() >= end {
+                return Ok(None);
+            }
+            self.pause().await?;
+            let leader = status.leader;
+            status = self.status(address, end.since(self.now()).max(STEADY)).await?;
+            if status.leader != leader {
+                since = self.now();
+            }
+        }
+        Ok(Some(status))
+    }
+
+    /// Lets `node`, which runs at `address`, continue alone after the loss of a majority. Returns its
+    /// report when it leads, or `None` if it has begun but does not lead within `patience`.
+    ///
+    /// # Errors
+    /// The errors of [`Operator::command_to`]. A node that knows a leader refuses.
+    pub async fn recover(
+        &mut self,
+        node: NodeId,
+        address: Address,
+        patience: Duration,
+    ) -> Result<Option<MembersReport>, OperatorError> {
+        let end = self.now() + patience;
+        self.command_to(address, &AdminCommand::Recover { node }, patience).await?;
+        loop {
+            let report = self.members_of(address, end.since(self.now()).max(STEADY)).await?;
+            if report.leader == Some(node) && report.membership.members.len() == 1 {
+                return Ok(Some(report));
+            }
+            if self.now() >= end {
+                return Ok(None);
+            }
+            self.pause().await?;
+        }
+    }
+
     /// Repeats a command, to whichever node leads, until its goal is reached.
     async fn insist(
         &mut self,
@@ -628,6 +683,10 @@ impl<T: Transport> Operator<T> {
         Ok(())
     }
 }
+
+/// Time for which a node's view of the leader must stay unchanged before a recovery. Knowing no
+/// leader counts as a view.
+const STEADY: Duration = Duration::from_secs(1);
 
 /// The asked addresses, with the answers that have arrived.
 type Answers = [(Address, Option<Bytes>)];

@@ -51,6 +51,23 @@ pub fn latest<T>(all: &[T], place: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
     latest
 }
 
+/// Chooses the backup that a restore takes: the latest one, if all are of one history. Otherwise it
+/// takes the one that was written last, if the operator has asked for that (`takes_last`).
+///
+/// # Errors
+/// The latest backup of each history, among which the operator has to choose. The list is empty if
+/// there is no backup.
+pub fn choose<T>(all: &[T], takes_last: bool, place: impl Fn(&T) -> BackupPlace) -> Result<&T, Vec<&T>> {
+    let candidates = latest(all, &place);
+    let has_times = candidates.iter().all(|backup| place(backup).written_us.is_some());
+    match candidates[..] {
+        [only] => Ok(only),
+        [first, ..] if takes_last && mutated!(FirstHistoryRestored) => Ok(first),
+        [.., last] if takes_last && has_times => Ok(last),
+        _ => Err(candidates),
+    }
+}
+
 /// The data with which a member of a restored group begins, beside the state in the backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Restored {

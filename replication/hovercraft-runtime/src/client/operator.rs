@@ -194,6 +194,31 @@ impl Operator {
         finish(self.core.release_upgrade(without, patience))
     }
 
+    /// See [`operator::Operator::steady_status`].
+    ///
+    /// # Errors
+    /// If the node does not answer.
+    pub fn steady_status(
+        &mut self,
+        address: Address,
+        patience: Duration,
+    ) -> Result<Option<StatusReport>, OperatorError> {
+        finish(self.core.steady_status(address, patience))
+    }
+
+    /// See [`operator::Operator::recover`].
+    ///
+    /// # Errors
+    /// If the node does not answer, or refuses.
+    pub fn recover(
+        &mut self,
+        node: NodeId,
+        address: Address,
+        patience: Duration,
+    ) -> Result<Option<MembersReport>, OperatorError> {
+        finish(self.core.recover(node, address, patience))
+    }
+
     /// Waits for a moment before a question is repeated.
     ///
     /// # Errors

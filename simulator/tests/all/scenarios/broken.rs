@@ -39,6 +39,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::IntroducedOnce, old_copies::an_old_copy_is_refused_before_it_votes_although_datagrams_are_lost),
     (Mutation::ToldMembersUnasked, old_copies::a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_name),
     (Mutation::RecoveredTailAnswered, old_copies::a_node_that_continues_alone_answers_no_uncommitted_entry),
+    (Mutation::RecoveredTailAnswered, old_copies::a_node_that_joins_a_survivor_answers_no_uncommitted_entry),
     (Mutation::StaleTimeCorrected, super::time::a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back),
     (Mutation::WelcomeInherited, forgetful::a_forgetful_process_commits_nothing_with_a_deposed_leader),
     (Mutation::AggregatedUnwelcome, forgetful::an_old_copy_does_not_count_through_the_aggregator),

@@ -184,6 +184,31 @@ pub(crate) fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
     assert!(!matches!(outcome, r2p2::client::Outcome::Ok(_)), "{outcome:?}");
 }
 
+/// §3.7 [an entry names a lost node as its replier, and that node joins again]
+#[test]
+pub(crate) fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
+    let mut s = cluster();
+    let [leader, first, second] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.converge();
+    let appends = s.lose("append").from(leader);
+    (0..3).for_each(|_| _ = s.client(0).begin(Add(1, 1)));
+    s.run_for(Duration::from_millis(5));
+    assert!(appends.hits() > 0);
+    [first, second].into_iter().for_each(|id| s.kill(id));
+    s.until("the leader steps down", |world| world.leader().is_none());
+    s.recover(leader).unwrap();
+    s.heal();
+    for id in [first, second] {
+        s.replace_disk(id);
+        s.start_with(id, simulator::world::Launch { join: true, ..Default::default() });
+        s.until("the node has joined", |world| world.node(id).is_some() && world.members_settled());
+    }
+    for ended in s.client(0).end_within(Duration::from_secs(20), 3) {
+        assert!(!matches!(ended.outcome, r2p2::client::Outcome::Ok(_)), "{:?}", ended.outcome);
+    }
+}
+
 /// §7.5 [the copy is older than the leader's process, so the node never hears a leader]
 #[test]
 pub(crate) fn an_old_copy_hears_members_that_have_restarted_since() {

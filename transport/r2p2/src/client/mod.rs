@@ -340,7 +340,7 @@ impl Client {
         if before == cluster {
             return;
         }
-        if before != 0 {
+        if before != 0 && !mutated!(SessionCarriedOver) {
             tracing::debug!(?now, before, cluster, in_flight = self.operations.in_flight(), "another cluster");
             for ticket in self.operations.select(|operation| operation.role().has_session()) {
                 self.end(ticket, Outcome::ClusterReplaced, None, None);
@@ -379,7 +379,7 @@ impl Client {
     /// operations that are still in flight end as [`Outcome::Unknown`].
     pub fn end_key_change(&mut self, owns_session: bool) {
         (self.is_changing_key, self.refusal) = (false, None);
-        if !owns_session {
+        if !owns_session && !mutated!(SessionOutlivesKey) {
             self.abandon_session();
         }
     }

@@ -243,11 +243,6 @@ impl Execution {
         self.restored = self.restored.min(first - 1);
     }
 
-    /// Lets the applier execute the entries up to `last` without answers or messages to clients.
-    pub(super) fn silence_up_to(&mut self, last: LogIndex) {
-        self.restored = last;
-    }
-
     /// The entries that the applier has and the answers that it owes, with their limits.
     pub(super) fn queues(&self) -> [Queue; 2] {
         let window = self.config.limits.window_entries_max;
@@ -301,7 +296,11 @@ impl Execution {
             if index < log.first() && self.recalled.1 >= self.config.limits.window_bytes_max {
                 return;
             }
-            let replayed = index <= self.restored && !mutated!(ReplaysAnswered);
+            // A recovery has kept this entry, but the lost majority may have replaced it, and granted
+            // the same lock to another client. So no node answers it, also none that joins later.
+            let is_inherited = !log.settings_at(index).cluster.agrees_with(out.cluster());
+            let replayed = index <= self.restored && !mutated!(ReplaysAnswered)
+                || is_inherited && !mutated!(RecoveredTailAnswered);
             if record.entry.kind == EntryKind::Settings
                 && !(self.can_change_at(index, log, out) && self.agrees_with_skips(index, log, out))
             {

@@ -45,7 +45,7 @@ use super::replica::Replica;
 use super::status::{PeerStatus, Queue};
 use crate::config::{NodeConfig, Timing};
 use crate::consensus::Consensus;
-use crate::id::{LogIndex, MemberId, NodeId};
+use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
 use crate::log::Log;
 use crate::log::entry::RequestHead;
 use crate::message::{AppendAck, AppendEntry, Figures, Hint, Installed};
@@ -319,8 +319,9 @@ impl Leader {
 
     /// Notes the entries whose answers a failed member may have owed. A replier never owes more
     /// than its queue holds, so only the last of its entries count. Of these, a client has the
-    /// answers that a later request of it acknowledges.
-    pub(super) fn inherit_from(&mut self, gone: MemberId, log: &Log) {
+    /// answers that a later request of it acknowledges. Entries from before a recovery are not of
+    /// this node's `cluster`, and get no answer (protocol.md §3.7).
+    pub(super) fn inherit_from(&mut self, gone: MemberId, log: &Log, cluster: ClusterId) {
         if !self.config.mode.is_spread() || mutated!(NobodyInherits) {
             return;
         }
@@ -329,7 +330,7 @@ impl Leader {
         let (mut room, mut unacknowledged) = (self.config.limits.replier_queue_max, BTreeMap::new());
         for (index, record) in recent.filter_map(|index| Some((index, log.get(index)?))) {
             let (entry, head) = (&record.entry, record.entry.request);
-            if room == 0 {
+            if room == 0 || !log.settings_at(index).cluster.agrees_with(cluster) {
                 break;
             }
             let is_answered =
@@ -596,7 +597,7 @@ mod tests {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         parts.log_request(1, 2);
         parts.log_request(2, 3);
-        leader.inherit_from(member(2), parts.replica.raft().log());
+        leader.inherit_from(member(2), parts.replica.raft().log(), parts.out.cluster());
         let taken = [1, 3, 3].map(|applied| leader.take_inherited(applied, &mut parts.out));
         assert_eq!(taken, [None, Some(request(1)), None]);
     }

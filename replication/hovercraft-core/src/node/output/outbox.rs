@@ -122,6 +122,11 @@ impl Outbox {
         self.packet_max = packet_max;
     }
 
+    /// Returns the cluster of this node, as far as it is known.
+    pub(crate) fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
     /// Sets the cluster that all later messages and answers name.
     pub(crate) fn set_cluster(&mut self, cluster: ClusterId) {
         self.cluster = cluster;

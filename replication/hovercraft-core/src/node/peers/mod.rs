@@ -256,7 +256,9 @@ impl Peers {
     /// Begins another cluster with the present data, because an operator lets this node continue
     /// alone.
     pub(super) fn continue_alone(&mut self, replica: &mut Replica, out: &mut Outbox) {
-        self.belonging.found(replica, out);
+        if !mutated!(RecoveryKeepsCluster) {
+            self.belonging.found(replica, out);
+        }
         self.old_copies.accept();
     }
 

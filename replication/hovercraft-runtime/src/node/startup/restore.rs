@@ -1,13 +1,14 @@
 //! Creation of a node's data from a backup, before the node is started for the first time.
 
 use hovercraft_core::id::{GroupId, NodeId};
-use hovercraft_core::snapshot::{Archive, Opened, SnapshotInfo};
-use hovercraft_core::start::restore::{RestoreRefusal, Restored};
+use hovercraft_core::snapshot::{Archive, SnapshotInfo};
+use hovercraft_core::start::restore::RestoreRefusal;
 use hovercraft_core::storage::StorageError;
+use hovercraft_storage::restore::{RestoreError, has_data};
 
 use crate::config::{ClusterConfig, ConfigError, Durability};
 use crate::storage::archive::FileArchive;
-use crate::storage::{DiskStorage, Safety, files, store_config};
+use crate::storage::{Safety, files, store_config};
 
 pub(super) use hovercraft_storage::directory::SNAPSHOTS;
 
@@ -42,7 +43,7 @@ pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), Restore
     config.validate()?;
     config.entry(node).filter(|entry| !entry.join).ok_or_else(|| config.no_such_node(node))?;
     let path = config.node_dir(node)?;
-    if path.join(SNAPSHOTS).exists() || DiskStorage::inspect(&files(), &path, GroupId(config.group), node)?.is_some() {
+    if has_data(&files(), &path, GroupId(config.group), node)? {
         return Err(RestoreNodeError::HasData(node));
     }
     Ok(())
@@ -53,8 +54,8 @@ pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), Restore
 /// The node then starts in the state of that snapshot, as a member of a new group that consists of
 /// all initial nodes of `config`. Call this function for each of them.
 ///
-/// Writes after the snapshot are lost. Client sessions are preserved: a client of the old group
-/// that connects to the new one gets the answers that it has already received.
+/// Writes after the snapshot are lost. The new group is another cluster, whose first entry ends all
+/// sessions (protocol.md §3.7).
 ///
 /// # Errors
 /// Why the data cannot be restored. A partly written data directory remains; a node refuses to
@@ -72,21 +73,15 @@ pub fn restore(
         return Err(RestoreNodeError::Several);
     }
     let newest = backup.list().last().copied().ok_or(RestoreNodeError::Empty)?;
-    let Opened { info, meta, state } = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
-    let restored = Restored::new(node, &config.first_membership(), &info, &meta).map_err(|refusal| match refusal {
-        RestoreRefusal::Damaged => {
+    let backup = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
+    let (first, store) = (config.first_membership(), store_config(safety));
+    hovercraft_storage::restore::restore(&path, (group, node), &first, backup, &store).map_err(|error| match error {
+        RestoreError::HasData => RestoreNodeError::HasData(node),
+        RestoreError::Refused(RestoreRefusal::Damaged) => {
             StorageError::Damaged("the backup names an index or a term that no log has".to_owned()).into()
         }
-        RestoreRefusal::Version => RestoreNodeError::Version,
-        RestoreRefusal::NoMember => config.no_such_node(node).into(),
-    });
-    let Restored { member, membership, meta, term } = restored?;
-    let snapshot = Opened { info, meta, state };
-    Ok(hovercraft_storage::restore::restore(
-        &path,
-        (group, member, &membership),
-        term,
-        snapshot,
-        &store_config(safety),
-    )?)
+        RestoreError::Refused(RestoreRefusal::Version) => RestoreNodeError::Version,
+        RestoreError::Refused(RestoreRefusal::NoMember) => config.no_such_node(node).into(),
+        RestoreError::Storage(error) => error.into(),
+    })
 }
