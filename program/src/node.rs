@@ -8,6 +8,7 @@ use hovercraft_core::NodeId;
 use hovercraft_core::node::StopReason;
 use hovercraft_runtime::config::{ClusterConfig, Durability};
 use hovercraft_runtime::node::{NodeError, StartError};
+use r2p2_udp::Clock;
 
 use crate::any_app::AnyApp;
 use crate::catalog::{Catalog, catalog};
@@ -18,6 +19,11 @@ use crate::watchdog::Watchdog;
 
 /// Time to wait until the host names in the configuration can be looked up.
 const NAMES_PATIENCE: Duration = Duration::from_secs(30);
+
+/// Maximum number of restarts for damage, and the time in which they count. A disk that damages more
+/// needs an operator.
+const REPAIRS_MAX: usize = 3;
+const REPAIRS_WITHIN: Duration = Duration::from_secs(600);
 
 /// Run one node of a cluster in the foreground, until Ctrl-C.
 ///
@@ -100,7 +106,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Some(start) if args.record => start,
         _ => &app.start,
     };
-    let mut last_damage = None;
+    let (clock, mut repairs) = (Clock::new(), Vec::new());
+    // Keeps systemd from ending the starts that follow damage.
+    let mut patience = None;
     loop {
         let mut signals = StopSignals::listen()?;
         let mut started = start(&config, NodeId(id));
@@ -109,6 +117,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 return Ok(ExitCode::SUCCESS);
             }
             tracing::error!(node = id, "the node waits, because {error}");
+            patience = Some(Watchdog::waiting()?);
             started = start(&config, NodeId(id));
         }
         let node = started.map_err(|error| match error {
@@ -118,18 +127,21 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         })?;
         let stopper = node.stopper();
         signals.forward(move || stopper.stop())?;
+        drop(patience.take());
         let _watchdog = Watchdog::start(node.pulse())?;
-        match node.wait() {
+        let stopped = node.wait();
+        repairs.retain(|at| clock.now().since(*at) < REPAIRS_WITHIN);
+        match stopped {
             Ok(()) => return Ok(ExitCode::SUCCESS),
             // The next start joins as a new member.
             Err(NodeError::Stopped(StopReason::OldCopy { .. })) => {}
             Err(NodeError::Stopped(reason @ (StopReason::Misfit(_) | StopReason::ChangedReplies(_)))) => {
                 return Err(Failure::misfit(format!("node {id} stopped: {reason}")));
             }
-            // If the same damage stops the node again, its start has not repaired that.
-            Err(error) if error.is_damage() && last_damage != Some(error.to_string()) => {
+            Err(error) if error.is_damage() && repairs.len() < REPAIRS_MAX => {
                 tracing::warn!(node = id, %error, "the node starts again to repair its data. Check the disk");
-                last_damage = Some(error.to_string());
+                repairs.push(clock.now());
+                patience = Some(Watchdog::waiting()?);
             }
             Err(error) => return Err(Failure::new(format!("node {id} stopped because of an error: {error}"))),
         }

@@ -25,13 +25,32 @@ impl Watchdog {
     /// Neither the time limit of the start nor the watchdog ends a node that waits for other nodes,
     /// because a restart does not cure a lost majority.
     pub(crate) fn start(pulse: Pulse) -> Result<Self, Failure> {
+        Self::spawn(move |stopped| report(pulse, stopped))
+    }
+
+    /// Begins to report that the process lives, while a damaged node starts again or waits for a
+    /// leader.
+    pub(crate) fn waiting() -> Result<Self, Failure> {
+        Self::spawn(|stopped| {
+            while stopped.recv_timeout(START_PACE) == Err(RecvTimeoutError::Timeout) {
+                extend_start();
+            }
+        })
+    }
+
+    fn spawn(report: impl FnOnce(&Receiver<()>) + Send + 'static) -> Result<Self, Failure> {
         let (stop, stopped) = mpsc::channel();
         if std::env::var_os("NOTIFY_SOCKET").is_some() {
-            let thread = std::thread::Builder::new().name("watchdog".to_owned()).spawn(move || report(pulse, &stopped));
+            let thread = std::thread::Builder::new().name("watchdog".to_owned()).spawn(move || report(&stopped));
             thread.map_err(|error| Failure::new(format!("cannot start the thread for the watchdog: {error}")))?;
         }
         Ok(Self { _stop: stop })
     }
+}
+
+fn extend_start() {
+    _ = sd_notify::notify(false, &[NotifyState::ExtendTimeoutUsec(START_EXTENSION_US)]);
+    _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
 }
 
 fn report(mut pulse: Pulse, stopped: &Receiver<()>) {
@@ -47,8 +66,7 @@ fn report(mut pulse: Pulse, stopped: &Receiver<()>) {
             return;
         }
         if pulse.has_beaten() {
-            _ = sd_notify::notify(false, &[NotifyState::ExtendTimeoutUsec(START_EXTENSION_US)]);
-            _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
+            extend_start();
         }
     }
     _ = sd_notify::notify(false, &[NotifyState::Status("")]);

@@ -45,7 +45,7 @@ use std::time::Duration;
 
 use r2p2::{Address, Instant};
 
-use crate::admin::{AdminCommand, MembersReport};
+use crate::admin::{AdminCommand, MembersReport, RefusalReason};
 use crate::config::OldCopy;
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
 use crate::membership::{Addresses, MemberRole, Membership};
@@ -368,8 +368,15 @@ impl<H: Host> Start<'_, H> {
             "the data of node {node} is damaged: {what}. The node has lost its term and its vote, so it has to join \
              group {group} as a new incarnation (protocol.md §7.5)"
         );
-        let startup = match self.join(last, &why, self.config.join_timeout).await {
-            Err(Refusal::NotJoined(NotJoined::Refused { why, source })) => {
+        let joined = match self.find_leader(&why, self.config.join_timeout).await {
+            Ok((_, report)) if !self.config.join && is_superseded(&report.membership, self.config, last) => {
+                return Err(Refusal::NotJoined(NotJoined::Superseded { what: what.to_owned() }));
+            }
+            Ok((mut operator, report)) => self.add(last, &why, &mut operator, report).await,
+            Err(refusal) => Err(refusal),
+        };
+        let startup = match joined {
+            Err(Refusal::NotJoined(NotJoined::Refused { why, source })) if may_pass(&source) => {
                 return Err(Refusal::NotJoined(NotJoined::Damaged { why, source }));
             }
             joined => joined?,
@@ -492,10 +499,20 @@ impl<H: Host> Start<'_, H> {
 
     /// Looks for the leader for the time `patience`, and asks it to add this node.
     async fn join(&mut self, last: Option<Incarnation>, why: &str, patience: Duration) -> Decision<H> {
+        let (mut operator, report) = self.find_leader(why, patience).await?;
+        self.add(last, why, &mut operator, report).await
+    }
+
+    /// Looks for the leader for the time `patience`. Returns its report, and the operator that knows it.
+    async fn find_leader(
+        &mut self,
+        why: &str,
+        patience: Duration,
+    ) -> Result<(Operator<H::Transport>, MembersReport), Refusal<H::Error>> {
         tracing::info!(node = %self.config.node, "{why}; asking the group to add it");
         let mut operator = self.host.operator().map_err(Refusal::Host)?;
         let report = operator.members_by_leader(patience).await.map_err(|source| not_added(why, source))?;
-        self.add(last, why, &mut operator, report).await
+        Ok((operator, report))
     }
 
     /// Has the leader, which sent `report`, add this node as an incarnation after `last`. The
@@ -538,6 +555,26 @@ impl<H: Host> Start<'_, H> {
 
 fn not_added<E>(why: &str, source: OperatorError) -> Refusal<E> {
     Refusal::NotJoined(NotJoined::Refused { why: why.to_owned(), source: Box::new(source) })
+}
+
+/// Returns whether a later attempt to join may succeed without an operator.
+fn may_pass(error: &OperatorError) -> bool {
+    match error {
+        OperatorError::Refused { refusal, .. } => {
+            matches!(refusal.reason, RefusalReason::NotLeader | RefusalReason::Busy | RefusalReason::NoQuorum)
+        }
+        OperatorError::Forbidden(_) | OperatorError::Submit(_) | OperatorError::Socket(_) => false,
+        _ => true,
+    }
+}
+
+/// Returns whether an operator has removed the starting node, or has replaced it on another machine.
+/// `last` is the incarnation in the node's data, if that can be read.
+fn is_superseded(membership: &Membership, config: &StartConfig, last: Option<Incarnation>) -> bool {
+    match membership.of_node(config.node) {
+        Some((id, member)) => Some(id.incarnation()) > last && member.addresses.peers != config.addresses.peers,
+        None => !membership.awaited.contains(&config.node),
+    }
 }
 
 /// Returns the last incarnation of `node` under which a process may have run, as far as `report`

@@ -66,6 +66,15 @@ pub enum NotJoined {
         /// A description of the damage.
         what: String,
     },
+    /// The node's data is damaged, and the group has given its place away.
+    #[error(
+        "the stored data is damaged: {what}. The group has removed this node, or has it at another address, so it does \
+         not join by itself. If this machine is to be that node, start it with `--join`"
+    )]
+    Superseded {
+        /// A description of the damage.
+        what: String,
+    },
     /// The members did not add the node.
     #[error(
         "{why}; the group did not add it: {source}. A group can add nodes only while a majority of its voters is \

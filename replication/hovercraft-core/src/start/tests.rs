@@ -190,6 +190,17 @@ fn a_configuration_never_outranks_a_recorded_membership() {
 }
 
 #[test]
+fn a_damaged_node_neither_undoes_its_removal_nor_evicts_its_successor() {
+    let (config, first) = (config(), Some(Incarnation(1)));
+    let with = |incarnation, at| Membership::of_voters([(member(1, incarnation), addresses(at))]);
+    assert!(is_superseded(&with(2, 9), &config, first) && is_superseded(&with(1, 9), &config, None));
+    assert!(!is_superseded(&with(1, 9), &config, first), "the node has moved");
+    assert!(!is_superseded(&with(2, 1), &config, first), "an earlier start was interrupted");
+    assert!(is_superseded(&membership(2, &[2, 3]), &config, first));
+    assert!(!is_superseded(&membership(2, &[2, 3]).awaiting([NodeId(1)]), &config, first));
+}
+
+#[test]
 fn only_the_first_membership_takes_the_addresses_of_the_configuration() {
     let mut moved = config();
     moved.configured.insert(NodeId(2), addresses(20));

@@ -203,10 +203,13 @@ impl DiskStorage {
         open_registers: impl FnOnce(&Path) -> Result<Registers, StorageError>,
     ) -> Result<Option<Self>, StorageError> {
         let files = config.files();
-        if names_in(files, path)?.is_empty() {
+        // A listing reports its errors, so a transient one is not taken for a missing file.
+        let names = names_in(files, path)?;
+        if names.is_empty() {
             return Ok(None);
         }
-        let (has_registers, segments) = (files.kind(&registers_path(path)).is_some(), segments_in(files, path)?);
+        let has = |name: &str| names.iter().any(|found| found == name);
+        let (has_registers, segments) = (has(crate::directory::REGISTERS), segments_in(files, path)?);
         if !has_registers && segments.is_empty() {
             let old = old_version(files, path)?;
             return Err(old.map_or(StorageError::NotAStore(path.to_owned()), |found| StorageError::Version {
@@ -235,7 +238,7 @@ impl DiskStorage {
         if !names_in(files, &snapshots)?.is_empty() {
             // Only a restore writes a snapshot before the store. A new store would lack its term.
             Err(StorageError::NotAStore(path.to_owned()))
-        } else if files.kind(&snapshots).is_some() && !mutated!(EmptiedStoreTakenForNew) {
+        } else if has(SNAPSHOTS) && !mutated!(EmptiedStoreTakenForNew) {
             // A node creates this directory after it has loaded its store, so the store was
             // complete.
             Err(lost())

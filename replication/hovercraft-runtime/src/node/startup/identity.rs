@@ -123,7 +123,10 @@ impl ThisHost<'_> {
         crate::storage::check_trusted(&path)?;
         let data;
         (data, self.store) = DiskStorage::find(&path, group, self.entry.node(), &store_config(self.safety()));
-        if let Err(error @ StorageError::InUse(_)) = &self.store {
+        // No mark permits this node to set aside the data of another process, node or version.
+        if let Err(error @ (StorageError::InUse(_) | StorageError::Foreign { .. } | StorageError::Version { .. })) =
+            &self.store
+        {
             return Err(error.clone().into());
         }
         match old_copy::read(&path) {

@@ -103,7 +103,8 @@ pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, Option<OldCo
 
 /// Removes the mark.
 pub(super) fn remove(directory: &Path) -> io::Result<()> {
-    fs::remove_file(directory.join(MARK))
+    fs::remove_file(directory.join(MARK))?;
+    File::open(directory)?.sync_all()
 }
 
 /// Moves the data of this incarnation into a directory of its own, where nothing uses it.
