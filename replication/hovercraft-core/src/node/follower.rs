@@ -23,7 +23,7 @@ use super::status::Queue;
 use super::time::Timekeeper;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
-use crate::id::{LogIndex, MemberId, Term};
+use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::log::Log;
 use crate::log::entry::EntryKind;
 use crate::log::pending_appends::PendingAppends;
@@ -736,7 +736,9 @@ impl Follower {
             return false;
         }
         if raft.commit() >= min {
-            Self::report_installed(replica, out);
+            if let Some((leader, installed)) = Self::installed(raft).filter(|_| replica.is_term_safe()) {
+                out.send(leader, term, &installed);
+            }
             return false;
         }
         // The leader no longer recognises the requests of entries that this node has missed.
@@ -746,16 +748,11 @@ impl Follower {
         true
     }
 
-    /// Tells the leader that this node has everything up to its commit index, and the term of that
-    /// entry.
-    pub(super) fn report_installed(replica: &Replica, out: &mut Outbox) {
-        let raft = replica.raft();
+    /// Returns the leader, and the message for it that this node has everything up to its commit index.
+    pub(super) fn installed(raft: &Consensus) -> Option<(NodeId, Message)> {
         let index = raft.commit();
-        let (Some(leader), Some(term)) = (raft.other_leader(), raft.log().term_at(index)) else { return };
-        if index > 0 && replica.is_term_safe() && index <= raft.persisted() {
-            let installed = Message::Installed(Installed { index, term });
-            out.send(leader.node(), raft.term(), &installed);
-        }
+        let (leader, term) = (raft.other_leader()?, raft.log().term_at(index)?);
+        (index > 0 && index <= raft.persisted()).then(|| (leader.node(), Message::Installed(Installed { index, term })))
     }
 
     /// Sends the leader a Hint about requests that have waited too long to be ordered: the leader

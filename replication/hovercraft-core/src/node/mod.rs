@@ -1454,7 +1454,9 @@ impl Node {
         self.snapshots.log_replaced();
         self.execution.install(info, self.replica.raft().log(), out);
         self.advance(now);
-        Follower::report_installed(&self.replica, &mut self.out);
+        if let Some((leader, installed)) = Follower::installed(self.replica.raft()) {
+            self.replica.promise(leader, installed, &mut self.out);
+        }
     }
 
     fn handle_snapshot_fetch(&mut self, now: Instant, from: MemberId, fetch: &SnapshotFetch) {

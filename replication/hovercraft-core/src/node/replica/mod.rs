@@ -378,7 +378,12 @@ impl Replica {
         self.persistence.release_promises(may_promise, out);
     }
 
-    /// Whether the current term and vote are persisted.
+    /// Sends a message as soon as [`Self::is_term_safe`].
+    pub(super) fn promise(&mut self, to: NodeId, message: Message, out: &mut Outbox) {
+        self.persistence.promise(to, self.raft.term(), message, out);
+    }
+
+    /// Whether the current term and vote are persisted, and the beginning of the log.
     pub(super) fn is_term_safe(&self) -> bool {
         self.persistence.is_term_safe()
     }

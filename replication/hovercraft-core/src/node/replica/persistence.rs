@@ -211,6 +211,11 @@ impl Persistence {
     pub(super) fn log_replaced(&mut self) {
         self.changed = None;
         self.in_flight.clear();
+        // The next batch records where the log now begins. Acknowledgements wait for it as for a new
+        // term, because otherwise a start would not miss a damaged snapshot.
+        if self.durable {
+            self.hard_state_in = self.number + 1;
+        }
     }
 
     /// Whether the current term and vote are persisted.
@@ -378,6 +383,17 @@ mod tests {
             persistence.release_promises(may_promise, &mut parts.out);
             assert_eq!((parts.sent().len(), parts.out.counters().votes_dropped), (sent, 1));
         }
+    }
+
+    #[test]
+    fn nothing_is_promised_until_the_journal_knows_of_a_received_snapshot() {
+        let mut parts = Parts::following(|_| {});
+        let mut persistence = in_new_term(&mut parts);
+        persistence.persisted_up_to(1);
+        persistence.log_replaced();
+        assert!(write(&mut persistence, &mut parts) && !persistence.is_term_safe());
+        persistence.persisted_up_to(2);
+        assert!(persistence.is_term_safe());
     }
 
     #[test]
