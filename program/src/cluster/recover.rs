@@ -1,8 +1,10 @@
 //! `hovercraft cluster recover`: continues with a single node after the loss of a majority.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use hovercraft_core::NodeId;
+use r2p2_udp::Clock;
 
 use super::contact::{Contact, Options, parse_node};
 use super::members;
@@ -40,6 +42,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let node = args.node;
     let known = contact.config.entry(node).map(|entry| entry.requests);
     let address = known.ok_or_else(|| Failure::usage(contact.config.no_such_node(node)))?;
+    let clock = Clock::new();
+    let end = clock.now() + contact.timeout;
     let Some(status) = contact.operator.steady_status(address, contact.timeout)? else {
         return Err(Failure::new(format!("{node} still finds a leader from time to time, so nothing was changed"))
             .todo("Check `hovercraft cluster status`: a majority may be left."));
@@ -49,7 +53,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
          writes that other nodes acknowledged are lost, and those nodes must not return with their data",
         status.last, status.commit
     ));
-    let Some(report) = contact.operator.recover(node, address, contact.timeout)? else {
+    // The step cannot be undone, so its result is worth a second beyond the time limit.
+    let patience = end.since(clock.now()).max(Duration::from_secs(1));
+    let Some(report) = contact.operator.recover(node, address, patience)? else {
         return Err(Failure::new(format!("{node} has begun to continue alone, but does not lead yet"))
             .todo("Read its log, and wait with `hovercraft cluster wait`."));
     };
