@@ -1,4 +1,4 @@
-//! What the storage needs from a machine: files, a small database, and background threads.
+//! The needs of the storage on a machine: files, a small database, and background threads.
 //!
 //! # Contract
 //! A change is visible as soon as its call returns, and survives the end of the process. It
@@ -43,7 +43,7 @@ pub enum Access {
     Replace,
 }
 
-/// What a path names.
+/// The kind of object that a path names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// A regular file.

@@ -213,7 +213,16 @@ fn recover(
         let next = end.min(workload.next(options)).min(world.now() + LOOK_EVERY);
         advance(world, next);
     }
-    waits_for.map(|what| format!("{HEAL_BOUND:?} after the last fault, {what}"))
+    waits_for.map(|what| format!("{HEAL_BOUND:?} after the last fault, {what}{}", obstacles(world)))
+}
+
+/// Describes each running node that is not ready, for the report of a stall.
+fn obstacles(world: &World) -> String {
+    let describe = |id| {
+        let status = world.node(id)?.status(world.now());
+        Some(format!("; n{id} (term {}, last {}) is not ready: {}", status.term, status.last, status.unready()?))
+    };
+    world.running().into_iter().filter_map(describe).collect()
 }
 
 /// Returns whether the run has not failed so far.

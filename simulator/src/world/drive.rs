@@ -328,7 +328,12 @@ impl Drive {
         }
         let result = restore(path, self.owner, first, backup, &config.with_segment_bytes(self.config.segment_bytes));
         let has_crashed = self.disk.has_crashed();
-        self.end_process();
+        // Only a restore that has reported its end promises that its visible store is safe.
+        if has_crashed {
+            self.lose_power()
+        } else {
+            self.end_process()
+        }
         match (result, DiskStorage::inspect(&self.disk.files(), path, group, node)) {
             (Err(RestoreError::HasData), _) => Restoration::Refused,
             (Err(error), _) if !has_crashed => Restoration::Broken(format!("it fails: {error:?}")),

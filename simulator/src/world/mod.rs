@@ -158,6 +158,8 @@ pub struct World {
     gateway: RoleHost<Forwarder>,
     outside: Outside,
     imposter: Option<Imposter>,
+    /// The addresses of all hosts that the name server has; empty until they are published.
+    published: Vec<hovercraft_core::Addresses>,
     seals: Option<Seals>,
     eavesdropper: Eavesdropper,
     /// Decides when nodes learn of the exit of a process.
@@ -206,6 +208,7 @@ impl World {
             gateway: RoleHost::new(),
             outside: Outside::default(),
             imposter: None,
+            published: Vec::new(),
             seals,
             eavesdropper: Eavesdropper::default(),
             exit_delays: stream(config.seed, "ends", 0),
@@ -669,6 +672,10 @@ impl World {
         self.checkers[group].started(me, started.remembers);
         self.record(EventKind::Started(id));
         self.start_guards(Party::Node(id));
+        if let Some(node) = self.hosts[slot(id)].node_mut() {
+            let others = (1..).zip(&self.published).filter(|(of, _)| *of != id);
+            others.for_each(|(of, addresses)| node.handle_address(NodeId(of), &[*addresses]));
+        }
         self.judge(self.node(id).map_or(Ok(()), |node| checkers::memory::restarted(node, &self.config.node.limits)));
         self.drive_node(id);
     }
@@ -934,9 +941,11 @@ impl World {
         }
     }
 
-    /// Tells all running nodes and all clients the present addresses, as a name server does.
+    /// Tells all running nodes and all clients the present addresses, as a name server does. A node that
+    /// starts later learns them too.
     pub fn publish_addresses(&mut self) {
         let hosts = 1..=self.config.hosts();
+        self.published = hosts.clone().map(|id| self.host(id).addresses()).collect();
         for to in hosts.clone() {
             hosts.clone().for_each(|of| self.tell_address(to, of));
         }

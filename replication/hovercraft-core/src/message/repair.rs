@@ -26,11 +26,11 @@ pub struct RepairFetch {
 pub struct RepairReply {
     /// The request.
     pub fetch: RepairFetch,
-    /// What the sender has of the entry.
+    /// The sender's part of the entry.
     pub holding: Holding,
 }
 
-/// What a node has of a requested entry.
+/// The part of a requested entry that a node has.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Holding {
     /// The next bytes of the entry's record and of the records behind it; at most [`PIECE_LEN`].

@@ -74,7 +74,7 @@ impl SimulatedDisk {
     }
 
     /// Returns another disk in the state that the end of the process would leave, without faults
-    /// and traps. What is not synced here is not synced there.
+    /// and traps. Unsynced changes stay unsynced in the copy.
     #[must_use]
     pub fn copy(&self, seed: u64) -> Self {
         Self(self.0.lock().copy(seed))

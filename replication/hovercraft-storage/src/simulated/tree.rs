@@ -17,7 +17,7 @@ type Name = (Inode, String);
 
 const ROOT: Inode = 0;
 
-/// What an inode is.
+/// The contents of an inode.
 #[derive(Clone, Debug)]
 pub(super) enum Item {
     Directory,

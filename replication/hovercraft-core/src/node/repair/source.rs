@@ -14,7 +14,7 @@ use crate::node::output::Outbox;
 use crate::snapshot::ArchiveWork;
 use crate::storage::{StorageError, Stored, StoredRecord};
 
-/// Time after which records that nobody has asked for leave the memory.
+/// Time after which records that no member has asked for leave the memory.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 
 /// See the [module](self). It keeps one run of records, and reads one at a time.

@@ -77,7 +77,7 @@ impl Restoration {
         &self.restored.log
     }
 
-    /// What comes next; `None` if the log is complete.
+    /// The next missing part; `None` if the log is complete.
     pub(crate) fn needed(&self) -> Option<Needed> {
         let ((base, base_term), next) = (self.stored.log.base(), self.log().last() + 1);
         if base >= next {
