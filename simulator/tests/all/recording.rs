@@ -24,8 +24,15 @@ fn config() -> RecordingConfig {
 fn recording_does_not_change_a_run() {
     for number in 0..6 {
         // A clean phase with a cluster of its own is not recorded.
-        let options =
-            Options { overload: None, catch_up: None, starts: None, ..Options::draw(swarm::seed_of(3, number)) };
+        let options = Options {
+            overload: None,
+            catch_up: None,
+            starts: None,
+            histories: None,
+            rekeying: None,
+            exercise: None,
+            ..Options::draw(swarm::seed_of(3, number))
+        };
         let (report, recording) = swarm::run_recorded(&options, Some(config()));
         assert_eq!(report, swarm::run_options(&options), "seed {}", options.seed);
         assert_eq!(swarm::run_recorded(&options, None).1.map(|recording| recording.end), None);

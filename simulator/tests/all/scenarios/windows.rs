@@ -220,7 +220,7 @@ pub(crate) fn a_help_that_begins_in_a_lull_leaves_clients_a_share() {
     experiment.world_mut().lose_when(move |flight| {
         let is_lossy = flight.at < until && flight.to == Party::Node(away) && flight.what == "fragment";
         packets += u32::from(is_lossy);
-        is_lossy && packets % 4 == 0
+        is_lossy && packets % 3 == 0
     });
     experiment.offer(&[setup.flow(Pace::Rate(40.0))], 1500 * MS);
     let second = |_| {
