@@ -252,8 +252,6 @@ mutations! {
         "A node does not sync the registers after it has changed one";
     SegmentRegisteredEarly "segment-registered-early" "§7.5"
         "The registers include a segment before it is safe";
-    SegmentDeletedEarly "segment-deleted-early" "§7.5"
-        "A node deletes segments before the registers exclude them";
     LiveSegmentDeleted "live-segment-deleted" "§7.5"
         "A node deletes a segment that has the first entry behind its snapshot";
     SegmentWithoutVote "segment-without-vote" "§7.5"

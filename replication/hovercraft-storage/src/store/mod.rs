@@ -822,20 +822,15 @@ fn remove(path: &Path, registers: &Registers, numbers: &[u64], config: &StoreCon
     let Some((last, others)) = numbers.split_last() else { return Ok(()) };
     let files = config.files();
     // From here on, they are not part of the journal.
-    let unregister = || registers.put(Register::First, last + 1);
-    let is_late = mutated!(SegmentDeletedEarly);
-    if !is_late {
-        unregister()?;
-    }
+    registers.put(Register::First, last + 1)?;
     others.iter().try_for_each(|number| remove_segment(files, path, *number))?;
     let file = segment_path(path, *last);
     let size = files.open(&file, Access::Read).and_then(|file| file.size());
     if size.is_ok_and(|size| size / 2 <= segment::file_len(config)) {
-        files.rename(&file, &spare_path(path)).map_err(|error| io_error(&error))?;
+        files.rename(&file, &spare_path(path)).map_err(|error| io_error(&error))
     } else {
-        remove_segment(files, path, *last)?;
+        remove_segment(files, path, *last)
     }
-    if is_late { unregister() } else { Ok(()) }
 }
 
 /// Waits for a job that removes segments.
