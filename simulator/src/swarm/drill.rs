@@ -226,9 +226,10 @@ impl Drill<'_> {
                 Some(other) => return Err(format!("{} and received {other:?}", what())),
             }
         }
-        // A deaf leader learns of each request by a Hint, which takes longer than the shortest
-        // sessions last.
-        if !self.is_healthy && self.options.session_expiry < REST * 2 {
+        // A Hint takes longer than the shortest sessions last. A deaf leader learns of each request
+        // that way, and any leader of a direct read that is a write for the nodes.
+        let is_hinted = !self.is_healthy || self.options.direct_reads && self.workload.is_last_read_ordered();
+        if is_hinted && self.options.session_expiry < REST * 2 {
             return Ok(());
         }
         Err(format!("the session of client {client} expires again and again"))
