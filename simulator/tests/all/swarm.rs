@@ -31,6 +31,8 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // A write of a new client waited as a direct read of the old version, and the new one failed it.
+    33516522129,
     // An operator joined the packets of two status reports.
     8196980753821780235,
     // The client's copies replaced a long request before a follower told a deaf leader of it.

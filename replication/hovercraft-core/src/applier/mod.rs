@@ -458,7 +458,8 @@ impl Applier {
     /// Executes and answers a read that has no log entry of its own, on the present state.
     ///
     /// Only an entry can refuse a request, because no session keeps a refusal from here. A read
-    /// that would be refused therefore gets no answer, and its client sends it to all nodes.
+    /// that would be refused therefore gets no answer, and its client sends it to all nodes. So does
+    /// one whose bytes are a write since the version has changed.
     fn answer_read(&mut self, request: &RequestHead, body: &Bytes, send: &mut Transmit<'_>) -> Effect {
         let (index, sessions) = (self.applied(), self.sessions());
         if !sessions.may_read_directly(request) {
@@ -467,7 +468,7 @@ impl Applier {
         let context = self.replicated.context(index, sessions.time(), sessions.caller(request));
         let reply = self.answering.new_reply();
         query(self.replicated.service(), &context, body, reply, &mut self.counters);
-        if !reply.refused() || mutated!(DirectReadRefused) {
+        if !reply.needs_entry() || mutated!(DirectReadRefused) {
             answering::finish_reply(reply, &mut self.counters);
             self.answering.send_reply(request, index, &mut self.counters, send);
         }

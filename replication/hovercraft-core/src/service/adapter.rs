@@ -312,7 +312,7 @@ pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
 pub(super) fn read<S: Service>(service: &S, request: S::Request, context: &QueryContext, reply: &mut Reply) {
     match S::classify(&request) {
         Class::Read => encode_into(&service.query(request, context), reply),
-        Class::Write => reply.fail(
+        Class::Write => reply.fail_as_write(
             "the leader's program takes this request for a read, and the program of this node for a write, so this \
              node has not executed it. All versions of a service must classify a request alike",
         ),

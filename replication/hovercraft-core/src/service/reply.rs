@@ -11,12 +11,14 @@ pub struct Reply {
     overflowed: bool,
     failed: bool,
     refused: bool,
+    /// Whether a query has failed because its request is a write.
+    is_of_write: bool,
 }
 
 impl Reply {
     /// Creates an empty reply of at most `limit` bytes.
     pub fn new(limit: usize) -> Self {
-        Self { bytes: Vec::new(), limit, overflowed: false, failed: false, refused: false }
+        Self { bytes: Vec::new(), limit, overflowed: false, failed: false, refused: false, is_of_write: false }
     }
 
     /// Appends bytes to the reply.
@@ -62,6 +64,17 @@ impl Reply {
         self.refused
     }
 
+    /// Fails a query whose request is a write.
+    pub(super) fn fail_as_write(&mut self, message: &str) {
+        self.fail(message);
+        self.is_of_write = true;
+    }
+
+    /// Returns whether a direct read must not get this reply, but has to go through the log.
+    pub(crate) fn needs_entry(&self) -> bool {
+        self.refused || self.is_of_write
+    }
+
     /// Changes the maximum length. The reply must be empty.
     pub(crate) fn set_limit(&mut self, limit: usize) {
         debug_assert!(self.bytes.is_empty(), "the limit changes between two replies");
@@ -82,7 +95,7 @@ impl Reply {
     /// Removes all bytes, so that the reply can be written again.
     pub fn clear(&mut self) {
         self.bytes.clear();
-        (self.overflowed, self.failed, self.refused) = (false, false, false);
+        (self.overflowed, self.failed, self.refused, self.is_of_write) = (false, false, false, false);
     }
 
     /// Returns whether the service has written more bytes than fit.

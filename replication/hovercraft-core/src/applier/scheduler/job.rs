@@ -110,7 +110,7 @@ impl Job {
         {
             answering::fail_read(index, &message, &mut self.reply, counters);
         }
-        if self.task.is_direct && self.reply.refused() {
+        if self.task.is_direct && self.reply.needs_entry() {
             return;
         }
         answering::finish_reply(&mut self.reply, counters);
