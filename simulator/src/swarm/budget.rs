@@ -91,7 +91,12 @@ impl Meter {
         is_impaired: bool,
     ) -> checkers::Result {
         let prices = Prices::of(world, is_impaired);
-        let work = operations.iter().fold(Cost::default(), |sum, lengths| sum + prices.operation(*lengths));
+        let mut work = operations.iter().fold(Cost::default(), |sum, lengths| sum + prices.operation(*lengths));
+        if prices.mode == Mode::Unreplicated || prices.members <= 1.0 {
+            // Without followers, the price of an entry does not cover the request for a session.
+            let others = last_index(world).saturating_sub(self.last + operations.len() as u64);
+            work = work + prices.update() * others as f64;
+        }
         self.compare(world, what, work, &prices)
     }
 
@@ -186,6 +191,8 @@ struct Prices {
     to_nodes: f64,
     /// 1 if there is a gateway or router, else 0.
     frontends: f64,
+    /// Answers to one request. A direct copy may be executed before that of the gateway arrives.
+    answers: f64,
     /// Number of clients with sessions.
     clients: f64,
     /// Expiry time of the sessions, if clients keep them alive.
@@ -218,6 +225,7 @@ impl Prices {
             to_group: copies + if config.unicast { members - 1.0 + count(config.aggregators > 0) } else { 1.0 },
             to_nodes: frontends + 1.0 + if has_copies { receivers } else { 0.0 },
             frontends,
+            answers: 1.0 + count(has_copies && config.gateway.is_some()),
             clients: config.clients.saturating_sub(config.plain_clients) as f64,
             own_expiry: config.client.session_expiry,
         }
@@ -275,7 +283,7 @@ impl Prices {
         let replicas = if self.mode == Mode::Raft { self.members - 1.0 } else { 0.0 };
         // A client pulls a long reply, and a direct read asks the leader for its place.
         let questions = self.message(0) * (self.message(reply).datagrams + 1.0 + self.frontends);
-        self.message(request) * (self.to_nodes + replicas) + self.message(reply) + questions
+        self.message(request) * (self.to_nodes + replicas) + (self.message(reply) + questions) * self.answers
     }
 
     /// A message of the service to a client, and its receipt.
@@ -285,6 +293,6 @@ impl Prices {
 
     /// A keep-alive or a receipt of a client, its answer, and the FEEDBACK about it.
     fn update(&self) -> Cost {
-        self.message(0) * (self.to_nodes + 1.0 + self.frontends)
+        self.message(0) * (self.to_nodes + (1.0 + self.frontends) * self.answers)
     }
 }

@@ -380,7 +380,9 @@ impl Options {
     /// A skip needs the report of each member, and a state from before the entry on each. A write
     /// that its client has given up could be ordered when the operator has left.
     pub fn panics(&self) -> bool {
-        let keeps_states = self.retained_entries_max >= LONG_LOG && !(self.disk_faults && self.disk.is_some());
+        // Without a disk, a node does not keep the snapshot that has repaired its state.
+        let may_lose_states = if self.disk.is_some() { self.disk_faults } else { self.damages_state() };
+        let keeps_states = self.retained_entries_max >= LONG_LOG && !may_lose_states;
         self.panics && self.schemas.is_none() && self.keeps_members() && keeps_states && self.cancels == 0.0
     }
 

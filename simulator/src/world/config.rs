@@ -152,10 +152,12 @@ impl WorldConfig {
         self.gateway.is_some() || self.router.is_some()
     }
 
-    /// Returns the number of packets of the longest request and the longest reply together.
+    /// Returns the number of packets of the longest request and the longest reply together. Without
+    /// multicast each node gets packets of its own.
     pub(super) fn packets_max(&self) -> usize {
         let payload = self.client.packet_max.saturating_sub(r2p2::wire::HEADER_LEN_MAX).max(1);
-        self.node.limits.request_max.div_ceil(payload) + self.node.limits.reply_max.div_ceil(payload)
+        let copies = if self.unicast { usize::from(self.hosts()) } else { 1 };
+        self.node.limits.request_max.div_ceil(payload) * copies + self.node.limits.reply_max.div_ceil(payload)
     }
 
     /// Returns the number of a node's group. Behind a router, each node is a group of its own.
