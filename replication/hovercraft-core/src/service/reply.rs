@@ -9,16 +9,23 @@ pub struct Reply {
     bytes: Vec<u8>,
     limit: usize,
     overflowed: bool,
-    failed: bool,
-    refused: bool,
-    /// Whether a query has failed because its request is a write.
-    is_of_write: bool,
+    kind: Kind,
+}
+
+/// Meaning of the bytes of a reply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Kind {
+    Success,
+    Error,
+    /// The error of a query whose request is a write.
+    NoRead,
+    Refusal,
 }
 
 impl Reply {
     /// Creates an empty reply of at most `limit` bytes.
     pub fn new(limit: usize) -> Self {
-        Self { bytes: Vec::new(), limit, overflowed: false, failed: false, refused: false, is_of_write: false }
+        Self { bytes: Vec::new(), limit, overflowed: false, kind: Kind::Success }
     }
 
     /// Appends bytes to the reply.
@@ -39,15 +46,12 @@ impl Reply {
     /// The client gets it as an error of the service and not as a reply. A write counts as
     /// executed, and every node must return the same error.
     pub fn fail(&mut self, message: &str) {
-        self.clear();
-        let len = self.remaining().min(message.len());
-        self.write(&message.as_bytes()[..len]);
-        self.failed = true;
+        self.replace(Kind::Error, message);
     }
 
     /// Returns whether the reply is an error message.
     pub fn failed(&self) -> bool {
-        self.failed
+        matches!(self.kind, Kind::Error | Kind::NoRead)
     }
 
     /// Replaces the reply by the reason why the request is not executed, cut to the maximum length.
@@ -55,24 +59,28 @@ impl Reply {
     /// The client learns that the request had no effect, and may submit it again. So the service
     /// must not have changed its state, and every node must refuse with the same reason.
     pub fn refuse(&mut self, reason: &str) {
-        self.fail(reason);
-        (self.failed, self.refused) = (false, true);
+        self.replace(Kind::Refusal, reason);
     }
 
     /// Returns whether the reply is the reason for a refusal.
     pub fn refused(&self) -> bool {
-        self.refused
+        self.kind == Kind::Refusal
     }
 
     /// Fails a query whose request is a write.
     pub(super) fn fail_as_write(&mut self, message: &str) {
-        self.fail(message);
-        self.is_of_write = true;
+        self.replace(Kind::NoRead, message);
     }
 
     /// Returns whether a direct read must not get this reply, but has to go through the log.
     pub(crate) fn needs_entry(&self) -> bool {
-        self.refused || self.is_of_write
+        matches!(self.kind, Kind::Refusal | Kind::NoRead)
+    }
+
+    fn replace(&mut self, kind: Kind, text: &str) {
+        self.clear();
+        self.write(&text.as_bytes()[..self.limit.min(text.len())]);
+        self.kind = kind;
     }
 
     /// Changes the maximum length. The reply must be empty.
@@ -95,7 +103,7 @@ impl Reply {
     /// Removes all bytes, so that the reply can be written again.
     pub fn clear(&mut self) {
         self.bytes.clear();
-        (self.overflowed, self.failed, self.refused, self.is_of_write) = (false, false, false, false);
+        (self.overflowed, self.kind) = (false, Kind::Success);
     }
 
     /// Returns whether the service has written more bytes than fit.

@@ -97,7 +97,7 @@ impl Job {
     }
 
     /// Answers the client of a job that has run, if this node is the replier. A write that has
-    /// panicked gets no answer, nor does a direct read that the service refuses.
+    /// panicked gets no answer, nor does a direct read that has to go through the log.
     pub(in crate::applier) fn answer(
         &mut self,
         answering: &mut Answering,
