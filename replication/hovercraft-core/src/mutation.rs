@@ -98,8 +98,8 @@ mutations! {
         "A replier records the mark of a request as a part of its reply";
     ShortAlwaysFirst "short-always-first" "§9"
         "Short requests pass a long one without limit";
-    ReportsMixed "reports-mixed" "§3.2"
-        "A long answer to an operator has no digest, so the packets of two answers are joined";
+    AnswersMixed "answers-mixed" "§3.2"
+        "A long answer has no digest, so the packets of two answers are joined";
     RepliesUnpaced "replies-unpaced" "§3.2"
         "A node sends all packets of a long reply at once";
     LongRequestsRepeated "long-requests-repeated" "§3.2"

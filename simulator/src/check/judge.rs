@@ -58,11 +58,13 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
         return Verdict::Clean;
     }
     // A worker without a log executes copies that the network has made, and every node executes
-    // copies of sessionless reads. The parts of two long answers may then be mixed.
+    // copies of sessionless reads. The parts of two long answers may then be mixed, unless
+    // the client has a key and therefore gets a digest.
     let executes_copies = options.mode == Mode::Unreplicated && options.network.duplicate > 0.0;
     let is_long =
         |operation: &Operation| matches!(&operation.end, Some((_, Outcome::Ok(reply))) if reply.len() > UNMIXED_MAX);
-    let may_mix = |operation: &Operation| (executes_copies || operation.is_read) && is_long(operation);
+    let may_mix =
+        |operation: &Operation| !options.seals && (executes_copies || operation.is_read) && is_long(operation);
     let mut checked = operations.iter().filter(|operation| operation.has_session || !may_mix(operation));
     if let Some(what) = checked.find_map(|operation| wrong_answer(plan, &logs, operation)) {
         return Verdict::Safety(Violation::InvalidAnswer { what });

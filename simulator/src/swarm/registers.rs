@@ -116,15 +116,16 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
         (_, false) => 0,
     };
     // A worker without a log executes copies that the network has made. The parts of two long
-    // answers to a sessionless client may then be mixed.
-    let may_mix = !client.has_session && options.mode == Mode::Unreplicated && options.network.duplicate > 0.0;
+    // answers may then be mixed, if their client has neither a session nor a key.
+    let is_bare = !client.has_session && !options.seals;
+    let may_mix = is_bare && options.mode == Mode::Unreplicated && options.network.duplicate > 0.0;
     let reply_len = if client.details.random_bool(options.long_replies) && !may_mix {
         *REPLY_LENS.choose(&mut client.details).expect("the list is not empty")
     } else {
         REPLY_MIN
     };
     // Every node executes copies of a sessionless read.
-    let reply_len = if !client.has_session && matches!(request, Request::Get(_)) { REPLY_MIN } else { reply_len };
+    let reply_len = if is_bare && matches!(request, Request::Get(_)) { REPLY_MIN } else { reply_len };
     let witnessed = witness::draw_bits(options, &mut client.details);
     // The operator skips entries only until all operations with a session have ended.
     let may_panic = options.panics() && client.has_session && !matches!(request, Request::Get(_));

@@ -70,7 +70,6 @@ impl ClientHost {
             nonce_seed: Some(seed),
             retransmit_initial: Duration::from_millis(4),
             retransmit_max: world.client.retransmit_max,
-            digest_key: world.client.digest_key,
             packet_max: world.client.packet_max,
             ..ClientConfig::default()
         };

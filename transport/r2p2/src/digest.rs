@@ -13,7 +13,7 @@ use siphasher::sip128::SipHasher13;
 #[repr(C, packed(8))]
 pub struct Digest(pub u128);
 
-/// Key of [`digest`]. All clients and nodes of a group must use the same key.
+/// Key of [`digest`]. Messages between clients and servers use the default key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct DigestKey([u8; 16]);
 

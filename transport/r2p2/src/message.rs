@@ -43,6 +43,28 @@ pub struct TooLong {
     pub limit: usize,
 }
 
+impl MessageHead {
+    /// Returns the head with the digest of `body`, if the message has extensions and needs several
+    /// packets of `packet_max` bytes (protocol.md §3.2).
+    ///
+    /// Two answers to one request may have the same name and other bytes. The digest keeps a client
+    /// from joining their packets. A client that has sent no extensions cannot read one.
+    #[inline]
+    #[must_use]
+    pub fn with_digest(mut self, body: &[u8], packet_max: usize) -> Self {
+        let may_be_cut = body.len() + Extensions::HEADER_LEN_MAX + SEAL_GROWTH > packet_max;
+        if may_be_cut
+            && self.extensions != Extensions::default()
+            && Cut::new(&self, body, packet_max).is_ok_and(|cut| cut.packets > 1)
+            && !mutated!(AnswersMixed)
+        {
+            let session = self.extensions.session.map(|session| (session.client, session.seq));
+            self.extensions.digest = Some(crate::digest(&crate::DigestKey::default(), session, body));
+        }
+        self
+    }
+}
+
 impl Message {
     /// Returns the message whose first packet has `header`.
     #[inline]

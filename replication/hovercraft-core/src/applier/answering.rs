@@ -224,6 +224,7 @@ impl Answering {
         };
         let head = MessageHead { kind: MessageType::Event, policy: Policy::Fixed, rid: message.label, extensions };
         let body = message.body.unwrap_or_default();
+        let head = head.with_digest(body, self.packet_max);
         write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet)).expect(FITS);
     }
 

@@ -36,8 +36,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
 use fan_out::{Group, SenderError};
+use r2p2::Address;
 use r2p2::client::{ClientConfig, Route};
-use r2p2::{Address, DigestKey};
 use r2p2_seal::Guard;
 use r2p2_udp::SetupError;
 
@@ -114,8 +114,6 @@ pub struct ClientOptions {
     pub acts_for: ActsFor,
     /// Time for which a waiting client polls for replies before it blocks.
     pub spin: Duration,
-    /// Key of the digests on long requests. It must be the same as that of the nodes.
-    pub digest_key: DigestKey,
     /// Where the client finds its key. The client reads the file again when it is replaced.
     pub keys: KeySource,
     /// Whether the client keeps its old key for as long as that keeps a session with
@@ -229,7 +227,6 @@ impl ClientOptions {
             admin_max: hovercraft_core::operator::CHUNKS_IN_FLIGHT_MAX,
             request_max: self.request_max,
             reply_max: self.reply_max,
-            digest_key: self.digest_key,
             nonce_seed: (self.keys != KeySource::Insecure).then(crate::system::entropy::draw),
             ..ClientConfig::default()
         };

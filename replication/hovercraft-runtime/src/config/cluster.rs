@@ -824,7 +824,6 @@ impl ClusterConfig {
             request_max: self.limits.request_max,
             reply_max: self.limits.reply_max,
             spin: self.spin(),
-            digest_key: r2p2::DigestKey::default(),
             keys: self.key_source(),
             keeps_session: true,
             seed: None,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::operations::SLOTS_MAX;
 use crate::Address;
 use crate::reassembly::ReassemblyLimits;
-use crate::wire::{DigestKey, Extensions, HEADER_LEN, PAYLOAD_MAX, Policy};
+use crate::wire::{Extensions, HEADER_LEN, PAYLOAD_MAX, Policy};
 
 /// Destination of the first copy of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -150,8 +150,6 @@ pub struct ClientConfig {
     /// then have a nonce too, and the client ignores every packet that does not name its request
     /// (protocol.md §3.5). This requires servers with the R2P2 extensions.
     pub nonce_seed: Option<u64>,
-    /// Key of the digest on multi-packet requests. The servers must use the same key.
-    pub digest_key: DigestKey,
     /// Limits for multi-packet replies.
     pub reassembly: ReassemblyLimits,
 }
@@ -188,7 +186,6 @@ impl Default for ClientConfig {
             probing: None,
             remote: false,
             nonce_seed: None,
-            digest_key: DigestKey::default(),
             // One incomplete reply for each operation in flight, because a single server may send
             // them all.
             reassembly: ReassemblyLimits { slots_per_peer: 1024, ..ReassemblyLimits::default() },

@@ -210,7 +210,7 @@ impl Client {
             nonces: Nonces::new(config.nonce_seed.unwrap_or(seed)),
             rtt: RttEstimator::new(config.retransmit_initial, config.retransmit_min, config.retransmit_max),
             admin_wait: Duration::ZERO,
-            reassembler: Reassembler::new(config.reassembly, config.digest_key),
+            reassembler: Reassembler::new(config.reassembly, crate::DigestKey::default()),
             output: Output::default(),
             rng,
             cluster: 0,

@@ -11,7 +11,7 @@ use super::outcome::{Completion, Kind, Outcome, Ticket};
 use super::upload::{Part, Upload};
 use crate::message::{MessageHead, write_chosen_packets, write_first_packet, write_later_packets};
 use crate::rtt::RttEstimator;
-use crate::wire::{self, Digest, Extensions, MessageType, Policy, Timing, digest, write_inquiry};
+use crate::wire::{self, Digest, DigestKey, Extensions, MessageType, Policy, Timing, digest, write_inquiry};
 use crate::{Address, Instant};
 
 /// Kind and state of an operation.
@@ -324,7 +324,7 @@ impl Operation {
                     let name = session.map(|session| (session.client, session.seq));
                     head.extensions.no_handshake = true;
                     head.extensions.digest =
-                        Some(*self.digest.get_or_insert_with(|| digest(&config.digest_key, name, &self.body)));
+                        Some(*self.digest.get_or_insert_with(|| digest(&DigestKey::default(), name, &self.body)));
                 }
                 let packet_max = config.packet_max;
                 match &mut self.upload {

@@ -138,7 +138,7 @@ impl Slot {
 
     /// Returns whether a first packet equals the one received before.
     pub(super) fn has_same_first(&self, piece: Piece<'_>) -> bool {
-        self.head.is_some()
+        self.head.is_some_and(|head| head.extensions.digest == piece.header.extensions.digest)
             && self.total == piece.total()
             && self.first_len == piece.body.len()
             && self.assembled.get(..self.first_len) == Some(piece.body)

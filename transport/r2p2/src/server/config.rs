@@ -4,15 +4,12 @@ use std::collections::BTreeSet;
 
 use crate::Address;
 use crate::reassembly::ReassemblyLimits;
-use crate::wire::DigestKey;
 
 /// Configuration of a [`Server`](super::Server).
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
     /// Limits for multi-packet requests, and the length limit of all requests.
     pub reassembly: ReassemblyLimits,
-    /// Key of the digest on multi-packet requests. Clients must use the same key.
-    pub digest_key: DigestKey,
     /// Addresses of the gateways and routers that may forward requests. Forwarded requests from
     /// other addresses are dropped.
     pub forwarders: BTreeSet<Address>,
@@ -38,7 +35,6 @@ impl Default for ServerConfig {
     fn default() -> Self {
         Self {
             reassembly: ReassemblyLimits::default(),
-            digest_key: DigestKey::default(),
             forwarders: BTreeSet::new(),
             anonymous: true,
             events_max: 4096,

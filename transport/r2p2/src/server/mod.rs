@@ -16,7 +16,7 @@ use bytes::Bytes;
 use crate::message::{Message, MessageHead, TooLong, write_packets};
 use crate::reassembly::{Progress, Reassembler, Reject};
 use crate::wire::{Extensions, Feedback, Header, MessageType, Packet, Policy};
-use crate::{Address, Instant};
+use crate::{Address, DigestKey, Instant};
 
 use crate::wire::{inquired_packets, write_ack_for, write_lacking};
 pub use crate::wire::{write_ack, write_drop, write_feedback};
@@ -154,7 +154,7 @@ impl Server {
     /// Creates a server that has received nothing.
     pub fn new(config: ServerConfig) -> Self {
         Self {
-            reassembler: Reassembler::new(config.reassembly, config.digest_key),
+            reassembler: Reassembler::new(config.reassembly, DigestKey::default()),
             acknowledged: Acknowledged::new(config.acknowledged_max),
             acknowledging: true,
             cluster: 0,
@@ -294,7 +294,7 @@ pub const fn response_head(rid: u16, extensions: Extensions) -> MessageHead {
 /// errors.
 ///
 /// `extensions` must repeat the request's session or nonce, and must be empty if the request had no
-/// extensions.
+/// extensions. A long answer [gets a digest](MessageHead::with_digest).
 pub fn write_response(
     rid: u16,
     extensions: Extensions,
@@ -302,7 +302,7 @@ pub fn write_response(
     packet_max: usize,
     emit: &mut dyn FnMut(Bytes),
 ) -> Result<(), TooLong> {
-    write_packets(&response_head(rid, extensions), body, packet_max, emit)
+    write_packets(&response_head(rid, extensions).with_digest(body, packet_max), body, packet_max, emit)
 }
 
 /// Receiving.

@@ -383,6 +383,33 @@ fn response_heads_have_policy_fixed_and_the_given_extensions() {
     assert_eq!(response_head(9, extensions), expected);
 }
 
+#[test]
+fn long_answers_to_two_copies_of_a_request_are_not_joined() {
+    let answer = |extensions, body: &[u8]| {
+        let mut packets = Vec::new();
+        Responses::new(C_PACKET_MAX).send(9, extensions, body, &mut |packet| packets.push(packet)).unwrap();
+        packets
+    };
+    let receive = |packets: [&Bytes; 2]| {
+        let mut client = Reassembler::new(ReassemblyLimits::default(), DigestKey::default());
+        assert_eq!(client.accept(NOW, ROUTER, packets[0]), Ok(None));
+        client.accept(NOW, ROUTER, packets[1]).map(|answer| answer.unwrap().body)
+    };
+    let nonce = Extensions { entry_index: Some(77), ..Extensions::default() };
+    let session = Extensions { session: Some(Session { client: 3, seq: 1, first_unacked: 1 }), ..nonce };
+    for name in [nonce, session] {
+        let (first, second) = (answer(name, &[1; 2000]), answer(name, &[2; 2000]));
+        assert_eq!(receive([&first[0], &first[1]]), Ok(vec![1; 2000].into()));
+        assert_eq!(receive([&first[0], &second[1]]), Err(Reject::DigestMismatch));
+        assert_eq!(receive([&first[1], &second[0]]), Err(Reject::DigestMismatch));
+    }
+
+    // One packet needs no digest, and the C implementation would take it for a part of the body.
+    let header_len = |packets: Vec<Bytes>| usize::from(packets[0][1]);
+    assert_eq!(header_len(answer(nonce, &vec![1; C_PACKET_MAX - nonce.header_len()])), nonce.header_len());
+    assert_eq!(header_len(answer(Extensions::default(), &[1; 2000])), HEADER_LEN);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 

@@ -17,7 +17,7 @@ use crate::Address;
 /// | 1 | 24 | session: client id, seq, first-unacknowledged seq | every packet, both directions |
 /// | 2 | 8 | entry index | every packet of a response; a [pull](super::Pull) |
 /// | 3 | 1 | reply status | first packet of a response |
-/// | 4 | 16 | digest | first packet of a request of several packets |
+/// | 4 | 16 | digest | first packet of a message of several packets |
 /// | 5 | 0 | no handshake | first packet of a request of several packets |
 /// | 6 | 19 | forwarded: client IP address, client port, hop | every packet from a forwarder |
 /// | 7 | 0 | admin | first packet of a request |

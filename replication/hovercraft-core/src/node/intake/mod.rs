@@ -472,9 +472,6 @@ fn server_config(config: &NodeConfig) -> ServerConfig {
     let mut server = ServerConfig::default();
     server.reassembly.message_max = config.limits.request_max;
     server.reassembly.opening_max = DESCRIPTOR_LEN_MAX;
-    // Clients compute the digests of long requests with the published key. Only nodes know the key
-    // of the identities.
-    server.digest_key = r2p2::DigestKey::default();
     server.anonymous = config.sessionless_clients;
     server.forwarders = config.forwarders.iter().copied().collect();
     server

@@ -19,9 +19,6 @@ use crate::id::{ClusterId, GroupId, MemberId, NodeId, Term};
 use crate::message::{Envelope, Message};
 use crate::snapshot::ArchiveWork;
 
-/// Upper bound on the length of the header of an answer to an operator, with its extensions.
-const ADMIN_HEADER_MAX: usize = 128;
-
 /// Outputs of a node in the order in which the driver must carry them out.
 #[derive(Debug)]
 pub(crate) struct Outbox {
@@ -247,11 +244,8 @@ impl Outbox {
     pub(crate) fn respond_to_admin(&mut self, request: &AdminRequest, epoch: u64, body: &[u8]) {
         let key = request.key.and_then(|key| ClientKey::of_answer(key.number));
         let packet_max = self.packet_max.min(BASE_PACKET_MAX);
-        // Each copy of a request gets a new report, whose packets would fill the gaps of the last one.
-        let may_be_cut = body.len() + ADMIN_HEADER_MAX > packet_max && !mutated!(ReportsMixed);
-        let digest = may_be_cut.then(|| r2p2::digest(&r2p2::DigestKey::default(), None, body));
         let (epoch, entry_index) = (Some(epoch), request.nonce);
-        let extensions = Extensions { admin: true, epoch, key, entry_index, digest, ..Extensions::default() };
+        let extensions = Extensions { admin: true, epoch, key, entry_index, ..Extensions::default() };
         self.write_response(request.from, request.rid, extensions, body, packet_max);
     }
 

@@ -268,11 +268,7 @@ impl Server {
         let config = config();
         Self {
             seq_window,
-            endpoint: server::Server::new(ServerConfig {
-                reassembly: config.reassembly,
-                digest_key: config.digest_key,
-                ..ServerConfig::default()
-            }),
+            endpoint: server::Server::new(ServerConfig { reassembly: config.reassembly, ..ServerConfig::default() }),
             next_index: 1,
             sessions: BTreeMap::new(),
             executed: Vec::new(),

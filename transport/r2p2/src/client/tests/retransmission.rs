@@ -133,7 +133,7 @@ fn multi_packet_requests_with_a_session_need_no_ack() {
     world.client.submit(world.now, Kind::Read, body.clone().into()).unwrap();
     let sent = world.sent();
     assert_eq!(sent.len(), 3);
-    let expected = digest(&config().digest_key, Some((SESSION, 1)), &body);
+    let expected = digest(&crate::DigestKey::default(), Some((SESSION, 1)), &body);
     assert!(sent[0].head.extensions.no_handshake);
     assert_eq!(sent[0].head.extensions.digest, Some(expected));
     assert_eq!(sent[1].head.extensions.digest, None::<Digest>);
