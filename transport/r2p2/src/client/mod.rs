@@ -1171,6 +1171,7 @@ impl Client {
             operation.upload_mut().filter(|_| ack.inquired.is_none_or(|at| (first_sent..=now).contains(&at)))?;
         let (sent, packets) = upload.round();
         let Report { inquired, lost, next } = upload.acknowledged(ack.inquired, &ack.missing, ack.end);
+        let pause_min = if upload.is_stuck() { wait.min(ROUND_PAUSE_MAX / 2) } else { Duration::ZERO };
         if let Some(claim) = claim.filter(|_| lost > 0) {
             // A late ACK may be about the first copy, and not about the latest round.
             let packets = packets.max(upload.packets().min(wire::UNASKED_PACKETS).into());
@@ -1183,7 +1184,7 @@ impl Client {
         let asked = ack.inquired.unwrap_or(sent);
         let pause = match next {
             Next::Nothing => return Some(()),
-            Next::Round => self.congestion.pause_between_rounds(now.since(asked)).min(ROUND_PAUSE_MAX),
+            Next::Round => self.congestion.pause_between_rounds(now.since(asked)).max(pause_min).min(ROUND_PAUSE_MAX),
             Next::AwaitAnswer => (wait / 2)
                 .max(claim.map_or(Duration::ZERO, |claim| self.congestion.await_answer(now, from, claim, asked))),
         };

@@ -6,7 +6,7 @@
 //! was sent before that time, so it is repeated once for all servers.
 //!
 //! Lost packets are repeated in *rounds* of one window. If more are wanted, an inquiry follows the
-//! round, and its ACK begins the next one.
+//! round, and its ACK begins the next one. After [`ROUNDS_PER_PACKET`] a timeout comes between them.
 //!
 //! A server forgets a request when it is complete. So if no server has a part of it, the answer may
 //! be under way, and the client waits a little longer before it repeats everything.
@@ -14,6 +14,10 @@
 use std::collections::BTreeSet;
 
 use crate::Instant;
+
+/// Number of rounds for each packet of a request, after which some server evidently loses the
+/// repetitions too. Further rounds at the speed of the network would only take the link from others.
+const ROUNDS_PER_PACKET: usize = 4;
 
 /// The repetitions of a request that has a session and several packets.
 #[derive(Debug)]
@@ -23,6 +27,8 @@ pub(super) struct Upload {
     wanted: BTreeSet<u16>,
     /// Time of the latest round or first copy, and its number of packets.
     round: (Instant, usize),
+    /// Number of rounds since all packets were last wanted.
+    rounds: usize,
     /// Time of the latest inquiry that any server has answered.
     answered: Instant,
     /// Time of the latest inquiry at which a server had a part of the request.
@@ -88,6 +94,7 @@ impl Upload {
             packets: vec![Sent { at: now, is_repair: false }; packets.into()],
             wanted: BTreeSet::new(),
             round: (now, packets.into()),
+            rounds: 0,
             answered: now,
             incomplete: Instant::ZERO,
             phase: Phase::Sent,
@@ -107,6 +114,11 @@ impl Upload {
     /// Returns whether the timer of the request means a round, and not a missing answer.
     pub(super) const fn is_round_due(&self) -> bool {
         matches!(self.phase, Phase::Pausing | Phase::Forgotten)
+    }
+
+    /// Returns whether the rounds so far have failed, so that the next one waits for a timeout.
+    pub(super) const fn is_stuck(&self) -> bool {
+        self.rounds >= ROUNDS_PER_PACKET * self.packets.len()
     }
 
     /// Takes an ACK for the inquiry from the time `inquired`, or else for the last packet. It has
@@ -145,7 +157,7 @@ impl Upload {
             Part::Round(room) => room,
         };
         if part == Part::Whole || self.phase == Phase::Forgotten {
-            self.wanted = (0..self.packets()).collect();
+            (self.wanted, self.rounds) = ((0..self.packets()).collect(), 0);
             self.packets.iter_mut().for_each(|sent| sent.is_repair = false);
         }
         // The longest wait comes first. [One server loses the first packets again and again, and
@@ -158,7 +170,7 @@ impl Upload {
             self.wanted.remove(packet);
             self.packets[usize::from(*packet)].at = now;
         }
-        self.round = (now, chosen.len());
+        (self.round, self.rounds) = ((now, chosen.len()), self.rounds + 1);
         self.phase = if self.wanted.is_empty() { Phase::Sent } else { Phase::InRound };
         (chosen, self.phase == Phase::InRound)
     }
@@ -204,6 +216,16 @@ mod tests {
         assert_eq!(upload.take(at(10), Part::Round(2)).0, [0, 1]);
         ack(&mut upload, Some(10), [0, 1]);
         assert_eq!(upload.take(at(20), Part::Round(2)).0, [0, 6]);
+    }
+
+    #[test]
+    fn an_upload_is_stuck_after_four_rounds_for_each_packet() {
+        let mut upload = Upload::new(at(1), 8);
+        for time in 1..=32 {
+            assert_eq!((upload.is_stuck(), ack(&mut upload, Some(time), [3])), (false, (1, Next::Round)));
+            upload.take(at(time + 1), Part::Round(1));
+        }
+        assert!(upload.is_stuck());
     }
 
     #[test]
