@@ -368,11 +368,17 @@ impl Membership {
     /// A group cannot decide this step; an operator does.
     ///
     /// The others may have continued to later epochs without this node, so the new epoch is far
-    /// beyond theirs.
-    pub fn alone(&self, id: MemberId) -> Option<Self> {
+    /// beyond theirs. The members that it has `heard` in those epochs count as removed too, so that
+    /// no new node gets one of their identities.
+    pub fn alone(&self, id: MemberId, heard: impl IntoIterator<Item = MemberId>) -> Option<Self> {
         let mut alone = Self { epoch: self.epoch + RECOVERY_EPOCHS, ..self.clone() };
         for other in self.members.keys().filter(|other| **other != id) {
             alone.bury(*other);
+        }
+        for other in heard.into_iter().filter(|other| other.node() != id.node()) {
+            if !alone.was_removed(other) {
+                alone.bury(other);
+            }
         }
         alone.awaited.clear();
         alone.members.get_mut(&id)?.role = MemberRole::Voter;

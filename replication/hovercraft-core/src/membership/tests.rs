@@ -75,12 +75,14 @@ fn invalid_changes_are_refused() {
 
 #[test]
 fn a_node_that_continues_alone_has_removed_the_others() {
-    let alone = three().without(NodeId(1)).unwrap().alone(id(1, 1)).unwrap();
+    let alone = three().without(NodeId(1)).unwrap().alone(id(1, 1), []).unwrap();
     assert_eq!(alone.voters().collect::<Vec<_>>(), [id(1, 1)]);
     assert!(!alone.is_joint() && alone.was_removed(id(2, 1)) && alone.was_removed(id(3, 1)));
     assert!(alone.epoch > 1 << 32);
     assert_eq!(Membership::parse(&alone.emit()), Some(alone));
-    assert_eq!(three().alone(id(9, 1)), None);
+    assert_eq!(three().alone(id(9, 1), []), None);
+    let lagging = three().alone(id(1, 1), [id(2, 3), id(2, 2), id(4, 1)]).unwrap();
+    assert!([id(2, 3), id(3, 1), id(4, 1)].into_iter().all(|lost| lagging.was_removed(lost)));
 }
 
 #[test]

@@ -273,7 +273,7 @@ impl Changes<'_> {
             return Err(CommandError::NotLost { leader: leader.node() });
         }
         let me = self.config.me;
-        let alone = self.raft().membership().alone(me).ok_or(ChangeError::Unknown(me.node()))?;
+        let alone = self.raft().membership().alone(me, self.peers.heard()).ok_or(ChangeError::Unknown(me.node()))?;
         let body = Bytes::from(alone.emit());
         let entry = Entry::membership(body.len(), self.raft().log().time_at(self.raft().log().last()));
         Ok(Change::Recover(LogRecord { term: self.raft().term() + RECOVERY_TERMS, entry, body, at: self.now }))

@@ -32,7 +32,7 @@ use self::introductions::Introductions;
 use self::moves::{Moves, Sender};
 use self::old_copies::OldCopies;
 use self::path_mtu::PathMtu;
-use self::roster::{Process, Roster};
+use self::roster::{Process, Roster, UNLISTED_MAX};
 use super::output::{Counters, Destination, Outbox, Output, StopReason};
 use super::replica::Replica;
 use super::status::Queue;
@@ -111,9 +111,11 @@ impl Peers {
             slots_max: 256 * MEMBERS_MAX,
             ..ReassemblyLimits::default()
         };
+        // The id of the cluster is stored among the boot ids.
+        let boot_ids = stored.boot_ids.iter().copied().filter(|(member, _)| member.node() != NodeId::NONE);
         Self {
             config: Arc::clone(config),
-            roster: Roster::new(config.me, config.membership.clone(), stored.boot_ids.iter().copied(), &stored.peers),
+            roster: Roster::new(config.me, config.membership.clone(), boot_ids, &stored.peers),
             belonging: Belonging::new(config, stored, replica, out),
             packets: Reassembler::new(limits, config.digest_key),
             request_max: 0,
@@ -156,6 +158,11 @@ impl Peers {
         let is_known = self.boot_id(member) == Some(boot_id) || mutated!(OldProcessAccused);
         out.counters_mut().process_exits_outdated += u64::from(!is_known);
         is_known
+    }
+
+    /// The members whose boot id this node remembers. Its log may not name them yet.
+    pub(super) fn heard(&self) -> impl Iterator<Item = MemberId> {
+        self.roster.heard()
     }
 
     /// The number of members whose boot id this node remembers.
@@ -273,7 +280,7 @@ impl Peers {
         [
             Queue::new("incomplete messages", self.packets.held_messages(), limits.slots_max),
             Queue::new("bytes of incomplete messages", self.packets.held_bytes(), limits.bytes_max),
-            Queue::new("boot ids of members", self.roster.boot_id_count(), 2 * MEMBERS_MAX),
+            Queue::new("boot ids of members", self.roster.boot_id_count(), 2 * MEMBERS_MAX + UNLISTED_MAX),
         ]
     }
 

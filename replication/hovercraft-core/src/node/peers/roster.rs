@@ -18,6 +18,10 @@ use crate::message::Envelope;
 use crate::storage::PeerStorage;
 use crate::storage::starts::Starts;
 
+/// Limit on the remembered members that are in no known membership, and not known to be removed. A
+/// node that has lost its snapshot has all members of its past there, so the limit is generous.
+pub(super) const UNLISTED_MAX: usize = 1024;
+
 /// The members with which a node communicates.
 #[derive(Debug)]
 pub(super) struct Roster {
@@ -170,6 +174,11 @@ impl Roster {
         self.heard.get(&member)?.process
     }
 
+    /// The members whose boot id this node remembers.
+    pub(super) fn heard(&self) -> impl Iterator<Item = MemberId> {
+        self.heard.keys().copied()
+    }
+
     /// The number of members whose boot id this node remembers.
     pub(super) fn boot_id_count(&self) -> usize {
         self.heard.len()
@@ -295,7 +304,10 @@ impl Roster {
     }
 
     /// Follows the latest membership in the log and the latest committed one. Returns the members
-    /// that this node has heard and that belong to the group no longer, with their last addresses.
+    /// that this node has heard and no longer listens to, with their last addresses.
+    ///
+    /// The roster forgets a member when it knows of its removal. Until then it remembers up to
+    /// [`UNLISTED_MAX`] members that it does not listen to.
     pub(super) fn update(&mut self, latest: &Membership, committed: &Membership) -> Vec<(MemberId, Address)> {
         self.is_outdated = false;
         self.committed_epoch = committed.epoch;
@@ -317,12 +329,15 @@ impl Roster {
                 && holder.is_some_and(|(holder, member)| holder == *id && !is_stated(member))
         });
         addresses.extend(self.relocated.iter().map(|(id, relocated)| (id.node(), relocated.at)));
-        let heard = self.heard.keys().copied();
         let departed: Vec<MemberId> =
-            heard.filter(|id| listened.iter().all(|membership| membership.get(*id).is_none())).collect();
+            self.heard().filter(|id| listened.iter().all(|membership| membership.get(*id).is_none())).collect();
         let before = std::mem::replace(&mut self.addresses, addresses);
         self.foreign_versions.retain(|at, _| self.addresses.values().any(|address| address == at));
-        for id in &departed {
+        // The others belong to a membership that this node has yet to commit, for example after its
+        // restart. If it forgot their processes, it would accept an old copy of their data.
+        let is_removed = |id: &MemberId| self.told.iter().chain([committed]).any(|known| known.was_removed(*id));
+        let (removed, unlisted): (Vec<MemberId>, Vec<MemberId>) = departed.iter().copied().partition(is_removed);
+        for id in removed.iter().chain(unlisted.iter().skip(UNLISTED_MAX)) {
             self.heard.remove(id);
         }
         departed.into_iter().filter_map(|id| Some((id, *before.get(&id.node())?))).collect()
@@ -373,8 +388,28 @@ mod tests {
         assert_eq!(identified, [Process::New, Process::Known, Process::Other, Process::Known, Process::Other]);
         assert_eq!((roster.boot_id(member(2)), roster.boot_id_count()), (Some(20), 2));
         assert_eq!(roster.update(&group(2, &[1, 2]), &group(1, &[1, 2, 3])), [], "the change may be taken back");
-        assert_eq!(roster.update(&group(2, &[1, 2]), &group(2, &[1, 2])), [(member(3), address(3))]);
+        let without = Membership { removed: [(NodeId(3), member(3).incarnation())].into(), ..group(2, &[1, 2]) };
+        assert_eq!(roster.update(&without, &without), [(member(3), address(3))]);
         assert_eq!(roster.boot_id(member(3)), None);
+    }
+
+    #[test]
+    fn a_restarted_witness_remembers_a_member_that_it_has_yet_to_commit() {
+        let known = PeerStorage { member: member(3), process: 1, stored: 9 };
+        let mut roster = Roster::new(member(1), group(1, &[1, 2]), [(member(3), 30)], &[known]);
+        roster.update(&group(1, &[1, 2]), &group(1, &[1, 2]));
+        roster.learn(group(2, &[1, 2, 3]));
+        roster.update(&group(1, &[1, 2]), &group(1, &[1, 2]));
+        assert_eq!(roster.identify(&envelope(3, 30, 2, 10), Some(&after(8))), Process::Outdated { stored: 9 });
+    }
+
+    #[test]
+    fn a_limited_number_of_members_outside_all_memberships_is_remembered() {
+        for (heard, kept) in [(UNLISTED_MAX, UNLISTED_MAX), (UNLISTED_MAX + 1, UNLISTED_MAX)] {
+            let mut roster = Roster::new(member(1), group(1, &[1]), (2..).take(heard).map(|id| (member(id), 7)), &[]);
+            roster.update(&group(1, &[1]), &group(1, &[1]));
+            assert_eq!(roster.boot_id_count(), kept);
+        }
     }
 
     #[test]
