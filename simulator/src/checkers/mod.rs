@@ -442,6 +442,11 @@ impl Checkers {
         )
     }
 
+    /// Records that an attacker sends a recorded packet from the address `from`.
+    pub fn attacker_sends(&mut self, from: Address, packet: &Bytes) {
+        self.stated.replayed(from, packet);
+    }
+
     /// Records a packet that a client sends.
     pub fn client_sends(&mut self, from: Address, packet: &Bytes) {
         if self.are_on {

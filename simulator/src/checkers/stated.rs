@@ -68,6 +68,16 @@ impl Stated {
         }
     }
 
+    /// Records that an attacker sends a recorded packet from the address `from`. If he has brought the
+    /// token of that address to the client, no node can tell him from a NAT. Module `sealed` checks that.
+    pub fn replayed(&mut self, from: Address, packet: &Bytes) {
+        let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet)) else { return };
+        let session = header.extensions.session.filter(|_| header.kind == MessageType::Request);
+        if session.is_some_and(|session| self.operations.get(&(session.client, session.seq)).is_some()) {
+            self.sends(from, packet);
+        }
+    }
+
     /// Checks a direct read on a node with this commit index.
     ///
     /// # Errors

@@ -113,7 +113,8 @@ impl Drill<'_> {
         let before = elections(world);
         let start = (Meter::start(world), self.workload.operations.len(), setbacks(world, self.is_healthy));
         // Nodes repeat no question for a read place. So the drill's reads release those that still wait.
-        let owes_answers = holds_direct_reads(world);
+        // A follower may also have yet to fetch a request that was ordered just now.
+        let has_earlier_work = holds_direct_reads(world) || lagging(world).is_some();
         // In mode `raft` a sessionless client does not find the leader, because it never sends
         // again.
         let first = if self.options.mode == Mode::Raft { self.options.plain_clients } else { 0 };
@@ -125,7 +126,7 @@ impl Drill<'_> {
         if more > 0 && self.is_healthy {
             return Err(format!("{more} elections took place without any fault"));
         }
-        if !owes_answers {
+        if !has_earlier_work {
             self.check_traffic(world, start);
         }
         if self.options.mode == Mode::Unreplicated || !self.is_healthy {
@@ -360,8 +361,15 @@ fn holds_requests(world: &World) -> Option<u16> {
 
 /// Returns whether a running node has direct reads that it has not executed.
 fn holds_direct_reads(world: &World) -> bool {
-    let mut queues = (1..=world.hosts()).filter_map(|id| world.node(id)).flat_map(Node::queues);
-    queues.any(|queue| queue.what == "direct reads" && queue.len > 0)
+    (1..=world.hosts()).filter_map(|id| world.node(id)).any(|node| queue_len(node, "direct reads") > 0)
+}
+
+/// Returns the length of a queue that every node has.
+///
+/// # Panics
+/// If no queue has that name. Otherwise a new name would silently end the check of the queue.
+fn queue_len(node: &Node, what: &str) -> usize {
+    node.queues().find(|queue| queue.what == what).unwrap_or_else(|| panic!("a node has no queue of {what}")).len
 }
 
 /// Returns a running member that lacks committed entries.
@@ -383,8 +391,8 @@ fn no_leaks(world: &World) -> Result {
     ];
     for id in world.running() {
         let Some(node) = world.node(id) else { continue };
-        if let Some(queue) = node.queues().find(|queue| EMPTY.contains(&queue.what) && queue.len > 0) {
-            return Err(format!("n{id} still has {} {} although nothing is left to do", queue.len, queue.what));
+        if let Some((what, len)) = EMPTY.map(|what| (what, queue_len(node, what))).iter().find(|(_, len)| *len > 0) {
+            return Err(format!("n{id} still has {len} {what} although nothing is left to do"));
         }
     }
     match world.gateway().map(network_roles::gateway::Gateway::in_flight) {

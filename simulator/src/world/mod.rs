@@ -1692,6 +1692,7 @@ impl World {
     pub fn replay(&mut self, rng: &mut SmallRng) {
         for datagram in self.eavesdropper.attack(rng) {
             self.observer.faults_mut().replayed += 1;
+            self.checkers[0].attacker_sends(datagram.from, &datagram.packet);
             self.transit.bypass(self.party(datagram.from), datagram, &mut self.timeline, &mut self.observer);
         }
     }
