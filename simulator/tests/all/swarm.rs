@@ -31,6 +31,19 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // A check waited for a timer that the service had cancelled.
+    18442248292778773358,
+    635007523603,
+    // A follower fetched an earlier long request while a check measured the traffic of the drill.
+    688658230936,
+    // A witness restarted with an old commit index, forgot a newer member, and accepted its old copy.
+    217903098191,
+    // A short queue lost the copies for the last nodes in every round of a long request, without end.
+    18442241840594081407,
+    // An attacker passed a challenge on to a client, and a check refused the address of its token.
+    18442244137248207899,
+    // A worker behind a router executed two copies of a request, and the client joined both replies.
+    342571446768,
     // A write of a new client waited as a direct read of the old version, and the new one failed it.
     33516522129,
     // An operator joined the packets of two status reports.
