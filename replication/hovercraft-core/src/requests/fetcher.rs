@@ -41,7 +41,7 @@ pub struct FetchLimits {
 impl FetchLimits {
     /// Time between two requests for a short body, after so many `earlier` ones.
     fn retry(&self, earlier: usize) -> Duration {
-        (self.retry_min * (1 << earlier)).min(self.retry_max)
+        (self.retry_min * (1 << earlier.min(ROUNDS_MAX))).min(self.retry_max)
     }
 }
 
@@ -57,9 +57,9 @@ impl Default for FetchLimits {
     }
 }
 
-/// Number of requests for a piece before the fetcher gives its body up, because all nodes that had
-/// it may have failed. If the body is still needed, the leader retransmits the Append and it is
-/// requested again.
+/// Number of requests for a piece before the fetcher of a small group gives its body up, because all
+/// nodes that had it may have failed. If the body is still needed, the leader retransmits the Append
+/// and it is requested again.
 const ROUNDS_MAX: usize = 8;
 
 /// Time for which a node that has lacked a body is not asked first. Often it lacks the next ones too.
@@ -148,6 +148,8 @@ struct Wanted {
     /// Length of the body. After a Hint, only the first piece tells it.
     len: Option<usize>,
     ask_first: Option<MemberId>,
+    /// The node that has sent the latest piece and so has the others, with the time of that piece.
+    holder: Option<(MemberId, Instant)>,
     /// Number of the first piece that was never requested.
     next: u32,
     /// The pieces that have arrived, by their numbers.
@@ -210,7 +212,8 @@ impl Fetcher {
         self.ticket += 1;
         let due = (now + patience, self.ticket);
         self.first.insert(due, identity);
-        self.wanted.insert(identity, Wanted { index, due, len, ask_first, next: 0, arrived: BTreeMap::new() });
+        self.wanted
+            .insert(identity, Wanted { index, due, len, ask_first, holder: None, next: 0, arrived: BTreeMap::new() });
         true
     }
 
@@ -250,6 +253,7 @@ impl Fetcher {
         if wanted.len.replace(len).is_none() {
             self.waiting.insert(wanted.place(), identity);
         }
+        wanted.holder = Some((from, now));
         wanted.arrived.insert(piece.number, piece.bytes);
         if wanted.arrived.len() < wanted.pieces() {
             return Fetched::Part;
@@ -283,11 +287,12 @@ impl Fetcher {
     /// If the Hint came from that node, the body is given up. A follower that still has the request
     /// sends another Hint.
     pub fn not_there(&mut self, now: Instant, from: MemberId, identity: &Digest) {
-        let Some(wanted) = self.wanted.get(identity) else { return };
+        let Some(wanted) = self.wanted.get_mut(identity) else { return };
         if wanted.ask_first == Some(from) {
             self.done(identity);
             return;
         }
+        wanted.holder.take_if(|(holder, _)| *holder == from);
         if let Some(source) = self.sources.get_mut(&from).filter(|_| !mutated!(LackingPeerAsked)) {
             source.passed_over_until = now + PASSED_OVER_FOR;
         }
@@ -355,7 +360,7 @@ impl Fetcher {
             }
         }
         while let Some(id @ (identity, piece)) = self.pop_due(now) {
-            let Some((wanted, question)) = self.wanted.get(&identity).zip(self.questions.get_mut(&id)) else {
+            let Some((wanted, question)) = self.wanted.get_mut(&identity).zip(self.questions.get_mut(&id)) else {
                 continue;
             };
             let last = question.asked.last().copied();
@@ -369,11 +374,14 @@ impl Fetcher {
                     self.flow.lost(now, sent, question.len);
                 }
             }
-            if question.asked.len() == ROUNDS_MAX {
+            if question.asked.len() >= wanted.rounds_max(peers.len()) {
                 self.done(&identity);
                 continue;
             }
-            let peer = match wanted.ask_first.filter(|_| last.is_none()) {
+            // A holder that has sent nothing during a whole timeout may have failed.
+            wanted.holder.take_if(|(holder, heard)| last.is_some_and(|(peer, sent)| peer == *holder && *heard <= sent));
+            let known = wanted.ask_first.filter(|_| last.is_none()).or(wanted.holder.map(|(holder, _)| holder));
+            let peer = match known {
                 Some(peer) if peers.contains(&peer) => peer,
                 _ => next_peer(peers, offset, last.map(|(peer, _)| peer)),
             };
@@ -470,6 +478,12 @@ impl Wanted {
         self.len.unwrap_or(0).div_ceil(PIECE_LEN).max(1)
     }
 
+    /// Number of requests for a piece before the body is given up. With so many `peers`, each gets at
+    /// least one. It gets three if other pieces have arrived, because those would be lost too.
+    fn rounds_max(&self, peers: usize) -> usize {
+        ROUNDS_MAX.max(peers * if self.arrived.is_empty() { 1 } else { 3 })
+    }
+
     fn slowness(&self) -> u32 {
         slowness(self.len.unwrap_or(0))
     }
@@ -547,6 +561,30 @@ mod tests {
         let results = vec![Fetched::Part, Fetched::Unwanted, Fetched::Unwanted, Fetched::Whole(body.clone())];
         assert_eq!(exchange(&[2, 2, 3, 1]), (vec![1, 2], results));
         assert_eq!((fetcher.len(), fetcher.in_flight()), (0, 0));
+    }
+
+    #[test]
+    fn a_long_body_that_one_of_many_peers_has_arrives_although_each_piece_is_lost_once() {
+        for holder in 2..10 {
+            let mut is_lost: Vec<bool> = (0..64).map(|number| number > 0).collect();
+            let answer = |node, number: u32| match node == holder {
+                true if std::mem::take(&mut is_lost[number as usize]) => None,
+                has_it => Some(has_it),
+            };
+            assert!(fetch_long_body(answer), "from n{holder}");
+        }
+    }
+
+    #[test]
+    fn the_sender_of_a_piece_is_asked_for_the_others_until_it_falls_silent() {
+        let mut senders = Vec::new();
+        assert!(fetch_long_body(|node, _| {
+            let is_dead = senders.len() >= 40 && node == senders[0];
+            senders.extend((!is_dead).then_some(node));
+            (!is_dead).then_some(true)
+        }));
+        senders.dedup();
+        assert_eq!(senders.len(), 2, "{senders:?}");
     }
 
     #[test]
@@ -643,6 +681,32 @@ mod tests {
             fetcher.want(now, missing(id, 0));
             assert_eq!(fetcher.ask(now, &peers())[0].0, near);
         }
+    }
+
+    /// Fetches a body of 64 pieces from the nodes 2 to 9, and returns whether it has arrived. `answer`
+    /// gets a node and the number of a piece. It returns whether the node has it, or `None` for silence.
+    fn fetch_long_body(mut answer: impl FnMut(u16, u32) -> Option<bool>) -> bool {
+        let peers: Vec<MemberId> = (2..10).map(|node| MemberId::new(NodeId(node), Incarnation(1))).collect();
+        let body = Bytes::from(vec![7; 64 * PIECE_LEN]);
+        let head = RequestHead { identity: Digest(1), body_len: body.len() as u32, ..RequestHead::NONE };
+        let (mut fetcher, mut now) = (Fetcher::new(FetchLimits::default(), 1), Instant::ZERO);
+        fetcher.want(now, Missing::of_entry(&head, 1));
+        while let Some(due) = fetcher.next_due() {
+            now = now.max(due);
+            for (peer, fetch) in fetcher.ask(now, &peers) {
+                for item in fetch.items {
+                    match answer(peer.node().0, item.piece) {
+                        Some(true) => match fetcher.received(now, peer, Piece::of(head, &body, item.piece)) {
+                            Fetched::Whole(whole) => return whole == body,
+                            Fetched::Part | Fetched::Unwanted => {}
+                        },
+                        Some(false) => fetcher.not_there(now, peer, &item.identity),
+                        None => {}
+                    }
+                }
+            }
+        }
+        false
     }
 
     fn missing(id: u128, index: LogIndex) -> Missing {
