@@ -95,10 +95,14 @@ impl Meta {
 
     /// The empty log of a node that continues from the snapshot.
     ///
-    /// If the snapshot has the membership with which the node was started, the addresses are taken
-    /// from `configured`, because they may have changed since.
+    /// The first membership of a group is in no entry, and its addresses may have changed since the
+    /// snapshot. So it is taken from `configured`, the membership with which the node was started.
+    ///
+    /// Every later membership is taken from the snapshot. A node that has joined was started with the
+    /// leader's report, which may have other addresses than the entry of the same epoch.
     pub(crate) fn log_after(&self, configured: &Membership) -> Log {
-        let membership = if self.membership.epoch == configured.epoch { configured } else { &self.membership };
+        let is_first = self.membership.epoch == 1 && configured.epoch == 1;
+        let membership = if is_first { configured } else { &self.membership };
         Log::after((self.index, self.term), membership.clone())
             .with_settings(self.settings.clone())
             .with_time(self.log_time)
@@ -245,6 +249,15 @@ mod tests {
         assert_eq!(Meta::of(&info, Some(&bytes)), newer);
         assert_eq!(Meta::of(&info, Some(&sample().emit())), Ok(sample()));
         assert!(matches!(Meta::of(&info, Some(&[])), Err(StorageError::Damaged(_))));
+    }
+
+    #[test]
+    fn only_the_first_membership_gets_the_addresses_of_the_start() {
+        let (mut meta, mut started) = (sample(), sample().membership);
+        started.members.values_mut().for_each(|member| member.addresses.peers = member.addresses.requests);
+        assert_eq!(meta.log_after(&started).membership(), &started);
+        (meta.membership.epoch, started.epoch) = (5, 5);
+        assert_eq!(meta.log_after(&started).membership(), &meta.membership);
     }
 
     #[test]
