@@ -1052,7 +1052,10 @@ impl Client {
         }
         if operation.claim().is_some() || self.congestion.is_enabled() && matches!(role, Role::Open { .. }) {
             let (timing, len, was_repeated) = (answer.extensions.timing, answer.body.len(), operation.attempts() > 1);
-            self.counters.answers_marked += u64::from(timing.is_some_and(|timing| timing.mark != Mark::NONE));
+            if timing.is_some_and(|timing| timing.mark != Mark::NONE) {
+                self.counters.answers_marked += 1;
+                self.routing.marked(now, from, operation);
+            }
             let sample = Sample { from, sent: operation.left(), arrived, timing, len, was_repeated };
             self.congestion.answered(now, operation.claim(), sample, &mut self.rng);
             // The servers may have held the request since before its latest copy. [The oldest operation

@@ -50,10 +50,25 @@ impl Readers {
 
     /// Returns the node for the next read, or `None` if all nodes are silent.
     pub(super) fn next(&mut self, now: Instant) -> Option<Address> {
-        let able = self.nodes.iter().filter(|reader| reader.spared_until <= now);
-        let turn = (self.turn / IN_A_ROW).checked_rem(able.clone().count())?;
+        let node = self.in_turn(now)?;
         self.turn = self.turn.wrapping_add(1);
-        able.clone().nth(turn).map(|reader| reader.node)
+        Some(node)
+    }
+
+    /// Records that `node` has marked a direct read, which ends its turn.
+    ///
+    /// Each mark lengthens the client's pause. A client that stayed for all its reads would spend
+    /// seconds at the one busy node, while other clients use the idle nodes.
+    pub(super) fn marked(&mut self, now: Instant, node: Address) {
+        if self.in_turn(now) == Some(node) {
+            self.turn = self.turn.wrapping_add(IN_A_ROW - self.turn % IN_A_ROW);
+        }
+    }
+
+    fn in_turn(&self, now: Instant) -> Option<Address> {
+        let mut able = self.nodes.iter().filter(|reader| reader.spared_until <= now);
+        let turn = (self.turn / IN_A_ROW).checked_rem(able.clone().count())?;
+        able.nth(turn).map(|reader| reader.node)
     }
 
     /// Records that `node` has answered an operation.
@@ -70,5 +85,24 @@ impl Readers {
         if let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node && reader.heard <= sent) {
             reader.spared_until = now + SPARED_FOR;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    #[test]
+    fn a_mark_ends_only_the_turn_of_its_node() {
+        let (nodes, now) = ([1, 2, 3].map(|port| Address::v4(Ipv4Addr::LOCALHOST, port)), Instant::ZERO);
+        let mut readers = Readers::new(&nodes, 0);
+        assert_eq!(readers.next(now), Some(nodes[0]));
+        for _ in 0..IN_A_ROW {
+            readers.marked(now, nodes[0]);
+            assert_eq!(readers.next(now), Some(nodes[1]));
+        }
+        assert_eq!(readers.next(now), Some(nodes[2]));
     }
 }

@@ -109,6 +109,14 @@ impl Routing {
         }
     }
 
+    /// Records that the node `from` has answered `operation` with a mark.
+    pub(super) fn marked(&mut self, now: Instant, from: Address, operation: &Operation) {
+        // The mark of an ordered request shows the queue of the leader, and not that of its replier.
+        if operation.was_direct() {
+            self.readers.marked(now, from);
+        }
+    }
+
     /// Records that `operation` has ended with an answer, which shows whether the group has worked.
     pub(super) fn completed(&mut self, operation: &Operation, config: &ClientConfig) {
         if config.may_have_forwarder() && !operation.went_to_each() {
