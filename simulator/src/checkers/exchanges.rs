@@ -4,6 +4,12 @@
 //! A timer, an application or a disk begins a new exchange, and so does a process that makes
 //! progress. So an exchange that goes on and on costs traffic at the speed of the network, and
 //! achieves nothing.
+//!
+//! A request that has waited in a router continues its own exchange, and not that of the FEEDBACK
+//! which has made room for it. Otherwise the independent requests that a busy worker refuses one
+//! after the other would count as one exchange.
+
+use std::collections::VecDeque;
 
 use hovercraft_core::Node;
 
@@ -22,13 +28,16 @@ pub struct Exchanges {
     len: u32,
     /// The [`progress`] of each node at its last step, by id.
     progress: Vec<u64>,
+    /// The length of the exchange of each request that waits in the router, the oldest first.
+    waiting: VecDeque<u32>,
 }
 
 impl Exchanges {
     /// Creates a checker for a world in which a request and its reply have up to so many packets. In
     /// the worst case the receiver asks for each of them.
     pub fn new(packets_max: usize) -> Self {
-        Self { len_max: u32::try_from(2 * packets_max + DETOURS).unwrap_or(u32::MAX), len: 0, progress: Vec::new() }
+        let len_max = u32::try_from(2 * packets_max + DETOURS).unwrap_or(u32::MAX);
+        Self { len_max, len: 0, progress: Vec::new(), waiting: VecDeque::new() }
     }
 
     /// Ends the present exchange: the next datagram begins a new one.
@@ -50,6 +59,13 @@ impl Exchanges {
         if std::mem::replace(&mut self.progress[id], now) != now {
             self.end();
         }
+    }
+
+    /// Records how many requests wait in the router after its step, before its packets are sent.
+    pub fn routed(&mut self, waiting: usize) {
+        let released = self.waiting.len().saturating_sub(waiting);
+        self.len = self.waiting.drain(..released).max().unwrap_or(self.len);
+        self.waiting.resize(waiting, self.len);
     }
 
     /// Returns the position in its exchange of a datagram that is sent now, from 1.
@@ -92,5 +108,19 @@ mod tests {
         assert!(exchanges.sent(Party::Gateway, "ack").is_err());
         exchanges.end();
         assert_eq!(exchanges.sent(Party::Gateway, "ack"), Ok(()));
+    }
+
+    #[test]
+    fn a_request_that_has_waited_in_a_router_continues_its_own_exchange() {
+        let mut exchanges = Exchanges::new(3);
+        let mut step = |position, waiting| {
+            exchanges.end();
+            exchanges.received(position);
+            exchanges.routed(waiting);
+            exchanges.position()
+        };
+        step(1, 1);
+        step(50, 2);
+        assert_eq!([step(9, 2), step(9, 1), step(9, 0)], [10, 2, 51]);
     }
 }

@@ -64,6 +64,12 @@ impl Restored {
     /// # Errors
     /// The copy gets another result.
     pub fn follow(&mut self, work: &Work, effect: Effect, packets: &[(Address, Bytes)], original: &Applier) -> Result {
+        // The address belongs to the process and not to its state. So the original still has it when
+        // it executes the entry again after a panic.
+        if matches!(work, Work::AnswerAt(..)) {
+            _ = self.copy.handle(work.clone(), &mut |_, _| ());
+            return Ok(());
+        }
         let is_entry = matches!(work, Work::Apply(_));
         let Some(since) = self.since else {
             return if is_entry && self.rng.random_ratio(1, PAUSE) { self.restore(original) } else { Ok(()) };

@@ -24,6 +24,8 @@ const SLACK: f64 = 1.25;
 const ANNOUNCED_EVERY: Duration = Duration::from_millis(250);
 /// Shortest interval at which a node asks another one for the members, or introduces itself.
 const ASKED_EVERY: Duration = Duration::from_millis(100);
+/// Shortest interval at which a client probes its paths to the nodes.
+const PROBED_EVERY: Duration = Duration::from_millis(400);
 /// Number of keep-alives within the expiry time of a session.
 const KEEP_ALIVES: u32 = 4;
 /// Length of a message without entries and bodies: header, envelope, and a dozen numbers.
@@ -64,12 +66,23 @@ pub(super) struct Meter {
     traffic: Traffic,
     last: LogIndex,
     messages: u64,
+    /// Number of probes that each client has sent.
+    probes: Vec<u64>,
+    /// The operations that were passed to [`Self::allow_hint`].
+    hinted: Vec<Lengths>,
 }
 
 impl Meter {
     pub(super) fn start(world: &World) -> Self {
         let (sent, traffic) = (world.transit().sent(), world.transit().traffic().clone());
-        Self { since: world.now(), sent, traffic, last: last_index(world), messages: messages(world) }
+        let (last, messages, probes) = (last_index(world), messages(world), probes(world).collect());
+        Self { since: world.now(), sent, traffic, last, messages, probes, hinted: Vec::new() }
+    }
+
+    /// Adds the traffic of an operation that the log needs, but that its client sends to one node
+    /// only.
+    pub(super) fn allow_hint(&mut self, lengths: Lengths) {
+        self.hinted.push(lengths);
     }
 
     /// Returns what all processes have sent since the start.
@@ -90,8 +103,11 @@ impl Meter {
         operations: &[Lengths],
         is_impaired: bool,
     ) -> checkers::Result {
-        let prices = Prices::of(world, is_impaired);
+        // A client without operations must not probe.
+        let probing = if operations.is_empty() { 0 } else { self.probing_clients(world) };
+        let prices = Prices::of(world, is_impaired, probing);
         let mut work = operations.iter().fold(Cost::default(), |sum, lengths| sum + prices.operation(*lengths));
+        work = self.hinted.iter().fold(work, |sum, lengths| sum + prices.hint(*lengths));
         if prices.mode == Mode::Unreplicated || prices.members <= 1.0 {
             // Without followers, the price of an entry does not cover the request for a session.
             let others = last_index(world).saturating_sub(self.last + operations.len() as u64);
@@ -106,23 +122,36 @@ impl Meter {
     /// # Errors
     /// The processes have sent more datagrams or more bytes than that needs.
     pub(super) fn check_transfer(&self, world: &World, what: &str, count: usize, len: usize) -> checkers::Result {
-        let prices = Prices::of(world, true);
+        let prices = Prices::of(world, true, self.probing_clients(world));
         self.compare(world, what, (prices.message(len) + prices.message(0) * 3.0) * count as f64, &prices)
+    }
+
+    /// Returns the number of clients that have sent a probe since the start.
+    fn probing_clients(&self, world: &World) -> usize {
+        probes(world).zip(&self.probes).filter(|(now, before)| now > *before).count()
+    }
+
+    /// Returns the number of datagrams of each kind since the start. A multicast counts once for
+    /// each receiver.
+    fn kinds(&self, world: &World) -> impl Iterator<Item = (&'static str, u64)> {
+        let kinds = world.transit().traffic().iter().zip(self.traffic.iter());
+        kinds.map(|((kind, now), (_, before))| (kind, now.sent - before.sent))
     }
 
     fn compare(&self, world: &World, what: &str, work: Cost, prices: &Prices) -> checkers::Result {
         let (time, sent) = (world.now().since(self.since), self.sent(world));
         let entries = last_index(world).saturating_sub(self.last);
         let messages = messages(world).saturating_sub(self.messages);
-        let budget =
-            (prices.idle(time) + prices.entry() * entries as f64 + prices.event() * messages as f64 + work) * SLACK;
+        // Most measurements see few of the possible hashes. Their price must not hide other traffic.
+        let (_, hashes) = self.kinds(world).find(|(kind, _)| *kind == "state_hash").expect("`Traffic` has this kind");
+        let hashes = prices.message(0) * prices.hashes_max(time, entries).min(hashes as f64);
+        let log = prices.entry() * entries as f64 + hashes;
+        let budget = (prices.idle(time) + prices.probes(time) + log + prices.event() * messages as f64 + work) * SLACK;
         if sent.datagrams as f64 <= budget.datagrams && sent.bytes as f64 <= budget.bytes {
             return Ok(());
         }
-        let kinds = world.transit().traffic().iter().zip(self.traffic.iter());
-        let kinds = kinds.filter(|((_, now), (_, before))| now.sent > before.sent);
-        let kinds: Vec<String> =
-            kinds.map(|((kind, now), (_, before))| format!("{} {kind}", now.sent - before.sent)).collect();
+        let kinds = self.kinds(world).filter(|(_, count)| *count > 0);
+        let kinds: Vec<String> = kinds.map(|(kind, count)| format!("{count} {kind}")).collect();
         Err(Violation::TooMuchTraffic {
             what: format!(
                 "{what} sends {} datagrams with {} bytes in {time:?} and for {entries} entries, but needs at most \
@@ -146,6 +175,17 @@ fn last_index(world: &World) -> LogIndex {
 /// Returns the number of messages that the services of the running nodes have sent to clients.
 fn messages(world: &World) -> u64 {
     (1..=world.hosts()).filter_map(|id| world.applier(id)).map(|applier| applier.counters().messages_sent).sum()
+}
+
+/// Returns the number of probes that each client has sent.
+fn probes(world: &World) -> impl Iterator<Item = u64> {
+    world.clients().map(|client| client.counters().probes_sent)
+}
+
+/// Returns how often a timer with the interval `every` can fire within `time`. Clocks are up to a
+/// tenth too fast, and a timer may fire at the very start.
+fn firings(time: Duration, every: Duration) -> f64 {
+    (1.1 * time.div_duration_f64(every)).ceil()
 }
 
 /// An amount of traffic.
@@ -195,12 +235,14 @@ struct Prices {
     answers: f64,
     /// Number of clients with sessions.
     clients: f64,
+    /// Number of clients that probe their paths to the nodes.
+    probing: f64,
     /// Expiry time of the sessions, if clients keep them alive.
     own_expiry: Option<Duration>,
 }
 
 impl Prices {
-    fn of(world: &World, is_impaired: bool) -> Self {
+    fn of(world: &World, is_impaired: bool, probing: usize) -> Self {
         let (config, running) = (world.config(), world.running());
         let count = |is_counted: bool| f64::from(u8::from(is_counted));
         let lives = |member| running.iter().any(|id| world.host(*id).member() == Some(member));
@@ -211,8 +253,10 @@ impl Prices {
         // A leader sends copies to each follower that does not answer its multicast (§7.15).
         let copies = if is_impaired { members - 1.0 } else { members - living };
         let frontends = count(config.gateway.is_some() || config.router.is_some());
-        // A remote client adds copies until each node has answered its probe.
-        let has_copies = config.unicast || config.client.remote || is_impaired || living < members;
+        // A client adds copies until each node has answered its probe, if it is remote or has lost
+        // requests before. An idle client sends no probe, so its doubt outlasts the faults.
+        let has_doubt = probing > 0 || world.clients().any(|client| !client.core().unreached().is_empty());
+        let has_copies = config.unicast || config.client.remote || has_doubt || is_impaired || living < members;
         let receivers = if config.router.is_some() { 0.0 } else { f64::from(config.hosts()) };
         Self {
             mode: config.node.mode,
@@ -227,6 +271,7 @@ impl Prices {
             frontends,
             answers: 1.0 + count(has_copies && config.gateway.is_some()),
             clients: config.clients.saturating_sub(config.plain_clients) as f64,
+            probing: probing as f64,
             own_expiry: config.client.session_expiry,
         }
     }
@@ -257,8 +302,7 @@ impl Prices {
 
     /// The traffic of timers.
     fn idle(&self, time: Duration) -> Cost {
-        // Clocks are up to a tenth too fast, and a timer may fire at the very start.
-        let times = |every: Duration| (1.1 * time.div_duration_f64(every)).ceil();
+        let times = |every| firings(time, every);
         let others = self.members - 1.0;
         let announcements = self.message(0) * others + self.list() * self.frontends;
         // A node without a leader asks for votes and for the members, and each member answers.
@@ -269,6 +313,26 @@ impl Prices {
             + announcements * self.running * times(ANNOUNCED_EVERY)
             + questions * self.strays * has_log
             + self.update() * self.clients * self.own_expiry.map_or(0.0, |expiry| times(expiry / KEEP_ALIVES))
+    }
+
+    /// The probes of clients, to the group and to each node. Each node answers with the members.
+    fn probes(&self, time: Duration) -> Cost {
+        let probes = self.message(0) * (1.0 + self.running) + self.list() * 2.0 * self.running;
+        probes * self.probing * firings(time, PROBED_EVERY)
+    }
+
+    /// Maximum number of the datagrams with a state hash that new entries cause. They add to the
+    /// repeated hashes of [`Self::idle`].
+    fn hashes_max(&self, time: Duration, entries: u64) -> f64 {
+        if entries == 0 {
+            return 0.0;
+        }
+        // A node sends each new hash at once. It hashes after the first entry of each period of log
+        // time, and after the last entry before a pause (§7.13). That one may precede the start.
+        let new = (2.0 * firings(time, ANNOUNCED_EVERY) + 1.0).min(entries as f64 + 1.0);
+        // With an empty hash, a follower tells the group that it has stored more (§7.5).
+        let stored = firings(time, self.timing.election_min());
+        self.running * (new * (self.members - 1.0) + stored * self.to_group)
     }
 
     /// A log entry: its Append and commit notice, and the acknowledgements that it is stored and
@@ -284,6 +348,14 @@ impl Prices {
         // A client pulls a long reply, and a direct read asks the leader for its place.
         let questions = self.message(0) * (self.message(reply).datagrams + 1.0 + self.frontends);
         self.message(request) * (self.to_nodes + replicas) + (self.message(reply) + questions) * self.answers
+    }
+
+    /// The further traffic of an operation whose request only one node has (§7.1): the Hint, and a
+    /// search in which each other node may ask all its peers. The client may send it again meanwhile.
+    fn hint(&self, lengths: Lengths) -> Cost {
+        let others = self.members - 1.0;
+        let search = self.message(0) * 2.0 * others + self.message(lengths.0);
+        self.message(0) + search * others + self.operation(lengths)
     }
 
     /// A message of the service to a client, and its receipt.

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hovercraft_core::node::CLOCK_JUMP_MAX;
-use hovercraft_core::{MemberId, Mode, Node};
+use hovercraft_core::{LogIndex, MemberId, Mode, Node};
 use r2p2::client::{Kind, NotExecuted, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
@@ -110,11 +110,18 @@ impl Drill<'_> {
             }
             world.run_for(REST);
         }
+        // A follower may have yet to fetch a request that a Hint has just brought to the leader.
+        // That traffic, and the reply, do not belong to the drill.
+        let has_followers = self.is_healthy && self.options.mode != Mode::Unreplicated;
+        if has_followers && lagging(world, |leader| leader.consensus().log().last()).is_some() {
+            world.run_for(REST);
+            await_followers(world)?;
+            world.run_for(REST);
+        }
         let before = elections(world);
         let start = (Meter::start(world), self.workload.operations.len(), setbacks(world, self.is_healthy));
         // Nodes repeat no question for a read place. So the drill's reads release those that still wait.
-        // A follower may also have yet to fetch a request that was ordered just now.
-        let has_earlier_work = holds_direct_reads(world) || lagging(world).is_some();
+        let has_earlier_work = holds_direct_reads(world);
         // In mode `raft` a sessionless client does not find the leader, because it never sends
         // again.
         let first = if self.options.mode == Mode::Raft { self.options.plain_clients } else { 0 };
@@ -137,13 +144,8 @@ impl Drill<'_> {
         if !world.run_until(ANSWERED_WITHIN, |world| no_leaks(world).is_ok()) {
             return no_leaks(world);
         }
-        // The quorum may need each follower. One that has had to fetch a body may be behind a short
-        // log.
-        let is_compacted = |id| world.node(id).is_some_and(|node| node.consensus().log().first() > 1);
-        let within = if world.leader().is_some_and(is_compacted) { FOUND_WITHIN } else { ANSWERED_WITHIN };
-        if !world.run_until(within, |world| lagging(world).is_none()) {
-            return Err(format!("without any fault, n{} does not catch up", lagging(world).unwrap_or_default()));
-        }
+        // The quorum may need each follower.
+        await_followers(world)?;
         if self.can_lose_leader(world) {
             self.lose_leader(world)?;
         }
@@ -152,7 +154,7 @@ impl Drill<'_> {
 
     /// Checks the traffic since a meter was started, unless a fault or a setback explains more.
     /// `first` is the number of the operations before, and `before` are the [`setbacks`] then.
-    fn check_traffic(&self, world: &mut World, (meter, first, before): (Meter, usize, Vec<u64>)) {
+    fn check_traffic(&self, world: &mut World, (mut meter, first, before): (Meter, usize, Vec<u64>)) {
         if !self.is_healthy || setbacks(world, true) != before {
             return;
         }
@@ -160,10 +162,20 @@ impl Drill<'_> {
             Some((_, Outcome::Ok(reply) | Outcome::ServiceError(reply))) => (operation.request.len(), reply.len()),
             _ => (operation.request.len(), 0),
         };
-        let operations: Vec<_> = self.workload.operations[first..].iter().map(lengths).collect();
+        let operations = &self.workload.operations[first..];
+        for operation in operations.iter().filter(|operation| self.needs_hint(operation)) {
+            meter.allow_hint(lengths(operation));
+        }
+        let operations: Vec<_> = operations.iter().map(lengths).collect();
         if let Err(violation) = meter.check(world, "a healthy cluster", &operations, false) {
             world.report(violation);
         }
+    }
+
+    /// Whether an operation is a direct read for its client, but a write for the nodes. The leader
+    /// learns of it only by a Hint.
+    fn needs_hint(&self, operation: &Operation) -> bool {
+        self.options.direct_reads && self.workload.is_ordered_read(operation)
     }
 
     /// Loses retransmissions from now on.
@@ -233,7 +245,7 @@ impl Drill<'_> {
         }
         // A Hint takes longer than the shortest sessions last. A deaf leader learns of each request
         // that way, and any leader of a direct read that is a write for the nodes.
-        let is_hinted = !self.is_healthy || self.options.direct_reads && self.workload.is_last_read_ordered();
+        let is_hinted = !self.is_healthy || self.workload.operations.last().is_some_and(|last| self.needs_hint(last));
         if is_hinted && self.options.session_expiry < REST * 2 {
             return Ok(());
         }
@@ -372,12 +384,21 @@ fn queue_len(node: &Node, what: &str) -> usize {
     node.queues().find(|queue| queue.what == what).unwrap_or_else(|| panic!("a node has no queue of {what}")).len
 }
 
-/// Returns a running member that lacks committed entries.
-fn lagging(world: &World) -> Option<u16> {
+/// Waits until each running member has all committed entries.
+fn await_followers(world: &mut World) -> Result {
+    // A follower that has had to fetch a body may be behind a short log.
+    let is_compacted = |id| world.node(id).is_some_and(|node| node.consensus().log().first() > 1);
+    let within = if world.leader().is_some_and(is_compacted) { FOUND_WITHIN } else { ANSWERED_WITHIN };
+    let behind = |world: &World| lagging(world, |leader| leader.consensus().commit());
+    world.run_until(within, |world| behind(world).is_none());
+    behind(world).map_or(Ok(()), |id| Err(format!("without any fault, n{id} does not catch up")))
+}
+
+/// Returns a running member whose log ends before the index that `goal` returns for the leader.
+fn lagging(world: &World, goal: fn(&Node) -> LogIndex) -> Option<u16> {
     let leader = world.node(world.leader()?)?;
-    let is_behind = |node: &Node| {
-        leader.membership().get(node.me()).is_some() && node.consensus().log().last() < leader.consensus().commit()
-    };
+    let is_behind =
+        |node: &Node| leader.membership().get(node.me()).is_some() && node.consensus().log().last() < goal(leader);
     (1..=world.hosts()).find(|id| world.node(*id).is_some_and(is_behind))
 }
 

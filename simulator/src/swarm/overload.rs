@@ -295,9 +295,18 @@ impl fmt::Display for Overload {
 /// Lets one client send short requests one by one, and then a burst.
 fn begin_calmly(experiment: &mut Experiment, setup: &Setup) -> Result<(), String> {
     let flow = |in_flight| [Flow { clients: 0..1, len: SHORT, ..setup.flow(Pace::InFlight(in_flight)) }];
-    let span = experiment.offer(&flow(1), setup.idle_latency(SHORT) * 40);
-    let held = experiment.measure(&span, 0).longest_hold();
-    require(held.is_zero(), || format!("a lone client with one operation in flight pauses for {held:?}"))?;
+    let longest_hold = |experiment: &mut Experiment| {
+        let span = experiment.offer(&flow(1), setup.idle_latency(SHORT) * 40);
+        experiment.measure(&span, 0).longest_hold()
+    };
+    // The idle clients send their keep-alives together, which keeps a slow leader busy for up to 8 ms.
+    // The client may meet that queue, so a pause counts only if it also occurs without them.
+    if !longest_hold(experiment).is_zero() {
+        let mut alone = setup.clone();
+        (alone.world.clients, alone.world.recording) = (1, None);
+        let held = longest_hold(&mut Experiment::new(&alone));
+        require(held.is_zero(), || format!("a lone client with one operation in flight pauses for {held:?}"))?;
+    }
     experiment.offer(&flow(BURST_MAX + 1), Duration::ZERO);
     let client = experiment.world().client(0).core();
     let sent = client.outstanding() - client.held();

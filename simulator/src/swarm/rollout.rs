@@ -50,9 +50,11 @@ pub(super) struct Rollout {
     is_proposed: bool,
     /// Whether the operator holds the change back, or is about to.
     holds: bool,
-    /// Members that have run the new program at some time, or without which the change was
-    /// released.
+    /// Members that have run the new program at some time.
     ready: Vec<MemberId>,
+    /// Nodes without which the change was released. The command names no incarnation, so it also
+    /// leaves out one that joins meanwhile.
+    left_out: Vec<NodeId>,
     /// The host that has got the old program on purpose, and has not started it yet.
     gone_back: Option<u16>,
     /// Whether further nodes go back to the old program.
@@ -80,6 +82,7 @@ impl Rollout {
             is_proposed: false,
             holds: options.holds,
             ready: Vec::new(),
+            left_out: Vec::new(),
             gone_back: None,
             goes_back: options.downgrades,
             is_healed: false,
@@ -156,7 +159,8 @@ impl Rollout {
                 && log.settings_at(index - 1).service_version() < version
         };
         let Some(index) = (log.first()..=log.last()).find(is_change) else { return };
-        if let Some(&member) = log.membership_at(index).members.keys().find(|id| !self.ready.contains(id)) {
+        let is_awaited = |id: &&MemberId| !self.ready.contains(id) && !self.left_out.contains(&id.node());
+        if let Some(&member) = log.membership_at(index).members.keys().find(is_awaited) {
             world.report(Violation::VersionTooEarly { index, version, member });
         }
     }
@@ -178,7 +182,6 @@ impl Rollout {
             self.holds = false;
         } else if !waiting.is_empty() && waiting.iter().all(|id| operator.is_dead(*id)) && self.rng.random() {
             self.holds = false;
-            self.ready.extend(waiting.iter().filter_map(|id| world.host(*id).member()));
             self.release(world, waiting.into_iter().map(NodeId).collect());
         } else if self.goes_back && (self.is_proposed || !self.is_healed && self.rng.random_bool(BACK)) {
             let Some(&id) = upgraded.choose(&mut self.rng) else { return };
@@ -209,6 +212,7 @@ impl Rollout {
     /// Begins to end the hold, unless a command runs.
     fn release(&mut self, world: &mut World, without: Vec<NodeId>) {
         if !self.terminal.is_busy() {
+            self.left_out.extend(&without);
             self.terminal.start(world, "upgrade release", None, async move |operator| {
                 _ = operator.release_upgrade(&without, BRIEFLY).await;
             });

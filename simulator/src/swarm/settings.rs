@@ -25,7 +25,8 @@ const CACHE_LIMITS: [u64; 3] = [70_000, 200_000, 64 << 20];
 pub(super) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
     // Until the first settings are committed, any configuration may still become that of the
     // cluster.
-    let leader = world.node(world.leader()?).filter(|node| node.cluster().is_complete())?;
+    let id = world.leader()?;
+    let leader = world.node(id).filter(|node| node.cluster().is_complete())?;
     let (mut expected, applied) = (leader.consensus().log().settings().clone(), leader.applied());
     let limits = SessionLimits { sessions_max: 1, seq_window: 3, ..SessionLimits::default() };
     world.host_mut(rng.random_range(1..=world.hosts())).settings_mut().sessions = Some(limits);
@@ -40,7 +41,8 @@ pub(super) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -
     };
     // The leader may refuse, for example during a leader transfer.
     result.ok()?;
-    let found = world.node(world.leader()?)?.consensus().log().settings();
+    // The command may crash its leader, and a deposed one knows nothing of it.
+    let found = world.node(id)?.consensus().log().settings();
     if *found != expected {
         let what = format!("after `{command}` the leader has {found:?} instead of {expected:?}");
         world.report(Violation::WrongSettings { what });

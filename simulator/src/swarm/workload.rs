@@ -279,11 +279,10 @@ impl Workload {
         Ok(())
     }
 
-    /// Returns whether the latest operation is a read for its client, but a write for the nodes. They
-    /// take every request for a write that they cannot decode.
-    pub(super) fn is_last_read_ordered(&self) -> bool {
-        let is_write = |request: &Bytes| self.plan.new.classifier()(self.version, request) != Class::Read;
-        self.operations.last().is_some_and(|last| last.is_read && is_write(&last.request))
+    /// Returns whether an operation is a read for its client, but a write for the nodes. They take
+    /// every request for a write that they cannot decode.
+    pub(super) fn is_ordered_read(&self, operation: &Operation) -> bool {
+        operation.is_read && self.plan.new.classifier()(self.version, &operation.request) != Class::Read
     }
 
     /// Describes a request that one program takes for a read and the other one for a write, if both

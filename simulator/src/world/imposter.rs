@@ -58,7 +58,7 @@ impl Imposter {
         let attempts = self.attempts(packet);
         let Some(node) = node else { return Ok(()) };
         let (receiver, is_node) = (Party::Node(node.me().node().0), matches!(sender, Party::Node(_)));
-        if sender == receiver || !(is_node || matches!(sender, Party::Aggregator(_))) {
+        if sender == receiver || attempts == 0 || !is_author(sender, packet) {
             return Ok(());
         }
         for _ in 0..attempts {
@@ -118,6 +118,17 @@ struct Invalid {
     is_counted: bool,
 }
 
+/// Returns whether a packet is a message of `sender` itself. An aggregator also passes on the Appends
+/// of a leader, and an attacker sends recorded messages from any address. A mistake that is invalid
+/// for the apparent sender may be valid for the author.
+fn is_author(sender: Party, packet: &Bytes) -> bool {
+    message(packet).is_some_and(|(envelope, _)| match sender {
+        Party::Node(id) => envelope.from.node() == NodeId(id),
+        Party::Aggregator(_) => envelope.from.node() == NodeId::NONE,
+        _ => false,
+    })
+}
+
 /// Makes an invalid message for a node from a real one.
 fn for_node(
     rng: &mut SmallRng,
@@ -128,10 +139,6 @@ fn for_node(
 ) -> Option<Invalid> {
     let (mut envelope, mut message) = message(packet)?;
     let sender = envelope.from;
-    // An aggregator passes Appends on. They count as those of their leader.
-    if !is_node && matches!(message, Message::Append(_)) {
-        return None;
-    }
     let may_have_no_term = matches!(
         message,
         Message::Fetch(_)

@@ -1565,6 +1565,7 @@ impl World {
         if handled.is_none() {
             core.handle_timeout(now);
         }
+        self.exchanges.routed(core.router().map_or(0, Router::waiting));
         let mut said = Vec::new();
         while let Some(core) = self.gateway.active() {
             match core.poll_output(now) {

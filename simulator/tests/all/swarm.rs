@@ -31,6 +31,27 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // A node answered a skipped request behind a NAT, and a check had not told its copy the port.
+    18442251034987038639,
+    // A release left out a node, and a check waited for the next incarnation of that node.
+    132687130523,
+    // The budget of the drill had no price for new state hashes, for Hints, and for a client's probe.
+    18442242661490377430,
+    // Clients with direct reads starved at the busy leader, while other clients used the followers.
+    679914930718,
+    // A check took a client for alone, although its requests waited behind the keep-alives of others.
+    463240987466,
+    // A node that had joined kept the addresses of the leader's report in place of those of a snapshot.
+    876172637170,
+    // A check took the waiting requests of a router, which a busy worker refused, for one exchange.
+    153438857169,
+    // Only the leader had a long body, and a follower searched all other nodes for each of its pieces.
+    18442247578526792744,
+    // A check read the settings of a deposed leader, because the command had crashed the real one.
+    836260823570,
+    // A check took the address of a replayed message for that of its author.
+    512132901435,
+    545550709108,
     // A check waited for a timer that the service had cancelled.
     18442248292778773358,
     635007523603,
@@ -40,7 +61,7 @@ const KEPT: &[u64] = &[
     217903098191,
     // A short queue lost the copies for the last nodes in every round of a long request, without end.
     18442241840594081407,
-    // An attacker passed a challenge on to a client, and a check refused the address of its token.
+    // A check refused an answer to the address of a valid token, which an attacker can pass on to a client.
     18442244137248207899,
     // A worker behind a router executed two copies of a request, and the client joined both replies.
     342571446768,
