@@ -333,8 +333,9 @@ impl Roster {
             self.heard().filter(|id| listened.iter().all(|membership| membership.get(*id).is_none())).collect();
         let before = std::mem::replace(&mut self.addresses, addresses);
         self.foreign_versions.retain(|at, _| self.addresses.values().any(|address| address == at));
-        // The others belong to a membership that this node has yet to commit, for example after its
-        // restart. If it forgot their processes, it would accept an old copy of their data.
+        // A member that is neither listed nor removed belongs to a membership that this node has yet
+        // to commit, for example after its restart. If the node forgot that member's process, it
+        // would accept an old copy of its data.
         let is_removed = |id: &MemberId| self.told.iter().chain([committed]).any(|known| known.was_removed(*id));
         let (removed, unlisted): (Vec<MemberId>, Vec<MemberId>) = departed.iter().copied().partition(is_removed);
         for id in removed.iter().chain(unlisted.iter().skip(UNLISTED_MAX)) {
