@@ -779,7 +779,10 @@ impl Checkers {
         // it becomes a follower.
         let held = if node.counters().elections_won > 0 { limits.snapshots.hold_entries_max } else { 0 };
         let ahead = log.last() - node.applied().min(log.last());
-        memory::within(id, "log entries", log.len(), limits.retention.entries_max.max(held) + ahead as usize)?;
+        // No snapshot can replace the entries before the first version of the service.
+        let early = if log.may_compact(node.applied()) { 0 } else { node.applied() as usize };
+        let kept = limits.retention.entries_max.max(held).max(early);
+        memory::within(id, "log entries", log.len(), kept + ahead as usize)?;
         // Two things may exceed the bound. Bodies return from a replaced part of the log, by as
         // many as that part held. Fetched bodies that entries wait for are kept, by as many as may
         // be held back.

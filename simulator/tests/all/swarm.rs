@@ -47,6 +47,10 @@ const KEPT: &[u64] = &[
     153438857169,
     // Only the leader had a long body, and a follower searched all other nodes for each of its pieces.
     18442247578526792744,
+    // A leader kept the copy of a request for a session from behind a NAT, and never ordered it.
+    424349876271,
+    // A check limited the entries before the first version of the service, which must stay in memory.
+    153916691401,
     // A check read the settings of a deposed leader, because the command had crashed the real one.
     836260823570,
     // A check took the address of a replayed message for that of its author.

@@ -225,6 +225,20 @@ impl UnorderedSet {
         Some(self.waiting.remove(handle))
     }
 
+    /// Returns a request that has an entry under another identity (protocol.md §7.16).
+    ///
+    /// One with a body stays, because a later entry may name it too. It also keeps its place in the
+    /// queue of a leader, which would otherwise ignore all copies of it without ever ordering it.
+    pub fn settle(&mut self, identity: &Digest) -> Option<Waiting> {
+        let waiting = self.get_mut(identity)?;
+        if waiting.body.is_empty() {
+            return self.take(identity);
+        }
+        let before = waiting.clone();
+        (waiting.is_ordered, waiting.is_named) = (true, true);
+        Some(before)
+    }
+
     /// Removes requests older than the limit. Returns how many.
     pub fn expire(&mut self, now: Instant) -> usize {
         self.expire_older(now, self.limits.age_max)
@@ -326,6 +340,15 @@ mod tests {
         set.take(&Digest(2));
         insert(&mut set, 2, 6).unwrap();
         assert_eq!(order(&set), [1, 3, 4, 5, 2]);
+    }
+
+    #[test]
+    fn a_request_with_an_entry_under_another_identity_keeps_its_stay() {
+        let mut set = UnorderedSet::new(UnorderedLimits::default());
+        insert(&mut set, 1, 0).unwrap();
+        let before = set.settle(&Digest(1)).unwrap();
+        let after = set.get(&Digest(1)).unwrap();
+        assert!(after.stay == before.stay && after.is_ordered);
     }
 
     fn insert(set: &mut UnorderedSet, id: u128, at: u64) -> Result<(), Full> {

@@ -213,15 +213,10 @@ impl Bodies {
         // Behind a NAT this node's copy of a request for a session has another identity. The node
         // has then fetched the leader's copy too, unless the body is empty.
         let own = if entry.request.opens_session() && waiting.as_ref().is_none_or(|waiting| waiting.is_ordered) {
-            self.return_paths.own_copy(&entry.request).and_then(|copy| self.unordered.take(&copy))
+            self.return_paths.own_copy(&entry.request).and_then(|copy| self.unordered.settle(&copy))
         } else {
             None
         };
-        // The leader may have ordered that copy too, and a later entry of this Append needs its
-        // body.
-        if let Some(own) = own.as_ref().filter(|own| !own.body.is_empty()) {
-            self.unordered.insert_needed(now, own.head, own.body.clone());
-        }
         let client = |waiting: &Waiting| waiting.head.client;
         if entry.replier == self.config.me.node()
             && let Some(seen) = own.as_ref().map(client).or(waiting.as_ref().map(client))
