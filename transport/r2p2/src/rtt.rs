@@ -14,8 +14,9 @@ use std::time::Duration;
 pub struct RttEstimator {
     min: Duration,
     max: Duration,
-    initial: Duration,
     measured: Option<Measured>,
+    /// The timeout that follows from the round trips. Each request needs it, and samples are fewer.
+    estimate: Duration,
     floor: Duration,
 }
 
@@ -29,19 +30,21 @@ impl RttEstimator {
     /// Creates an estimator that returns `initial` until the first sample, and never less than
     /// `min` or more than `max`.
     pub const fn new(initial: Duration, min: Duration, max: Duration) -> Self {
-        Self { min, max, initial, measured: None, floor: Duration::ZERO }
+        Self { min, max, measured: None, estimate: initial, floor: Duration::ZERO }
     }
 
     /// Records the round trip of a request that was sent once.
     pub fn sample(&mut self, rtt: Duration) {
         self.floor = Duration::ZERO;
-        self.measured = Some(match self.measured {
+        let measured = match self.measured {
             None => Measured { smoothed: rtt, variation: rtt / 2 },
             Some(Measured { smoothed, variation }) => Measured {
                 variation: variation * 3 / 4 + smoothed.abs_diff(rtt) / 4,
                 smoothed: smoothed * 7 / 8 + rtt / 8,
             },
-        });
+        };
+        let margin = measured.variation.saturating_mul(4).max(measured.smoothed / 4);
+        (self.measured, self.estimate) = (Some(measured), measured.smoothed.saturating_add(margin));
     }
 
     /// Records that no answer arrived within `waited`.
@@ -51,9 +54,7 @@ impl RttEstimator {
 
     /// Returns how long to wait for the answer to the first copy of a request sent now.
     pub fn timeout(&self) -> Duration {
-        let margin = |m: Measured| m.variation.saturating_mul(4).max(m.smoothed / 4);
-        let estimate = self.measured.map_or(self.initial, |m| m.smoothed.saturating_add(margin(m)));
-        estimate.max(self.floor).clamp(self.min, self.max)
+        self.estimate.max(self.floor).clamp(self.min, self.max)
     }
 
     /// Returns the wait that follows a wait of `waited` without an answer.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::operations::SLOTS_MAX;
 use crate::Address;
 use crate::reassembly::ReassemblyLimits;
-use crate::wire::{Extensions, HEADER_LEN, PAYLOAD_MAX, Policy};
+use crate::wire::{BUNDLE_MAX, Extensions, HEADER_LEN, PAYLOAD_MAX, Policy};
 
 /// Destination of the first copy of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -79,9 +79,15 @@ pub struct ClientConfig {
     /// Destination of first copies.
     pub fan_out: Route,
     /// Only with sessions: send the first copy of a read to a single node, which answers it without
-    /// a log entry (protocol.md §5.8). The nodes take turns. After a timeout the read goes to the
-    /// group, and a node that does not answer at all gets no direct reads for 1 s.
+    /// a log entry (protocol.md §5.8). Nodes that answer sooner get more reads. After a timeout the
+    /// read goes to the group, and a node that does not answer at all gets no direct reads for 1 s.
     pub direct_reads: bool,
+    /// With `direct_reads`: send a read to the group nevertheless if it is the only operation in
+    /// flight, and the servers have shown no queue for 1 s. That way has fewer steps.
+    pub orders_lone_reads: bool,
+    /// Only with sessions: limit on the operations that share a request (1 to
+    /// [`BUNDLE_MAX`]). More than 1 requires servers that know bundles (protocol.md §3.8).
+    pub bundle_max: usize,
     /// Policy in the headers of requests. With `None` it follows from the operation's
     /// [`Kind`](super::Kind): `Replicated` or `ReplicatedNoSideEffects`. For a load-balancing
     /// router set `Some(Policy::LoadBalanced)`. With `Fixed`, a group takes each copy of a read for
@@ -164,6 +170,8 @@ impl Default for ClientConfig {
             nodes: Vec::new(),
             fan_out: Route::Group,
             direct_reads: false,
+            orders_lone_reads: false,
+            bundle_max: 1,
             policy: None,
             retransmit_initial: Duration::from_millis(20),
             retransmit_min: Duration::from_millis(5),
@@ -215,6 +223,7 @@ impl ClientConfig {
         self.admin_max = self.admin_max.clamp(1, ADMIN_CEILING);
         self.transmits_max = self.transmits_max.max(1);
         self.congestion_control &= self.sessions;
+        self.bundle_max = self.bundle_max.clamp(1, BUNDLE_MAX.into());
         self.seq_window = self.seq_window.max(1);
         self.packet_max = self.packet_max.clamp(PACKET_FLOOR, UDP_PAYLOAD_CEILING);
         // Every packet carries at least this much, except the first one of a request with a

@@ -62,6 +62,11 @@ impl Length {
     pub(super) const fn of(len: usize, config: &ClientConfig) -> Self {
         if len + OVERHEAD <= config.packet_max { Self::Short } else { Self::Long }
     }
+
+    /// Returns the bytes that the body of a short request may have.
+    pub(super) const fn short_max(config: &ClientConfig) -> usize {
+        config.packet_max.saturating_sub(OVERHEAD)
+    }
 }
 
 /// The room that an operation in flight has in the windows.
@@ -88,7 +93,8 @@ pub(super) struct Sample {
     /// Time at which the first packet of the answer has arrived.
     pub(super) arrived: Instant,
     pub(super) timing: Option<Timing>,
-    /// Length of the reply in bytes.
+    /// Number of operations that the answer ends, and the mean length of their replies in bytes.
+    pub(super) operations: usize,
     pub(super) len: usize,
     /// Whether the request was sent more than once. If its first copy was lost, the round trip is
     /// too long, which is a reason to slow down but does not excuse a missing answer.
@@ -225,7 +231,8 @@ impl Congestion {
     /// Takes the signals in an answer. A request for a session has no claim.
     #[inline]
     pub(super) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
-        let Sample { from, sent, arrived, timing, len, was_repeated } = sample;
+        let Sample { from, sent, arrived, timing, operations, len, was_repeated } = sample;
+        let of_all = |one: InFlight| InFlight { cost: one.cost * operations, ..one };
         let in_nodes = timing.and_then(|timing| timing.mark.excess()).filter(|_| !mutated!(MarksIgnored));
         let bytes = claim.map_or(0, |claim| claim.bytes);
         let in_network = timing
@@ -238,7 +245,7 @@ impl Congestion {
             self.overloaded = Some(now);
         }
         if claim.is_some() || in_nodes.is_some() {
-            self.nodes.acknowledged(now, self.in_nodes(sent), in_nodes);
+            self.nodes.acknowledged(now, of_all(self.in_nodes(sent)), in_nodes);
         }
         let Some(claim) = claim else { return };
         if !was_repeated {
@@ -246,8 +253,8 @@ impl Congestion {
         }
         self.round_trip = self.measured;
         self.reply_len = (7 * self.reply_len + len.min(usize::from(UNASKED_PACKETS) * PACKET)) / 8;
-        self.network.acknowledged(now, self.in_network(claim, sent), in_network);
-        self.pause(now, claim, rng);
+        self.network.acknowledged(now, of_all(self.in_network(claim, sent)), in_network);
+        self.pause(now, claim, operations, rng);
     }
 
     /// Returns how many packets the client may pull beside the `pulled` ones that are under way. It
@@ -330,7 +337,7 @@ impl Congestion {
         // The first such operation causes no pause, because the next one has to fence it.
         let message = self.in_nodes(sent);
         self.nodes.refused(now, InFlight { total: message.total.max(2 * OPERATION), ..message });
-        self.pause(now, claim, rng);
+        self.pause(now, claim, 1, rng);
     }
 
     /// Records the first timeout of an operation. `is_silent`: no operation was answered since
@@ -350,11 +357,12 @@ impl Congestion {
         self.bytes[claim.length as usize] -= claim.bytes;
     }
 
-    /// Begins the pause after an operation that exceeded a window.
+    /// Begins the pause after so many `operations` like that of `claim`, if they exceeded a window.
     #[inline]
-    fn pause(&mut self, now: Instant, claim: Claim, rng: &mut impl Rng) {
-        let for_nodes = self.nodes.pause(OPERATION, self.round_trip);
-        let for_network = self.network.pause(claim.bytes, self.round_trip).saturating_sub(claim.paced);
+    fn pause(&mut self, now: Instant, claim: Claim, operations: usize, rng: &mut impl Rng) {
+        let for_nodes = self.nodes.pause(operations * OPERATION, self.round_trip);
+        let bytes = claim.bytes + (operations - 1) * claim.bytes.saturating_sub(OVERHEAD);
+        let for_network = self.network.pause(bytes, self.round_trip).saturating_sub(claim.paced);
         if for_nodes.is_zero() && for_network.is_zero() {
             return;
         }

@@ -39,6 +39,10 @@ crate::counters! {
     answers_marked,
     /// Copies of requests whose packets were spread over time, because the network had a queue.
     copies_paced,
+    /// Requests that have carried the first copies of several operations.
+    bundles_sent,
+    /// Operations whose first copy was in a bundle.
+    bundled,
     /// Pulls sent, each for some packets of a long reply.
     pulls_sent,
     /// Times that packets of a reply were lost, and were pulled again.
@@ -63,7 +67,7 @@ crate::counters! {
     messages_ignored,
     /// Retransmission timeouts.
     timeouts,
-    /// Copies sent after the first one of an operation.
+    /// Copies sent after the first one of an operation or a bundle.
     retransmissions,
     /// Changes of the node addresses.
     nodes_changed,

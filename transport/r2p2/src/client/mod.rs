@@ -9,11 +9,13 @@
 //! | `Sessions` | the open session and its seqs |
 //! | `SessionUpdates` | keep-alives, and the service's messages with their acknowledgements |
 //! | `Congestion` | the windows that decide when an operation is sent |
+//! | `Bundles` | the operations that will share a request |
 //! | `Downloads` | the incomplete responses, and the pulls for their packets |
 //! | `Routing` | the nodes to which first copies and direct reads go |
 //! | `Paths` | the nodes that multicast reaches |
 //! | `Output` | packets and completions that wait for the caller |
 
+mod bundles;
 mod config;
 mod congestion;
 mod contact;
@@ -48,7 +50,7 @@ use crate::congestion::{PAUSE_MAX, Turns};
 use crate::message::{Message, MessageHead, write_packets};
 use crate::reassembly::{self, Reassembler, ReassemblyCounters};
 use crate::rtt::RttEstimator;
-use crate::wire::{self, Extensions, Header, Lacking, Mark, MessageType, Packet, Policy, ReplyStatus, Timing};
+use crate::wire::{self, Extensions, Header, Items, Lacking, Mark, MessageType, Packet, Policy, ReplyStatus, Timing};
 use crate::{Address, Instant};
 
 pub use config::{ActsFor, ClientConfig, Delivery, Probing, Route};
@@ -56,11 +58,12 @@ pub use counters::ClientCounters;
 pub use inbox::Event;
 pub use outcome::{ClientOutput, Completion, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Target, Ticket};
 
+use bundles::Bundles;
 use congestion::{Congestion, Length, Sample};
 use downloads::{Downloads, Flight, Progress};
 use nonces::Nonces;
 use operation::{Operation, Path, Role};
-use operations::Operations;
+use operations::{Loose, Operations};
 use output::Output;
 use paths::Paths;
 use routing::Routing;
@@ -73,6 +76,9 @@ const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
 
 /// Longest pause between two rounds of a long request. The servers forget its packets after 1 s.
 const ROUND_PAUSE_MAX: Duration = Duration::from_millis(400);
+
+/// Number of timeouts after which a bundle is repeated as a whole.
+const BUNDLE_REPEATS: u32 = 1;
 
 /// Client endpoint without I/O.
 ///
@@ -97,6 +103,12 @@ const ROUND_PAUSE_MAX: Duration = Duration::from_millis(400);
 /// and the next packet tells the servers to ignore late copies. An operation never moves to another
 /// session after it has been sent. A DROP means *not accepted now* (protocol.md §9): the client
 /// waits and retransmits the operation.
+///
+/// # Bundles
+///
+/// Short operations that are submitted before one call of `poll_output`, or that get room in the
+/// windows together, share a request of at most [`bundle_max`](ClientConfig::bundle_max) operations
+/// (protocol.md §3.8). None waits for that, and each keeps its own seq, deadline and outcome.
 ///
 /// # Overload
 ///
@@ -141,6 +153,7 @@ pub struct Client {
     sessions: Sessions,
     updates: SessionUpdates,
     congestion: Congestion,
+    bundles: Bundles,
     downloads: Downloads,
     /// The turns of short and long held operations.
     turns: Turns,
@@ -200,6 +213,7 @@ impl Client {
             sessions: Sessions::new(),
             updates: SessionUpdates::new(config.session_expiry),
             congestion: Congestion::new(&config),
+            bundles: Bundles::new(),
             downloads: Downloads::default(),
             turns: Turns::default(),
             is_held_back: false,
@@ -263,7 +277,8 @@ impl Client {
         let is_old = since < now && now >= operation.half_time();
         let is_next = !is_old && self.operations.held() == 0 && self.prepare_to_send(now);
         if is_next {
-            self.is_held_back = !self.congestion.admits(now, length, len);
+            self.is_held_back =
+                !self.congestion.admits(now, length, len) && !self.bundles.has_seat(kind, len, &self.config);
         }
         self.counters.submitted += 1;
         let ticket = self.operations.insert(operation);
@@ -449,6 +464,7 @@ impl Client {
     /// incomplete replies. The call has no effect if nothing is due.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.reassembler.expire(now);
+        self.send_gathered(now);
         // This loop ends, because each operation is removed or gets a timer after `now`.
         while let Some(ticket) = self.operations.due(now) {
             self.handle_timer(now, ticket);
@@ -463,6 +479,7 @@ impl Client {
         if self.output.packets() == 0 && self.operations.held() > 0 {
             self.send_held(now);
         }
+        self.send_gathered(now);
         if !self.downloads.is_empty() && self.output.packets() == 0 {
             self.send_pulls(now);
         }
@@ -484,6 +501,11 @@ impl Client {
     }
 
     // Queries.
+
+    /// Returns the request in flight whose packets have this `rid`.
+    pub fn ticket_of(&self, rid: u16) -> Option<Ticket> {
+        self.operations.find_rid(rid).map(|(ticket, _)| ticket)
+    }
 
     /// Returns the number of operations and admin requests that have not completed.
     pub fn outstanding(&self) -> usize {
@@ -614,7 +636,7 @@ impl Client {
     /// A description of the first invariant that does not hold, which is a bug in the client.
     pub fn check(&self) -> Result<(), String> {
         let (operations, config) = (&self.operations, &self.config);
-        operations.check()?;
+        operations.check(|ticket| self.bundles.is_gathered(ticket))?;
         self.sessions.check(operations.roles(), config.seq_window)?;
         self.updates.check(operations.roles())?;
         self.congestion.check(operations.claims())?;
@@ -694,7 +716,10 @@ impl Client {
     /// unless a short one may pass a long one.
     fn next_held(&mut self, now: Instant) -> Option<Ticket> {
         let [short, long] = [Length::Short, Length::Long].map(|length| {
-            self.operations.oldest_held_of(length).filter(|(_, len)| self.congestion.admits(now, length, *len))
+            let (ticket, operation) = self.operations.oldest_held_of(length)?;
+            let (kind, len) = (operation.kind(), operation.len());
+            (self.congestion.admits(now, length, len) || self.bundles.has_seat(kind, len, &self.config))
+                .then_some((ticket, len))
         });
         let Some((long, len)) = long else { return short.map(|(short, _)| short) };
         match short {
@@ -717,17 +742,46 @@ impl Client {
             nonce: self.config.nonce_seed.map(|_| self.nonces.take()),
             handshake: false,
         });
-        if let Some(operation) = self.operations.find_mut(ticket) {
-            let (len, left) = (operation.len(), operation.deadline().since(now));
-            self.congestion.note_wait(left, self.config.give_up);
-            operation.set_claim(self.congestion.claim(Length::of(len, &self.config), len, left));
+        let Some(operation) = self.operations.find_mut(ticket) else { return };
+        let (kind, len, left) = (operation.kind(), operation.len(), operation.deadline().since(now));
+        let length = Length::of(len, &self.config);
+        self.congestion.note_wait(left, self.config.give_up);
+        operation.set_claim(self.congestion.claim(length, len, left));
+        if self.config.bundle_max > 1 && length == Length::Short && role.has_session() {
+            self.start(now, ticket, role);
+            self.bundles.gather(ticket, kind, len);
+        } else {
+            self.send_first(now, ticket, role);
         }
-        self.send_first(now, ticket, role);
+    }
+
+    /// Sends the first copies of the operations that were gathered for bundles.
+    #[inline]
+    fn send_gathered(&mut self, now: Instant) {
+        while self.bundles.has_gathered()
+            && let Some((ticket, bundle)) = self.bundles.take(&self.operations, &self.config)
+        {
+            if let Some(bundle) = bundle {
+                self.counters.bundles_sent += 1;
+                self.counters.bundled += 1 + bundle.riders.len() as u64;
+                self.operations.bundle(ticket, bundle);
+            }
+            self.fresh.push(ticket);
+            self.send_copy(now, ticket, Part::Whole);
+        }
     }
 
     /// Puts a request in flight with `role`, and sends its first copy.
     #[inline]
     fn send_first(&mut self, now: Instant, ticket: Ticket, role: Role) {
+        self.start(now, ticket, role);
+        self.fresh.push(ticket);
+        self.send_copy(now, ticket, Part::Whole);
+    }
+
+    /// Puts a request in flight with `role`.
+    #[inline]
+    fn start(&mut self, now: Instant, ticket: Ticket, role: Role) {
         if !self.awaits_answers() {
             self.heard = now;
         }
@@ -738,16 +792,20 @@ impl Client {
             wait = wait.max(self.admin_wait);
         }
         self.operations.start(now, ticket, role, wait);
-        self.fresh.push(ticket);
-        self.send_copy(now, ticket, Part::Whole);
     }
 
     /// Sends a part of a request to the destinations that are due, and sets its timer.
     fn send_copy(&mut self, now: Instant, ticket: Ticket, part: Part) {
+        let is_alone = self.operations.in_flight() == 1;
         let Some(operation) = self.operations.find_mut(ticket) else { return };
+        let is_direct = self.config.direct_reads
+            && operation.attempts() == 0
+            && operation.kind() == Kind::Read
+            && !(self.config.orders_lone_reads && is_alone && !self.congestion.sees_overload(now))
+            && self.sessions.may_skip_log(now, operation.role(), self.config.session_idle);
         let to = match (part, operation.path()) {
             (Part::Round(_), Path::Reader(node)) => routing::Destinations::reader(node),
-            _ => self.routing.choose(now, ticket, operation, &self.sessions, self.paths.unreached(), &self.config),
+            _ => self.routing.choose(now, ticket, operation, is_direct, self.paths.unreached(), &self.config),
         };
         let session = self.sessions.extension(operation.role(), &self.config);
         let (left, earlier) = (operation.deadline().since(now), self.output.packets());
@@ -822,8 +880,9 @@ impl Client {
     /// Resends the requests in flight, oldest first, because the nodes have changed.
     fn redirect(&mut self, now: Instant) {
         let wait = self.rtt.timeout();
-        for ticket in self.operations.select(|operation| operation.role().has_session() && !operation.is_backing_off())
-        {
+        // Riders and gathered operations have sent no copy of their own.
+        let is_sent = |operation: &Operation| operation.role().has_session() && operation.attempts() > 0;
+        for ticket in self.operations.select(|operation| is_sent(operation) && !operation.is_backing_off()) {
             let Some(operation) = self.operations.find_mut(ticket) else { continue };
             // The increased wait applied to nodes that may be gone.
             operation.limit_wait(wait);
@@ -894,6 +953,12 @@ impl Client {
             self.counters.retransmissions_deferred += 1;
             return self.wake_after(now, ticket, self.rtt.timeout());
         }
+        // The servers may be unable to take the bundle, for example because it exceeds their limit.
+        if operation.operations() > 1 && operation.timeouts() >= BUNDLE_REPEATS && !mutated!(BundlesNeverDissolve) {
+            self.bundles.unanswered(operation.operations());
+            self.operations.dissolve(ticket);
+        }
+        let Some(operation) = self.operations.find_mut(ticket) else { return };
         let part = match operation.upload().filter(|_| !mutated!(LongRequestsRepeated)) {
             Some(upload) if upload.is_round_due() => Part::Round(self.congestion.room_for_round(now)),
             Some(_) => Part::Inquiry,
@@ -985,10 +1050,18 @@ impl Client {
     fn handle_response(&mut self, now: Instant, arrived: Instant, from: Address, header: &Header, payload: &[u8]) {
         let (found, extensions) = (self.operations.find_rid(header.rid), &header.extensions);
         let is_of_cluster = extensions.session.is_none() || self.is_of_cluster(extensions);
-        if let Some((ticket, role)) = found
+        if extensions.bundle.is_some() {
+            match Items::of_packet(header, payload).filter(|_| is_of_cluster) {
+                Some(items) => self.handle_shared_answer((now, arrived), from, extensions, items, payload),
+                None => self.counters.responses_mismatched += 1,
+            }
+        } else if let Some((ticket, role)) = found
             && is_of_cluster
             && role.is_named_in(extensions)
         {
+            if let Some(loose) = self.loosen_answered(ticket, 1) {
+                self.operations.arm_riders(loose);
+            }
             let began = self.operations.find_mut(ticket).map_or(arrived, |operation| operation.note_answer(arrived));
             let progress = if header.first && header.last {
                 let body = self.reassembler.pass_through(header, payload);
@@ -1014,6 +1087,46 @@ impl Client {
         }
     }
 
+    /// Processes the answers to several operations of a bundle. Their packet gives its signals once.
+    fn handle_shared_answer(
+        &mut self,
+        (now, arrived): (Instant, Instant),
+        from: Address,
+        extensions: &Extensions,
+        items: Items<'_>,
+        payload: &[u8],
+    ) {
+        let (Some(session), Some(count)) = (extensions.session, extensions.bundle.map(usize::from)) else { return };
+        let (body, mut loose, mut is_first) = (Bytes::copy_from_slice(payload), None, true);
+        for (item, left) in items.zip((1..=count).rev()) {
+            let named = Role::Session { client: session.client, seq: session.seq + u64::from(item.offset) };
+            let found = self.operations.find_rid(item.rid).filter(|(_, role)| *role == named);
+            let Some((ticket, _)) = found.filter(|_| item.body.len() <= self.config.reply_max) else {
+                self.counters.responses_late += 1;
+                continue;
+            };
+            // Direct reads of several bundles may share the packet.
+            if let Some(earlier) = self.loosen_answered(ticket, left).and_then(|next| loose.replace(next)) {
+                self.operations.arm_riders(earlier);
+            }
+            if std::mem::take(&mut is_first) {
+                self.take_signals((now, arrived), from, ticket, extensions, (count, item.body.len()));
+            }
+            self.conclude(now, from, ticket, (item.status, extensions.entry_index), body.slice(item.body));
+        }
+        if let Some(loose) = loose {
+            self.operations.arm_riders(loose);
+        }
+    }
+
+    /// Dissolves the bundle of `ticket`, of which a packet has `answered` so many operations.
+    #[inline]
+    fn loosen_answered(&mut self, ticket: Ticket, answered: usize) -> Option<Loose> {
+        let loose = self.operations.loosen(ticket)?;
+        self.bundles.answered(self.operations.find(ticket)?.kind(), loose.operations(), answered);
+        Some(loose)
+    }
+
     /// Processes a packet of a response that is still incomplete. A copy of an earlier packet can only
     /// begin a download again.
     fn handle_part(&mut self, now: Instant, arrived: Instant, from: Address, ticket: Ticket, header: &Header) {
@@ -1036,27 +1149,52 @@ impl Client {
 
     /// Processes a complete answer to the request `ticket`. Its first packet has `arrived` then.
     fn handle_answer(&mut self, now: Instant, arrived: Instant, from: Address, ticket: Ticket, answer: Message) {
-        if let Some(epoch) = answer.extensions.epoch
+        let Extensions { status, entry_index, .. } = answer.extensions;
+        if status == Some(ReplyStatus::NotLeader) {
+            self.note_epoch(now, from, &answer.extensions);
+            return self.handle_not_leader(now, ticket);
+        }
+        self.take_signals((now, arrived), from, ticket, &answer.extensions, (1, answer.body.len()));
+        match self.operations.find(ticket) {
+            Some(operation) if matches!(operation.role(), Role::Open { .. }) => {
+                self.handle_session_opened(ticket, operation.first_sent(), &answer);
+            }
+            _ => self.conclude(now, from, ticket, (status, entry_index), answer.body),
+        }
+    }
+
+    #[inline]
+    fn note_epoch(&mut self, now: Instant, from: Address, answer: &Extensions) {
+        if let Some(epoch) = answer.epoch
             && self.newest.is_none_or(|newest| epoch >= newest.epoch)
         {
             self.newest = Some(NewestEpoch { epoch, node: from, at: now });
         }
-        let status = answer.extensions.status;
-        if status == Some(ReplyStatus::NotLeader) {
-            return self.handle_not_leader(now, ticket);
-        }
+    }
+
+    /// Learns about nodes and paths from the answer to `ticket`. It ends so many `operations`, with
+    /// replies of about `len` bytes.
+    #[inline]
+    fn take_signals(
+        &mut self,
+        (now, arrived): (Instant, Instant),
+        from: Address,
+        ticket: Ticket,
+        answer: &Extensions,
+        (operations, len): (usize, usize),
+    ) {
+        self.note_epoch(now, from, answer);
         let Some(operation) = self.operations.find(ticket) else { return };
         let (role, sent) = (operation.role(), operation.first_sent());
         if let Some(round_trip) = operation.round_trip(self.downloads.began(ticket).unwrap_or(now)) {
             self.rtt.sample(round_trip);
         }
         if operation.claim().is_some() || self.congestion.is_enabled() && matches!(role, Role::Open { .. }) {
-            let (timing, len, was_repeated) = (answer.extensions.timing, answer.body.len(), operation.attempts() > 1);
+            let (timing, was_repeated) = (answer.timing, operation.attempts() > 1);
             if timing.is_some_and(|timing| timing.mark != Mark::NONE) {
                 self.counters.answers_marked += 1;
-                self.routing.marked(now, from, operation);
             }
-            let sample = Sample { from, sent: operation.left(), arrived, timing, len, was_repeated };
+            let sample = Sample { from, sent: operation.left(), arrived, timing, operations, len, was_repeated };
             self.congestion.answered(now, operation.claim(), sample, &mut self.rng);
             // The servers may have held the request since before its latest copy. [The oldest operation
             // is repeated and then answered, and all that wait behind it look overtaken.]
@@ -1067,7 +1205,7 @@ impl Client {
         if !role.is_admin() {
             (self.heard, self.refusal) = (now, None);
             self.updates.heard();
-            self.routing.answered(now, from, operation.kind(), &self.config);
+            self.routing.answered(now, from, operation, &self.config);
             self.paths.heard(from);
             let needed_unicast = operation.timeouts() >= self.config.unicast_after;
             if !needed_unicast || !self.congestion.sees_overload(now) {
@@ -1081,8 +1219,21 @@ impl Client {
                 }
             }
         }
+    }
+
+    /// Ends a request with the status, the entry index and the body of its answer.
+    #[inline]
+    fn conclude(
+        &mut self,
+        now: Instant,
+        from: Address,
+        ticket: Ticket,
+        (status, entry_index): (Option<ReplyStatus>, Option<u64>),
+        body: Bytes,
+    ) {
+        let Some(operation) = self.operations.find(ticket) else { return };
+        let (role, sent) = (operation.role(), operation.first_sent());
         match role {
-            Role::Open { .. } => return self.handle_session_opened(ticket, sent, &answer),
             Role::Update { client, closes: false, .. } if status == Some(ReplyStatus::Expired) => {
                 self.counters.sessions_expired += 1;
                 self.lose_session(client);
@@ -1103,12 +1254,12 @@ impl Client {
                     self.lose_session(client);
                 }
             }
-            Role::Held | Role::Update { .. } | Role::Plain { .. } | Role::Admin { .. } => {}
+            Role::Held | Role::Open { .. } | Role::Update { .. } | Role::Plain { .. } | Role::Admin { .. } => {}
         }
-        let entry_index = answer.extensions.entry_index.filter(|_| role.nonce().is_none());
+        let entry_index = entry_index.filter(|_| role.nonce().is_none());
         // The servers keep no details for each session, so only the first answer has them.
-        let has_details = status == Some(ReplyStatus::Refused) && self.objection.starts_with(&answer.body);
-        let body = if has_details { self.objection.clone() } else { answer.body };
+        let has_details = status == Some(ReplyStatus::Refused) && self.objection.starts_with(&body);
+        let body = if has_details { self.objection.clone() } else { body };
         if let Some(outcome) = Outcome::of_reply(status, body, self.config.request_max) {
             self.end(ticket, outcome, entry_index, Some(from));
         }
@@ -1131,7 +1282,12 @@ impl Client {
     }
 
     fn handle_drop(&mut self, now: Instant, header: &Header) {
-        let found = self.addressee(header).and_then(|ticket| Some((ticket, self.operations.find_mut(ticket)?)));
+        let ticket = self.addressee(header);
+        // A DROP that names the carrier may be about the whole bundle, which then waits as one.
+        if let Some(rider) = ticket.filter(|ticket| self.operations.find(*ticket).is_some_and(Operation::is_rider)) {
+            self.operations.dissolve(rider);
+        }
+        let found = ticket.and_then(|ticket| Some((ticket, self.operations.find_mut(ticket)?)));
         let Some((ticket, operation)) = found.filter(|(_, operation)| !operation.is_backing_off()) else {
             self.counters.drops_ignored += 1;
             return;
@@ -1242,6 +1398,10 @@ impl Client {
 
     /// Removes a request from all parts. Unless it is a session request, the caller gets `outcome`.
     fn end(&mut self, ticket: Ticket, outcome: Outcome, entry_index: Option<u64>, from: Option<Address>) {
+        // No further copy may have an operation that was given up.
+        if !(mutated!(GivenUpRides) && self.operations.find(ticket).is_some_and(Operation::is_rider)) {
+            self.operations.dissolve(ticket);
+        }
         let Some(operation) = self.operations.remove(ticket) else { return };
         self.downloads.remove(ticket);
         match operation.role() {
@@ -1340,6 +1500,8 @@ impl Client {
     fn end_session(&mut self, now: Instant, fate: Fate) {
         self.updates.set_renewal(None);
         let Some(client) = self.session() else { return };
+        // The end of the session must not overtake operations that were submitted before it.
+        self.send_gathered(now);
         if let Some(ticket) = self.updates.in_flight() {
             self.end(ticket, Outcome::Unknown, None, None);
         }

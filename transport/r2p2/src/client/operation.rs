@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::Rng;
 
+use super::bundles::Bundle;
 use super::config::ClientConfig;
 use super::congestion::Claim;
 use super::outcome::{Completion, Kind, Outcome, Ticket};
@@ -90,6 +91,16 @@ pub(super) enum Path {
     Full,
 }
 
+/// The part that an operation has in a bundle.
+#[derive(Debug)]
+enum Bundling {
+    Alone,
+    /// The operation's copies and its timer are those of the bundle.
+    Carrier(Box<Bundle>),
+    /// The operation has no timer, and its copies are those of this carrier.
+    Rider(Ticket),
+}
+
 /// An operation, admin request or session request that waits for an answer.
 #[derive(Debug)]
 pub(super) struct Operation {
@@ -104,15 +115,22 @@ pub(super) struct Operation {
     /// Digest of the body, computed for the first multi-packet copy.
     digest: Option<Digest>,
     upload: Option<Box<Upload>>,
+    /// Time at which the first packet of an answer has arrived.
+    answer_began: Option<Instant>,
+    /// The room in the congestion windows, if the operation needs any.
+    claim: Option<Claim>,
+    bundling: Bundling,
+    copies: Copies,
+}
+
+/// When and where the copies of a request were sent.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Copies {
     first_sent: Instant,
     /// Time at which the caller has taken the first packet, which may be long after `first_sent`.
     left: Instant,
     /// Time at which the latest copy was sent.
     last_sent: Instant,
-    /// Time at which the first packet of an answer has arrived.
-    answer_began: Option<Instant>,
-    /// The room in the congestion windows, if the operation needs any.
-    claim: Option<Claim>,
     attempts: u32,
     timeouts: u32,
     /// Current retransmission timeout, without jitter.
@@ -137,19 +155,22 @@ impl Operation {
             rid: 0,
             digest: None,
             upload: None,
-            first_sent: now,
-            left: now,
-            last_sent: now,
             answer_began: None,
             claim: None,
-            attempts: 0,
-            timeouts: 0,
-            wait: Duration::ZERO,
-            path: Path::Full,
-            to_each: false,
-            to_group: false,
-            was_direct: false,
-            is_backing_off: false,
+            bundling: Bundling::Alone,
+            copies: Copies {
+                first_sent: now,
+                left: now,
+                last_sent: now,
+                attempts: 0,
+                timeouts: 0,
+                wait: Duration::ZERO,
+                path: Path::Full,
+                to_each: false,
+                to_group: false,
+                was_direct: false,
+                is_backing_off: false,
+            },
         }
     }
 
@@ -173,7 +194,7 @@ impl Operation {
 
     /// Returns the time at which the first copy was sent.
     pub(super) const fn first_sent(&self) -> Instant {
-        self.first_sent
+        self.copies.first_sent
     }
 
     /// Returns the time at which the operation was submitted.
@@ -192,6 +213,52 @@ impl Operation {
         self.body.len()
     }
 
+    /// Returns the body of the operation itself, also if it carries a bundle.
+    pub(super) fn body(&self) -> &[u8] {
+        &self.body
+    }
+
+    /// Returns the number of operations in the copies that this one sends.
+    pub(super) const fn operations(&self) -> usize {
+        if let Bundling::Carrier(bundle) = &self.bundling { 1 + bundle.riders.len() } else { 1 }
+    }
+
+    /// Returns the carrier of the bundle in which this operation is, whose own ticket is `ticket`.
+    #[inline]
+    pub(super) const fn carrier(&self, ticket: Ticket) -> Option<Ticket> {
+        match self.bundling {
+            Bundling::Alone => None,
+            Bundling::Carrier(_) => Some(ticket),
+            Bundling::Rider(carrier) => Some(carrier),
+        }
+    }
+
+    /// Returns whether the operation is in the bundle of another one.
+    pub(super) const fn is_rider(&self) -> bool {
+        matches!(self.bundling, Bundling::Rider(_))
+    }
+
+    /// Lets this operation send `bundle` in place of its own body.
+    pub(super) fn carry(&mut self, bundle: Bundle) {
+        self.bundling = Bundling::Carrier(Box::new(bundle));
+    }
+
+    /// Leaves the copies of this operation to `carrier`.
+    pub(super) fn ride(&mut self, carrier: Ticket) {
+        self.bundling = Bundling::Rider(carrier);
+    }
+
+    /// Ends the bundle that this operation carries. Returns its riders, and the copies so far.
+    pub(super) fn unload(&mut self) -> Option<(Vec<Ticket>, Copies)> {
+        let Bundling::Carrier(bundle) = std::mem::replace(&mut self.bundling, Bundling::Alone) else { return None };
+        Some((bundle.riders, self.copies))
+    }
+
+    /// Lets a rider continue alone, after the `copies` of its bundle.
+    pub(super) fn alight(&mut self, copies: Copies) {
+        (self.bundling, self.copies) = (Bundling::Alone, copies);
+    }
+
     /// Returns the operation's room in the congestion windows.
     pub(super) const fn claim(&self) -> Option<Claim> {
         self.claim
@@ -203,20 +270,20 @@ impl Operation {
 
     /// Returns the time at which the caller has taken the first packet.
     pub(super) const fn left(&self) -> Instant {
-        self.left
+        self.copies.left
     }
 
     pub(super) const fn set_left(&mut self, now: Instant) {
-        self.left = now;
+        self.copies.left = now;
     }
 
     /// Returns the time at which the latest copy was sent.
     pub(super) const fn last_sent(&self) -> Instant {
-        self.last_sent
+        self.copies.last_sent
     }
 
     pub(super) const fn set_last_sent(&mut self, now: Instant) {
-        self.last_sent = now;
+        self.copies.last_sent = now;
     }
 
     /// Records the arrival of a packet of an answer, and returns the arrival of the first one.
@@ -226,7 +293,7 @@ impl Operation {
 
     /// Returns the number of copies sent.
     pub(super) const fn attempts(&self) -> u32 {
-        self.attempts
+        self.copies.attempts
     }
 
     /// Returns the repetitions of a request that was sent with a session and in several packets.
@@ -240,39 +307,39 @@ impl Operation {
 
     /// Returns the number of timeouts without an answer.
     pub(super) const fn timeouts(&self) -> u32 {
-        self.timeouts
+        self.copies.timeouts
     }
 
     /// Returns the current retransmission timeout, without jitter.
     pub(super) const fn wait(&self) -> Duration {
-        self.wait
+        self.copies.wait
     }
 
     /// Returns the destination of the latest copy.
     pub(super) const fn path(&self) -> Path {
-        self.path
+        self.copies.path
     }
 
     /// Returns whether the first copy went to each node, beside the group.
     pub(super) const fn went_to_each(&self) -> bool {
-        self.to_each
+        self.copies.to_each
     }
 
     /// Returns whether further copies must go to the group, because the operation has timed out or
     /// got a NOT LEADER reply.
     pub(super) const fn needs_group(&self) -> bool {
-        self.to_group
+        self.copies.to_group
     }
 
     /// Returns whether any copy was sent as a direct read.
     pub(super) const fn was_direct(&self) -> bool {
-        self.was_direct
+        self.copies.was_direct
     }
 
     /// Returns whether a DROP or NOT LEADER reply arrived after the latest copy. The operation's
     /// timer then means a retry, not a missing answer.
     pub(super) const fn is_backing_off(&self) -> bool {
-        self.is_backing_off
+        self.copies.is_backing_off
     }
 
     /// Returns the round-trip time that an answer at `now` shows. There is none if the answer may
@@ -281,14 +348,14 @@ impl Operation {
     /// Packets that an ACK has asked for are no other copy. [Each long request loses a packet, so the
     /// timeout only ever doubles.]
     pub(super) fn round_trip(&self, now: Instant) -> Option<Duration> {
-        let is_one_copy = self.attempts == 1 || self.upload.is_some() && self.timeouts == 0;
-        let is_sample = is_one_copy && !self.is_backing_off && !self.role.is_admin() && !self.role.is_update();
-        is_sample.then(|| now.since(self.first_sent))
+        let is_one_copy = self.copies.attempts == 1 || self.upload.is_some() && self.copies.timeouts == 0;
+        let is_sample = is_one_copy && !self.copies.is_backing_off && !self.role.is_admin() && !self.role.is_update();
+        is_sample.then(|| now.since(self.copies.first_sent))
     }
 
     /// Prepares the first copy, whose retransmission timeout is `wait`.
     pub(super) const fn start(&mut self, now: Instant, role: Role, rid: u16, wait: Duration) {
-        (self.role, self.rid, self.first_sent, self.left, self.wait) = (role, rid, now, now, wait);
+        (self.role, self.rid, self.copies.first_sent, self.copies.left, self.copies.wait) = (role, rid, now, now, wait);
     }
 
     /// Emits the packets of a copy. `cluster` is 0 while the id of the cluster is not known.
@@ -313,6 +380,11 @@ impl Operation {
             rid: self.rid,
             extensions: Extensions { session, timing, entry_index, admin, cluster, ..Extensions::default() },
         };
+        if let Bundling::Carrier(bundle) = &self.bundling {
+            head.extensions.bundle = Some(self.operations() as u8);
+            let written = write_chosen_packets(&head, &bundle.body, config.packet_max, 0..1, emit);
+            return debug_assert!(written == Ok(1), "a bundle fits one packet: {written:?}");
+        }
         let has_several_packets = head.extensions.header_len() + self.body.len() > config.packet_max;
         let written = match &mut self.role {
             Role::Plain { handshake, .. } if has_several_packets => {
@@ -365,41 +437,41 @@ impl Operation {
 
     /// Records that a copy was sent on `path`, and whether it also went to each node.
     pub(super) const fn sent(&mut self, path: Path, to_each: bool) {
-        self.path = path;
-        self.to_each |= to_each;
-        self.was_direct |= matches!(path, Path::Reader(_));
-        self.is_backing_off = false;
-        self.attempts = self.attempts.saturating_add(1);
+        self.copies.path = path;
+        self.copies.to_each |= to_each;
+        self.copies.was_direct |= matches!(path, Path::Reader(_));
+        self.copies.is_backing_off = false;
+        self.copies.attempts = self.copies.attempts.saturating_add(1);
     }
 
     /// Records that the latest copy got no answer, and doubles the retransmission timeout.
     pub(super) fn timed_out(&mut self, rtt: &mut RttEstimator) {
         if !self.role.is_admin() && !self.role.is_update() {
-            rtt.timed_out(self.wait);
+            rtt.timed_out(self.copies.wait);
         }
-        self.wait = rtt.doubled(self.wait);
-        self.timeouts = self.timeouts.saturating_add(1);
-        self.to_group = true;
+        self.copies.wait = rtt.doubled(self.copies.wait);
+        self.copies.timeouts = self.copies.timeouts.saturating_add(1);
+        self.copies.to_group = true;
     }
 
     /// Records a DROP, and doubles the time until the next copy.
     pub(super) fn dropped(&mut self, rtt: &RttEstimator) {
-        self.is_backing_off = true;
-        self.wait = rtt.doubled(self.wait);
+        self.copies.is_backing_off = true;
+        self.copies.wait = rtt.doubled(self.copies.wait);
     }
 
     /// Records a NOT LEADER reply. Returns the node that was wrongly taken for the leader, or `None`
     /// if the reply changes nothing, because the group has the operation or a retry is scheduled.
     pub(super) const fn missed_leader(&mut self) -> Option<Address> {
         self.answer_began = None;
-        let (Path::Sticky(node), false) = (self.path, self.is_backing_off) else { return None };
-        (self.is_backing_off, self.to_group) = (true, true);
+        let (Path::Sticky(node), false) = (self.copies.path, self.copies.is_backing_off) else { return None };
+        (self.copies.is_backing_off, self.copies.to_group) = (true, true);
         Some(node)
     }
 
     /// Reduces the retransmission timeout to at most `wait`.
     pub(super) fn limit_wait(&mut self, wait: Duration) {
-        self.wait = self.wait.min(wait);
+        self.copies.wait = self.copies.wait.min(wait);
     }
 
     /// Returns the time for the operation's timer: after `wait` and a jitter of up to a quarter of
@@ -415,7 +487,7 @@ impl Operation {
         match self.role {
             Role::Held => "give up held operation",
             _ if at == self.deadline => "give up operation",
-            _ if self.is_backing_off => "retry after refusal",
+            _ if self.copies.is_backing_off => "retry after refusal",
             Role::Open { .. } | Role::Update { .. } => "retransmit session request",
             Role::Session { .. } | Role::Plain { .. } | Role::Admin { .. } => "retransmit request",
         }
@@ -429,16 +501,16 @@ impl Operation {
         entry_index: Option<u64>,
         from: Option<Address>,
     ) -> Completion {
-        Completion { ticket, outcome, entry_index, from, attempts: self.attempts, submitted: self.submitted }
+        Completion { ticket, outcome, entry_index, from, attempts: self.copies.attempts, submitted: self.submitted }
     }
 
-    /// Checks that exactly the held operations have never been sent.
-    pub(super) fn check(&self) -> Result<(), String> {
+    /// Checks that exactly the held operations, the gathered ones and riders have sent no copy.
+    pub(super) fn check(&self, is_gathered: bool) -> Result<(), String> {
         invariant!(
-            (self.role == Role::Held) == (self.attempts == 0),
+            (self.role == Role::Held || is_gathered || self.is_rider()) == (self.copies.attempts == 0),
             "{:?} was sent {} times",
             self.role,
-            self.attempts
+            self.copies.attempts
         );
         Ok(())
     }
@@ -468,9 +540,9 @@ mod tests {
     #[test]
     fn only_the_answer_to_a_single_copy_gives_a_round_trip() {
         let (mut operation, now) = (started(IN_SESSION, 1), Instant::ZERO + WAIT);
-        assert!(operation.check().is_err(), "in flight without a copy");
+        assert!(operation.check(false).is_err(), "in flight without a copy");
         operation.sent(Path::Full, false);
-        assert_eq!((operation.round_trip(now), operation.check()), (Some(WAIT), Ok(())));
+        assert_eq!((operation.round_trip(now), operation.check(false)), (Some(WAIT), Ok(())));
         operation.dropped(&RttEstimator::new(WAIT, WAIT, 10 * WAIT));
         assert_eq!((operation.round_trip(now), operation.wait()), (None, 2 * WAIT));
         operation.sent(Path::Full, false);

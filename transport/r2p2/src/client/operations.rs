@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::bundles::Bundle;
 use super::congestion::{Claim, Length};
 use super::operation::{Operation, Role};
 use super::outcome::Ticket;
@@ -13,8 +14,8 @@ use crate::Instant;
 pub(super) const SLOTS_MAX: usize = 1 << SLOT_BITS;
 const SLOT_BITS: u32 = 20;
 
-/// The outstanding operations, admin requests and session requests. Each has one timer, and is
-/// either held or in flight under a rid.
+/// The outstanding operations, admin requests and session requests. Each is either held or in
+/// flight under a rid. Each has one timer, unless it rides in a bundle or is gathered for one.
 ///
 /// The table is a slab. A ticket has a serial number in its high bits and the index of a slot in its
 /// low bits. Serial numbers are never reused, so tickets are ordered by submission.
@@ -32,6 +33,20 @@ pub(super) struct Operations {
     rids: Rids,
     /// Timers of the operations, as ([`Slot::wake`], ticket).
     timers: BTreeSet<(Instant, Ticket)>,
+}
+
+/// The riders of a bundle that has just dissolved, and the time of its timer.
+#[derive(Debug)]
+pub(super) struct Loose {
+    riders: Vec<Ticket>,
+    wake: Instant,
+}
+
+impl Loose {
+    /// Returns the number of operations that the bundle had.
+    pub(super) const fn operations(&self) -> usize {
+        1 + self.riders.len()
+    }
 }
 
 #[derive(Debug)]
@@ -105,10 +120,10 @@ impl Operations {
         self.held.iter().filter_map(BTreeSet::first).min().copied()
     }
 
-    /// Returns the held operation of this length that was submitted first, and the bytes of its body.
-    pub(super) fn oldest_held_of(&self, length: Length) -> Option<(Ticket, usize)> {
+    /// Returns the held operation of this length that was submitted first.
+    pub(super) fn oldest_held_of(&self, length: Length) -> Option<(Ticket, &Operation)> {
         let ticket = *self.held[length as usize].first()?;
-        Some((ticket, self.find(ticket)?.len()))
+        Some((ticket, self.find(ticket)?))
     }
 
     fn unhold(&mut self, ticket: Ticket) {
@@ -201,6 +216,45 @@ impl Operations {
         Some(operation)
     }
 
+    /// Lets `carrier` send the copies of all operations in `bundle`.
+    pub(super) fn bundle(&mut self, carrier: Ticket, bundle: Bundle) {
+        for &ticket in &bundle.riders {
+            let slot = &mut self.slots[slot_of(ticket)];
+            slot.operation.iter_mut().for_each(|rider| rider.ride(carrier));
+            if let Some(wake) = slot.wake.take() {
+                self.timers.remove(&(wake, ticket));
+            }
+        }
+        if let Some(operation) = self.find_mut(carrier) {
+            operation.carry(bundle);
+        }
+    }
+
+    /// Dissolves the bundle in which `ticket` is, if there is one. The caller must pass the result
+    /// to [`arm_riders`](Self::arm_riders), and may end operations before that.
+    #[inline]
+    pub(super) fn loosen(&mut self, ticket: Ticket) -> Option<Loose> {
+        let carrier = self.find(ticket)?.carrier(ticket)?;
+        let (riders, copies) = self.find_mut(carrier)?.unload()?;
+        for &rider in &riders {
+            self.find_mut(rider).into_iter().for_each(|rider| rider.alight(copies));
+        }
+        Some(Loose { riders, wake: self.slots[slot_of(carrier)].wake? })
+    }
+
+    /// Gives the timer of their former bundle to the riders that have not ended.
+    pub(super) fn arm_riders(&mut self, Loose { riders, wake }: Loose) {
+        riders.into_iter().for_each(|rider| self.arm(rider, wake));
+    }
+
+    /// Lets all operations in the bundle of `ticket` continue alone.
+    #[inline]
+    pub(super) fn dissolve(&mut self, ticket: Ticket) {
+        if let Some(loose) = self.loosen(ticket) {
+            self.arm_riders(loose);
+        }
+    }
+
     /// Sets the timer of an operation, in place of its previous one.
     pub(super) fn arm(&mut self, ticket: Ticket, at: Instant) {
         let slot = self.slots.get_mut(slot_of(ticket));
@@ -223,13 +277,16 @@ impl Operations {
     }
 
     /// Checks that the timers, the rids, the queue of held operations and the counts describe exactly
-    /// the stored operations.
-    pub(super) fn check(&self) -> Result<(), String> {
-        let (mut held, mut in_flight, mut admin) = (0, 0, 0);
+    /// the stored operations. `is_gathered` tells those that wait for their first copy.
+    pub(super) fn check(&self, is_gathered: impl Fn(Ticket) -> bool) -> Result<(), String> {
+        let (mut held, mut in_flight, mut admin, mut untimed) = (0, 0, 0, 0);
         for (&Slot { ticket, wake, .. }, operation) in self.iter() {
-            operation.check()?;
+            operation.check(is_gathered(ticket))?;
+            let carrier = operation.carrier(ticket).filter(|_| operation.is_rider()).and_then(|of| self.find(of));
+            let is_carried = carrier.is_some_and(|of| of.operations() > 1 && of.deadline() <= operation.deadline());
+            untimed += usize::from(wake.is_none());
             let has_timer = wake.is_some_and(|at| at <= operation.deadline() && self.timers.contains(&(at, ticket)));
-            invariant!(has_timer, "{ticket:?} has no timer by its deadline");
+            invariant!(has_timer || is_carried || is_gathered(ticket), "{ticket:?} has no timer by its deadline");
             match operation.role() {
                 Role::Held => {
                     invariant!(
@@ -246,7 +303,7 @@ impl Operations {
             invariant!(self.rids.find(operation.rid()) == Some(ticket), "{ticket:?} does not own its rid");
         }
         let stated = [self.timers.len(), self.rids.len(), self.held(), self.in_flight, self.admin_in_flight];
-        let counted = [self.len(), self.len() - held, held, in_flight, admin];
+        let counted = [self.len() - untimed, self.len() - held, held, in_flight, admin];
         invariant!(stated == counted, "timers, rids, held, in flight and admin are {stated:?}, not {counted:?}");
         Ok(())
     }
@@ -306,19 +363,22 @@ mod tests {
     fn the_indexes_follow_an_operation_from_the_queue_to_its_end() {
         let mut operations = Operations::new(5);
         let ticket = operations.insert(operation(9));
-        assert!(operations.check().is_err(), "neither held nor in flight");
+        assert!(operations.check(|_| false).is_err(), "neither held nor in flight");
         operations.hold(ticket, Length::Short);
-        assert_eq!((operations.oldest_held(), operations.check()), (Some(ticket), Ok(())));
+        assert_eq!((operations.oldest_held(), operations.check(|_| false)), (Some(ticket), Ok(())));
         assert_eq!(operations.next_timer(), Some((Instant::from_nanos(4), "give up held operation")));
 
         operations.start(Instant::ZERO, ticket, PLAIN, Duration::ZERO);
         operations.find_mut(ticket).unwrap().sent(Path::Full, false);
         operations.arm(ticket, Instant::from_nanos(3));
-        assert_eq!((operations.held(), operations.in_flight(), operations.check()), (0, 1, Ok(())));
+        assert_eq!((operations.held(), operations.in_flight(), operations.check(|_| false)), (0, 1, Ok(())));
         assert_eq!(operations.find_rid(5), Some((ticket, PLAIN)));
         assert_eq!([2, 3].map(|now| operations.due(Instant::from_nanos(now))), [None, Some(ticket)]);
 
         operations.remove(ticket);
-        assert_eq!((operations.find_rid(5), operations.next_timer(), operations.check()), (None, None, Ok(())));
+        assert_eq!(
+            (operations.find_rid(5), operations.next_timer(), operations.check(|_| false)),
+            (None, None, Ok(()))
+        );
     }
 }

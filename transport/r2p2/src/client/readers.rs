@@ -4,18 +4,23 @@ use std::time::Duration;
 
 use crate::{Address, Instant};
 
-/// Number of consecutive reads that go to the same node. Packets sent together to one address pass
-/// through the kernel as one buffer.
-pub(super) const IN_A_ROW: usize = 8;
-
 /// How long a silent node gets no direct reads.
 const SPARED_FOR: Duration = Duration::from_secs(1);
 
-/// The nodes for direct reads. They take turns, except those that do not answer.
+/// Limit on the ratio between the shares of two nodes. The slowest one still gets reads, which show
+/// when it has become faster.
+const RATIO_MAX: u64 = 64;
+
+/// Stride of the fastest node. Those of the others are rounded to whole numbers.
+const STRIDE: u64 = 16;
+
+/// The nodes for direct reads. Each gets a share in inverse proportion to its time for an answer, by
+/// stride scheduling (Waldspurger and Weihl, 1995). Nodes that do not answer get none.
 #[derive(Debug)]
 pub(super) struct Readers {
     nodes: Vec<Reader>,
-    turn: usize,
+    /// Position from which ties are broken.
+    first: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -24,13 +29,26 @@ struct Reader {
     /// Time of the node's latest answer to any operation.
     heard: Instant,
     spared_until: Instant,
+    /// Smoothed time for the answer to a direct read, in nanoseconds.
+    delay: Option<u64>,
+    /// Each read adds the node's stride, and the node with the lowest sum gets the next one.
+    pass: u64,
+}
+
+impl Reader {
+    /// The delay falls faster than it rises, because a slow node gets few chances to correct it.
+    fn observe(&mut self, took: Duration) {
+        let took = took.min(SPARED_FOR).as_nanos() as u64;
+        self.delay =
+            Some(self.delay.map_or(took, |old| if took < old { (old + took) / 2 } else { (3 * old + took) / 4 }));
+    }
 }
 
 impl Readers {
-    /// Creates the table. `first` selects the node that gets the first reads, so that clients can
+    /// Creates the table. `first` selects the node that gets the first read, so that clients can
     /// start at different nodes.
     pub(super) fn new(nodes: &[Address], first: usize) -> Self {
-        let mut readers = Self { nodes: Vec::new(), turn: first.wrapping_mul(IN_A_ROW) };
+        let mut readers = Self { nodes: Vec::new(), first };
         readers.set_nodes(nodes);
         readers
     }
@@ -39,7 +57,7 @@ impl Readers {
     pub(super) fn set_nodes(&mut self, nodes: &[Address]) {
         let known = std::mem::take(&mut self.nodes);
         let reader = |node: &Address| known.iter().find(|reader| reader.node == *node).copied();
-        let fresh = |node| Reader { node, heard: Instant::ZERO, spared_until: Instant::ZERO };
+        let fresh = |node| Reader { node, heard: Instant::ZERO, spared_until: Instant::ZERO, delay: None, pass: 0 };
         self.nodes = nodes.iter().map(|node| reader(node).unwrap_or_else(|| fresh(*node))).collect();
     }
 
@@ -48,33 +66,24 @@ impl Readers {
         self.nodes.iter().map(|reader| reader.node)
     }
 
-    /// Returns the node for the next read, or `None` if all nodes are silent.
-    pub(super) fn next(&mut self, now: Instant) -> Option<Address> {
-        let node = self.in_turn(now)?;
-        self.turn = self.turn.wrapping_add(1);
+    /// Returns the node for a request with so many `reads`, or `None` if all nodes are silent.
+    pub(super) fn next(&mut self, now: Instant, reads: usize) -> Option<Address> {
+        let (len, first) = (self.nodes.len(), self.first.checked_rem(self.nodes.len())?);
+        let able = (first..len).chain(0..first).filter(|at| self.nodes[*at].spared_until <= now);
+        let least = able.clone().filter_map(|at| self.nodes[at].delay).min().unwrap_or(0).max(1);
+        let at = able.min_by_key(|at| self.nodes[*at].pass)?;
+        let Reader { node, delay, pass, .. } = self.nodes[at];
+        // A node that was silent collects no claim to the reads that it has missed.
+        self.nodes.iter_mut().for_each(|reader| reader.pass = reader.pass.saturating_sub(pass));
+        self.nodes[at].pass = reads as u64 * STRIDE * delay.unwrap_or(least).clamp(least, RATIO_MAX * least) / least;
         Some(node)
     }
 
-    /// Records that `node` has marked a direct read, which ends its turn.
-    ///
-    /// Each mark lengthens the client's pause. A client that stayed for all its reads would spend
-    /// seconds at the one busy node, while other clients use the idle nodes.
-    pub(super) fn marked(&mut self, now: Instant, node: Address) {
-        if self.in_turn(now) == Some(node) {
-            self.turn = self.turn.wrapping_add(IN_A_ROW - self.turn % IN_A_ROW);
-        }
-    }
-
-    fn in_turn(&self, now: Instant) -> Option<Address> {
-        let mut able = self.nodes.iter().filter(|reader| reader.spared_until <= now);
-        let turn = (self.turn / IN_A_ROW).checked_rem(able.clone().count())?;
-        able.nth(turn).map(|reader| reader.node)
-    }
-
-    /// Records that `node` has answered an operation.
-    pub(super) fn answered(&mut self, now: Instant, node: Address) {
+    /// Records that `node` has answered an operation. For a direct read it `took` that time.
+    pub(super) fn answered(&mut self, now: Instant, node: Address, took: Option<Duration>) {
         if let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) {
             (reader.heard, reader.spared_until) = (now, now);
+            took.into_iter().for_each(|took| reader.observe(took));
         }
     }
 
@@ -82,7 +91,9 @@ impl Readers {
     /// another operation since, it is only slow and still gets reads: otherwise the other nodes,
     /// which may be as slow, would get more.
     pub(super) fn timed_out(&mut self, now: Instant, node: Address, sent: Instant) {
-        if let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node && reader.heard <= sent) {
+        let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) else { return };
+        reader.observe(now.since(sent));
+        if reader.heard <= sent {
             reader.spared_until = now + SPARED_FOR;
         }
     }
@@ -94,15 +105,24 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_mark_ends_only_the_turn_of_its_node() {
-        let (nodes, now) = ([1, 2, 3].map(|port| Address::v4(Ipv4Addr::LOCALHOST, port)), Instant::ZERO);
-        let mut readers = Readers::new(&nodes, 0);
-        assert_eq!(readers.next(now), Some(nodes[0]));
-        for _ in 0..IN_A_ROW {
-            readers.marked(now, nodes[0]);
-            assert_eq!(readers.next(now), Some(nodes[1]));
+    /// Returns how many of 1300 reads go to each node, if they answer after these microseconds.
+    fn shares(readers: &mut Readers, delays: [u64; 3]) -> [usize; 3] {
+        let mut counts = [0; 3];
+        for _ in 0..1300 {
+            let node = readers.next(Instant::ZERO, 1).unwrap();
+            let at = usize::from(node.port());
+            counts[at] += 1;
+            readers.answered(Instant::ZERO, node, Some(Duration::from_micros(delays[at])));
         }
-        assert_eq!(readers.next(now), Some(nodes[2]));
+        counts
+    }
+
+    #[test]
+    fn a_slow_node_gets_fewer_reads_until_it_is_fast_again() {
+        let mut readers = Readers::new(&[0, 1, 2].map(|port| Address::v4(Ipv4Addr::LOCALHOST, port)), 0);
+        let [fast, half, distant] = shares(&mut readers, [100, 200, 50_000]);
+        assert!(fast.abs_diff(2 * half) <= 4 && distant.abs_diff(fast / 64) <= 2, "{fast} {half} {distant}");
+        shares(&mut readers, [100; 3]);
+        assert!(shares(&mut readers, [100; 3]).iter().all(|count| count.abs_diff(433) <= 1));
     }
 }

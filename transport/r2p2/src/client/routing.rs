@@ -6,7 +6,6 @@ use super::operation::{Operation, Path, Role};
 use super::operations::serial_of;
 use super::outcome::{Kind, Target, Ticket};
 use super::readers::Readers;
-use super::session::Sessions;
 use crate::{Address, Instant};
 
 /// The destinations of one copy of a request.
@@ -51,14 +50,14 @@ impl Routing {
     }
 
     /// Chooses the destinations of the next copy of `operation`. `unreached` are the nodes that
-    /// multicast does not reach.
+    /// multicast does not reach. `is_direct`: the copy is a read for a single node.
     #[inline]
     pub(super) fn choose<'a>(
         &mut self,
         now: Instant,
         ticket: Ticket,
         operation: &Operation,
-        sessions: &Sessions,
+        is_direct: bool,
         unreached: &'a [Address],
         config: &'a ClientConfig,
     ) -> Destinations<'a> {
@@ -67,11 +66,7 @@ impl Routing {
             let target = Target::Address(node);
             return Destinations { target, path: Path::Full, copies: &[], to_each: false, in_turn: None };
         }
-        let is_direct = config.direct_reads
-            && is_first
-            && operation.kind() == Kind::Read
-            && sessions.may_skip_log(now, role, config.session_idle);
-        let reader = if is_direct { self.readers.next(now) } else { None };
+        let reader = if is_direct { self.readers.next(now, operation.operations()) } else { None };
         let sticky = self.sticky.filter(|_| config.fan_out == Route::Sticky && !operation.needs_group());
         let (target, path) = match (reader, sticky) {
             (Some(node), _) => (Target::Address(node), Path::Reader(node)),
@@ -95,25 +90,18 @@ impl Routing {
         Destinations { target, path, copies, to_each, in_turn }
     }
 
-    /// Records that the node `from` has answered a request of `kind`.
-    pub(super) fn answered(&mut self, now: Instant, from: Address, kind: Kind, config: &ClientConfig) {
+    /// Records that the node `from` has answered `operation`.
+    pub(super) fn answered(&mut self, now: Instant, from: Address, operation: &Operation, config: &ClientConfig) {
         if config.direct_reads {
-            self.readers.answered(now, from);
+            let took = (operation.path() == Path::Reader(from)).then(|| now.since(operation.first_sent()));
+            self.readers.answered(now, from, took);
         }
         // The node that answers a direct read need not be the leader, so it does not become the
         // sticky node.
-        if !config.direct_reads || kind == Kind::Write {
+        if !config.direct_reads || operation.kind() == Kind::Write {
             // No seal covers the source address. A stranger whose copy of an answer arrives first
             // must not get the next requests.
             self.sticky = Some(from).filter(|from| config.nodes.is_empty() || config.nodes.contains(from));
-        }
-    }
-
-    /// Records that the node `from` has answered `operation` with a mark.
-    pub(super) fn marked(&mut self, now: Instant, from: Address, operation: &Operation) {
-        // The mark of an ordered request shows the queue of the leader, and not that of its replier.
-        if operation.was_direct() {
-            self.readers.marked(now, from);
         }
     }
 
@@ -179,13 +167,13 @@ mod tests {
     #[test]
     fn first_copies_follow_the_latest_answer_until_that_node_is_silent() {
         let config = ClientConfig { nodes: NODES.to_vec(), fan_out: Route::Sticky, ..ClientConfig::default() };
-        let (mut routing, sessions, mut operation) = (Routing::new(&NODES, 0), Sessions::new(), write());
-        routing.answered(NOW, NODES[1], Kind::Write, &config);
-        let to = routing.choose(NOW, Ticket(0), &operation, &sessions, &NODES[..1], &config);
+        let (mut routing, mut operation) = (Routing::new(&NODES, 0), write());
+        routing.answered(NOW, NODES[1], &write(), &config);
+        let to = routing.choose(NOW, Ticket(0), &operation, false, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Address(NODES[1]), &[][..]));
         operation.sent(to.path, to.to_each);
         routing.timed_out(NOW, &operation);
-        let to = routing.choose(NOW, Ticket(0), &write(), &sessions, &NODES[..1], &config);
+        let to = routing.choose(NOW, Ticket(0), &write(), false, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Group, &NODES[..1]));
     }
 
@@ -193,17 +181,17 @@ mod tests {
     fn first_copies_do_not_follow_an_answer_from_a_stranger() {
         let config = ClientConfig { nodes: NODES.to_vec(), fan_out: Route::Sticky, ..ClientConfig::default() };
         let mut routing = Routing::new(&NODES, 0);
-        routing.answered(NOW, Address::v4(Ipv4Addr::LOCALHOST, 3), Kind::Write, &config);
-        assert_eq!(routing.choose(NOW, Ticket(0), &write(), &Sessions::new(), &[], &config).target, Target::Group);
+        routing.answered(NOW, Address::v4(Ipv4Addr::LOCALHOST, 3), &write(), &config);
+        assert_eq!(routing.choose(NOW, Ticket(0), &write(), false, &[], &config).target, Target::Group);
     }
 
     #[test]
     fn retransmissions_go_to_the_nodes_in_turn_unless_those_get_a_copy_anyway() {
         let config = ClientConfig { nodes: NODES.to_vec(), unicast_after: 1, ..ClientConfig::default() };
-        let (mut routing, sessions, mut operation) = (Routing::new(&NODES, 0), Sessions::new(), write());
+        let (mut routing, mut operation) = (Routing::new(&NODES, 0), write());
         let mut rtt = RttEstimator::new(config.retransmit_initial, config.retransmit_min, config.retransmit_max);
         let turns = [(); 4].map(|()| {
-            let to = routing.choose(NOW, Ticket(0), &operation, &sessions, &NODES[1..], &config);
+            let to = routing.choose(NOW, Ticket(0), &operation, false, &NODES[1..], &config);
             operation.timed_out(&mut rtt);
             to.in_turn
         });

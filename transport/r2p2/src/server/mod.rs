@@ -5,6 +5,7 @@ mod acknowledged;
 mod config;
 mod counters;
 mod responses;
+mod shared_response;
 
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ pub use crate::wire::{write_ack, write_drop, write_feedback};
 pub use config::ServerConfig;
 pub use counters::ServerCounters;
 pub use responses::{RESPONSE_BYTES_MAX, Responses};
+pub use shared_response::SharedResponse;
 
 use acknowledged::Acknowledged;
 

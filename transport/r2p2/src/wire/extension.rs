@@ -27,6 +27,7 @@ use crate::Address;
 /// | 11 | 24 | nodes: see [`Nodes`](super::Nodes) | FEEDBACK |
 /// | 12 | 8 | cluster | every packet of a message with a session |
 /// | 13 | 5 | [timing](Timing): µs u32, mark u8 | first packet of an operation's request and response |
+/// | 14 | 1 | bundle: the number of [items](super::Items) in the body | a request or response of one packet |
 ///
 /// This struct does not store types 10 and 11: receivers of FEEDBACK read them separately. Never
 /// send an extension to the C implementation, which treats everything after the first 8 bytes as
@@ -57,6 +58,8 @@ pub struct Extensions {
     /// Id of the cluster that the message belongs to, so that clusters on the same addresses do not
     /// receive each other's requests.
     pub cluster: Option<u64>,
+    /// Number of operations in the body, if that is a [bundle](super::Items).
+    pub bundle: Option<u8>,
     /// The key with which the client has proved itself. It is always the last extension.
     ///
     /// Only the process that opens and seals packets may be trusted to write it. Without sealing,
@@ -195,6 +198,7 @@ const ADMIN: u8 = 7;
 const EPOCH: u8 = 9;
 const CLUSTER: u8 = 12;
 const TIMING: u8 = 13;
+const BUNDLE: u8 = 14;
 /// Type of the extension *key*.
 pub const KEY: u8 = 8;
 const PADDING: u8 = 0;
@@ -211,6 +215,7 @@ const FORWARDED_LEN: usize = Address::LEN + 1;
 const EPOCH_LEN: usize = 8;
 const CLUSTER_LEN: usize = 8;
 const TIMING_LEN: usize = 5;
+const BUNDLE_LEN: usize = 1;
 /// Length of the extension *key* in a packet that is not sealed.
 pub const KEY_LEN: usize = 5;
 /// Length of the extension *key* in a sealed packet. Its first [`KEY_LEN`] bytes are the same.
@@ -240,7 +245,7 @@ impl Extensions {
 
     /// Length of a header with every extension, in bytes.
     pub const HEADER_LEN_MAX: usize = HEADER_LEN
-        + 11 * PREFIX_LEN
+        + 12 * PREFIX_LEN
         + SESSION_LEN
         + TIMING_LEN
         + ENTRY_INDEX_LEN
@@ -249,6 +254,7 @@ impl Extensions {
         + FORWARDED_LEN
         + EPOCH_LEN
         + CLUSTER_LEN
+        + BUNDLE_LEN
         + KEY_LEN;
 
     /// Returns the length of a header with these extensions, in bytes.
@@ -267,6 +273,7 @@ impl Extensions {
             + len(self.admin, 0)
             + len(self.epoch.is_some(), EPOCH_LEN)
             + len(self.cluster.is_some(), CLUSTER_LEN)
+            + len(self.bundle.is_some(), BUNDLE_LEN)
             + len(self.key.is_some(), KEY_LEN)
     }
 
@@ -284,6 +291,7 @@ impl Extensions {
             admin: false,
             epoch: None,
             cluster: self.cluster,
+            bundle: None,
             key: self.key,
         }
     }
@@ -302,6 +310,7 @@ impl Extensions {
             no_handshake: take::<0>(&mut rest, NO_HANDSHAKE).is_some(),
             epoch: take(&mut rest, EPOCH).map(u64::from_be_bytes),
             cluster: take(&mut rest, CLUSTER).map(u64::from_be_bytes),
+            bundle: take(&mut rest, BUNDLE).map(u8::from_be_bytes),
             key: take(&mut rest, KEY).and_then(key_of),
             ..Self::default()
         };
@@ -314,7 +323,7 @@ impl Extensions {
         let mut seen = 0u16;
         for extension in raw {
             let RawExtension { kind, value } = extension?;
-            if kind > EPOCH && kind != CLUSTER && kind != TIMING {
+            if kind > EPOCH && !(CLUSTER..=BUNDLE).contains(&kind) {
                 continue;
             }
             if seen & 1 << kind != 0 {
@@ -344,6 +353,7 @@ impl Extensions {
             ADMIN => self.admin = true,
             EPOCH => self.epoch = Some(u64::from_be_bytes(value.try_into().map_err(|_| bad)?)),
             CLUSTER => self.cluster = Some(u64::from_be_bytes(value.try_into().map_err(|_| bad)?)),
+            BUNDLE => self.bundle = Some(u8::from_be_bytes(value.try_into().map_err(|_| bad)?)),
             KEY => {
                 let (key, rest) = value.split_first_chunk().ok_or(bad)?;
                 if !rest.is_empty() && value.len() != SEALED_KEY_LEN {
@@ -395,6 +405,9 @@ impl Extensions {
         }
         if let Some(cluster) = self.cluster {
             put(&mut rest, CLUSTER, CLUSTER_LEN).copy_from_slice(&cluster.to_be_bytes());
+        }
+        if let Some(count) = self.bundle {
+            put(&mut rest, BUNDLE, BUNDLE_LEN)[0] = count;
         }
         if let Some(ClientKey { number, rights }) = self.key {
             let value = put(&mut rest, KEY, KEY_LEN);
@@ -459,7 +472,7 @@ fn u64_at(value: &[u8; SESSION_LEN], at: usize) -> u64 {
 }
 
 impl ReplyStatus {
-    const fn from_wire(value: u8) -> Option<Self> {
+    pub(super) const fn from_wire(value: u8) -> Option<Self> {
         Some(match value {
             1 => Self::Expired,
             2 => Self::ReplyGone,
@@ -546,6 +559,9 @@ impl fmt::Display for Extensions {
         }
         if let Some(cluster) = self.cluster {
             write!(f, ", cluster {cluster:016x}")?;
+        }
+        if let Some(count) = self.bundle {
+            write!(f, ", bundle of {count}")?;
         }
         if let Some(ClientKey { number, .. }) = self.key {
             write!(f, ", key {number}")?;

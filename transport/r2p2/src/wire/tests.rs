@@ -32,13 +32,14 @@ const FIRST_HEADER: Header = Header {
         admin: false,
         epoch: None,
         cluster: None,
+        bundle: None,
         key: None,
     },
 };
 
 /// A header with every extension, as bytes and as value. No real packet has all of them.
-const FULL: [u8; 124] = [
-    0xcc, 124, 0x11, 0xc0, 0xff, 0xfe, 0x00, 0x01, // RESPONSE fixed, first and last
+const FULL: [u8; 127] = [
+    0xcc, 127, 0x11, 0xc0, 0xff, 0xfe, 0x00, 0x01, // RESPONSE fixed, first and last
     0x01, 24, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, // session
     0x0d, 5, 0, 0, 1, 2, 9, // timing
     0x02, 8, 0, 0, 0, 0, 0, 1, 2, 3, // entry index
@@ -49,6 +50,7 @@ const FULL: [u8; 124] = [
     0x07, 0, // admin
     0x09, 8, 0, 0, 0, 0, 0, 4, 5, 6, // epoch
     0x0c, 8, 0, 0, 0, 0, 0, 0, 7, 8, // cluster
+    0x0e, 1, 9, // bundle
     0x08, 5, 0, 0, 1, 0, 3, // key
 ];
 const FULL_HEADER: Header = Header {
@@ -73,6 +75,7 @@ const FULL_HEADER: Header = Header {
         admin: true,
         epoch: Some(0x04_0506),
         cluster: Some(0x0708),
+        bundle: Some(9),
         key: Some(ClientKey { number: 256, rights: 3 }),
     },
 };
@@ -204,7 +207,7 @@ fn refuses_malformed_extensions() {
 fn padding_and_unknown_extensions_are_skipped() {
     let admin = Extensions { admin: true, ..Extensions::default() };
     assert_eq!(parse_extensions(&[0, 0, 7, 0, 0]), Ok(admin));
-    assert_eq!(parse_extensions(&[14, 2, 7, 0, 7, 0]), Ok(admin));
+    assert_eq!(parse_extensions(&[15, 2, 7, 0, 7, 0]), Ok(admin));
     assert_eq!(parse_extensions(&[255, 0, 255, 1, 7, 7, 0]), Ok(admin), "unknown extensions may be repeated");
     assert_eq!(
         parse_extensions(&[11, 0, 11, 0, 10, 1, 9, 7, 0]),
@@ -255,7 +258,7 @@ fn packets_print_as_one_line() {
         line(&FULL),
         "R2P2 RESPONSE fixed rid 65534, session 72623859790382856 seq 651345242494996240 unacked 1230066625199609624, \
          timing 258 µs queue 16 µs, index 66051, SERVICE ERROR, digest 000102030405060708090a0b0c0d0e0f, \
-         no handshake, forwarded for 10.0.0.1:8080 hop 2, admin, epoch 263430, cluster 0000000000000708, \
+         no handshake, forwarded for 10.0.0.1:8080 hop 2, admin, epoch 263430, cluster 0000000000000708, bundle of 9, \
          key 256, length 0"
     );
     assert_eq!(line(&plain(0x71, 0x00, 5)), "R2P2 RAFT_MSG fixed rid 0, packet 5, length 0");
@@ -357,11 +360,18 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
         ReplyStatus::Refused,
     ]));
     let forwarded = prop::option::of(any::<(u32, u16, u8)>());
-    let flags = any::<(bool, bool, Option<(u32, u8)>)>();
+    let flags = any::<(bool, bool, Option<(u32, u8)>, Option<u8>)>();
     let key = prop::option::of((1..=u32::MAX, any::<u8>()));
     let numbers = (any::<(Option<u64>, Option<u64>, Option<u64>)>(), key);
     (session, numbers, status, any::<Option<u128>>(), forwarded, flags).prop_map(
-        |(session, ((entry_index, epoch, cluster), key), status, digest, forwarded, (no_handshake, admin, timing))| {
+        |(
+            session,
+            ((entry_index, epoch, cluster), key),
+            status,
+            digest,
+            forwarded,
+            (no_handshake, admin, timing, bundle),
+        )| {
             Extensions {
                 session: session.map(|[client, seq, first_unacked]| Session { client, seq, first_unacked }),
                 timing: timing.map(|(micros, mark)| Timing { micros, mark: Mark::from_bits(mark) }),
@@ -373,6 +383,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
                 admin,
                 epoch,
                 cluster,
+                bundle,
                 key: key.map(|(number, rights)| ClientKey { number, rights }),
             }
         },

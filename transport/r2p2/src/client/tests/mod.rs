@@ -1,6 +1,7 @@
 //! Tests of the client, with hand-made answers, and with a small exactly-once server behind a lossy
 //! network in virtual time.
 
+mod bundles;
 mod congestion;
 mod limits;
 mod lossy_network;

@@ -1,0 +1,232 @@
+//! Operations that share a request, and what happens when only one of them ends.
+
+use super::*;
+use crate::server::SharedResponse;
+
+fn bundling() -> ClientConfig {
+    ClientConfig { bundle_max: 32, ..config() }
+}
+
+impl World {
+    /// Submits operations in one turn.
+    fn submit_all(&mut self, kinds: &[Kind]) -> Vec<Ticket> {
+        let tickets = kinds.iter().map(|kind| self.client.submit(self.now, *kind, "x".into()).unwrap()).collect();
+        self.drain();
+        tickets
+    }
+
+    /// Returns a world whose client has learned that `count` writes can share an answer.
+    fn bundling(count: usize) -> Self {
+        let mut world = Self::open(bundling());
+        world.client.bundles.answered(Kind::Write, count, count);
+        world
+    }
+
+    /// Answers the operations at these positions of a request in one packet. Each reply is its seq.
+    fn answer_some(&mut self, request: &Sent, positions: std::ops::Range<usize>) {
+        let (mut shared, mut packets) = (SharedResponse::new(config().packet_max), Vec::new());
+        let mut send = |_, packet| packets.push(packet);
+        for &(rid, seq) in &request.operations()[positions] {
+            let extensions = Extensions { session: Some(session(SESSION, seq, 1)), ..Extensions::default() };
+            assert!(shared.push((Address::NONE, rid), &extensions, &[seq as u8], &mut send));
+        }
+        shared.flush(&mut send);
+        packets.iter().for_each(|packet| self.receive(NODES[0], packet));
+    }
+
+    fn seqs_sent(&mut self) -> Vec<Vec<u64>> {
+        self.sent().iter().map(|sent| sent.operations().iter().map(|(_, seq)| *seq).collect()).collect()
+    }
+}
+
+impl Sent {
+    /// Returns rid and seq of each operation in the packet.
+    fn operations(&self) -> Vec<(u16, u64)> {
+        let (first, items) = (self.session().seq, Items::of_packet(&self.head, &self.payload));
+        items.map_or(vec![(self.head.rid, first)], |items| {
+            items.map(|item| (item.rid, first + u64::from(item.offset))).collect()
+        })
+    }
+}
+
+#[test]
+fn a_lone_operation_leaves_at_once_as_without_bundles() {
+    let [bundling, plain] = [bundling(), config()].map(|config| {
+        let mut world = World::open(config);
+        world.submit("a");
+        world.only_sent().bytes
+    });
+    assert_eq!(bundling, plain);
+}
+
+#[test]
+fn each_operation_of_a_bundle_has_its_own_outcome() {
+    let mut world = World::bundling(3);
+    let tickets = world.submit_all(&[Kind::Write; 3]);
+    let request = world.only_sent();
+    world.answer_some(&request, 0..3);
+    let done: Vec<_> = world.done().into_iter().map(|done| (done.ticket, done.outcome, done.attempts)).collect();
+    assert_eq!(done, [0, 1, 2].map(|at| (tickets[at], Outcome::Ok(vec![at as u8 + 1].into()), 1)));
+    assert_eq!(world.timeout().0, Instant::FAR_FUTURE);
+    world.answer_some(&request, 0..3);
+    assert_eq!((world.done().len(), world.client.counters().responses_late), (0, 3));
+}
+
+#[test]
+fn reads_do_not_travel_with_writes() {
+    let mut world = World::open(bundling());
+    world.submit_all(&[Kind::Write, Kind::Read, Kind::Write, Kind::Read]);
+    assert_eq!(world.seqs_sent(), [[2, 4], [1, 3]]);
+}
+
+#[test]
+fn bundles_grow_while_their_answers_share_a_packet() {
+    let (mut world, mut sizes) = (World::open(bundling()), Vec::new());
+    for _ in 0..4 {
+        world.submit_all(&[Kind::Write; 32]);
+        let sent = world.sent();
+        sizes.push(sent[0].operations().len());
+        sent.iter().for_each(|request| world.answer_some(request, 0..request.operations().len()));
+    }
+    assert_eq!(sizes, [2, 4, 8, 16]);
+}
+
+#[test]
+fn a_bundle_needs_room_only_for_its_first_operation_and_its_client_then_pauses() {
+    let mut world = World::bundling(4);
+    // Each DROP halves the window.
+    while world.client.window() > 2.0 {
+        world.submit("a");
+        let request = world.only_sent();
+        world.pass(ms(1));
+        world.drop_packet(&request);
+        world.client_has_answer(&request, b"");
+        world.run_to(world.client.paused_until().max(world.now) + ms(1));
+    }
+    world.submit_all(&[Kind::Write; 20]);
+    let request = world.only_sent();
+    assert_eq!((request.operations().len(), world.client.held()), (8, 12));
+    world.pass(ms(1));
+    world.answer_some(&request, 0..8);
+    assert!(world.sent().is_empty() && world.client.paused_until() > world.now);
+}
+
+#[test]
+fn operations_that_are_answered_one_by_one_go_alone() {
+    let mut world = World::open(bundling());
+    world.submit_all(&[Kind::Read; 2]);
+    let request = world.only_sent();
+    world.answer_some(&request, 0..1);
+    world.submit_all(&[Kind::Read; 2]);
+    assert_eq!(world.seqs_sent(), [[3], [4]]);
+}
+
+#[test]
+fn a_bundle_has_one_packet_and_respects_the_limit_of_requests() {
+    for (request_max, len, sizes) in [(1 << 20, 600, vec![2, 1]), (100, 40, vec![2, 1]), (100, 50, vec![1, 1, 1])] {
+        let mut world = World::open(ClientConfig { request_max, ..bundling() });
+        world.client.bundles.answered(Kind::Write, 3, 3);
+        for _ in 0..3 {
+            world.client.submit(world.now, Kind::Write, vec![0; len].into()).unwrap();
+        }
+        assert_eq!(world.seqs_sent().iter().map(Vec::len).collect::<Vec<_>>(), sizes);
+    }
+}
+
+#[test]
+fn a_bundle_is_repeated_once_and_then_dissolves() {
+    let mut world = World::bundling(3);
+    world.submit_all(&[Kind::Write; 3]);
+    let first = world.only_sent();
+    world.fire("retransmit request");
+    assert_eq!(world.only_sent().payload, first.payload, "the nodes recognise the copy by its bytes");
+    world.fire("retransmit request");
+    let mut seqs = world.seqs_sent();
+    seqs.dedup();
+    assert_eq!(seqs, [[1], [2], [3]]);
+    world.answer_some(&first, 0..3);
+    assert_eq!(world.done().len(), 3, "the answer to the bundle still counts");
+    world.submit_all(&[Kind::Write; 4]);
+    // After two timeouts, the group and each node get a copy.
+    let mut seqs = world.seqs_sent();
+    seqs.dedup();
+    assert_eq!(seqs, [[4, 5], [6, 7]], "later bundles are smaller");
+}
+
+#[test]
+fn only_the_unanswered_operations_of_a_bundle_are_repeated() {
+    let mut world = World::bundling(4);
+    world.submit_all(&[Kind::Write; 4]);
+    let request = world.only_sent();
+    world.answer_some(&request, 1..3);
+    world.fire("retransmit request");
+    assert_eq!(world.seqs_sent(), [[1], [4]]);
+}
+
+#[test]
+fn an_operation_that_was_given_up_is_never_sent_again() {
+    for (position, rest, first_unacked) in [(0, [[2], [3]], 2), (1, [[1], [3]], 1)] {
+        let mut world = World::bundling(3);
+        let tickets = world.submit_all(&[Kind::Write; 3]);
+        world.only_sent();
+        world.client.cancel(world.now, tickets[position]);
+        assert_eq!(world.only_done().outcome, Outcome::Unknown);
+        world.fire("retransmit request");
+        assert!(world.sent.iter().all(|sent| sent.session().first_unacked == first_unacked));
+        assert_eq!(world.seqs_sent(), rest);
+    }
+}
+
+#[test]
+fn an_operation_that_is_cancelled_before_its_turn_ends_is_left_out() {
+    let mut world = World::bundling(3);
+    let tickets = [(); 3].map(|()| world.client.submit(world.now, Kind::Write, "x".into()).unwrap());
+    world.client.cancel(world.now, tickets[0]);
+    assert_eq!(world.seqs_sent(), [[2, 3]]);
+}
+
+#[test]
+fn each_operation_of_a_bundle_ends_at_its_own_deadline() {
+    let mut world = World::bundling(3);
+    world.pass(ms(100));
+    let (now, give_up) = (world.now, config().give_up);
+    let since = [now - ms(20), now, now - ms(40)];
+    let tickets = since.map(|since| world.client.submit_since(now, since, Kind::Write, "x".into()).unwrap());
+    assert_eq!(world.seqs_sent(), [vec![1, 2], vec![3]]);
+    for at in [2, 0, 1] {
+        world.run_to(since[at] + give_up);
+        assert_eq!(world.only_done().ticket, tickets[at]);
+    }
+}
+
+#[test]
+fn a_drop_delays_the_whole_bundle_or_only_the_rider_that_it_names() {
+    for (position, expected) in [(0, vec![vec![1, 2]]), (1, vec![vec![1]])] {
+        let mut world = World::bundling(2);
+        world.submit_all(&[Kind::Write; 2]);
+        let (rid, _) = world.only_sent().operations()[position];
+        world.receive(NODES[0], &control_packet(MessageType::Drop, rid, b"DROP"));
+        world.fire(if position == 0 { "retry after refusal" } else { "retransmit request" });
+        assert_eq!(world.seqs_sent(), expected);
+    }
+}
+
+#[test]
+fn a_shared_answer_of_another_session_ends_nothing() {
+    let mut world = World::bundling(2);
+    world.submit_all(&[Kind::Write; 2]);
+    let request = world.only_sent();
+    let mut head = reply(&request);
+    (head.extensions.bundle, head.extensions.session) = (Some(2), Some(session(SESSION + 1, 1, 1)));
+    world.answer_with(&request, NODES[0], head, &request.payload);
+    assert_eq!(world.done().len(), 0);
+}
+
+#[test]
+fn the_end_of_a_session_follows_the_operations_of_the_same_turn() {
+    let mut world = World::bundling(2);
+    (0..2).for_each(|_| _ = world.client.submit(world.now, Kind::Write, "x".into()).unwrap());
+    world.client.close(world.now);
+    world.drain();
+    assert_eq!(world.seqs_sent()[0], [1, 2]);
+}
