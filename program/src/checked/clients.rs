@@ -79,6 +79,8 @@ pub struct Record {
     pub replies: BTreeMap<Address, u64>,
     /// Number of retransmissions.
     pub retransmitted: u64,
+    /// Number of operations that have shared their request with others.
+    pub bundled: u64,
     /// Number of times that a client was replaced by a new one.
     pub crashes: u64,
     /// The membership epoch that each client knew when it paused.
@@ -93,6 +95,7 @@ impl Record {
         self.errors.extend(other.errors);
         other.replies.into_iter().for_each(|(from, count)| *self.replies.entry(from).or_default() += count);
         self.retransmitted += other.retransmitted;
+        self.bundled += other.bundled;
         self.crashes += other.crashes;
         self.epochs.extend(other.epochs);
     }
@@ -386,7 +389,10 @@ impl<'a> Worker<'a> {
         if self.shared.is_dropped.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::Interrupted.into());
         }
-        let completions = self.client()?.wait(PACE)?;
+        let client = self.client()?;
+        let (before, completions) = (client.counters().bundled, client.wait(PACE)?);
+        let bundled = client.counters().bundled - before;
+        self.record.bundled += bundled;
         let (now, record) = (self.shared.plan.clock.now(), &mut self.record);
         for completion in completions {
             let waiting = self.waiting.remove(&completion.ticket);

@@ -3,7 +3,6 @@
 
 use std::process::ExitCode;
 
-use hovercraft_core::admin::AdminCommand;
 use serde_json::json;
 
 use super::contact::{Contact, Options};
@@ -14,6 +13,9 @@ use crate::output::Failure;
 /// No node executes the entry, and its client receives an error. The cluster refuses this if a node
 /// has executed the entry, or may have done so. The logs of the nodes name the entry. An entry
 /// that changes the version of the service cannot be skipped.
+///
+/// If several operations share the entry, only the one that has panicked is skipped. Repeat the
+/// command if the service then panics on another one.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 1 if the cluster refuses, or is not ready within the timeout.\n\n\
     Examples:\n  \
@@ -29,9 +31,7 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let index = args.index;
-    contact
-        .operator
-        .settle(&AdminCommand::Skip { index }, contact.timeout, |status| status.skipped.contains(&index))?;
+    contact.operator.skip(index, contact.timeout)?;
     args.options.print(json!({ "skipped": index }), format_args!("entry {index} is skipped on all nodes"));
     Ok(ExitCode::SUCCESS)
 }

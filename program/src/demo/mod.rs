@@ -207,7 +207,7 @@ impl<'a> Run<'a> {
         let (victim, killed, dead) = self.kill_the_leader()?;
         self.wait_until(self.start + self.length, || false)?;
         let (end, cluster, progress) = (self.clock.now(), &*self.cluster, self.progress);
-        let Record { history, replies, retransmitted, errors, .. } = self.clients.finish();
+        let Record { history, replies, retransmitted, bundled, errors, .. } = self.clients.finish();
         let reports = cluster.reports();
         progress
             .tell(format_args!("checking the history of {} operations", grouped(history.operations().count() as u64)));
@@ -247,6 +247,7 @@ impl<'a> Run<'a> {
             replies: cluster.config.nodes.iter().map(replies).collect(),
             bodies_fetched: reports.iter().map(|report| counter(report, "node.bodies_fetched")).sum(),
             retransmitted,
+            bundled,
             report: None,
             timeline,
         })
@@ -335,9 +336,10 @@ fn summarize(report: &Report, progress: &ProgressLog) {
         report.replies.iter().map(|replies| format!("n{} {}", replies.node, grouped(replies.replies))).collect();
     progress.plain("");
     progress.plain(format_args!(
-        "operations       {} answered, {} with unknown outcome",
+        "operations       {} answered, {} with unknown outcome, {} sent in bundles",
         grouped(report.operations),
-        report.unknown
+        report.unknown,
+        grouped(report.bundled)
     ));
     let note = if report.limited_by_clients { " (limited by the clients, to keep the history checkable)" } else { "" };
     progress.plain(format_args!(

@@ -68,6 +68,8 @@ pub(crate) struct Report {
     pub bodies_fetched: u64,
     /// Number of retransmissions by the clients.
     pub retransmitted: u64,
+    /// Number of operations that have shared their request with others.
+    pub bundled: u64,
     /// Path of the HTML report.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub report: Option<PathBuf>,

@@ -1,8 +1,8 @@
 //! A client for asynchronous programs, in which any number of tasks share one socket.
 //!
 //! One task, the driver, receives replies and sends requests and retransmissions. A caller queues
-//! its request, wakes the driver and waits for the completion. So requests of several tasks leave
-//! in one system call.
+//! its request, wakes the driver and waits for the completion. So requests of several tasks share
+//! a bundle, and leave in one system call.
 //!
 //! The client has a crate of its own, so that `hovercraft-runtime` is the same with and without
 //! tokio.
@@ -308,7 +308,7 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     connection: Connection,
-    waiting: BTreeMap<Ticket, oneshot::Sender<Completion>>,
+    waiting: BTreeMap<Ticket, oneshot::Sender<Outcome>>,
     /// Callers that wait for the end of the session.
     closing: Vec<oneshot::Sender<()>>,
     /// Callers that wait for a renewal of the session, with the time at which each has asked.
@@ -347,7 +347,9 @@ impl Driver {
         match Operation::submit(&self.shared, kind, request, waited) {
             Ok(mut operation) => {
                 // Without a driver task nothing answers any more.
-                (&mut operation.answer).await.map_or(Outcome::Unknown, |completion| completion.outcome)
+                let outcome = (&mut operation.answer).await.unwrap_or(Outcome::Unknown);
+                operation.has_ended = true;
+                outcome
             }
             Err(outcome) => outcome,
         }
@@ -453,7 +455,7 @@ impl State {
         for completion in completions {
             if let Some(caller) = self.waiting.remove(&completion.ticket) {
                 // The caller may have dropped its future.
-                _ = caller.send(completion);
+                _ = caller.send(completion.outcome);
             }
         }
     }
@@ -463,7 +465,8 @@ impl State {
 struct Operation<'a> {
     shared: &'a Shared,
     ticket: Ticket,
-    answer: oneshot::Receiver<Completion>,
+    answer: oneshot::Receiver<Outcome>,
+    has_ended: bool,
 }
 
 impl<'a> Operation<'a> {
@@ -484,12 +487,15 @@ impl<'a> Operation<'a> {
         let (caller, answer) = oneshot::channel();
         state.waiting.insert(ticket, caller);
         shared.changed.notify_one();
-        Ok(Self { shared, ticket, answer })
+        Ok(Self { shared, ticket, answer, has_ended: false })
     }
 }
 
 impl Drop for Operation<'_> {
     fn drop(&mut self) {
+        if self.has_ended {
+            return;
+        }
         let mut state = self.shared.state();
         if state.waiting.remove(&self.ticket).is_some() {
             let completions = state.connection.give_up([self.ticket]);

@@ -52,7 +52,7 @@ pub mod storage;
 
 pub use config::{Limits, Mode, NodeConfig, Timing};
 pub use id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
-pub use log::settings::Settings;
+pub use log::settings::{Settings, Skip};
 pub use membership::{Addresses, Membership};
 pub use node::{Destination, Node, Output};
 pub use r2p2::Instant;

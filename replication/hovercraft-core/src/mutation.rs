@@ -621,6 +621,29 @@ mutations! {
         "The leader proposes a membership whose majority it does not hear";
     ChangeNotCompleted "change-not-completed" "§7.6"
         "The leader does not propose the second half of a membership change";
+    // Bundles.
+    ReadsTravelWithWrites "reads-travel-with-writes" "§3.8" "A client puts reads and writes into one bundle";
+    RidersOutliveDeadline "riders-outlive-deadline" "§3.8"
+        "An operation in a bundle ends at the deadline of the first one, although its own is earlier";
+    BundlesNeverDissolve "bundles-never-dissolve" "§3.8"
+        "A client repeats a bundle as a whole until it gives up";
+    GivenUpRides "given-up-rides" "§3.8" "A client repeats a bundle with an operation that it has given up";
+    BundleTooLarge "bundle-too-large" "§3.8"
+        "A node refuses the first operation of a bundle, because all of them together are too long";
+    BundleSharesSeq "bundle-shares-seq" "§3.8" "All operations of a bundle have the seq of the first one";
+    BundleSharesIndex "bundle-shares-index" "§3.8" "All operations of a bundle have the same index and token";
+    BundleSharesSeed "bundle-shares-seed" "§3.8" "All operations of a bundle have the same seed";
+    BundleClassedByFirst "bundle-classed-by-first" "§3.8"
+        "A node takes a bundle for reads if its first operation is one";
+    BundledReadsWritten "bundled-reads-written" "§3.8" "A read in a bundle with a write is executed as a write";
+    BundleOwedOnce "bundle-owed-once" "§3.8" "A bundle takes one place in the queue of its replier";
+    BundleSkippedWhole "bundle-skipped-whole" "§3.8"
+        "A decision to skip an operation also skips the earlier ones of its bundle";
+    SnapshotWithoutNumbers "snapshot-without-numbers" "§3.8"
+        "A snapshot lacks the number of the last operation";
+    TokensForgetBundles "tokens-forget-bundles" "§3.8"
+        "The first token of a history follows from the indices of entries, and not from their operations";
+
     // Execution.
     AppliedBeforeCommit "applied-before-commit" "§5.7"
         "A node executes and answers entries before they are committed";
@@ -876,6 +899,9 @@ impl Mutation {
             }
             Self::PanicCancelsTimers => {
                 "It needs a request beside a write that cancels a due timer and panics, which few logs have."
+            }
+            Self::TokensForgetBundles => {
+                "It needs a new history whose clocks are behind its tokens. That may repeat lost tokens anyway."
             }
             _ => return None,
         })

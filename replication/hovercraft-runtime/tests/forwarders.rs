@@ -177,9 +177,10 @@ fn one_aggregator_serves_several_groups() {
         let start = progress();
         cluster.until(|| {
             // The leader may order the first request alone, and a single entry does not use the
-            // aggregator.
+            // aggregator. A bundle would be such an entry.
             for _ in 0..3 {
                 client.submit(Kind::Write, b"add 1").unwrap();
+                client.flush().unwrap();
             }
             while client.outstanding() > 0 {
                 let done = client.wait(GUARD).unwrap();

@@ -34,7 +34,7 @@ use hovercraft_core::storage::StorageError;
 use super::codec::{self, Payload};
 
 /// The only version of the format that this program writes and reads.
-pub(super) const VERSION: u16 = 8;
+pub(super) const VERSION: u16 = 9;
 
 /// Number of a safety marker. Such a record only states which batches are safe, until the next
 /// batch overwrites it.

@@ -26,7 +26,7 @@ use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId, Term};
 ///
 /// Raise it when the layout of any message changes, also of one in `hovercraft-core`. Otherwise old
 /// and new nodes seem to work together until they need that message.
-pub const VERSION: u8 = 7;
+pub const VERSION: u8 = 8;
 
 /// Length of the envelope in bytes.
 pub const ENVELOPE_LEN: usize = 48;

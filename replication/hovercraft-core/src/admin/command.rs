@@ -63,10 +63,12 @@ pub enum AdminCommand {
         /// command is refused.
         without: Vec<NodeId>,
     },
-    /// Skip an entry on which the service panics.
+    /// Skip an operation on which the service panics.
     Skip {
         /// Index of the entry.
         index: LogIndex,
+        /// Position of the operation in the entry, which is 0 unless that is a bundle.
+        position: u8,
     },
     /// Revoke the key of a client, and end its sessions.
     Revoke {
@@ -149,7 +151,7 @@ impl AdminCommand {
             Self::Release { ref without } => {
                 Arguments::Release(ReleaseMessage { without: without.iter().map(|node| node.0.into()).collect() })
             }
-            Self::Skip { index } => Arguments::Skip(SkipMessage { index }),
+            Self::Skip { index, position } => Arguments::Skip(SkipMessage { index, position: position.into() }),
             Self::Revoke { key, undo } => Arguments::Revoke(RevokeMessage { key, undo }),
             Self::Snapshot => Arguments::Snapshot(NoArguments {}),
             Self::AcceptTime => Arguments::AcceptTime(NoArguments {}),
@@ -201,7 +203,9 @@ impl AdminCommand {
             Arguments::Release(ReleaseMessage { without }) => {
                 Self::Release { without: without.into_iter().map(node_id).collect::<Result<_, _>>()? }
             }
-            Arguments::Skip(SkipMessage { index }) => Self::Skip { index },
+            Arguments::Skip(SkipMessage { index, position }) => {
+                Self::Skip { index, position: position.try_into().map_err(|_| InvalidCommand::Malformed)? }
+            }
             Arguments::Revoke(RevokeMessage { key, undo }) => Self::Revoke { key, undo },
             Arguments::Snapshot(NoArguments {}) => Self::Snapshot,
             Arguments::AcceptTime(NoArguments {}) => Self::AcceptTime,
@@ -335,6 +339,8 @@ struct ReleaseMessage {
 struct SkipMessage {
     #[prost(uint64, tag = "1")]
     index: u64,
+    #[prost(uint32, tag = "2")]
+    position: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -415,7 +421,7 @@ mod tests {
             AdminCommand::Snapshots,
             AdminCommand::Chunk { id: u64::MAX, number: 7 },
             AdminCommand::Set { name: "limits.sessions_max".into(), value: 9 },
-            AdminCommand::Skip { index: 12 },
+            AdminCommand::Skip { index: 12, position: 3 },
             AdminCommand::Service,
             AdminCommand::Hold,
             AdminCommand::Release { without: Vec::new() },

@@ -3,7 +3,7 @@
 use r2p2::Address;
 use r2p2::feedback::Outbox;
 use r2p2::message::{MessageHead, write_packets};
-use r2p2::server::Responses;
+use r2p2::server::{Responses, SharedResponse};
 use r2p2::wire::{
     ClientKey, Extensions, Feedback, MessageType, Policy, Pull, ReplyStatus, SEAL_LEN, Session, Timing, write_drop_for,
 };
@@ -11,7 +11,7 @@ use r2p2::wire::{
 use super::unacknowledged::Outgoing;
 use super::{ApplierConfig, ApplierCounters, Transmit};
 use crate::id::{ClusterId, LogIndex};
-use crate::log::entry::RequestHead;
+use crate::log::entry::{Bundling, RequestHead};
 use crate::log::settings::Settings;
 use crate::service::Reply;
 use crate::session::{CachedReply, Remembered};
@@ -25,7 +25,7 @@ const FITS: &str = "reply_max is at most what fits packets of packet_max bytes";
 pub(super) struct Answering {
     packet_max: usize,
     origin: Origin,
-    responses: Responses,
+    responses: Responder,
     feedback: Outbox,
     /// The gateways and routers that receive the feedback.
     forwarders: Vec<Address>,
@@ -34,6 +34,22 @@ pub(super) struct Answering {
     translated: (LogIndex, Address),
     /// Buffer for the service's reply. All requests reuse it, so that it is allocated once.
     reply: Reply,
+}
+
+/// Sends responses: each alone, or those to the operations of a bundle together.
+#[derive(Debug)]
+struct Responder {
+    alone: Responses,
+    shared: SharedResponse,
+    /// An address that the present entry states, and the one at which this node reaches it.
+    detour: Option<(Address, Address)>,
+}
+
+impl Responder {
+    #[inline]
+    fn route(&self, to: Address) -> Address {
+        self.detour.filter(|(stated, _)| *stated == to).map_or(to, |(_, seen)| seen)
+    }
 }
 
 /// The facts that an answer states beside its reply: the cluster, the epoch of its membership, and
@@ -105,7 +121,11 @@ impl Answering {
         Self {
             packet_max,
             origin: Origin { cluster: settings.cluster, epoch, timing: None },
-            responses: Responses::new(packet_max),
+            responses: Responder {
+                alone: Responses::new(packet_max),
+                shared: SharedResponse::new(packet_max),
+                detour: None,
+            },
             feedback: Outbox::new(config.feedback_epoch),
             forwarders: config.forwarders.clone(),
             translated: (0, Address::NONE),
@@ -155,6 +175,17 @@ impl Answering {
     /// The address that [`translate`](Self::translate) has noted for the entry at `index`.
     pub(super) fn translation(&self, index: LogIndex) -> Option<Address> {
         (self.translated.0 == index).then_some(self.translated.1)
+    }
+
+    /// Sends the packets for the first address to the second one, until the next call.
+    pub(super) fn set_detour(&mut self, detour: Option<(Address, Address)>) {
+        self.responses.detour = detour;
+    }
+
+    /// Sends a DROP, which tells the client of `request` that the request is not accepted now.
+    pub(super) fn drop_request(&self, request: &RequestHead, counters: &mut ApplierCounters, send: &mut Transmit<'_>) {
+        send(self.responses.route(request.client), write_drop_for(request.rid, &request.name()));
+        counters.drops_sent += 1;
     }
 
     /// Empties the buffer for the service's reply, and returns it.
@@ -207,13 +238,13 @@ impl Answering {
     ) {
         let (session, key) = (request.session, ClientKey::of_answer(request.key));
         let name = Extensions { session, entry_index: Some(index), key, ..Extensions::default() };
-        let is_kept = self.responses.pull(&name, pull, &mut |packet| send(request.client, packet));
+        let is_kept = self.responses.alone.pull(&name, pull, &mut |packet| send(request.client, packet));
         *if is_kept { &mut counters.pulls_answered } else { &mut counters.pulls_unanswered } += 1;
     }
 
     /// Sends a message of the service to a client, given as its address and the number of its key.
     pub(super) fn send_message(&self, message: &Outgoing<'_>, (to, key): (Address, u32), send: &mut Transmit<'_>) {
-        let cluster = self.origin.cluster;
+        let (cluster, to) = (self.origin.cluster, self.responses.route(to));
         let extensions = Extensions {
             session: Some(Session { client: message.client, seq: message.number, first_unacked: message.first }),
             entry_index: Some(message.index),
@@ -234,6 +265,17 @@ impl Answering {
         if !self.forwarders.is_empty() {
             self.feedback.answered(Feedback { rid: request.rid, client: request.client });
         }
+    }
+
+    /// Whether an answer waits for others of its bundle.
+    pub(super) fn has_waiting(&self) -> bool {
+        !self.responses.shared.is_empty()
+    }
+
+    /// Sends the answers that wait for others of their bundle.
+    #[inline]
+    pub(super) fn flush_answers(&mut self, send: &mut Transmit<'_>) {
+        self.responses.shared.flush(send);
     }
 
     /// Tells all gateways and routers about the requests that were finished since the last call.
@@ -258,7 +300,7 @@ impl Answering {
 /// So it receives successful replies only. A DROP would tell it that its only copy was
 /// certainly not executed (protocol.md §9).
 fn respond(
-    responses: &mut Responses,
+    responses: &mut Responder,
     Origin { cluster, epoch, timing }: Origin,
     request: &RequestHead,
     answer: &Answer<'_>,
@@ -282,15 +324,13 @@ fn respond(
             ..Extensions::default()
         },
     };
-    responses.send(request.rid, extensions, answer.body, &mut |packet| send(request.client, packet)).expect(FITS);
     counters.replies_sent += 1;
-    counters.replies_evicted = responses.evicted();
-}
-
-/// Sends a DROP, which tells the client of `request` that the request is not accepted now.
-pub(super) fn drop_request(request: &RequestHead, counters: &mut ApplierCounters, send: &mut Transmit<'_>) {
-    send(request.client, write_drop_for(request.rid, &request.name()));
-    counters.drops_sent += 1;
+    let (to, rid) = (responses.route(request.client), request.rid);
+    if request.bundling == Bundling::Member && responses.shared.push((to, rid), &extensions, answer.body, send) {
+        return;
+    }
+    responses.alone.send(rid, extensions, answer.body, &mut |packet| send(to, packet)).expect(FITS);
+    counters.replies_evicted = responses.alone.evicted();
 }
 
 /// Replaces a reply that the service has made too long by an error message, and counts refusals.

@@ -22,9 +22,9 @@ pub struct ApplierConfig {
     /// Initial settings. Their `reply_max` is at most what 65 535 packets of `packet_max` carry.
     pub settings: Settings,
     /// Gateways and routers, which receive feedback about the requests that this node has answered;
-    /// see [`Applier::flush_feedback`].
+    /// see [`Applier::flush`].
     ///
-    /// [`Applier::flush_feedback`]: super::Applier::flush_feedback
+    /// [`Applier::flush`]: super::Applier::flush
     pub forwarders: Vec<Address>,
     /// Epoch under which the applier numbers its feedback ([`r2p2::feedback`]). Each process needs
     /// a new one, different from that of the node core, which answers from the same address.

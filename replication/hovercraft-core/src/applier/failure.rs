@@ -9,6 +9,7 @@ use thiserror::Error;
 
 use super::Committed;
 use crate::id::LogIndex;
+use crate::log::settings::Skip;
 use crate::service::Misfit;
 use crate::session::SnapshotError;
 
@@ -45,7 +46,7 @@ impl fmt::Display for ApplyPanic {
             f,
             "the service panicked on entry {index}, request {identity} of client {client}: {message}. The request begins \
              with \"{}\". Every node would panic on this entry. The cluster executes nothing more until an operator \
-             skips the entry with `hovercraft cluster skip {index}`, or starts all nodes with a corrected service",
+             skips the request with `hovercraft cluster skip {index}`, or starts all nodes with a corrected service",
             body_start.escape_ascii()
         )
     }
@@ -56,8 +57,27 @@ impl fmt::Display for ApplyPanic {
 pub struct Halt {
     /// Index of the entry.
     pub index: LogIndex,
+    /// Position of the operation in the entry, which is 0 unless that is a bundle.
+    pub position: u8,
     /// Whether a timer has panicked that was due with the entry.
     pub is_in_timer: bool,
+}
+
+impl Halt {
+    /// The decision that gets a replica past this panic (protocol.md §7.9).
+    ///
+    /// A service with partitions may have answered the entry's operations before its timer has
+    /// panicked. Only the first operation of a bundle comes with timers and callbacks.
+    pub fn skip(self, has_partitions: bool) -> Skip {
+        match self.position {
+            0 if self.is_in_timer && has_partitions => Skip::CALLBACKS,
+            0 => Skip::FIRST,
+            position if mutated!(BundleSkippedWhole) => {
+                (1..=position).map(Skip::operation).fold(Skip::FIRST, Skip::and)
+            }
+            position => Skip::operation(position),
+        }
+    }
 }
 
 /// Maximum number of bytes of the request in an error message.

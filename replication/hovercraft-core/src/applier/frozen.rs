@@ -7,7 +7,9 @@
 //! 2. Sections: kind u16, length u64, and as many bytes. Kind 1 is [`Settings::emit`], and kind 2
 //!    is [`SessionTable::snapshot`]. Kind 3 has the agreed time of day, the timers and the
 //!    unacknowledged messages. Kind 4 has the hash of all replies to writes u64, and the service
-//!    version of the program u32 with its complement. Kind 0 ends the sections, without a length.
+//!    version of the program u32 with its complement. Kind 5 exists only after a bundle. It has
+//!    the number of the last operation, and number and token of the first one in the history, as
+//!    u64. Kind 0 ends the sections, without a length.
 //! 3. Service: blocks of length u32 and as many bytes. The last block is empty.
 //!
 //! The empty block marks the end of the service's part. So a service may read until the end, and a
@@ -20,21 +22,26 @@ use bytes::{Buf, BufMut};
 use r2p2::Instant;
 
 use super::failure::{RestoreError, catch};
+use super::numbering::Numbering;
 use super::unacknowledged::Unacknowledged;
 use crate::id::LogIndex;
 use crate::log::settings::Settings;
+use crate::message::NUMBER_MAX;
 use crate::service::{AgreedClock, Machine, SnapshotView, Timers, UnixTime};
 use crate::session::{SessionTable, SnapshotError};
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
 
 /// Version of the snapshot format.
-const VERSION: u16 = 6;
+const VERSION: u16 = 7;
+/// The version before bundles. Its backups are valid snapshots of the present format.
+const PREVIOUS_VERSION: u16 = 6;
 
 const SECTION_END: u16 = 0;
 const SECTION_SETTINGS: u16 = 1;
 const SECTION_SESSIONS: u16 = 2;
 const SECTION_PENDING: u16 = 3;
 const SECTION_HASHES: u16 = 4;
+const SECTION_NUMBERING: u16 = 5;
 
 /// A copy of the replicated state at one index of the log, which another thread can write as a
 /// snapshot while the node continues.
@@ -58,6 +65,7 @@ pub(super) struct Head {
 /// The replicated state without the service, on its way into a snapshot or out of one.
 pub(super) struct Tables {
     pub(super) applied: LogIndex,
+    pub(super) numbering: Numbering,
     pub(super) settings: Settings,
     pub(super) sessions: SessionTable,
     pub(super) clock: AgreedClock,
@@ -107,6 +115,9 @@ impl Head {
         write_section(to, SECTION_PENDING, &tables.emit_pending())?;
         let hashes = [&tables.replies_hash.to_be_bytes()[..], &program.to_be_bytes(), &(!program).to_be_bytes()];
         write_section(to, SECTION_HASHES, &hashes.concat())?;
+        if tables.numbering != Numbering::plain(tables.applied, tables.settings.history) {
+            write_section(to, SECTION_NUMBERING, tables.numbering.to_numbers().map(u64::to_be_bytes).as_flattened())?;
+        }
         to.write_all(&SECTION_END.to_be_bytes())
     }
 
@@ -121,7 +132,7 @@ impl Head {
     ) -> Result<Self, RestoreError> {
         use SnapshotError as Bad;
         let version = u16::from_be_bytes(array(from)?);
-        if version != VERSION {
+        if version != VERSION && version != PREVIOUS_VERSION {
             return Err(Bad::Version { found: version, expected: VERSION }.into());
         }
         let applied = u64::from_be_bytes(array(from)?);
@@ -145,10 +156,20 @@ impl Head {
         if program != !complement {
             return Err(Bad::Damaged("the version of the program cannot be read").into());
         }
-        if u16::from_be_bytes(array(from)?) != SECTION_END {
+        let (mut numbering, mut kind) = (Numbering::plain(applied, settings.history), u16::from_be_bytes(array(from)?));
+        if kind == SECTION_NUMBERING {
+            let [len, last, first, token] =
+                [array(from)?, array(from)?, array(from)?, array(from)?].map(u64::from_be_bytes);
+            if len != 24 || !(applied..NUMBER_MAX).contains(&last) {
+                return Err(Bad::Damaged("the number of the last operation cannot be read").into());
+            }
+            numbering = Numbering::from_numbers([last, first, token], settings.history);
+            kind = u16::from_be_bytes(array(from)?);
+        }
+        if kind != SECTION_END {
             return Err(Bad::Damaged("it has a section that this program does not know").into());
         }
-        let tables = Tables { applied, settings, sessions, clock, timers, unacknowledged, replies_hash };
+        let tables = Tables { applied, numbering, settings, sessions, clock, timers, unacknowledged, replies_hash };
         Ok(Self { tables, hash: (has_hash == 1).then_some(hash), program })
     }
 }
@@ -157,7 +178,8 @@ impl Tables {
     /// The state before the first log entry.
     pub(super) fn empty(settings: Settings) -> Self {
         let (sessions, (clock, timers, unacknowledged)) = (SessionTable::new(settings.sessions), Default::default());
-        Self { applied: 0, settings, sessions, clock, timers, unacknowledged, replies_hash: 0 }
+        let numbering = Numbering::plain(0, settings.history);
+        Self { applied: 0, numbering, settings, sessions, clock, timers, unacknowledged, replies_hash: 0 }
     }
 
     /// Encodes the agreed time of day, the timers and the unacknowledged messages.

@@ -3,6 +3,7 @@
 
 use super::Halt;
 use crate::id::LogIndex;
+use crate::log::settings::Skip;
 
 /// Tracks panics of the service, failed restores, and the operator's decision to skip an entry.
 #[derive(Debug, Default)]
@@ -10,8 +11,8 @@ pub(super) struct Health {
     condition: Condition,
     /// Index of the entry that the operator has excluded last; 0 if there is none.
     skipped: LogIndex,
-    /// Whether the skipped entry loses only its timers and callbacks, and not its request.
-    spares_request: bool,
+    /// The parts that the skipped entry loses.
+    parts: Skip,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -52,20 +53,24 @@ impl Health {
         self.condition = if has_succeeded { Condition::Sound } else { Condition::Broken };
     }
 
-    /// Excludes the timers and callbacks of the entry at `index` from execution, and its request
-    /// too unless `spares_request` is set.
-    pub(super) fn skip(&mut self, index: LogIndex, spares_request: bool) {
-        (self.skipped, self.spares_request) = (index, spares_request);
+    /// Excludes these parts of the entry at `index` from execution.
+    pub(super) fn skip(&mut self, index: LogIndex, parts: Skip) {
+        (self.skipped, self.parts) = (index, parts);
+    }
+
+    /// Whether any part of the entry at `index` is skipped.
+    pub(super) fn skips(&self, index: LogIndex) -> bool {
+        self.skipped == index
     }
 
     /// Whether the timers and session callbacks that come with the entry at `index` are skipped.
     pub(super) fn skips_callbacks(&self, index: LogIndex) -> bool {
-        self.skipped == index
+        self.skips(index) && self.parts.covers(Skip::CALLBACKS)
     }
 
-    /// Whether the request of the entry at `index` is skipped.
-    pub(super) fn skips_request(&self, index: LogIndex) -> bool {
-        self.skipped == index && !self.spares_request
+    /// Whether the operation at `position` of the entry at `index` is skipped.
+    pub(super) fn skips_operation(&self, index: LogIndex, position: u8) -> bool {
+        self.skips(index) && self.parts.covers(Skip::operation(position))
     }
 
     /// Checks the place of a panic against the applied index. Returns the violated invariant.
@@ -82,15 +87,17 @@ mod tests {
 
     #[test]
     fn a_restore_ends_a_halt_and_keeps_the_decision_to_skip() {
-        let (mut health, halt) = (Health::default(), Halt { index: 5, is_in_timer: true });
+        let (mut health, halt) = (Health::default(), Halt { index: 5, position: 0, is_in_timer: true });
         health.panicked(halt);
         assert!(health.halt() == Some(halt) && !health.is_sound() && !health.is_broken());
         assert!(health.check(4).is_ok() && health.check(5).is_err());
-        health.skip(5, true);
+        health.skip(5, Skip::CALLBACKS);
         health.restored(true);
-        assert!(health.is_sound() && health.skips_callbacks(5) && !health.skips_request(5));
-        health.skip(6, false);
-        assert!(health.skips_request(6) && !health.skips_callbacks(5));
+        assert!(health.is_sound() && health.skips_callbacks(5) && !health.skips_operation(5, 0));
+        health.skip(6, Skip::FIRST);
+        assert!(health.skips_operation(6, 0) && !health.skips_callbacks(5));
+        health.skip(7, Skip::operation(2));
+        assert!(health.skips_operation(7, 2) && !health.skips_operation(7, 0) && !health.skips_callbacks(7));
         health.restored(false);
         assert!(health.is_broken() && health.halt().is_none());
     }

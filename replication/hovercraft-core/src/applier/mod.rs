@@ -21,6 +21,7 @@ mod effect;
 mod failure;
 mod frozen;
 mod health;
+mod numbering;
 mod pipeline;
 mod refusal;
 mod repair;
@@ -63,7 +64,7 @@ use replicated::{Replicated, Turn};
 pub use scheduler::{Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time};
 use scheduler::{Lender, Next, Retired, Scheduler, Started};
 pub use unacknowledged::MESSAGE_BYTES_MAX;
-pub use work::{Committed, Work};
+pub use work::{Committed, Part, Work};
 
 /// The driver's function that sends a packet to an address. The driver must
 /// [`stamp`](r2p2::wire::stamp) each packet when it leaves.
@@ -166,8 +167,8 @@ impl Applier {
                 Effect::Hashed
             }
             Work::Reset => self.reset(),
-            Work::Skip(index) | Work::SkipCallbacks(index) => {
-                self.health.skip(index, matches!(work, Work::SkipCallbacks(_)));
+            Work::Skip(index, parts) => {
+                self.health.skip(index, parts);
                 Effect::Settings
             }
             Work::AnswerAt(index, address) => {
@@ -188,9 +189,10 @@ impl Applier {
         })
     }
 
-    /// Sends feedback to gateways and routers about the requests answered since the last call. The
-    /// driver calls it after each batch of work.
-    pub fn flush_feedback(&mut self, send: &mut Transmit<'_>) {
+    /// Sends the answers that wait for others of their bundle, and the feedback to gateways and
+    /// routers. The driver calls it after each batch of work, and before it reports the applied index.
+    pub fn flush(&mut self, send: &mut Transmit<'_>) {
+        self.answering.flush_answers(send);
         self.answering.flush_feedback(send);
     }
 
@@ -201,7 +203,7 @@ impl Applier {
     /// The call is optional, and costs one comparison for a service that begins no request early.
     #[inline]
     pub fn look_ahead<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
-        if self.pipeline.wants_requests(self.applied()) && self.health.is_sound() {
+        if self.pipeline.wants_requests(self.replicated.number()) && self.health.is_sound() {
             self.pipeline.fill(&mut upcoming.into_iter(), &mut self.replicated, &self.health);
         }
     }
@@ -220,13 +222,16 @@ impl Applier {
         let stated = committed.entry.request.client;
         let executed = match translated {
             None => self.execute_entry(committed, started, send),
-            Some(seen) => self.execute_entry(committed, started, &mut |to, packet| {
-                send(if to == stated { seen } else { to }, packet)
-            }),
+            Some(seen) => {
+                self.answering.set_detour(Some((stated, seen)));
+                let executed = self.execute_entry(committed, started, send);
+                self.answering.set_detour(None);
+                executed
+            }
         };
         executed.map_err(|panic| {
             let is_in_timer = panic.cause == Cause::Timer && !mutated!(AnsweredWriteSkipped);
-            self.health.panicked(Halt { index: committed.index, is_in_timer });
+            self.health.panicked(Halt { index: committed.index, position: committed.part.position, is_in_timer });
             ApplyPanic::new(committed, panic)
         })
     }
@@ -237,7 +242,7 @@ impl Applier {
         started: Option<Started>,
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
-        let Committed { index, ref entry, ref body, replayed, .. } = *committed;
+        let Committed { index, ref entry, ref body, replayed, part, .. } = *committed;
         let entry = if replayed { &Entry { replier: NodeId::NONE, ..*entry } } else { entry };
         let is_replier = entry.replier == self.me;
         if is_replier {
@@ -249,9 +254,11 @@ impl Applier {
             assert_eq!(body.len(), entry.request.body_len as usize, "entry {index} comes without its body");
         }
         let turn = Turn { index, time, is_skipped: self.health.skips_callbacks(index) };
-        self.replicated.call_back(turn, &mut self.counters)?;
+        if part.position == 0 {
+            self.replicated.call_back(turn, &mut self.counters)?;
+        }
         let effect = match entry.kind {
-            EntryKind::Request => self.admit(turn, entry, body, started, send)?,
+            EntryKind::Request => self.admit((turn, part), entry, body, started, send)?,
             EntryKind::SessionOpen => self.open_session(turn, entry, body, send)?,
             EntryKind::Upkeep => self.update_clock_and_sessions(turn, is_replier, body, send)?,
             EntryKind::TermStart => Effect::TermStart,
@@ -277,14 +284,14 @@ impl Applier {
         if is_replier && entry.is_request() && !mutated!(FeedbackForgotten) {
             self.answering.finished(&entry.request);
         }
-        self.replicated.end_entry();
+        self.replicated.end_part(part);
         Ok(self.count(effect))
     }
 
     /// Executes the request of an entry, unless its session refuses it.
     fn admit(
         &mut self,
-        turn: Turn,
+        (turn, part): (Turn, Part),
         entry: &Entry,
         body: &Bytes,
         started: Option<Started>,
@@ -304,7 +311,7 @@ impl Applier {
                 self.refuse(turn.index, entry, &reason, send)
             }
             Admission::Refuse => self.refuse(turn.index, entry, &refusal::of_misfit(&self.settings().service), send),
-            Admission::Execute => return self.execute_request(turn, entry, body, started, send),
+            Admission::Execute => return self.execute_request((turn, part), entry, body, started, send),
             Admission::Duplicate(remembered) => {
                 if is_replier {
                     let answer = Answer::of_duplicate(&remembered, &mut self.counters);
@@ -321,7 +328,7 @@ impl Applier {
             }
             Admission::AboveWindow => {
                 if is_replier {
-                    answering::drop_request(request, &mut self.counters, send);
+                    self.answering.drop_request(request, &mut self.counters, send);
                 }
                 Effect::AboveWindow
             }
@@ -350,7 +357,7 @@ impl Applier {
     /// the reply to a write, and answers the client if this node is the replier.
     fn execute_request(
         &mut self,
-        Turn { index, time, .. }: Turn,
+        (Turn { index, time, .. }, part): (Turn, Part),
         entry: &Entry,
         body: &Bytes,
         started: Option<Started>,
@@ -360,7 +367,8 @@ impl Applier {
         if entry.read_only && !is_replier {
             return Ok(Effect::ReadElsewhere);
         }
-        let mut context = self.replicated.context(index, time, self.sessions().caller(&entry.request));
+        let mut context =
+            self.replicated.context(self.replicated.number() + 1, time, self.sessions().caller(&entry.request));
         if mutated!(VersionOfProgram) && self.me.0.is_multiple_of(2) {
             context.version = self.service().version();
         }
@@ -375,12 +383,14 @@ impl Applier {
                 self.scheduler.recycle(job);
                 executed?;
             }
-            None if self.health.skips_request(index) => {
+            None if self.health.skips_operation(index, part.position) => {
                 tracing::warn!(index, identity = ?entry.request.identity, "entry skipped by decision of the operator");
                 reply.fail("the request was skipped by decision of the operator");
                 effect = Effect::Skipped;
             }
-            None if entry.read_only => query(self.replicated.service(), &context, body, reply, &mut self.counters),
+            None if entry.read_only => {
+                query(self.replicated.service(), (index, &context), body, reply, &mut self.counters)
+            }
             None => self.replicated.write(context, body, reply)?,
         }
         answering::finish_reply(reply, &mut self.counters);
@@ -465,9 +475,9 @@ impl Applier {
         if !sessions.may_read_directly(request) {
             return self.answer_again(request, send);
         }
-        let context = self.replicated.context(index, sessions.time(), sessions.caller(request));
+        let context = self.replicated.context(self.replicated.number(), sessions.time(), sessions.caller(request));
         let reply = self.answering.new_reply();
-        query(self.replicated.service(), &context, body, reply, &mut self.counters);
+        query(self.replicated.service(), (index, &context), body, reply, &mut self.counters);
         if !reply.needs_entry() || mutated!(DirectReadRefused) {
             answering::finish_reply(reply, &mut self.counters);
             self.answering.send_reply(request, index, &mut self.counters, send);
@@ -565,7 +575,7 @@ impl Applier {
     }
 
     fn lender(&mut self) -> (&mut Scheduler, Lender<'_>) {
-        let (applied, reply_max) = (self.applied(), self.settings().reply_max);
+        let (applied, reply_max) = ((self.applied(), self.replicated.number()), self.settings().reply_max);
         let (service, sessions) = self.replicated.partitions_and_sessions();
         let (health, counters, origin) = (&self.health, &mut self.counters, self.answering.origin());
         (&mut self.scheduler, Lender { service, sessions, health, counters, applied, reply_max, origin })
@@ -577,7 +587,7 @@ impl Applier {
     /// After an error of this applier, or if the service panics.
     pub fn freeze(&self) -> Frozen {
         assert!(self.health.is_sound(), "there is no state to snapshot after an error");
-        assert!(self.scheduler.is_settled(), "a snapshot waits for all scheduled work");
+        assert!(self.is_at_index(), "a snapshot waits for all scheduled work, and for the end of a bundle");
         self.replicated.freeze()
     }
 
@@ -654,7 +664,7 @@ impl Applier {
     pub fn check(&self) -> Result<(), String> {
         self.health.check(self.applied())?;
         self.answering.check(self.settings())?;
-        self.pipeline.check(self.applied())?;
+        self.pipeline.check(self.replicated.number())?;
         self.scheduler.check(self.applied())?;
         // A panic leaves an entry half applied.
         if self.health.is_sound() { self.replicated.check() } else { Ok(()) }
@@ -690,9 +700,19 @@ impl Applier {
     }
 
     /// Hash of all replicated state, equal on all replicas at equal indices. `None` if the service
-    /// has no state hash, has panicked, or has scheduled work.
+    /// has no state hash, has panicked, has scheduled work, or is in the middle of a bundle.
     pub fn state_hash(&self) -> Option<u64> {
-        if self.halt().is_none() && self.scheduler.is_settled() { self.replicated.state_hash() } else { None }
+        if self.halt().is_none() && self.is_at_index() { self.replicated.state_hash() } else { None }
+    }
+
+    /// Whether the service has exactly the state after the applied index.
+    pub fn is_at_index(&self) -> bool {
+        self.scheduler.is_settled() && !self.replicated.is_in_bundle()
+    }
+
+    /// Whether an answer waits for [`flush`](Self::flush).
+    pub fn has_waiting_answers(&self) -> bool {
+        self.answering.has_waiting()
     }
 
     /// Whether the service begins requests before their turn, as one in another process does.
@@ -752,12 +772,12 @@ impl Applier {
 /// Lets the service execute a read. A panic becomes an error reply.
 fn query(
     service: &dyn Machine,
-    context: &QueryContext,
+    (index, context): (LogIndex, &QueryContext),
     body: &Bytes,
     reply: &mut Reply,
     counters: &mut ApplierCounters,
 ) {
     if let Err(message) = catch(|| service.query(context, body, reply)) {
-        answering::fail_read(context.index, &message, reply, counters);
+        answering::fail_read(index, &message, reply, counters);
     }
 }

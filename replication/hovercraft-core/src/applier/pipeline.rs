@@ -5,7 +5,7 @@ use r2p2::wire::Session;
 use super::health::Health;
 use super::replicated::Replicated;
 use super::{Committed, Work};
-use crate::id::{LogIndex, NodeId};
+use crate::id::NodeId;
 use crate::log::entry::EntryKind;
 use crate::session::excludes;
 
@@ -22,8 +22,8 @@ pub(super) struct Pipeline {
     me: NodeId,
     /// The service's `IN_FLIGHT_MAX`; 0 if it begins no request early.
     depth: usize,
-    /// Index of the last entry that [`fill`](Self::fill) has passed.
-    begun: LogIndex,
+    /// [Number](Replicated::number) of the last operation that [`fill`](Self::fill) has passed.
+    begun: u64,
 }
 
 impl Pipeline {
@@ -39,8 +39,8 @@ impl Pipeline {
 
     /// Whether the service begins requests early, and has completed all that it has begun.
     #[inline]
-    pub(super) fn wants_requests(&self, applied: LogIndex) -> bool {
-        self.is_used() && self.begun <= applied
+    pub(super) fn wants_requests(&self, executed: u64) -> bool {
+        self.is_used() && self.begun <= executed
     }
 
     /// Forgets the requests in flight, because the service has returned to its initial state.
@@ -48,9 +48,9 @@ impl Pipeline {
         self.begun = 0;
     }
 
-    /// Checks the requests in flight after the entry at `applied`. Returns the violated invariant.
-    pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
-        let fits = self.begun <= applied + self.depth as u64;
+    /// Checks the requests in flight after the operation `executed`. Returns the violated invariant.
+    pub(super) fn check(&self, executed: u64) -> Result<(), String> {
+        let fits = self.begun <= executed + self.depth as u64;
         invariant!(fits, "at most IN_FLIGHT_MAX requests have begun and are not complete");
         Ok(())
     }
@@ -65,11 +65,10 @@ impl Pipeline {
         let due = replicated.agenda().due;
         let mut time = replicated.sessions().time();
         let mut earlier: Vec<Session> = Vec::new();
-        for work in upcoming.take(self.depth) {
+        for (work, number) in upcoming.take(self.depth).zip(replicated.number() + 1..) {
             let &Work::Apply(Committed { index, ref entry, ref body, replayed, .. }) = work else { return };
             time = time.max(entry.time);
-            if entry.kind != EntryKind::Request || entry.is_forbidden() || health.skips_callbacks(index) || time >= due
-            {
+            if entry.kind != EntryKind::Request || entry.is_forbidden() || health.skips(index) || time >= due {
                 return;
             }
             if let Some(session) = entry.request.session {
@@ -80,10 +79,10 @@ impl Pipeline {
                 earlier.push(session);
             }
             let is_executed_here = !entry.read_only || (entry.replier == self.me && !replayed);
-            if is_executed_here && !replicated.begin(index, time, entry, body) {
+            if is_executed_here && !replicated.begin(number, time, entry, body) {
                 return;
             }
-            self.begun = index;
+            self.begun = number;
         }
     }
 }

@@ -7,12 +7,13 @@ use bytes::Bytes;
 use r2p2::wire::{Receipt, Session, SessionTerms};
 use r2p2::{Address, Instant};
 
-use super::ApplierCounters;
 use super::answering::status_of;
 use super::checkpoints::Checkpoint;
 use super::failure::{Cause, Panic, RestoreError, catch};
 use super::frozen::{self, Frozen, Head, Tables};
+use super::numbering::Numbering;
 use super::unacknowledged::{Outgoing, Unacknowledged};
+use super::{ApplierCounters, Part};
 use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
 use crate::log::settings::Settings;
@@ -39,6 +40,9 @@ pub(super) struct Replicated {
     program: u32,
     /// Index of the last applied entry.
     applied: LogIndex,
+    numbering: Numbering,
+    /// Whether only some operations of the next entry are executed.
+    is_in_bundle: bool,
     /// The settings in force. They come from the configuration until a log entry sets them.
     settings: Settings,
     /// Hash of the settings; 0 until a log entry has set them.
@@ -79,11 +83,19 @@ pub struct Agenda {
     pub has_messages: bool,
     /// Whether a timer is pending.
     pub has_timers: bool,
+    /// By how much bundles have raised the tokens above those that follow from the log's indices.
+    pub token_surplus: u64,
 }
 
 impl Default for Agenda {
     fn default() -> Self {
-        Self { due: Instant::FAR_FUTURE, clock: AgreedClock::default(), has_messages: false, has_timers: false }
+        Self {
+            due: Instant::FAR_FUTURE,
+            clock: AgreedClock::default(),
+            has_messages: false,
+            has_timers: false,
+            token_surplus: 0,
+        }
     }
 }
 
@@ -99,6 +111,8 @@ impl Replicated {
             program: service.version(),
             service,
             applied: 0,
+            numbering: Numbering::plain(0, settings.history),
+            is_in_bundle: false,
             sessions: SessionTable::new(settings.sessions),
             settings,
             settings_hash: 0,
@@ -113,6 +127,17 @@ impl Replicated {
     #[inline]
     pub(super) fn applied(&self) -> LogIndex {
         self.applied
+    }
+
+    /// Number of the last executed operation or entry, which a service sees as its index.
+    #[inline]
+    pub(super) fn number(&self) -> u64 {
+        self.numbering.last()
+    }
+
+    /// Whether the state lies between two operations of a bundle, and so belongs to no index.
+    pub(super) fn is_in_bundle(&self) -> bool {
+        self.is_in_bundle
     }
 
     pub(super) fn service(&self) -> &dyn Machine {
@@ -154,16 +179,17 @@ impl Replicated {
             clock: self.clock,
             has_messages: self.unacknowledged.is_awaiting(),
             has_timers: !self.effects.timers.is_empty(),
+            token_surplus: self.numbering.token_surplus(self.applied, self.settings.history),
         }
     }
 
-    /// The context in which the service executes a call for the entry at `index`, whose log time is
-    /// `now`.
-    pub(super) fn context(&self, index: LogIndex, now: Instant, caller: Caller) -> QueryContext {
+    /// The context in which the service executes a call for the operation with this
+    /// [`number`](Self::number), whose log time is `now`.
+    pub(super) fn context(&self, number: u64, now: Instant, caller: Caller) -> QueryContext {
         // Without a log (mode `unreplicated`) the version of the program is in force.
         let version = if self.has_log() { self.settings.service_version() } else { self.program };
-        let seed = mix(&[self.settings.seed, index]);
-        QueryContext { index, now, version, seed, caller, clock: self.clock, history: self.settings.history }
+        let seed = mix(&[self.settings.seed, if mutated!(BundleSharesSeed) { self.applied + 1 } else { number }]);
+        QueryContext { index: number, now, version, seed, caller, clock: self.clock, history: self.numbering.history() }
     }
 
     /// Whether a log entry has set the settings.
@@ -171,7 +197,7 @@ impl Replicated {
         self.settings.service_version() > 0
     }
 
-    /// Begins the next entry: advances log time to the entry's time, which ends expired sessions.
+    /// Begins the next entry or its next part: advances log time to the entry's time, which ends expired sessions.
     ///
     /// Returns log time, which never decreases. The first entry of a term may have time 0, and a
     /// damaged message may name any earlier time.
@@ -180,9 +206,14 @@ impl Replicated {
         self.sessions.advance(time)
     }
 
-    /// Counts the entry that [`begin_entry`](Self::begin_entry) has begun as applied.
-    pub(super) fn end_entry(&mut self) {
-        self.applied += 1;
+    /// Ends what [`begin_entry`](Self::begin_entry) has begun. The entry is applied with its last
+    /// part.
+    pub(super) fn end_part(&mut self, part: Part) {
+        if part.is_last || !mutated!(BundleSharesIndex) {
+            self.numbering.advance();
+        }
+        self.applied += u64::from(part.is_last);
+        self.is_in_bundle = !part.is_last;
     }
 
     /// Tells the service about the sessions that have ended, and then fires the timers that are
@@ -265,7 +296,7 @@ impl Replicated {
         if turn.is_skipped {
             return Ok(());
         }
-        let mut context = Context::new(self.context(turn.index, turn.time, Caller::NONE), &mut self.effects);
+        let mut context = Context::new(self.context(self.number() + 1, turn.time, Caller::NONE), &mut self.effects);
         catch(|| callback(&mut *self.service, &mut context)).map_err(|message| Panic { cause, message })
     }
 
@@ -286,7 +317,8 @@ impl Replicated {
     pub(super) fn correct_clock(&mut self, turn: Turn, zero: UnixTime, goes_back: bool) {
         // Mode `unreplicated` has no settings in a log. Its history begins with its process.
         if !self.has_log() && !self.clock.is_set() {
-            self.settings.history = self.settings.history.next(turn.index, Instant::ZERO, zero);
+            let next = self.settings.history.next(turn.index, Instant::ZERO, zero);
+            self.numbering.follow(self.applied, std::mem::replace(&mut self.settings.history, next), next);
         }
         self.clock.correct(turn.time, zero, goes_back);
     }
@@ -302,6 +334,7 @@ impl Replicated {
         if settings.history.begins_at(index) && !mutated!(SessionsOutliveHistory) {
             self.sessions.end_all();
         }
+        self.numbering.follow(self.applied, self.settings.history, settings.history);
         self.adopt(settings);
         Ok(())
     }
@@ -329,10 +362,10 @@ impl Replicated {
         self.sessions.admit(session, index, entry.time, entry.read_only, (entry.request.client, entry.request.key))
     }
 
-    /// Lets the service begin the request of a later entry, and returns whether it has done so.
-    pub(super) fn begin(&mut self, index: LogIndex, time: Instant, entry: &Entry, body: &Bytes) -> bool {
+    /// Lets the service begin a later operation, and returns whether it has done so.
+    pub(super) fn begin(&mut self, number: u64, time: Instant, entry: &Entry, body: &Bytes) -> bool {
         let class = if entry.read_only { Class::Read } else { Class::Write };
-        let context = self.context(index, time, self.sessions.caller(&entry.request));
+        let context = self.context(number, time, self.sessions.caller(&entry.request));
         catch(|| self.service.begin(&context, class, body)).unwrap_or(false)
     }
 
@@ -441,13 +474,15 @@ impl Replicated {
         let clock = [self.clock.zero, self.clock.floor].map(UnixTime::as_nanos);
         let pending = mix(&[self.effects.timers.hash(), self.unacknowledged.hash(), clock[0], clock[1]]);
         let replies = if mutated!(RepliesNotCompared) { 0 } else { self.replies_hash };
-        mix(&[self.sessions.hash(), self.applied, self.settings_hash, pending, replies])
+        let surplus = self.numbering.token_surplus(self.applied, self.settings.history);
+        mix(&[self.sessions.hash(), self.number(), self.settings_hash.wrapping_add(surplus), pending, replies])
     }
 
     /// Returns a copy of the whole state, which another thread can write as a snapshot.
     pub(super) fn freeze(&self) -> Frozen {
         let mut tables = Tables {
             applied: self.applied,
+            numbering: self.numbering,
             settings: self.settings.clone(),
             sessions: self.sessions.clone(),
             clock: self.clock,
@@ -460,6 +495,9 @@ impl Replicated {
         }
         if mutated!(SnapshotWithoutTimers) {
             (tables.clock, tables.timers, tables.unacknowledged) = Default::default();
+        }
+        if mutated!(SnapshotWithoutNumbers) {
+            tables.numbering = Numbering::plain(self.applied, self.settings.history);
         }
         if mutated!(SnapshotWithoutMessages) {
             tables.unacknowledged = Unacknowledged::default();
@@ -495,8 +533,9 @@ impl Replicated {
     }
 
     fn install(&mut self, tables: Tables) {
-        let Tables { applied, settings, sessions, clock, timers, unacknowledged, replies_hash } = tables;
+        let Tables { applied, numbering, settings, sessions, clock, timers, unacknowledged, replies_hash } = tables;
         (self.applied, self.sessions, self.clock) = (applied, sessions, clock);
+        (self.numbering, self.is_in_bundle) = (numbering, false);
         (self.unacknowledged, self.replies_hash) = (unacknowledged, replies_hash);
         self.effects = Effects { timers, messages: Vec::new() };
         self.adopt(settings);
@@ -561,7 +600,7 @@ mod tests {
         state.announce_session(turn, 1).unwrap();
         assert!(state.check().is_err(), "the greeting is not posted yet");
         state.post(1, &mut ApplierCounters::default(), None);
-        state.end_entry();
+        state.end_part(Part::WHOLE);
         assert_eq!(state.check(), Ok(()));
         state
     }

@@ -6,10 +6,12 @@ use r2p2::Instant;
 use r2p2::wire::{Mark, Pull, Receipt, Timing};
 
 use crate::id::LogIndex;
-use crate::log::entry::{Entry, RequestHead};
+use crate::log::entry::{Bundling, Entry, RequestHead};
+use crate::log::settings::Skip;
 use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 
-/// A committed entry with its body.
+/// A committed entry with its body. A bundle becomes one of these for each of its operations, with
+/// the head and the body of that operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Committed {
     /// Index of the entry.
@@ -26,9 +28,41 @@ pub struct Committed {
     /// retransmitted the request, and a sessionless client may use the RPC id for another request
     /// by now.
     pub replayed: bool,
+    /// Place of the operation in its entry.
+    pub part: Part,
+}
+
+/// Place of an operation in its entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Part {
+    /// Number of the operations before it.
+    pub position: u8,
+    /// Whether the entry is applied with it.
+    pub is_last: bool,
+}
+
+impl Part {
+    /// All of an entry that is no bundle.
+    pub const WHOLE: Self = Self { position: 0, is_last: true };
 }
 
 impl Committed {
+    /// Calls `each` for every operation of the entry, in order.
+    #[inline]
+    pub fn for_each_operation(self, mut each: impl FnMut(Self)) {
+        let Self { index, entry, received, replayed, .. } = self;
+        let Bundling::Bundle { count, reads } = entry.request.bundling else { return each(self) };
+        let mut position = 0;
+        entry.request.for_each_operation(self.body, |request, body| {
+            let is_member = request.bundling == Bundling::Member;
+            let read_only =
+                entry.read_only || is_member && !mutated!(BundledReadsWritten) && reads >> position & 1 == 1;
+            let part = Part { position, is_last: !is_member || position + 1 == count };
+            each(Self { index, entry: Entry { request, read_only, ..entry }, body, received, replayed, part });
+            position += 1;
+        });
+    }
+
     /// The timing that the answer to the entry's request states.
     pub(super) fn timing(&self) -> Option<Timing> {
         self.entry.is_request().then(|| Timing::of_response(self.received, self.entry.mark))
@@ -38,15 +72,12 @@ impl Committed {
 /// A piece of work for the applier, or for the driver's snapshot archive.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Work {
-    /// Execute the next entry.
+    /// Execute the next entry, or the next operation of a bundle.
     Apply(Committed),
-    /// Do not execute the entry at this index, which comes next. The client gets an error reply.
-    /// This is how an operator gets a cluster past an entry on which the service panics
-    /// (protocol.md §7.9).
-    Skip(LogIndex),
-    /// Skip only the timers and callbacks of the entry with this index, and execute its request
-    /// (protocol.md §5.12).
-    SkipCallbacks(LogIndex),
+    /// Do not execute these parts of the entry at this index, which comes next. The client of a
+    /// skipped operation gets an error reply. This is how an operator gets a cluster past an entry
+    /// on which the service panics (protocol.md §7.9).
+    Skip(LogIndex, Skip),
     /// Return to the state before the first entry, after the service has panicked. A snapshot or
     /// the whole log follows.
     Reset,

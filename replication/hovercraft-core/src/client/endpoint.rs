@@ -83,13 +83,15 @@ impl Endpoint {
         let directory = Directory::new(epoch, nodes, group, group_stays);
         // A gateway must see all requests, so direct reads are disabled behind one.
         let direct_reads = config.direct_reads && !group_stays;
+        // Its credits count requests, which must therefore be single operations.
+        let bundle_max = if group_stays { 1 } else { config.bundle_max };
         let delivery = match directory.group() {
             Receivers::Multicast(_) => Delivery::Multicast,
             Receivers::Unicast(_) if group_stays => Delivery::Forwarder,
             Receivers::Unicast(_) => Delivery::List,
         };
         let probing = config.sessions.then(|| Probing { request: AdminCommand::Members.encode(), delivery });
-        let config = ClientConfig { nodes: directory.addresses(), probing, direct_reads, ..config };
+        let config = ClientConfig { nodes: directory.addresses(), probing, direct_reads, bundle_max, ..config };
         let search = Search::new(config.sessions);
         Self { core: Client::new(config, seed), directory, search, seen: Observations::default() }
     }

@@ -1,5 +1,6 @@
 //! A queue in which client keys take turns, so that a greedy client only delays itself (protocol.md
-//! §3.5). Among the items of one key, short ones pass long ones (§9).
+//! §3.5). Among the items of one key, short ones pass long ones (§9). A bundle takes a turn for
+//! each of its operations (§3.8).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +13,7 @@ use r2p2::wire::PAYLOAD_MAX;
 pub(crate) struct FairQueue<T> {
     /// The next items, in their final order. While all items are short and of one key, they are all
     /// here.
-    front: VecDeque<T>,
+    front: VecDeque<(u8, T)>,
     /// That key, until a long item or one of another key comes.
     sole: Option<u32>,
     /// The other items. None of these queues is empty.
@@ -22,25 +23,35 @@ pub(crate) struct FairQueue<T> {
     turns: VecDeque<u32>,
 }
 
+/// The bytes and the operations of an item.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Size {
+    pub(crate) len: usize,
+    pub(crate) operations: u8,
+}
+
 /// The waiting items of one key.
 #[derive(Debug)]
 struct Lanes<T> {
-    short: VecDeque<T>,
-    /// The long items, each with its number of packets.
-    long: VecDeque<(usize, T)>,
+    /// The short items, each with its number of operations.
+    short: VecDeque<(u8, T)>,
+    /// The long items, each with its numbers of packets and of operations.
+    long: VecDeque<(usize, (u8, T))>,
     turns: Turns,
+    /// Number of turns that the key leaves out for its last bundle.
+    debt: u8,
 }
 
 impl<T> Lanes<T> {
-    fn new(short: VecDeque<T>) -> Self {
-        Self { short, long: VecDeque::new(), turns: Turns::default() }
+    fn new(short: VecDeque<(u8, T)>) -> Self {
+        Self { short, long: VecDeque::new(), turns: Turns::default(), debt: 0 }
     }
 
     fn is_empty(&self) -> bool {
         self.short.is_empty() && self.long.is_empty()
     }
 
-    fn pop(&mut self) -> Option<T> {
+    fn pop(&mut self) -> Option<(u8, T)> {
         let Some((packets, _)) = self.long.front() else { return self.short.pop_front() };
         if !self.short.is_empty() && self.turns.is_short_next(*packets) {
             self.turns.short_passed();
@@ -74,12 +85,13 @@ impl<T> FairQueue<T> {
     /// Adds a short item.
     #[inline]
     pub(crate) fn push(&mut self, key: u32, item: T) {
-        self.push_sized(key, 0, item);
+        self.push_sized(key, Size { len: 0, operations: 1 }, item);
     }
 
-    /// Adds an item of `len` bytes.
+    /// Adds an item of this size.
     #[inline]
-    pub(crate) fn push_sized(&mut self, key: u32, len: usize, item: T) {
+    pub(crate) fn push_sized(&mut self, key: u32, Size { len, operations }: Size, item: T) {
+        let item = (operations, item);
         if self.sole == Some(key) && len <= PAYLOAD_MAX || self.is_empty() || mutated!(FirstComeFirstServed) {
             self.sole = Some(key);
             self.front.push_back(item);
@@ -88,7 +100,7 @@ impl<T> FairQueue<T> {
         }
     }
 
-    fn push_behind(&mut self, key: u32, packets: usize, item: T) {
+    fn push_behind(&mut self, key: u32, packets: usize, item: (u8, T)) {
         if let Some(sole) = self.sole.take().filter(|_| !self.front.is_empty()) {
             self.behind_len = self.front.len();
             self.behind.insert(sole, Lanes::new(std::mem::take(&mut self.front)));
@@ -112,7 +124,14 @@ impl<T> FairQueue<T> {
         while self.front.len() <= at {
             let key = self.turns.pop_front()?;
             let queue = self.behind.get_mut(&key)?;
-            self.front.extend(queue.pop());
+            if queue.debt > 0 && !self.turns.is_empty() {
+                queue.debt -= 1;
+                self.turns.push_back(key);
+                continue;
+            }
+            let item = queue.pop()?;
+            queue.debt = item.0 - 1;
+            self.front.push_back(item);
             self.behind_len -= 1;
             if queue.is_empty() {
                 self.behind.remove(&key);
@@ -120,15 +139,15 @@ impl<T> FairQueue<T> {
                 self.turns.push_back(key);
             }
         }
-        self.front.get(at)
+        self.front.get(at).map(|(_, item)| item)
     }
 
     /// Removes the items for which `keep` returns `false`.
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
-        self.front.retain(&mut keep);
+        self.front.retain(|(_, item)| keep(item));
         self.behind.retain(|_, lanes| {
-            lanes.short.retain(&mut keep);
-            lanes.long.retain(|(_, item)| keep(item));
+            lanes.short.retain(|(_, item)| keep(item));
+            lanes.long.retain(|(_, (_, item))| keep(item));
             !lanes.is_empty()
         });
         self.turns.retain(|key| self.behind.contains_key(key));
@@ -138,7 +157,7 @@ impl<T> FairQueue<T> {
     #[inline]
     pub(crate) fn pop(&mut self) -> Option<T> {
         self.get(0)?;
-        self.front.pop_front()
+        self.front.pop_front().map(|(_, item)| item)
     }
 }
 
@@ -157,9 +176,19 @@ mod tests {
     }
 
     #[test]
+    fn a_bundle_takes_a_turn_for_each_of_its_operations() {
+        let mut queue = FairQueue::default();
+        [10, 11].into_iter().for_each(|item| queue.push_sized(1, Size { len: 0, operations: 3 }, item));
+        (20..25).for_each(|item| queue.push(2, item));
+        assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(), [10, 20, 21, 22, 11, 23, 24]);
+    }
+
+    #[test]
     fn a_key_whose_items_are_removed_loses_its_turn() {
         let mut queue = FairQueue::default();
-        [10, 11, 20, 30, 31].into_iter().for_each(|item| queue.push_sized(item / 10, item as usize * 50, item));
+        [10, 11, 20, 30, 31]
+            .into_iter()
+            .for_each(|item| queue.push_sized(item / 10, Size { len: item as usize * 50, operations: 1 }, item));
         queue.retain(|item| ![10, 20, 31].contains(item));
         assert_eq!((queue.len(), [queue.pop(), queue.pop(), queue.pop()]), (2, [Some(11), Some(30), None]));
     }
@@ -168,7 +197,7 @@ mod tests {
     fn a_long_item_waits_for_as_many_short_ones_as_it_has_packets() {
         let mut queue = FairQueue::default();
         for item in [1, 30, 20, 2, 3, 4, 5, 6, 7] {
-            queue.push_sized(0, item / 10 * PAYLOAD_MAX, item);
+            queue.push_sized(0, Size { len: item / 10 * PAYLOAD_MAX, operations: 1 }, item);
         }
         assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(), [1, 2, 3, 30, 4, 5, 20, 6, 7]);
     }

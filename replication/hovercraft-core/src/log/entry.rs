@@ -1,7 +1,8 @@
 //! Log entries: [`Entry`], a record of 80 bytes without the request's body (protocol.md §1
 //! "entry").
 
-use r2p2::wire::{ClientKey, Extensions, Mark, Session};
+use bytes::Bytes;
+use r2p2::wire::{BUNDLE_MAX, ClientKey, Extensions, Items, Mark, Session};
 use r2p2::{Address, Digest, DigestKey, Instant};
 
 use crate::id::NodeId;
@@ -43,7 +44,8 @@ pub struct Entry {
     /// Purpose of the entry.
     pub kind: EntryKind,
     /// Whether the request is a read. The leader decides this with
-    /// [`crate::StateMachine::classify`] (protocol.md §6.3).
+    /// [`crate::StateMachine::classify`] (protocol.md §6.3). A bundle is a read if all its operations
+    /// are.
     pub read_only: bool,
     /// The standing queue that the request has met at the leader. The replier passes it on to the
     /// client. It never influences replicated state (protocol.md §9).
@@ -79,6 +81,26 @@ pub struct RequestHead {
     /// Whether that key lacks the right to write. The entry states it, because only the version in
     /// force at the entry decides whether the request is a write.
     pub only_reads: bool,
+    /// Whether the request is a bundle, or was in one.
+    pub bundling: Bundling,
+}
+
+/// The relation of a request to a bundle (protocol.md §3.8).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Bundling {
+    /// The request is one operation, and has come alone.
+    Alone,
+    /// The body is a bundle. Rid and seq are those of its first operation.
+    Bundle {
+        /// Number of its operations.
+        count: u8,
+        /// In an entry: one bit for each operation that is a read, from the lowest. The leader decides
+        /// that for all replicas, whose programs may classify a request differently during an upgrade.
+        reads: u32,
+    },
+    /// The request is one operation from a bundle, so its answer may share a packet. No message or
+    /// record has such a head.
+    Member,
 }
 
 impl RequestHead {
@@ -92,6 +114,7 @@ impl RequestHead {
         body_len: 0,
         key: 0,
         only_reads: false,
+        bundling: Bundling::Alone,
     };
 
     /// Returns the head of a request from `client` that has these extensions. Identity and length
@@ -101,7 +124,36 @@ impl RequestHead {
         let session = extensions.session;
         let nonce = extensions.entry_index.filter(|_| session.is_none()).unwrap_or(0);
         let (key, only_reads) = extensions.key.map_or((0, false), |key| (key.number, !key.may(ClientKey::WRITE)));
-        Self { client, rid, session, nonce, key, only_reads, ..Self::NONE }
+        let bundling = extensions.bundle.map_or(Bundling::Alone, |count| Bundling::Bundle { count, reads: 0 });
+        Self { client, rid, session, nonce, key, only_reads, bundling, ..Self::NONE }
+    }
+
+    /// Returns the number of operations in the request.
+    #[inline]
+    pub const fn operations(&self) -> u8 {
+        if let Bundling::Bundle { count, .. } = self.bundling { count } else { 1 }
+    }
+
+    /// Returns the items of a bundle with this `body`, and `None` for any other request.
+    ///
+    /// Nodes take only valid bundles from clients. Any other body counts as one operation, which is
+    /// the same on all replicas.
+    #[inline]
+    pub fn items<'a>(&self, body: &'a [u8]) -> Option<Items<'a>> {
+        let Bundling::Bundle { count, .. } = self.bundling else { return None };
+        Items::parse(body, self.rid, count).filter(|_| self.session.is_some())
+    }
+
+    /// Calls `each` with the head and the body of every operation in the request, in order.
+    #[inline]
+    pub fn for_each_operation(&self, body: Bytes, mut each: impl FnMut(Self, Bytes)) {
+        let Some(items) = self.items(&body) else { return each(*self, body) };
+        for item in items {
+            let offset = if mutated!(BundleSharesSeq) { 0 } else { item.offset.into() };
+            let session = self.session.map(|first| Session { seq: first.seq.wrapping_add(offset), ..first });
+            let (rid, body_len) = (item.rid, item.body.len() as u32);
+            each(Self { rid, session, body_len, bundling: Bundling::Member, ..*self }, body.slice(item.body));
+        }
     }
 
     /// Returns the extensions that name this request in an answer (protocol.md §3.5).
@@ -277,6 +329,13 @@ const MARK_SHIFT: u8 = 2;
 /// The bit of the encoded body length that says [`RequestHead::only_reads`]. No body is so long.
 const ONLY_READS_BIT: u32 = 1 << 31;
 
+/// The bit of the encoded body length that says [`Bundling::Bundle`]. Nodes take no bundle of 64 KiB, so its
+/// length needs only the two low bytes. The third one has the number of its operations.
+///
+/// The first unacknowledged seq of a bundle is encoded as its distance from the seq, in four bytes.
+/// The other four have the bits of its reads.
+const BUNDLE_BIT: u32 = 1 << 30;
+
 /// Length of an encoded [`RequestHead`] in bytes. A flag outside of it says whether the request has
 /// a session.
 pub(crate) const HEAD_LEN: usize = 68;
@@ -290,11 +349,18 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
     bytes[2..4].copy_from_slice(&head.client.port().to_be_bytes());
     bytes[4..20].copy_from_slice(&head.client.ipv6().octets());
     let rights = if head.only_reads { ONLY_READS_BIT } else { 0 };
-    bytes[20..24].copy_from_slice(&(head.body_len | rights).to_be_bytes());
+    let (bundle, unacked) = match head.bundling {
+        Bundling::Bundle { count, reads } => {
+            let distance = session.seq.wrapping_sub(session.first_unacked) as u32;
+            (BUNDLE_BIT | u32::from(count) << 16, u64::from(reads) << 32 | u64::from(distance))
+        }
+        Bundling::Alone | Bundling::Member => (0, session.first_unacked),
+    };
+    bytes[20..24].copy_from_slice(&(head.body_len | rights | bundle).to_be_bytes());
     bytes[24..28].copy_from_slice(&head.key.to_be_bytes());
     bytes[28..36].copy_from_slice(&session.client.to_be_bytes());
     bytes[36..44].copy_from_slice(&session.seq.to_be_bytes());
-    bytes[44..52].copy_from_slice(&session.first_unacked.to_be_bytes());
+    bytes[44..52].copy_from_slice(&unacked.to_be_bytes());
     bytes[52..].copy_from_slice(&head.identity.0.to_be_bytes());
     bytes
 }
@@ -304,12 +370,21 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
     let u16_at = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
     let u32_at = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let u64_at = |at: usize| u64::from(u32_at(at)) << 32 | u64::from(u32_at(at + 4));
-    let session = has_session.then(|| Session { client: u64_at(28), seq: u64_at(36), first_unacked: u64_at(44) });
+
     let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
+    let (body_len, bundling, first_unacked) = match u32_at(20) & !ONLY_READS_BIT {
+        len if len & BUNDLE_BIT == 0 => (len, Bundling::Alone, u64_at(44)),
+        _ => {
+            let bundling = Bundling::Bundle { count: bytes[21].clamp(2, BUNDLE_MAX), reads: u32_at(44) };
+            (u16_at(22).into(), bundling, u64_at(36).wrapping_sub(u32_at(48).into()))
+        }
+    };
+    let session = has_session.then(|| Session { client: u64_at(28), seq: u64_at(36), first_unacked });
     RequestHead {
         rid: u16_at(0),
         client: Address::v6(ip.into(), u16_at(2)),
-        body_len: u32_at(20) & !ONLY_READS_BIT,
+        body_len,
+        bundling,
         only_reads: u32_at(20) & ONLY_READS_BIT != 0,
         session,
         nonce: if has_session { 0 } else { u64_at(36) },
@@ -331,6 +406,7 @@ mod tests {
             mark: Mark::from_bits(0x21),
             replier: NodeId(3),
             request: RequestHead {
+                bundling: Bundling::Alone,
                 client: Address::v4(Ipv4Addr::new(127, 0, 0, 9), 0x1234),
                 rid: 0xabcd,
                 session: Some(Session { client: 7, seq: 9, first_unacked: 8 }),
@@ -414,5 +490,15 @@ mod tests {
         assert_eq!(id(client(1), 1, None, b"x"), id(client(1), 1, None, b"x"));
         // Two clients with the same nonce open two sessions.
         assert_ne!(id(client(1), 1, Some(session(0, 4, 0)), b""), id(client(2), 1, Some(session(0, 4, 0)), b""));
+    }
+
+    #[test]
+    fn the_head_of_a_bundle_keeps_its_reads_and_its_first_unacknowledged_seq() {
+        for distance in [0, u32::MAX.into()] {
+            let session = Some(Session { client: 3, seq: 1 << 40, first_unacked: (1 << 40) - distance });
+            let bundling = Bundling::Bundle { count: BUNDLE_MAX, reads: 0x8000_0005 };
+            let head = RequestHead { session, bundling, body_len: 1400, only_reads: true, ..RequestHead::NONE };
+            assert_eq!(parse_head(&head_bytes(&head), true), head);
+        }
     }
 }

@@ -1,12 +1,13 @@
 //! Settings of a cluster: everything beside the requests that determines replicated state
 //! (protocol.md §7.12).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use r2p2::wire::ClientKey;
+use r2p2::wire::{BUNDLE_MAX, ClientKey};
 
 use crate::id::{ClusterId, LogIndex};
 use crate::service::{DESCRIPTOR_LEN_MAX, Descriptor, History};
@@ -18,9 +19,9 @@ pub const SKIPPED_MAX: usize = 1024;
 /// Maximum number of revoked client keys.
 pub const REVOKED_MAX: usize = 512;
 
-/// Upper bound on the length of encoded settings, in bytes: a descriptor, and 24 KiB for the
+/// Upper bound on the length of encoded settings, in bytes: a descriptor, and 32 KiB for the
 /// skipped entries, the revoked keys and the other values.
-pub const SETTINGS_LEN_MAX: usize = DESCRIPTOR_LEN_MAX + (24 << 10);
+pub const SETTINGS_LEN_MAX: usize = DESCRIPTOR_LEN_MAX + (32 << 10);
 
 /// Upper bound on the lengths of requests and replies, in bytes.
 pub const MESSAGE_LEN_MAX: usize = 16 << 20;
@@ -53,14 +54,44 @@ pub struct Settings {
     pub request_max: usize,
     /// Seed from which, with the index of an entry, the seeds for the service derive.
     pub seed: u64,
-    /// Indices of entries that no node executes, in ascending order (protocol.md §7.9).
-    pub skipped: Vec<LogIndex>,
-    /// The skipped entries that lose only their timers and callbacks, and not their request.
-    pub spared: Vec<LogIndex>,
+    /// The entries of which no node executes some part, by index (protocol.md §7.9).
+    pub skipped: BTreeMap<LogIndex, Skip>,
     /// Numbers of the revoked client keys, in ascending order (protocol.md §3.5).
     pub revoked: Vec<u32>,
     /// Where the history of this cluster begins (protocol.md §3.7).
     pub history: History,
+}
+
+/// The parts of one entry that no node executes (protocol.md §7.9). The default is none.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Skip(u64);
+
+impl Skip {
+    /// The timers and session callbacks that come with the entry.
+    pub const CALLBACKS: Self = Self(1);
+    /// The callbacks and the first operation, which is all of an entry that is no bundle.
+    pub const FIRST: Self = Self(0b11);
+
+    /// The operation at `position` of a bundle.
+    pub const fn operation(position: u8) -> Self {
+        Self(2 << (position % BUNDLE_MAX))
+    }
+
+    /// The part that every decision to skip the operation at `position` contains.
+    pub const fn least(position: u8) -> Self {
+        if position == 0 { Self::CALLBACKS } else { Self::operation(position) }
+    }
+
+    /// Whether all parts of `other` are skipped.
+    pub const fn covers(self, other: Self) -> bool {
+        self.0 & other.0 == other.0
+    }
+
+    /// The parts of both.
+    #[must_use]
+    pub const fn and(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
 }
 
 impl Default for Settings {
@@ -74,8 +105,7 @@ impl Default for Settings {
             reply_max: 64 << 10,
             request_max: 64 << 10,
             seed: 0,
-            skipped: Vec::new(),
-            spared: Vec::new(),
+            skipped: BTreeMap::new(),
             revoked: Vec::new(),
             history: History::default(),
         }
@@ -105,6 +135,7 @@ impl Settings {
     pub fn emit(&self) -> Bytes {
         let SessionLimits { sessions_max, session_expiry, seq_window, cache_bytes_max } = self.sessions;
         let [first_index, first_token, began_ns, token_lead, lease_wait_s] = self.history.to_numbers();
+        let has_parts = self.skipped.values().any(|skip| ![Skip::FIRST, Skip::CALLBACKS].contains(skip));
         let message = SettingsMessage {
             cluster: self.cluster.0,
             service: self.service.emit(),
@@ -117,8 +148,14 @@ impl Settings {
             reply_max: self.reply_max as u64,
             request_max: self.request_max as u64,
             seed: self.seed,
-            skipped: self.skipped.clone(),
-            spared: self.spared.clone(),
+            skipped: self.skipped.keys().copied().collect(),
+            spared: self
+                .skipped
+                .iter()
+                .filter(|(_, skip)| **skip == Skip::CALLBACKS)
+                .map(|(index, _)| *index)
+                .collect(),
+            skipped_parts: self.skipped.values().filter(|_| has_parts).map(|skip| skip.0).collect(),
             revoked: self.revoked.clone(),
             first_index,
             first_token,
@@ -133,6 +170,11 @@ impl Settings {
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let message = SettingsMessage::decode(bytes).ok()?;
         let len = |len: u64| usize::try_from(len).ok().filter(|len| (1..=MESSAGE_LEN_MAX).contains(len));
+        let skip = |(at, index): (usize, &LogIndex)| {
+            let whole = if message.spared.contains(index) { Skip::CALLBACKS } else { Skip::FIRST };
+            (*index, message.skipped_parts.get(at).copied().map_or(whole, Skip))
+        };
+        let skipped = (message.skipped.len().max(message.spared.len()) <= SKIPPED_MAX).then_some(&message.skipped)?;
         let settings = Self {
             cluster: ClusterId(message.cluster),
             service: Arc::new(Descriptor::parse(&message.service)?),
@@ -147,8 +189,7 @@ impl Settings {
             reply_max: len(message.reply_max)?,
             request_max: len(message.request_max)?,
             seed: message.seed,
-            skipped: message.skipped,
-            spared: message.spared,
+            skipped: skipped.iter().enumerate().map(skip).collect(),
             revoked: message.revoked,
             history: History::from_numbers([
                 message.first_index,
@@ -163,9 +204,7 @@ impl Settings {
             && (1..=SEQ_WINDOW_MAX).contains(&seq_window)
             && settings.revoked.len() <= REVOKED_MAX
             && settings.revoked.is_sorted_by(|a, b| a < b)
-            && settings.skipped.len() <= SKIPPED_MAX
-            && settings.spared.len() <= settings.skipped.len()
-            && settings.skipped.is_sorted_by(|a, b| a < b);
+            && skipped.is_sorted_by(|a, b| a < b);
         is_valid.then_some(settings)
     }
 
@@ -197,12 +236,11 @@ impl Settings {
         }
     }
 
-    /// These settings, with which no node executes the entry at `index`; `None` if too many entries
-    /// are skipped.
-    pub fn skipping(&self, index: LogIndex) -> Option<Self> {
+    /// These settings, with which no node executes these parts of the entry at `index` either;
+    /// `None` if too many entries are skipped.
+    pub fn skipping(&self, index: LogIndex, skip: Skip) -> Option<Self> {
         let mut next = self.clone();
-        let Err(at) = next.skipped.binary_search(&index) else { return Some(next) };
-        next.skipped.insert(at, index);
+        next.skipped.insert(index, self.skip(index).and(skip));
         (next.skipped.len() <= SKIPPED_MAX).then_some(next)
     }
 
@@ -222,9 +260,14 @@ impl Settings {
         if next.revoked.len() > REVOKED_MAX { Err(SettingError::TooManyRevoked) } else { Ok(next) }
     }
 
-    /// Whether no node executes the entry at `index`.
+    /// Whether some part of the entry at `index` is skipped.
     pub fn skips(&self, index: LogIndex) -> bool {
-        self.skipped.binary_search(&index).is_ok()
+        self.skipped.contains_key(&index)
+    }
+
+    /// The parts of the entry at `index` that no node executes.
+    pub fn skip(&self, index: LogIndex) -> Skip {
+        self.skipped.get(&index).copied().unwrap_or_default()
     }
 
     /// Whether the client key with this number is revoked. The number 0 stands for no key.
@@ -362,8 +405,12 @@ struct SettingsMessage {
     seed: u64,
     #[prost(uint64, repeated, tag = "10")]
     skipped: Vec<u64>,
+    /// The skipped entries that lose only their timers and callbacks.
     #[prost(uint64, repeated, tag = "11")]
     spared: Vec<u64>,
+    /// The [`Skip`] of each skipped entry, if one of them is about a later operation of a bundle.
+    #[prost(uint64, repeated, tag = "12")]
+    skipped_parts: Vec<u64>,
     #[prost(fixed32, repeated, tag = "15")]
     revoked: Vec<u32>,
     #[prost(uint64, tag = "20")]
@@ -395,8 +442,7 @@ mod tests {
             seed: 9,
             version_since: 7,
             is_upgrade_held: true,
-            skipped: vec![3, 5],
-            spared: vec![5],
+            skipped: [(3, Skip::FIRST), (5, Skip::CALLBACKS)].into(),
             history: History::from_numbers([1, 2, 3, 4, 5]),
             ..Settings::default()
         }
@@ -414,22 +460,23 @@ mod tests {
 
     #[test]
     fn the_longest_settings_stay_within_their_bound() {
-        let skipped: Vec<LogIndex> = (u64::MAX - SKIPPED_MAX as u64..u64::MAX).collect();
+        let mut skipped: BTreeMap<_, _> =
+            (u64::MAX - SKIPPED_MAX as u64..u64::MAX).map(|at| (at, Skip::CALLBACKS)).collect();
+        skipped.insert(u64::MAX - 1, Skip::operation(BUNDLE_MAX - 1));
         let service = Arc::new(Descriptor::bytewise(&"x".repeat(DESCRIPTOR_LEN_MAX - 7), 1));
-        let (spared, revoked) = (skipped.clone(), (1..=REVOKED_MAX as u32).collect());
-        let longest = Settings { service, skipped, spared, revoked, ..sample() }.emit();
+        let revoked = (1..=REVOKED_MAX as u32).collect();
+        let longest = Settings { service, skipped, revoked, ..sample() }.emit();
         assert!(Settings::parse(&longest).is_some() && longest.len() <= SETTINGS_LEN_MAX, "{}", longest.len());
     }
 
     #[test]
     fn values_out_of_range_are_refused() {
         let sessions = SessionLimits::default();
-        let many = |count: u64| Settings { skipped: (0..count).collect(), ..sample() };
+        let many =
+            |count: u64| Settings { skipped: (0..count).map(|index| (index, Skip::FIRST)).collect(), ..sample() };
         assert!(Settings::parse(&many(SKIPPED_MAX as u64).emit()).is_some());
         for wrong in [
             many(SKIPPED_MAX as u64 + 1),
-            Settings { skipped: vec![5, 3], ..sample() },
-            Settings { skipped: vec![3, 3], ..sample() },
             Settings { reply_max: 0, ..sample() },
             Settings { reply_max: MESSAGE_LEN_MAX + 1, ..sample() },
             Settings { request_max: MESSAGE_LEN_MAX + 1, ..sample() },
@@ -457,10 +504,21 @@ mod tests {
 
     #[test]
     fn skipped_entries_at_the_limit_and_one_past_it() {
-        assert_eq!(sample().skipping(4).map(|next| next.skipped), Some(vec![3, 4, 5]));
-        assert_eq!(sample().skipping(5), Some(sample()));
-        let full = Settings { skipped: (1..=SKIPPED_MAX as u64).collect(), ..sample() };
-        assert!(full.skipping(1).is_some() && full.skipping(0).is_none());
+        assert_eq!(sample().skipping(3, Skip::FIRST), Some(sample()));
+        let full =
+            Settings { skipped: (1..=SKIPPED_MAX as u64).map(|index| (index, Skip::FIRST)).collect(), ..sample() };
+        assert!(full.skipping(1, Skip::FIRST).is_some() && full.skipping(0, Skip::FIRST).is_none());
+    }
+
+    #[test]
+    fn decisions_about_one_entry_add_up_and_survive_the_encoding() {
+        let next = sample().skipping(5, Skip::operation(7)).unwrap();
+        assert_eq!(next.skip(5), Skip::CALLBACKS.and(Skip::operation(7)));
+        assert_eq!(Settings::parse(&next.emit()), Some(next));
+        for skipped in [vec![5, 3], vec![3, 3]] {
+            let message = SettingsMessage { skipped, ..SettingsMessage::decode(sample().emit()).unwrap() };
+            assert_eq!(Settings::parse(&message.encode_to_vec()), None);
+        }
     }
 
     #[test]

@@ -32,7 +32,7 @@ use crate::consensus::Consensus;
 use crate::id::{Incarnation, LogIndex, MemberId, NodeId};
 use crate::log::LogRecord;
 use crate::log::entry::{Entry, EntryKind};
-use crate::log::settings::{SettingError, Settings};
+use crate::log::settings::{SettingError, Settings, Skip};
 use crate::membership::{Addresses, ChangeError, MemberRole, Membership};
 use crate::message::AppendEntry;
 
@@ -171,7 +171,7 @@ impl Changes<'_> {
                 return refused(RefusalReason::Busy, "the chosen node does not lead at present; try again");
             }
             AdminCommand::AcceptState { .. } => Ok(Change::AcceptState),
-            AdminCommand::Skip { index } => self.skip(index),
+            AdminCommand::Skip { index, position } => self.skip(index, position),
             AdminCommand::Recover { node } if node == self.config.me.node() => {
                 let has_recovered = raft.is_leader() && raft.membership().members.len() == 1;
                 if has_recovered { Ok(Change::None) } else { self.recover() }
@@ -432,13 +432,12 @@ impl Changes<'_> {
         self.settings(&self.raft().settings().revoking(key, undo)?)
     }
 
-    /// Decides that no node executes an entry on which the service panics.
-    pub(super) fn skip(&self, index: LogIndex) -> Result<Change, CommandError> {
+    /// Decides that no node executes an operation on which the service panics.
+    pub(super) fn skip(&self, index: LogIndex, position: u8) -> Result<Change, CommandError> {
         let leader = self.must_lead()?;
-        let has_request_panicked = self.execution.halted() == Some(index) && !self.execution.may_be_answered();
-        if self.raft().settings().skips(index)
-            && !(has_request_panicked && self.raft().settings().spared.contains(&index))
-        {
+        let halt = self.execution.halt().filter(|halt| (halt.index, halt.position) == (index, position));
+        let needed = halt.map(|halt| halt.skip(self.config.has_partitions));
+        if self.raft().settings().skip(index).covers(needed.unwrap_or(Skip::least(position))) {
             return Ok(Change::None);
         }
         let refused = |reason: String| Err(CommandError::CannotSkip { index, reason });
@@ -473,6 +472,10 @@ impl Changes<'_> {
         if !is_halted_there && record.is_none_or(|record| record.entry.kind != EntryKind::Request) {
             return refused("it is no committed request".to_owned());
         }
+        let is_bundle = record.is_some_and(|record| record.entry.request.operations() > 1);
+        if needed.is_none() && (is_bundle || is_halted_there || position > 0) {
+            return refused(format!("the service has not panicked on its operation {position}"));
+        }
         for peer in self.peers.members() {
             let follower = leader.replicator().follower(*peer);
             match follower.and_then(|follower| follower.heard().map(|_| follower.applied())) {
@@ -488,12 +491,8 @@ impl Changes<'_> {
                 Some(_) => {}
             }
         }
-        match self.raft().settings().skipping(index) {
-            Some(mut next) => {
-                next.spared.retain(|spared| *spared != index);
-                next.spared.extend(self.execution.may_be_answered().then_some(index));
-                self.settings(&next)
-            }
+        match self.raft().settings().skipping(index, needed.unwrap_or(Skip::FIRST)) {
+            Some(next) => self.settings(&next),
             None => refused("too many entries are skipped already".to_owned()),
         }
     }
@@ -614,10 +613,10 @@ mod tests {
     #[test]
     fn an_entry_is_skipped_only_after_a_panic_and_if_no_member_may_have_executed_it() {
         let (mut parts, mut leader) = Parts::elected(|_| {});
-        let may_skip = |parts: &Parts, leader: &Leader| changes(parts, Some(leader), START).skip(2).is_ok();
+        let may_skip = |parts: &Parts, leader: &Leader| changes(parts, Some(leader), START).skip(2, 0).is_ok();
         parts.log_request(1, 2);
         parts.acknowledge(START, &mut leader, 2);
-        parts.execution.handle_halted(Some(Halt { index: 2, is_in_timer: false }), &mut parts.out);
+        parts.execution.handle_halted(Some(Halt { index: 2, position: 0, is_in_timer: false }), &mut parts.out);
         assert!(!may_skip(&parts, &leader), "member 3 was not heard");
         parts.acknowledge(START, &mut leader, 3);
         assert!(may_skip(&parts, &leader));

@@ -76,7 +76,7 @@ impl Parts {
         Self {
             peers,
             snapshots: Snapshots::new(START, &config, None, 0, Default::default()),
-            intake: Intake::new(START, &config, |_, body| if body == b"read" { Class::Read } else { Class::Write }),
+            intake: Intake::new(START, &config, classify),
             execution: Execution::new(&config, Some(replica.raft().log())),
             bodies: Bodies::new(&config, SessionlessDedup::new(config.limits.plain)),
             replica,
@@ -291,4 +291,9 @@ pub(super) fn granted() -> VoteReply {
 #[track_caller]
 pub(super) fn assert_broken(checked: Result<(), String>, words: &str) {
     assert!(checked.as_ref().is_err_and(|text| text.contains(words)), "{checked:?}");
+}
+
+/// Takes the body `read` for a read.
+pub(super) fn classify(_: u32, body: &[u8]) -> Class {
+    if body == b"read" { Class::Read } else { Class::Write }
 }

@@ -961,7 +961,7 @@ mod tests {
             following(|config| (config.limits.retention.entries_max, config.limits.window_entries_max) = (3, 3));
         take(&mut parts, &mut follower, Append { commit: 3, ..append(0, blanks(3)) });
         parts.insert_request(1);
-        let body = settings().skipping(1).unwrap().emit();
+        let body = settings().skipping(1, crate::Skip::FIRST).unwrap().emit();
         let decision = AppendEntry { entry: Entry::settings(body.len(), START), body: Some(body) };
         assert_eq!(take(&mut parts, &mut follower, append(3, vec![decision, entry(1, 2)])), 4);
         let next_term = Append { entries_term: 2, ..append(4, blanks(2)) };

@@ -622,12 +622,14 @@ impl Node {
             && head.session.is_some()
             && self.intake.is_read(head, &body)
         {
-            self.out.apply(Work::Query { request: *head, body, received: now, mark: Mark::NONE });
+            head.for_each_operation(body, |request, body| {
+                self.out.apply(Work::Query { request, body, received: now, mark: Mark::NONE });
+            });
         } else if via == Via::Unicast
             && let Some(index) = Intake::applied_as_follower(head, raft, applied)
         {
             self.out.counters_mut().requests_duplicate += 1;
-            if self.intake.answer_again(head, index, raft, &mut self.out) {
+            if self.intake.answer_again(head, &body, index, raft, &mut self.out) {
                 self.take_direct_read(now, arrival, *head, body);
             }
         } else {
@@ -638,10 +640,13 @@ impl Node {
     /// Takes a read that this node answers without an entry, and marks it by this node's queue.
     fn take_direct_read(&mut self, now: Instant, arrival: Arrival, head: RequestHead, body: Bytes) {
         let has_passed = self.leader.as_ref().is_some_and(|leader| leader.pending() > 0);
-        let mark = self.execution.backlog_mut().mark(now, head.key, arrival.queued, has_passed);
+        let mark = self.execution.backlog_mut().mark(now, &head, arrival.queued, has_passed);
         self.out.counters_mut().requests_marked += u64::from(mark != Mark::NONE);
         let capacity = self.execution.backlog_mut().capacity(reads::WORK_MAX);
-        self.reads.take((arrival.began, mark), head, body, (self.execution.applied(), capacity), &mut self.out);
+        let limits = (self.execution.applied(), capacity);
+        head.for_each_operation(body, |head, body| {
+            self.reads.take((arrival.began, mark), head, body, limits, &mut self.out)
+        });
     }
 
     /// Takes a request into the unordered set, unless it is a copy of one that this node knows.
@@ -1559,13 +1564,14 @@ impl Node {
         self.change(now, |changes| changes.release_upgrade(without))
     }
 
-    /// Decides that no node executes an entry on which the service panics.
+    /// Decides that no node executes an operation on which the service panics. `position` is its place
+    /// in the entry at `index`, which is 0 unless that is a bundle.
     ///
     /// # Errors
     /// [`CommandError::CannotSkip`] if a member has executed the entry or may have done so, or if
     /// there is no such request.
-    pub fn skip_entry(&mut self, now: Instant, index: LogIndex) -> Result<(), CommandError> {
-        self.change(now, |changes| changes.skip(index))
+    pub fn skip_entry(&mut self, now: Instant, index: LogIndex, position: u8) -> Result<(), CommandError> {
+        self.change(now, |changes| changes.skip(index, position))
     }
 
     /// Confirms that the clocks are right, although they have jumped.

@@ -109,6 +109,9 @@ pub struct StatusReport {
     /// The entry on which the service has panicked on this node, which executes nothing since then.
     #[prost(uint64, optional, tag = "35")]
     pub halted: Option<u64>,
+    /// Position in that entry of the operation that has panicked, which is 0 unless it is a bundle.
+    #[prost(uint32, tag = "141")]
+    pub halted_position: u32,
     /// The index at which this replica differs from a majority. It answers no client until it has a
     /// fresh state.
     #[prost(uint64, optional, tag = "70")]

@@ -356,8 +356,9 @@ impl Timekeeper {
                  agreed time runs on; correct the clocks, or if they are right, run `hovercraft cluster accept-time`"
             );
         }
-        let history =
-            is_confirmed.then(|| raft.settings().history.ahead_of(raft.log().last(), readings.median()))??;
+        let history = is_confirmed.then(|| {
+            raft.settings().history.ahead_of(raft.log().last() + self.agenda.token_surplus, readings.median())
+        })??;
         Some(Settings { history, ..raft.settings().clone() })
     }
 

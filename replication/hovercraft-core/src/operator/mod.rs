@@ -440,6 +440,38 @@ impl<T: Transport> Operator<T> {
         self.settle(&AdminCommand::Hold, patience, |leader| leader.is_upgrade_held).await
     }
 
+    /// Skips the operation of the entry at `index` on which the leader's service has panicked, and waits
+    /// until the leader has got past that panic (protocol.md §7.9).
+    ///
+    /// The command names the operation, so no late copy can skip another one of the same bundle.
+    ///
+    /// # Errors
+    /// The errors of [`Operator::members_by_leader`] and [`Operator::carry_out`].
+    /// [`OperatorError::Unready`] if the leader still replays its log after an earlier skip.
+    pub async fn skip(&mut self, index: LogIndex, patience: Duration) -> Result<(), OperatorError> {
+        let end = self.now() + patience;
+        let halted_in =
+            |status: &StatusReport| u8::try_from(status.halted_position).ok().filter(|_| status.halted == Some(index));
+        let position = loop {
+            let report = self.members_by_leader(end.since(self.now()).max(STEADY)).await?;
+            let Some((_, leader)) = report.leader() else { break 0 };
+            let status = self.status(leader.addresses.requests, end.since(self.now()).max(STEADY)).await?;
+            match halted_in(&status) {
+                Some(position) => break position,
+                None if !status.skipped.contains(&index) => break 0,
+                None if status.applied >= index => return Ok(()),
+                // After an earlier skip, the leader replays its log, and may panic on another operation.
+                None if self.now() < end => self.pause().await?,
+                None => {
+                    let reasons = vec![format!("the leader has not executed entry {index} again yet")];
+                    return Err(OperatorError::Unready { patience, reasons });
+                }
+            }
+        };
+        let is_done = |leader: &StatusReport| leader.skipped.contains(&index) && halted_in(leader) != Some(position);
+        self.settle(&AdminCommand::Skip { index, position }, end.since(self.now()), is_done).await
+    }
+
     /// Ends a hold, and waits until the version has changed or waits for a member. If `without` names
     /// nodes, the version changes although they are down.
     ///

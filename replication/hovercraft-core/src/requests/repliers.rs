@@ -60,13 +60,14 @@ struct Run {
     len: usize,
 }
 
-/// Maximum length of a run, so that long replies are spread over all nodes too.
+/// Maximum number of operations in a run, so that long replies are spread over all nodes too.
 const RUN_MAX: usize = 8;
 
 #[derive(Debug)]
 struct Queue {
     node: NodeId,
-    /// Indices of the entries that the node has yet to answer, ascending.
+    /// Indices of the entries that the node has yet to answer, ascending. A bundle is listed once for
+    /// each of its operations.
     owed: VecDeque<LogIndex>,
     applied: LogIndex,
     /// Number of the last choice that selected this node.
@@ -107,6 +108,10 @@ impl Queue {
             commit_delay: PathDelay::default(),
             report_delay: PathDelay::default(),
         }
+    }
+
+    fn has_room(&self, work_max: usize) -> bool {
+        self.owed.len() < self.bound.min(work_max) || mutated!(QueueUnbounded)
     }
 
     /// Follows the timed entry, and adapts the window when the node has reported it.
@@ -178,9 +183,7 @@ impl Repliers {
         eligible: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         let work_max = self.work_max;
-        let room = |queue: &Queue| {
-            (queue.owed.len() < queue.bound.min(work_max) || mutated!(QueueUnbounded)) && eligible(queue.node)
-        };
+        let room = |queue: &Queue| queue.has_room(work_max) && eligible(queue.node);
         let idle = self.queues.iter().all(|queue| queue.owed.is_empty());
         let run = self.run.filter(|run| !idle && Some(run.client) == writer && run.len < RUN_MAX);
         let picked = match self.choice {
@@ -210,13 +213,30 @@ impl Repliers {
         Some(node)
     }
 
-    /// Adds an entry to the queue of its replier. A new leader also adds the entries it inherits,
-    /// so that they count.
-    pub fn announce(&mut self, replier: NodeId, index: LogIndex) {
+    /// Chooses the least recently chosen node, among those that `eligible` accepts and whose queue has
+    /// room. This is for a client that sees a queue in the network.
+    ///
+    /// An answer that waits for a full link has left its queue here. And the leader's queue is the
+    /// shortest, because it needs no report. [The leader sends a third of the replies of five nodes.]
+    pub fn choose_in_turn(&mut self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        let work_max = self.work_max;
+        let able = self.queues.iter_mut().filter(|queue| queue.has_room(work_max) && eligible(queue.node));
+        let picked = able.min_by_key(|queue| queue.last_chosen)?;
+        self.chosen += 1;
+        (picked.last_chosen, self.run) = (self.chosen, None);
+        Some(picked.node)
+    }
+
+    /// Adds an entry with so many `operations` to the queue of its replier. A bundle needs room only
+    /// for its first one. A new leader also adds the entries it inherits, so that they count.
+    pub fn announce(&mut self, replier: NodeId, index: LogIndex, operations: u8) {
+        if let Some(run) = &mut self.run {
+            run.len += usize::from(operations - 1);
+        }
         if let Some(queue) = self.queue(replier)
             && index > queue.applied
         {
-            queue.owed.push_back(index);
+            (0..if mutated!(BundleOwedOnce) { 1 } else { operations }).for_each(|_| queue.owed.push_back(index));
             queue.timed.get_or_insert(Timed { index, ordered: None, committed: None });
         }
     }
@@ -265,7 +285,7 @@ impl Repliers {
         }
     }
 
-    /// Number of entries that `node` has yet to answer.
+    /// Number of operations that `node` has yet to answer.
     pub fn owed(&self, node: NodeId) -> usize {
         self.queues.iter().find(|queue| queue.node == node).map_or(0, |queue| queue.owed.len())
     }
@@ -290,11 +310,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_bundle_counts_with_all_its_operations_in_a_run() {
+        let mut repliers = Repliers::new([1, 2].map(NodeId), ReplierChoice::Jbsq, 32, 0);
+        let chosen = [(1, 4), (2, 4), (3, 1)].map(|(index, operations)| {
+            let node = repliers.choose(NodeId(1), Some(Address::NONE), |_| true).unwrap();
+            repliers.announce(node, index, operations);
+            node.0
+        });
+        assert_eq!(chosen, [1, 1, 2]);
+    }
+
+    #[test]
+    fn behind_a_full_link_the_nodes_take_turns_although_their_queues_differ() {
+        let mut repliers = Repliers::new([1, 2, 3].map(NodeId), ReplierChoice::Jbsq, 2, 0);
+        repliers.announce(NodeId(2), 1, 1);
+        repliers.announce(NodeId(3), 2, 2);
+        assert_eq!([(); 4].map(|()| repliers.choose_in_turn(|_| true).unwrap().0), [1, 2, 1, 2]);
+    }
+
+    #[test]
     fn an_idle_group_answers_from_its_leader() {
         let mut repliers = jbsq(4);
         for index in 1..=3 {
             assert_eq!(repliers.choose(NodeId(2), None, |_| true), Some(NodeId(2)));
-            repliers.announce(NodeId(2), index);
+            repliers.announce(NodeId(2), index, 1);
             repliers.applied(NodeId(2), index);
         }
     }
@@ -305,7 +344,7 @@ mod tests {
         let mut counts = [0; 4];
         for index in 1..=12 {
             let node = repliers.choose(NodeId(1), None, |_| true).unwrap();
-            repliers.announce(node, index);
+            repliers.announce(node, index, 1);
             counts[usize::from(node.0)] += 1;
         }
         assert_eq!(counts, [0, 4, 4, 4]);
@@ -321,7 +360,7 @@ mod tests {
             for _ in 0..count {
                 let node = repliers.choose(NodeId(1), writer, |_| true).unwrap();
                 index += 1;
-                repliers.announce(node, index);
+                repliers.announce(node, index, 1);
                 chosen.push(node.0);
             }
             chosen
@@ -341,9 +380,9 @@ mod tests {
         let writer = Some(Address::v4([127, 0, 0, 1].into(), 7));
         let mut repliers = jbsq(2);
         assert_eq!(repliers.choose(NodeId(1), writer, |node| node == NodeId(3)), Some(NodeId(3)));
-        repliers.announce(NodeId(3), 1);
+        repliers.announce(NodeId(3), 1, 1);
         assert_eq!(repliers.choose(NodeId(1), writer, |_| true), Some(NodeId(3)));
-        repliers.announce(NodeId(3), 2);
+        repliers.announce(NodeId(3), 2, 1);
         assert_eq!(repliers.choose(NodeId(1), writer, |_| true), Some(NodeId(1)), "the queue of n3 is full");
         repliers.applied(NodeId(3), 2);
         assert_eq!(
@@ -359,7 +398,7 @@ mod tests {
         let only_two = |node| node == NodeId(2);
         for index in [5, 6] {
             assert_eq!(repliers.choose(NodeId(1), None, only_two), Some(NodeId(2)));
-            repliers.announce(NodeId(2), index);
+            repliers.announce(NodeId(2), index, 1);
         }
         assert_eq!(repliers.choose(NodeId(1), None, only_two), None);
         repliers.applied(NodeId(2), 4);
@@ -372,9 +411,9 @@ mod tests {
     #[test]
     fn retracting_removes_exactly_the_dropped_entries() {
         let mut repliers = jbsq(4);
-        repliers.announce(NodeId(1), 7);
-        repliers.announce(NodeId(1), 8);
-        repliers.announce(NodeId(2), 9);
+        repliers.announce(NodeId(1), 7, 1);
+        repliers.announce(NodeId(1), 8, 1);
+        repliers.announce(NodeId(2), 9, 1);
         repliers.retract(8);
         assert_eq!((repliers.owed(NodeId(1)), repliers.owed(NodeId(2))), (1, 0));
     }
@@ -402,7 +441,7 @@ mod tests {
             repliers.applied(node, applied);
             while repliers.choose(node, None, |other| other == node).is_some() {
                 last += 1;
-                repliers.announce(node, last);
+                repliers.announce(node, last, 1);
             }
             lasts.push(last);
             repliers.measure(Instant::ZERO + Duration::from_millis(millis as u64), commit, 2);

@@ -36,7 +36,7 @@ impl Default for UnorderedLimits {
     }
 }
 
-/// The times of a request that has reached a node, on the clock of that node.
+/// How a request has reached a node. Times are on the clock of that node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Arrival {
     /// Time at which its first packet has arrived in a socket.
@@ -45,12 +45,14 @@ pub struct Arrival {
     pub queued: Instant,
     /// Time by which its client has certainly given up, or [`Instant::FAR_FUTURE`].
     pub deadline: Instant,
+    /// Whether its client has lately seen a queue in the network.
+    pub is_link_full: bool,
 }
 
 impl Arrival {
     /// The arrival of a request that has not come from its client, and so has no deadline.
     pub const fn at(now: Instant) -> Self {
-        Self { began: now, queued: now, deadline: Instant::FAR_FUTURE }
+        Self { began: now, queued: now, deadline: Instant::FAR_FUTURE, is_link_full: false }
     }
 }
 

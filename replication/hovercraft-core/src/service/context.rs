@@ -104,8 +104,10 @@ impl QueryContext {
         Self { seed, ..self }
     }
 
-    /// Index of the request in the log. A read that has no log entry of its own gets the index of
-    /// the last executed entry.
+    /// Place of the operation in the order of execution. Each write has its own, and later ones have
+    /// greater ones. A read that has no log entry gets that of the last executed operation.
+    ///
+    /// It exceeds the index of the log entry once operations have shared entries (protocol.md §3.8).
     ///
     /// A cluster that has lost the end of its log uses the same indices again. For numbers that
     /// leave the cluster, use [`token`](Self::token).
@@ -113,7 +115,7 @@ impl QueryContext {
         self.index
     }
 
-    /// A number that is greater for each later entry, also after the cluster was restored from a
+    /// A number that is greater for each later operation, also after the cluster was restored from a
     /// backup, recovered, or started empty. Use it for fencing tokens, versions and ids.
     ///
     /// It is below 2^53 until the year 2255, so JSON keeps it exact. It needs roughly right clocks

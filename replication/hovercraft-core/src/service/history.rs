@@ -38,8 +38,8 @@ impl History {
     /// Returns the history that follows this one. It begins with the entry at `index`, at the log
     /// time `now` and the time of day `date`.
     ///
-    /// Its first token is the time of day in microseconds. Tokens grow by one for each entry, which
-    /// is slower than the time of day. So it is greater than all tokens that were lost.
+    /// Its first token is the time of day in microseconds. Tokens grow by one for each operation,
+    /// which on average is slower than the time of day. So it is greater than all tokens that were lost.
     #[must_use]
     pub fn next(self, index: u64, now: Instant, date: UnixTime) -> Self {
         let by_clock = if mutated!(TokensIgnoreClock) { 0 } else { micros(date).saturating_add(self.lead) };
@@ -77,6 +77,16 @@ impl History {
     /// Whether the entry at `index` is the first one of this history.
     pub const fn begins_at(&self, index: u64) -> bool {
         self.first_index == index
+    }
+
+    /// Index and token of the first entry.
+    pub(crate) const fn beginning(&self) -> (u64, u64) {
+        (self.first_index, self.first_token)
+    }
+
+    /// Replaces index and token of the first entry.
+    pub(crate) const fn with_beginning(self, (first_index, first_token): (u64, u64)) -> Self {
+        Self { first_index, first_token, ..self }
     }
 
     /// The token of the entry at `index`.

@@ -639,7 +639,11 @@ impl SessionTable {
     fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, address: Address) {
         let first_unacked = if mutated!(FenceIgnored) { 0 } else { first_unacked };
         let session = self.sessions.get_mut(handle);
-        debug_assert!(session.used_index < index, "entry {index} came after entry {}", session.used_index);
+        debug_assert!(session.used_index <= index, "entry {index} came after entry {}", session.used_index);
+        // The operations of a bundle all state the same.
+        if session.used_index == index && first_unacked <= session.window.first() && session.address == address {
+            return self.sessions.move_to_back(handle);
+        }
         let client = session.client;
         session.used_index = index;
         session.used_time = self.time;
@@ -808,11 +812,11 @@ impl SessionTable {
         Ok(used)
     }
 
-    /// Decodes and caches a reply, and returns the index of its entry. That must exceed `newest`,
+    /// Decodes and caches a reply, and returns the index of its entry. That must reach `newest`,
     /// the index of the previous reply in the snapshot.
     fn restore_reply(&mut self, from: &mut &[u8], newest: LogIndex) -> Result<LogIndex, SnapshotError> {
         let (write @ Written { client, seq, index, .. }, body) = cache::parse_reply(from)?;
-        if index <= newest {
+        if index < newest.max(1) {
             return Err(SnapshotError::Damaged("a reply is out of order"));
         }
         if self.cache.bytes() + cost(body) > self.limits.cache_bytes_max {

@@ -90,9 +90,12 @@ pub struct ClientOptions {
     pub packet_max: usize,
     /// Mode of the group. It determines the first destination of a request.
     pub mode: Mode,
-    /// Whether a read is first sent to a single node, which answers it without adding an entry to
-    /// the log.
+    /// Whether reads go to single nodes while the client or the group is busy. Such a read needs no
+    /// entry in the log. It has no effect in the modes `raft` and `unreplicated`.
     pub direct_reads: bool,
+    /// Whether operations that wait together share a request. Set `false` only to measure the
+    /// protocol of the paper.
+    pub bundles: bool,
     /// The client traces one in so many operations; with 0, none. Use the value of the nodes.
     pub trace_one_in: u64,
     /// Time after which an operation without an answer ends as [`Outcome::Unknown`].
@@ -140,6 +143,12 @@ pub enum Frontend {
 }
 
 impl ClientOptions {
+    /// Returns these options for asking nodes for reports, which may be longer than the replies of the
+    /// service.
+    fn for_reports(&self) -> Self {
+        Self { reply_max: self.reply_max.max(hovercraft_core::log::settings::SETTINGS_LEN_MAX), ..self.clone() }
+    }
+
     /// Returns these options for a client that exchanges the values of `S`.
     ///
     /// # Errors
@@ -214,7 +223,9 @@ impl ClientOptions {
             },
             needs_cluster: true,
             remote: self.nodes.iter().any(|(_, at)| at.ipv4().is_none_or(|ip| !ip.is_loopback())),
-            direct_reads: self.direct_reads,
+            direct_reads: self.direct_reads && self.mode.is_spread(),
+            orders_lone_reads: true,
+            bundle_max: if self.bundles { r2p2::wire::BUNDLE_MAX.into() } else { 1 },
             give_up: self.give_up,
             session_expiry: self.session_expiry,
             acts_for: self.acts_for,

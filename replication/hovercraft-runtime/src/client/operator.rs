@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use hovercraft_core::admin::{AdminCommand, MembersReport, Overview, StopVerdict};
 use hovercraft_core::id::NodeId;
-use hovercraft_core::log::settings::SETTINGS_LEN_MAX;
 use hovercraft_core::membership::Addresses;
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::operator::{self, Accepted, BackupError, Copied, OperatorError, TransferError};
@@ -35,9 +34,7 @@ impl Operator {
     /// # Errors
     /// Why no socket can be opened, and what to do about it.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        // The limit on the replies of the service must not keep an operator from reading reports.
-        let options = ClientOptions { reply_max: options.reply_max.max(SETTINGS_LEN_MAX), ..options.clone() };
-        Ok(Self { core: operator::Operator::new(Connection::open(&options)?) })
+        Ok(Self { core: operator::Operator::new(Connection::open(&options.for_reports())?) })
     }
 
     /// Returns the core with its socket.
@@ -176,6 +173,14 @@ impl Operator {
         patience: Duration,
     ) -> Result<(NodeId, MembersReport), TransferError> {
         finish(self.core.transfer(to, patience))
+    }
+
+    /// Skips the operation of the entry at `index` on which the service has panicked.
+    ///
+    /// # Errors
+    /// See [`operator::Operator::skip`].
+    pub fn skip(&mut self, index: u64, patience: Duration) -> Result<(), OperatorError> {
+        finish(self.core.skip(index, patience))
     }
 
     /// Keeps the version of the service in force.

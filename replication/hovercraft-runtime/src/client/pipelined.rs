@@ -19,8 +19,9 @@ use super::{ClientOptions, ConnectError, complete, decode_event};
 /// A client of the service `S` with many operations in flight.
 ///
 /// [`submit`](Self::submit) only queues a request. The client sends requests and receives replies
-/// in [`wait`](Self::wait), [`poll`](Self::poll) and [`flush`](Self::flush). The group may execute
-/// operations in flight in any order. To execute one operation after another, submit it after the
+/// in [`wait`](Self::wait), [`poll`](Self::poll) and [`flush`](Self::flush). Short operations that
+/// are submitted in between share a request. The group may execute operations in flight in any
+/// order. To execute one operation after another, submit it after the
 /// other has completed.
 ///
 /// ```no_run

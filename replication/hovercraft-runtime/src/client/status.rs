@@ -23,7 +23,7 @@ pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, Sta
     let Some((_, address)) = options.nodes.iter().copied().find(|(id, _)| *id == node) else {
         return Err(StatusError::NoSuchNode { node, known: options.nodes.iter().map(|(id, _)| *id).collect() });
     };
-    match ask(Connection::open(options)?, options, address)? {
+    match ask(Connection::open(&options.for_reports())?, options, address)? {
         Outcome::Ok(report) => match AdminReply::forbidden(&report) {
             Some(refusal) => Err(StatusError::Forbidden(refusal.text)),
             None => StatusReport::decode(report).map_err(|_| StatusError::Unreadable { node, address }),
@@ -41,7 +41,7 @@ pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, Sta
 pub fn role_status(options: &ClientOptions, address: Address) -> Result<RoleStatus, StatusError> {
     let keys = options.keys.load().map_err(ConnectError::from)?;
     let guard = keys.map(|keys| keys.role_status()).transpose().map_err(ConnectError::from)?;
-    let client = Connection::with_guard(options, guard.map(Guard::new))?;
+    let client = Connection::with_guard(&options.for_reports(), guard.map(Guard::new))?;
     match ask(client, options, address)? {
         Outcome::Ok(report) => RoleStatus::decode(report).map_err(|_| StatusError::UnreadableRole { address }),
         Outcome::Unknown => Err(StatusError::Silent { address }),

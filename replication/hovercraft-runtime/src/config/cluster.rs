@@ -816,6 +816,7 @@ impl ClusterConfig {
             packet_max: self.client_packet_max(),
             mode: self.mode,
             direct_reads: self.client.direct_reads,
+            bundles: true,
             trace_one_in: self.telemetry.trace_one_in,
             give_up: Duration::from_millis(self.client.operation_timeout_ms),
             session_expiry: None,

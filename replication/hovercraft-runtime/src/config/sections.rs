@@ -217,8 +217,8 @@ section! {
     pub struct ClientSection as client {
         /// Time after which an operation without an answer ends as `Unknown`, in milliseconds.
         pub operation_timeout_ms: u64 = 10_000, range 1..=HOUR_MS;
-        /// Sends each read to a single node, which answers it without adding an entry to the log.
-        pub direct_reads: bool = false, see "operating.md#direct-reads";
+        /// Under load, sends reads to single nodes. With `false` all pass through the log, as in the paper.
+        pub direct_reads: bool = true, see "operating.md#direct-reads";
     }
 }
 

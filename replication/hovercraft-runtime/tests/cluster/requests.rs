@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::Mode;
-use hovercraft_core::admin::AdminCommand;
 use hovercraft_runtime::client::{Client, ClientOptions, Kind, Operator, Outcome, PipelinedClient};
 use hovercraft_runtime::config::{FanOut, Threads};
 use hovercraft_runtime::node::NodeError;
@@ -24,6 +23,12 @@ fn mode_unreplicated_executes_requests() {
     assert_eq!(number(client.read(b"get a")), 2);
     let status = cluster.status(0);
     assert_eq!((&status.mode[..], &status.service[..]), ("unreplicated", "ledger"));
+}
+
+#[test]
+fn a_status_may_be_longer_than_the_replies_of_the_service() {
+    let cluster = Cluster::start(1, |config| (config.fan_out, config.limits.reply_max) = (FanOut::Unicast, 100));
+    assert_eq!(cluster.status(0).service, "ledger");
 }
 
 #[test]
@@ -200,9 +205,10 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
         });
         let index = halted.flatten().unwrap();
         let mut operator = Operator::connect(&cluster.options()).unwrap();
-        let refused = operator.command(&AdminCommand::Skip { index: index - 1 }, GUARD).unwrap_err();
+        let refused = operator.skip(index - 1, GUARD).unwrap_err();
         assert!(refused.to_string().contains("has executed it"), "{refused}");
-        operator.command(&AdminCommand::Skip { index }, GUARD).unwrap();
+        operator.skip(index, GUARD).unwrap();
+        operator.skip(index, GUARD).expect("a repeated command changes nothing");
         let done = loop {
             if let Some(done) = other.wait(Duration::from_millis(10)).unwrap().pop() {
                 break done;

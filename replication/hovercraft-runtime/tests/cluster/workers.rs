@@ -59,7 +59,7 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
         });
         let index = cluster.status(0).halted.unwrap();
         let mut operator = Operator::connect(&cluster.options()).unwrap();
-        let refused = operator.command(&AdminCommand::Skip { index: index + 1 }, GUARD).unwrap_err();
+        let refused = operator.skip(index + 1, GUARD).unwrap_err();
         assert!(refused.to_string().contains("may have answered it"), "{refused}");
         cluster.until(|| {
             skip_panic(&cluster, &mut operator);
@@ -89,7 +89,8 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
 
 /// Callers repeat this, because a new leader may refuse the decision or lose it.
 fn skip_panic(cluster: &Cluster, operator: &mut Operator) {
-    if let Some(index) = cluster.status(0).halted {
-        _ = operator.command(&AdminCommand::Skip { index }, GUARD);
+    let status = cluster.status(0);
+    if let Some(index) = status.halted {
+        _ = operator.command(&AdminCommand::Skip { index, position: status.halted_position as u8 }, GUARD);
     }
 }

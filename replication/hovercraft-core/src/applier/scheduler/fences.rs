@@ -5,17 +5,17 @@ use std::collections::VecDeque;
 
 use r2p2::wire::Session;
 
-use crate::id::LogIndex;
 use crate::session::excludes;
 
 const BUCKETS: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Fences {
-    entries: VecDeque<(LogIndex, Session)>,
-    /// For the clients of each bucket: the index of their newest entry, and the highest seq that
+    /// The fields of each operation, with its number.
+    entries: VecDeque<(u64, Session)>,
+    /// For the clients of each bucket: the number of their newest entry, and the highest seq that
     /// their entries may exclude. A request with a higher seq needs no search.
-    buckets: Box<[(LogIndex, u64); BUCKETS]>,
+    buckets: Box<[(u64, u64); BUCKETS]>,
 }
 
 impl Fences {
@@ -24,15 +24,15 @@ impl Fences {
     }
 
     /// Adds the fields of the newest entry.
-    pub(super) fn push(&mut self, index: LogIndex, session: Session) {
+    pub(super) fn push(&mut self, number: u64, session: Session) {
         let highest = self.highest(session.client).unwrap_or(0).max(session.seq).max(session.first_unacked);
-        self.buckets[session.client as usize % BUCKETS] = (index, highest);
-        self.entries.push_back((index, session));
+        self.buckets[session.client as usize % BUCKETS] = (number, highest);
+        self.entries.push_back((number, session));
     }
 
-    /// Removes the entries up to `index`.
-    pub(super) fn retire(&mut self, index: LogIndex) {
-        while self.entries.front().is_some_and(|(oldest, _)| *oldest <= index) {
+    /// Removes the entries up to `number`.
+    pub(super) fn retire(&mut self, number: u64) {
+        while self.entries.front().is_some_and(|(oldest, _)| *oldest <= number) {
             self.entries.pop_front();
         }
     }
@@ -59,12 +59,12 @@ mod tests {
         #[test]
         fn buckets_never_hide_a_fence(steps in prop::collection::vec((0..4_u64, 0..9_u64, 0..9_u64, 0..8_u64), 0..60)) {
             let mut fences = Fences::new();
-            for ((client, seq, first_unacked, kept), index) in steps.into_iter().zip(8..) {
+            for ((client, seq, first_unacked, kept), number) in steps.into_iter().zip(8..) {
                 let request = Session { client: client * BUCKETS as u64 / 2, seq, first_unacked };
                 let searched = fences.entries.iter().any(|(_, earlier)| excludes(earlier, &request));
                 prop_assert_eq!(fences.exclude(request), searched);
-                fences.push(index, request);
-                fences.retire(index - kept);
+                fences.push(number, request);
+                fences.retire(number - kept);
             }
         }
     }

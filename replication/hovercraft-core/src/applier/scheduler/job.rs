@@ -9,6 +9,7 @@ use crate::applier::answering::{self, Answer, Answering, Origin};
 use crate::applier::failure::{Cause, Panic, catch};
 use crate::applier::replicated::Replicated;
 use crate::applier::{ApplierCounters, Transmit};
+use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 use crate::service::{Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply};
 
@@ -38,6 +39,8 @@ pub(super) struct Task {
     pub(super) partitions: PartitionSet,
     pub(super) body: Bytes,
     pub(super) context: QueryContext,
+    /// Index of the request's entry, or of the last entry before a direct read.
+    pub(super) index: LogIndex,
     /// The request and the origin that its answer names; `None` if another node answers it.
     pub(super) answer_to: Option<(RequestHead, Origin)>,
     /// Whether the request is a read without a log entry.
@@ -104,7 +107,7 @@ impl Job {
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        let index = self.task.context.index;
+        let index = self.task.index;
         if !self.is_write()
             && let Some(message) = self.panic.take()
         {

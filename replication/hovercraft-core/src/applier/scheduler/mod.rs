@@ -115,6 +115,8 @@ pub(super) struct Scheduler {
     first: Ticket,
     /// Index and log time of the newest entry.
     last: (LogIndex, Instant),
+    /// Number of the newest operation.
+    number: u64,
     fences: Fences,
     /// Retired jobs whose memory the next ones use; at most [`WINDOW_MAX`].
     #[expect(clippy::vec_box, reason = "the boxes are the memory that is kept")]
@@ -144,7 +146,8 @@ pub(super) struct Lender<'a> {
     pub(super) service: &'a mut dyn Partitions,
     pub(super) sessions: &'a mut SessionTable,
     pub(super) counters: &'a mut ApplierCounters,
-    pub(super) applied: LogIndex,
+    /// The applied index, and the number of the last executed operation.
+    pub(super) applied: (LogIndex, u64),
     pub(super) health: &'a Health,
     pub(super) reply_max: usize,
     pub(super) origin: Origin,
@@ -188,6 +191,7 @@ impl Scheduler {
             window: VecDeque::new(),
             first: 0,
             last: (0, Instant::ZERO),
+            number: 0,
             fences: Fences::new(),
             spare: Vec::new(),
             expiry_of_new: Instant::FAR_FUTURE,
@@ -264,7 +268,7 @@ impl Scheduler {
             let plan = if self.is_draining { None } else { self.plan(lender, work) };
             return plan.map_or(Route::Wait, Route::Schedule);
         }
-        self.last = (lender.applied, lender.sessions.time());
+        (self.last, self.number) = ((lender.applied.0, lender.sessions.time()), lender.applied.1);
         (self.expiry_of_new, self.is_draining) = (Instant::FAR_FUTURE, false);
         match self.plan(lender, work) {
             Some(plan) if self.pays(lender.service, plan, upcoming) => Route::Schedule(plan),
@@ -283,9 +287,9 @@ impl Scheduler {
         let may_overtake = Request::of(&work, self.me)
             .is_some_and(|request| request.head.session.is_none_or(|session| self.leaves_alone(session)));
         if let Work::Apply(Committed { index, entry, body, .. }) = &work {
-            self.last = (*index, self.last.1.max(entry.time));
+            (self.last, self.number) = ((*index, self.last.1.max(entry.time)), self.number + 1);
             match (entry.kind, entry.request.session) {
-                (EntryKind::Request, Some(session)) => self.fences.push(*index, session),
+                (EntryKind::Request, Some(session)) => self.fences.push(self.number, session),
                 (EntryKind::SessionOpen, nonce) => {
                     let own = Some(SessionTerms::of(nonce).expiry).filter(|own| !own.is_zero());
                     let expiry = sessions.limits().session_expiry.min(own.unwrap_or(Duration::MAX));
@@ -295,15 +299,17 @@ impl Scheduler {
                     let updates = Upkeep::parse(body).into_iter().flat_map(|upkeep| upkeep.updates);
                     // The end of a session excludes every seq.
                     for update in updates.filter(|update| update.end.is_some() && !mutated!(SessionEndOvertaken)) {
-                        self.fences
-                            .push(*index, Session { client: update.client, seq: u64::MAX, first_unacked: u64::MAX });
+                        self.fences.push(
+                            self.number,
+                            Session { client: update.client, seq: u64::MAX, first_unacked: u64::MAX },
+                        );
                     }
                 }
                 _ => {}
             }
         }
         let state = if may_overtake { State::Waiting } else { State::InOrder };
-        self.window.push_back(Slot { work, state, translated, at: self.last, claim, cost });
+        self.window.push_back(Slot { work, state, translated, at: self.last, number: self.number, claim, cost });
         self.first + self.window.len() as u64 - 1
     }
 
@@ -333,7 +339,7 @@ impl Scheduler {
         };
         let expiry = lender.sessions.next_expiry().unwrap_or(Instant::FAR_FUTURE).min(self.expiry_of_new);
         let may_expire = self.last.1.max(committed.entry.time) >= expiry && !mutated!(ExpiryOvertaken);
-        if may_expire || lender.health.skips_callbacks(committed.index) {
+        if may_expire || lender.health.skips(committed.index) {
             return None;
         }
         let mut plan = Plan::default();
@@ -450,7 +456,7 @@ impl Scheduler {
     /// Removes the first slot.
     pub(super) fn pop(&mut self) -> Retired {
         let slot = self.window.pop_front().expect("only a slot in the window retires");
-        self.fences.retire(slot.at.0);
+        self.fences.retire(slot.number);
         (self.searched.0, self.has_retired) = (self.searched.0.saturating_sub(1), true);
         self.first += 1;
         let started = match slot.state {
@@ -553,7 +559,8 @@ impl Scheduler {
             loan: view.or_else(|| lender.service.lend(partitions, access)),
             partitions,
             body: request.body.clone(),
-            context: QueryContext { caller, ..QueryContext::at(index).with_time(time) },
+            context: QueryContext { caller, ..QueryContext::at(slot.number).with_time(time) },
+            index,
             answer_to: request.is_answered.then_some((head, lender.origin.with_timing(slot.work.timing()))),
             is_direct: matches!(slot.work, Work::Query { .. }),
         };

@@ -20,6 +20,8 @@ pub(super) struct Slot {
     pub(super) translated: Option<Address>,
     /// Index and log time of the entry, or of the last entry before this work.
     pub(super) at: (LogIndex, Instant),
+    /// Number of the operation, or of the last one before this work. The service sees it as the index.
+    pub(super) number: u64,
     /// The partitions that later work must leave alone for now.
     pub(super) claim: Claim,
     pub(super) cost: Duration,

@@ -76,7 +76,8 @@ impl Node {
         let request = RequestHead { body_len: body.len() as u32, ..entry.request };
         let entry = Entry { time, replier: NodeId(replier), request, ..entry };
         let (index, sent) = (self.applier.applied() + 1, &mut self.sent);
-        let work = Work::Apply(Committed { index, entry, body, received: Instant::ZERO, replayed: false });
+        let work =
+            Work::Apply(Committed { index, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE });
         self.applier.handle(work, &mut |to, packet| sent.push(receive(1, to, &packet)))
     }
 
@@ -207,7 +208,7 @@ fn a_timer_that_panics_can_be_skipped_with_its_entry() {
     assert!(panic.to_string().contains("13 brings bad luck (when it handled a timer)"), "{panic}");
     assert_eq!(node.applier.halted(), Some(2));
     node.applier.restore(&mut &snapshot[..]).unwrap();
-    node.applier.handle(Work::Skip(2), &mut |_, _| ()).unwrap();
+    node.applier.handle(Work::Skip(2, Skip::FIRST), &mut |_, _| ()).unwrap();
     assert_eq!(node.write(6, "timer 5 100"), Ok(Effect::Skipped));
     node.upkeep(200, 1, &[]);
     assert_eq!((node.diary(), node.applier.timers().len()), (String::new(), 0));

@@ -13,6 +13,7 @@ fn a_panic_in_apply_names_index_and_request() {
         body,
         received: Instant::ZERO,
         replayed: false,
+        part: Part::WHOLE,
     });
     let failure = group.nodes[0].handle(work, &mut |_, _| sent += 1).unwrap_err();
     assert_eq!(sent, 0);
@@ -32,7 +33,8 @@ fn after_a_panic_in_apply_the_applier_ignores_work_until_it_is_reset() {
     let before = group.nodes[0].state_hash();
     let session = group.open();
     let (entry, body) = group.request(1, Some((session, 1, 1)), "panic");
-    let work = Work::Apply(Committed { index: 2, entry, body, received: Instant::ZERO, replayed: false });
+    let work =
+        Work::Apply(Committed { index: 2, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE });
     let node = &mut group.nodes[0];
     assert!(node.handle(work.clone(), &mut |_, _| ()).is_err());
     assert_eq!((node.handle(work, &mut |_, _| ()), node.halted()), (Ok(Effect::Halted), Some(2)));

@@ -1,4 +1,5 @@
 mod answers;
+mod bundles;
 mod callbacks;
 mod execution;
 mod histories;
@@ -18,6 +19,7 @@ use r2p2::{DigestKey, Instant};
 use super::*;
 use crate::id::ClusterId;
 use crate::log::entry::identity;
+use crate::log::settings::Skip;
 use crate::log::upkeep::SessionUpdate;
 use crate::service::{Class, ClientId, Context, StateMachine};
 use crate::session::mix_bytes;
@@ -148,6 +150,7 @@ impl Group {
             body,
             received: Instant::ZERO,
             replayed: false,
+            part: Part::WHOLE,
         };
         let mut packets = Vec::new();
         let mut effects = Vec::new();
@@ -155,7 +158,7 @@ impl Group {
             let from = node.me.0;
             let mut send = |to, packet: Bytes| packets.push(receive(from, to, &packet));
             if self.skipped.contains(&self.index) {
-                node.handle(Work::Skip(self.index), &mut send).unwrap();
+                node.handle(Work::Skip(self.index, Skip::FIRST), &mut send).unwrap();
             }
             effects.push(node.handle(Work::Apply(committed.clone()), &mut send).unwrap());
             assert_eq!(node.check(), Ok(()));

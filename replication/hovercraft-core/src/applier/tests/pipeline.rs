@@ -45,8 +45,9 @@ fn random_log(rng: &mut SmallRng) -> Vec<Work> {
             1 | 2 => group.open_entry(1, index),
             _ => group.request(rng.random_range(1..=2), Some(session), body),
         };
-        log.extend(rng.random_ratio(1, 30).then_some(Work::Skip(index)));
+        log.extend(rng.random_ratio(1, 30).then_some(Work::Skip(index, Skip::FIRST)));
         log.push(Work::Apply(Committed {
+            part: Part::WHOLE,
             index,
             entry,
             body,

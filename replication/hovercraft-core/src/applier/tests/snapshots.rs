@@ -27,7 +27,7 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     let mut newer = bytes.clone();
     newer[..2].copy_from_slice(&u16::to_be_bytes(9));
     let refused = node.restore(&mut &newer[..]);
-    assert_eq!(refused, Err(SnapshotError::Version { found: 9, expected: 6 }.into()));
+    assert_eq!(refused, Err(SnapshotError::Version { found: 9, expected: 7 }.into()));
     // The format is known, but the snapshot needs a newer version of the service.
     let mut newer = Group::with(|config| config.settings = config.settings.with_service_version(Text::VERSION + 1));
     newer.apply(newer.request(1, None, "append x"));
@@ -36,6 +36,8 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     assert!(refused.to_string().contains("version 2 of the service, but this program has only version 1"), "{refused}");
     assert_eq!(node.state_hash(), before);
     assert_eq!(node.restore(&mut &bytes[..]), Ok(()));
+    let before_bundles = [&[0, 6], &bytes[2..]].concat();
+    assert_eq!(node.restore(&mut &before_bundles[..]), Ok(()));
 }
 
 #[test]

@@ -34,7 +34,8 @@ fn a_frozen_state_does_not_change_and_any_reader_can_restore_it() {
     let apply = |applier: &mut Applier, body: Vec<u8>| {
         let (entry, body) = request(body);
         let index = applier.applied() + 1;
-        let work = Work::Apply(Committed { index, entry, body, received: Instant::ZERO, replayed: false });
+        let work =
+            Work::Apply(Committed { index, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE });
         applier.handle(work, &mut |_, _| ()).unwrap();
     };
     let state: Vec<u8> = (0..len).map(|at| (at / 7) as u8).collect();

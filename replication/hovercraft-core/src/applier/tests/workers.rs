@@ -88,6 +88,7 @@ impl Driven {
             body,
             received: Instant::ZERO,
             replayed: false,
+            part: Part::WHOLE,
         });
         match self.applier.route([&work].into_iter()) {
             Route::Wait => return false,

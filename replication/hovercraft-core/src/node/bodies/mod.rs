@@ -16,6 +16,7 @@ use r2p2::{Address, Digest, Instant};
 use self::return_paths::ReturnPaths;
 use super::output::Outbox;
 use super::status::Queue;
+use crate::collections::fair_queue::Size;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
@@ -63,8 +64,7 @@ pub(super) struct Queued {
     pub(super) identity: Digest,
     /// Number of the request's stay in the unordered set.
     pub(super) stay: u64,
-    /// Length of the body in bytes.
-    pub(super) len: usize,
+    pub(super) size: Size,
 }
 
 /// The unordered set.
@@ -132,9 +132,9 @@ impl Bodies {
 
     /// Adds a request to the unordered set. Returns `None` if the set is full.
     pub(super) fn insert(&mut self, now: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Option<Queued> {
-        let len = body.len();
+        let size = Size { len: body.len(), operations: head.operations() };
         let stay = self.unordered.insert(now, arrival, head, body).ok()?;
-        Some(Queued { key: head.key, identity: head.identity, stay, len })
+        Some(Queued { key: head.key, identity: head.identity, stay, size })
     }
 
     /// Adds a body for which an entry waits, even if the unordered set is full.
@@ -176,7 +176,9 @@ impl Bodies {
 
     /// Computes the identity of a request, by which entries name it.
     pub(super) fn identity_of(&self, head: &RequestHead, body: &[u8]) -> Digest {
-        identity(&self.config.digest_key, head.client, head.number(), head.session.as_ref(), head.key, body)
+        let (key, session) = (&self.config.digest_key, head.session.as_ref());
+        // A bundle and a single operation with the same bytes are different requests.
+        Digest(identity(key, head.client, head.number(), session, head.key, body).0 ^ u128::from(head.operations() - 1))
     }
 }
 

@@ -16,6 +16,7 @@ use r2p2::wire::Mark;
 
 use crate::config::NodeConfig;
 use crate::id::LogIndex;
+use crate::log::entry::RequestHead;
 
 /// Number of requests that the applier needs in order to stay busy, in addition to two for each
 /// worker. Fewer are no queue, however long each of them takes.
@@ -141,30 +142,30 @@ impl Backlog {
         self.rounds.front().filter(is_queue).map_or(Duration::ZERO, |round| now.since(round.at))
     }
 
-    /// Returns the mark of a request of the client `key` that has been `queued` in this node until now.
+    /// Returns the mark of a request that has been `queued` in this node until now.
     ///
     /// `has_passed`: the request may have passed others that wait longer, so that a short wait does
     /// not show that the queue has drained.
     #[inline]
-    pub(crate) fn mark(&mut self, now: Instant, key: u32, queued: Instant, has_passed: bool) -> Mark {
+    pub(crate) fn mark(&mut self, now: Instant, request: &RequestHead, queued: Instant, has_passed: bool) -> Mark {
         let wait = now.since(queued) + self.wait(now);
         if has_passed && wait <= TARGET_DELAY {
             return Mark::NONE;
         }
-        Mark::of(self.queue.observe(now, wait).filter(|_| self.has_its_share(key)))
+        Mark::of(self.queue.observe(now, wait).filter(|_| self.has_its_share(request.key, request.operations().into())))
     }
 
-    /// Counts a request in the standing queue, and returns whether its key has had at least half of
+    /// Counts operations in the standing queue, and returns whether their key has had at least half of
     /// an equal share. [One key ignores its marks, and the others slow down until they send nothing.]
-    fn has_its_share(&mut self, key: u32) -> bool {
+    fn has_its_share(&mut self, key: u32, operations: u32) -> bool {
         let (counts, total) = &mut self.shares;
         if *total >= SHARES_OVER {
             counts.values_mut().for_each(|count| *count /= 2);
             counts.retain(|_, count| *count > 0);
             *total = counts.values().sum();
         }
-        *total += 1;
-        let count = *counts.entry(key).and_modify(|count| *count += 1).or_insert(1);
+        *total += operations;
+        let count = *counts.entry(key).and_modify(|count| *count += operations).or_insert(operations);
         2 * count * counts.len() as u32 >= *total
     }
 
@@ -213,7 +214,8 @@ mod tests {
         for (period, marked) in [(10, 0), (3, 1000)] {
             let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
             backlog.queue.observe(START, Duration::MAX);
-            let mut is_marked = |key| backlog.mark(at(100), key, START, false) != Mark::NONE;
+            let mut is_marked =
+                |key| backlog.mark(at(100), &RequestHead { key, ..RequestHead::NONE }, START, false) != Mark::NONE;
             let rounds = (0..1000).filter(|_| (1..period).all(|_| is_marked(1)) && is_marked(2));
             assert_eq!(rounds.count(), marked);
         }
@@ -222,7 +224,8 @@ mod tests {
     #[test]
     fn a_request_that_has_passed_the_queue_is_not_marked_and_does_not_end_the_marks() {
         let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
-        let mut is_marked = |now, wait, has_passed| backlog.mark(at(now), 0, at(now - wait), has_passed) != Mark::NONE;
+        let mut is_marked =
+            |now, wait, has_passed| backlog.mark(at(now), &RequestHead::NONE, at(now - wait), has_passed) != Mark::NONE;
         assert!(!is_marked(10, 5, false) && is_marked(30, 5, false));
         assert!(!is_marked(31, 0, true) && is_marked(32, 5, true));
         assert!(!is_marked(33, 0, false) && !is_marked(34, 5, false));

@@ -7,19 +7,21 @@
 //! After a restart the state is unverified until the replay has given the stored hashes (§7.13).
 
 mod backlog;
+mod bundles;
 mod divergence;
 mod lag;
 mod reads_alone;
 mod replay;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use r2p2::Instant;
-use r2p2::wire::Mark;
+use r2p2::wire::{BUNDLE_MAX, Mark};
 
 pub(super) use self::backlog::Backlog;
+use self::bundles::Bundles;
 use self::divergence::Divergence;
 use self::lag::Lag;
 use self::reads_alone::ReadsAlone;
@@ -28,12 +30,13 @@ use super::bodies::Bodies;
 use super::output::{Outbox, StopReason};
 use super::status::Queue;
 use crate::applier::checkpoints::Checkpoint;
-use crate::applier::{Committed, Halt, Work};
+use crate::applier::{Committed, Halt, Part, Work};
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
+use crate::log::settings::Skip;
 use crate::message::StateHash;
 use crate::requests::unordered::Arrival;
 use crate::service::{Descriptor, Misfit};
@@ -52,20 +55,19 @@ pub(super) struct Execution {
     restored: LogIndex,
     /// Highest index that the applier was ever given.
     reached: LogIndex,
-    /// The entry on which the service has panicked here.
-    halted: Option<LogIndex>,
-    /// Whether a replica may have answered the request of the halted entry, before a timer has
-    /// panicked.
-    may_be_answered: bool,
-    /// The entry on which the service had panicked before its state was restored, and whether its
-    /// request was spared.
-    revived: Option<(LogIndex, bool)>,
-    /// Entries that the applier was told to skip.
-    skipped: BTreeSet<LogIndex>,
+    /// The place at which the service has panicked here.
+    halt: Option<Halt>,
+    /// The entry on which the service had panicked before its state was restored, and the parts of
+    /// it that were skipped then.
+    revived: Option<(LogIndex, Skip)>,
+    /// The parts of entries that the applier was told to skip.
+    skipped: BTreeMap<LogIndex, Skip>,
+
+    bundles: Bundles,
     /// Index of the snapshot that the applier is installing.
     installing: Option<LogIndex>,
     /// Entries given to the applier and not reported applied yet, of which this node is the
-    /// replier.
+    /// replier. A bundle is listed once for each of its operations.
     owed: VecDeque<LogIndex>,
     /// Index and body length of the unapplied entries that were read from the journal, and the sum
     /// of these lengths. The limits of the log do not cover them.
@@ -89,10 +91,10 @@ impl Execution {
             applied: 0,
             restored: log.map_or(0, Log::last),
             reached: 0,
-            halted: None,
-            may_be_answered: false,
+            halt: None,
             revived: None,
-            skipped: BTreeSet::new(),
+            skipped: BTreeMap::new(),
+            bundles: Bundles::default(),
             installing: None,
             owed: VecDeque::new(),
             recalled: (VecDeque::new(), 0),
@@ -115,14 +117,20 @@ impl Execution {
         self.applied
     }
 
-    /// Whether the applier has a whole window of entries that it has not executed yet.
+    /// Number of operations in the entries up to `last` that the applier has not executed yet. A
+    /// bundle counts as one until the applier has it.
+    pub(super) fn operations_until(&self, last: LogIndex) -> u64 {
+        last.saturating_sub(self.applied) + self.bundles.surplus()
+    }
+
+    /// Whether the applier has a whole window of operations that it has not executed yet.
     pub(super) fn is_window_full(&self) -> bool {
-        self.dispatched - self.applied >= self.config.limits.window_entries_max as u64
+        self.operations_until(self.dispatched) >= self.config.limits.window_entries_max as u64
     }
 
     /// Whether the applier probably reaches a further request before the `deadline` of its client.
     pub(super) fn is_in_time(&self, now: Instant, deadline: Instant) -> bool {
-        now + self.backlog.time_needed(self.dispatched - self.applied) < deadline
+        now + self.backlog.time_needed(self.operations_until(self.dispatched)) < deadline
     }
 
     /// Whether the applier of an unreplicated node has another copy of this read.
@@ -149,13 +157,12 @@ impl Execution {
 
     /// The entry on which the service has panicked here.
     pub(super) fn halted(&self) -> Option<LogIndex> {
-        self.halted
+        self.halt.map(|halt| halt.index)
     }
 
-    /// Whether a replica may have answered the request of the [halted](Self::halted) entry, because
-    /// only a timer after it has panicked.
-    pub(super) fn may_be_answered(&self) -> bool {
-        self.may_be_answered
+    /// The place at which the service has panicked here.
+    pub(super) const fn halt(&self) -> Option<Halt> {
+        self.halt
     }
 
     /// The comparison of this replica's state with those of the other members.
@@ -179,18 +186,19 @@ impl Execution {
     /// state is unverified, halted or diverged, so that the operator can still go back to the
     /// previous program.
     pub(super) fn agrees_to_upgrade(&self) -> bool {
-        let is_sound = self.halted.is_none() && self.divergence.diverged_at().is_none();
+        let is_sound = self.halt.is_none() && self.divergence.diverged_at().is_none();
         is_sound && self.is_verified() || mutated!(UnverifiedUpgrades)
     }
 
-    /// Notes that the applier has executed the entries up to `index`. Returns how many of them this
-    /// node has answered.
+    /// Notes that the applier has executed the entries up to `index`. Returns how many of their
+    /// operations this node has answered.
     pub(super) fn handle_applied(&mut self, now: Instant, index: LogIndex) -> usize {
         assert!(index <= self.dispatched, "the applier executes only entries that it was given");
         self.applied = index;
         self.handle_installed(index);
         self.backlog.applied(now, index);
         self.reads_alone.applied(index);
+        self.bundles.applied(index);
         while let Some((_, len)) = self.recalled.0.front().copied().filter(|(at, _)| *at <= index) {
             self.recalled.0.pop_front();
             self.recalled.1 -= len;
@@ -211,12 +219,10 @@ impl Execution {
     /// Notes that the service has panicked on an entry, or that its state was restored since.
     /// Returns whether that is new.
     pub(super) fn handle_halted(&mut self, halt: Option<Halt>, out: &mut Outbox) -> bool {
-        let index = halt.map(|halt| halt.index);
-        self.may_be_answered = halt.is_some_and(|halt| halt.is_in_timer && self.config.has_partitions);
-        let is_new = !out.is_stopped() && index != self.halted;
+        let is_new = !out.is_stopped() && halt != self.halt;
         if is_new {
-            self.halted = index;
-            out.counters_mut().halts += u64::from(index.is_some());
+            self.halt = halt;
+            out.counters_mut().halts += u64::from(halt.is_some());
         }
         is_new
     }
@@ -250,7 +256,7 @@ impl Execution {
         let entries = self.dispatched - self.applied.max(self.installing.unwrap_or(0));
         [
             Queue::new("entries with the applier", entries as usize, window),
-            Queue::new("replies owed", self.owed.len(), window),
+            Queue::new("replies owed", self.owed.len(), window + usize::from(BUNDLE_MAX)),
         ]
     }
 
@@ -287,7 +293,7 @@ impl Execution {
         let ahead_max = self.config.limits.window_entries_max as u64;
         let compared = self.replay.next().unwrap_or(LogIndex::MAX);
         let applicable = raft.applicable().min(self.applied + ahead_max).min(compared);
-        while self.dispatched < applicable {
+        while self.dispatched < applicable && !self.is_window_full() {
             let index = self.dispatched + 1;
             let log = raft.log();
             let Some(record) = log.recall(index) else {
@@ -307,12 +313,13 @@ impl Execution {
                 return;
             }
             if !log.settings().skipped.is_empty() {
+                let parts = raft.committed_settings().skip(index);
+                if !parts.covers(log.settings().skip(index)) {
+                    return; // The latest decision about this entry is not committed yet.
+                }
                 if raft.committed_settings().skips(index) {
-                    self.skipped.insert(index);
-                    let is_spared = raft.committed_settings().spared.contains(&index);
-                    out.apply(if is_spared { Work::SkipCallbacks(index) } else { Work::Skip(index) });
-                } else if log.settings().skips(index) {
-                    return; // The decision to skip this entry is not committed yet.
+                    self.skipped.insert(index, parts);
+                    out.apply(Work::Skip(index, parts));
                 }
             }
             let body = record.body.clone();
@@ -320,25 +327,24 @@ impl Execution {
                 self.recalled.0.push_back((index, body.len()));
                 self.recalled.1 += body.len();
             }
-            let committed = Committed { index, entry: record.entry, body, received: record.at, replayed };
+            let committed =
+                Committed { index, entry: record.entry, body, received: record.at, replayed, part: Part::WHOLE };
             #[cfg(feature = "mutations")]
             let committed = mutate_dispatch(committed, applicable, self.config.me, raft);
             self.dispatched = index;
             let is_new = index > self.reached;
             self.reached = self.reached.max(index);
             let is_mine = committed.entry.replier == self.config.me.node();
-            // Hundreds of requests for sessions would make a slow service look fast.
-            let is_for_service = committed.entry.kind == EntryKind::Request;
-            self.backlog.add(u64::from(is_for_service && (is_mine || !committed.entry.read_only)));
+            let operations = committed.entry.request.operations();
             if is_mine && !replayed && is_new {
-                self.owed.push_back(index);
+                (0..operations).for_each(|_| self.owed.push_back(index));
                 if let Some(seen) = bodies.take_return_path(index, &committed.entry.request) {
                     out.apply(Work::AnswerAt(index, seen));
                 }
-                out.counters_mut().replies_assigned += 1;
+                out.counters_mut().replies_assigned += u64::from(operations);
             }
             let begins_period = self.divergence.begins_period(committed.entry.time);
-            out.apply(Work::Apply(committed));
+            self.hand_over(committed, out);
             // The other members have long forgotten their hashes of replayed entries.
             if begins_period && !replayed || index == compared {
                 self.divergence.request_checkpoint(index, out);
@@ -357,14 +363,32 @@ impl Execution {
     ) {
         self.dispatched += 1;
         if entry.is_request() {
-            entry.mark = self.backlog.mark(now, entry.request.key, arrival.queued, false);
+            entry.mark = self.backlog.mark(now, &entry.request, arrival.queued, false);
             out.counters_mut().requests_marked += u64::from(entry.mark != Mark::NONE);
-            self.backlog.add(u64::from(entry.kind == EntryKind::Request));
-            self.backlog.end_round(now, Some(self.dispatched), 0);
             self.reads_alone.add(self.dispatched, &entry);
         }
         let (index, received) = (self.dispatched, arrival.began);
-        out.apply(Work::Apply(Committed { index, entry, body, received, replayed: false }));
+
+        self.hand_over(Committed { index, entry, body, received, replayed: false, part: Part::WHOLE }, out);
+        if entry.is_request() {
+            self.backlog.end_round(now, Some(index), 0);
+        }
+    }
+
+    /// Gives the applier each operation of an entry.
+    #[inline]
+    fn hand_over(&mut self, committed: Committed, out: &mut Outbox) {
+        let is_mine = committed.entry.replier == self.config.me.node();
+        // An entry that is executed again after a panic is never reported as applied again.
+        if committed.entry.request.operations() > 1 && committed.index > self.applied {
+            self.bundles.add(committed.index, committed.entry.request.operations());
+        }
+        committed.for_each_operation(|operation| {
+            // Hundreds of requests for sessions would make a slow service look fast.
+            let is_for_service = operation.entry.kind == EntryKind::Request;
+            self.backlog.add(u64::from(is_for_service && (is_mine || !operation.entry.read_only)));
+            out.apply(Work::Apply(operation));
+        });
     }
 
     /// Whether the applier can be given entries. If the service has panicked on an entry that is
@@ -373,8 +397,10 @@ impl Execution {
         let log = raft.log();
         // If the log begins after the entry, a snapshot from behind it has replaced the state.
         let is_open = |at: &LogIndex| *at >= log.oldest() && self.revived != Some(skip_decision(*at, raft));
-        let Some(at) = self.halted.filter(is_open) else { return true };
-        if !raft.committed_settings().skips(at) {
+        let Some(at) = self.halted().filter(is_open) else { return true };
+        // A panic in spite of the decision comes from another operation of the bundle.
+        let (_, decided) = skip_decision(at, raft);
+        if !raft.committed_settings().skips(at) || self.skipped.get(&at) == Some(&decided) {
             return false;
         }
         // The applier reports no progress below the entries that it had reached, so no window could
@@ -388,6 +414,7 @@ impl Execution {
         self.revived = Some(skip_decision(at, raft));
         self.restored = self.restored.max(self.applied);
         self.dispatched = snapshot.map_or(0, |info| info.index);
+        self.bundles = Bundles::default();
         out.apply(Work::Reset);
         if let Some(info) = snapshot {
             self.install(info, log, out);
@@ -399,12 +426,9 @@ impl Execution {
     /// has, it stops, because its state differs from that of the others.
     fn agrees_with_skips(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
         let before = log.settings_at(index - 1);
-        let begins = log
-            .settings_at(index)
-            .skipped
-            .iter()
-            .find(|skipped| !before.skips(**skipped) && !self.skipped.contains(skipped));
-        let Some(executed) = begins.copied() else { return true };
+        let was_skipped = |at: &LogIndex| before.skip(*at).and(self.skipped.get(at).copied().unwrap_or_default());
+        let begins = log.settings_at(index).skipped.iter().find(|(at, parts)| !was_skipped(at).covers(**parts));
+        let Some((&executed, _)) = begins else { return true };
         if executed > self.applied {
             // The applier has the entry, and has not reported yet whether the service panics on it.
             return false;
@@ -430,6 +454,7 @@ impl Execution {
         self.replay.pass(info.index, out);
         self.dispatched = info.index;
         self.installing = Some(info.index);
+        self.bundles = Bundles::default();
         out.apply(Work::Install(info));
         let epoch = log.membership_at(info.index).epoch;
         out.apply(Work::Epoch(epoch));
@@ -505,7 +530,7 @@ impl Execution {
     /// left to wait for: a quorum has confirmed that hash, or this replica cannot compute it.
     pub(super) fn confirm_before_stop(&mut self, raft: &Consensus, out: &mut Outbox) -> bool {
         let last = *self.stops_at.get_or_insert(raft.log().last());
-        let is_sound = self.is_verified() && self.halted.is_none() && self.divergence.diverged_at().is_none();
+        let is_sound = self.is_verified() && self.halt.is_none() && self.divergence.diverged_at().is_none();
         if !is_sound || self.dispatched == 0 || self.divergence.confirmed() >= last {
             return true;
         }
@@ -587,7 +612,7 @@ impl Execution {
         if info.index <= raft.applicable() {
             self.divergence.begin_repair(now);
             // The snapshot also revives a service that has panicked.
-            self.revived = self.halted.map(|at| skip_decision(at, raft));
+            self.revived = self.halted().map(|at| skip_decision(at, raft));
             self.install(info, raft.log(), out);
         }
         None
@@ -602,10 +627,10 @@ impl Execution {
     }
 }
 
-/// Returns the index of a skipped entry, and whether the committed settings still execute its
-/// request. [`Execution::revived`] stores this pair.
-fn skip_decision(at: LogIndex, raft: &Consensus) -> (LogIndex, bool) {
-    (at, raft.committed_settings().spared.contains(&at))
+/// Returns the index of a skipped entry, and the parts that the committed settings skip.
+/// [`Execution::revived`] stores this pair.
+fn skip_decision(at: LogIndex, raft: &Consensus) -> (LogIndex, Skip) {
+    (at, raft.committed_settings().skip(at))
 }
 
 /// Deliberate mistakes on the way to the applier.
@@ -731,11 +756,11 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 2);
         parts.commit();
-        parts.execution.handle_halted(Some(Halt { index: 1, is_in_timer: false }), &mut parts.out);
+        parts.execution.handle_halted(Some(Halt { index: 1, position: 0, is_in_timer: false }), &mut parts.out);
         parts.log_request(2, 2);
         assert!(parts.commit().is_empty());
-        parts.extend(vec![settings_entry(&settings().skipping(1).unwrap())]);
-        assert!(matches!(parts.commit()[..], [Work::Reset, Work::Skip(1), ..]));
+        parts.extend(vec![settings_entry(&settings().skipping(1, Skip::FIRST).unwrap())]);
+        assert!(matches!(parts.commit()[..], [Work::Reset, Work::Skip(1, Skip::FIRST), ..]));
     }
 
     #[test]

@@ -24,7 +24,7 @@ use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, NodeId};
-use crate::log::entry::{Entry, EntryKind, RequestHead};
+use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::message::NUMBER_MAX;
 use crate::requests::unordered::Arrival;
@@ -183,6 +183,11 @@ impl Intake {
             return None;
         }
         head.body_len = message.body.len() as u32;
+        if message.extensions.bundle.is_some() && !is_valid_bundle(&head, &message) {
+            out.counters_mut().requests_refused_invalid_bundle += 1;
+            self.forwarders.finished(&head);
+            return None;
+        }
         let timing = message.extensions.timing;
         let pressure = timing.map(|timing| Pressure::from(timing.mark)).unwrap_or_default();
         out.counters_mut().requests_over_full_link += u64::from(pressure.in_network);
@@ -191,8 +196,8 @@ impl Intake {
         // suggest that this queue has drained.
         let queued = if mutated!(SocketTimeIgnored) { self.shared.0 } else { self.arrived.min(self.shared.1) };
         let deadline = timing.map_or(Instant::FAR_FUTURE, |timing| self.arrived + timing.duration());
-        let arrival = Arrival { began, queued, deadline };
-        if !head.updates_session() && self.is_direct_read(&message) {
+        let arrival = Arrival { began, queued, deadline, is_link_full: pressure.in_network };
+        if !head.updates_session() && self.is_direct_read(&head, &message) {
             return Some(Incoming::DirectRead { arrival, head, body: message.body });
         }
         head.identity = bodies.identity_of(&head, &message.body);
@@ -214,23 +219,42 @@ impl Intake {
 
     /// Whether this node answers a request by itself, without an entry for it. The client may only
     /// ask for that; the service decides whether the request is a read.
-    fn is_direct_read(&self, message: &Message) -> bool {
+    fn is_direct_read(&self, head: &RequestHead, message: &Message) -> bool {
         message.policy == Policy::Fixed
             && self.config.mode != Mode::Unreplicated
             && message.extensions.session.is_some_and(|session| session.client != 0)
             && message.extensions.forwarded.is_none()
-            && ((self.classify)(self.version, &message.body) == Class::Read || mutated!(PolicyBelieved))
+            && (self.is_read(head, &message.body) || mutated!(PolicyBelieved))
     }
 
-    /// Whether the service takes this request for a read.
+    /// Whether the service takes this request for a read, or all operations of this bundle.
     pub(super) fn is_read(&self, head: &RequestHead, body: &[u8]) -> bool {
-        !head.opens_session() && (self.classify)(self.version, body) == Class::Read
+        self.reads(head, body).count_ones() == u32::from(head.operations())
+    }
+
+    /// One bit for each operation of a request that the service takes for a read, from the lowest.
+    #[inline]
+    fn reads(&self, head: &RequestHead, body: &[u8]) -> u32 {
+        let is_read = |body| u32::from((self.classify)(self.version, body) == Class::Read);
+        match head.items(body) {
+            Some(mut items) if mutated!(BundleClassedByFirst) => {
+                items.next().map_or(0, |first| is_read(&body[first.body]) * (u32::MAX >> (32 - head.operations())))
+            }
+            Some(items) => items.zip(0..).map(|(item, position)| is_read(&body[item.body]) << position).sum(),
+            None if head.opens_session() => 0,
+            None => is_read(body),
+        }
     }
 
     /// Makes the entry that orders a request.
     pub(super) fn entry_for(&self, head: &RequestHead, body: &[u8], replier: NodeId, time: Instant) -> Entry {
         let kind = if head.opens_session() { EntryKind::SessionOpen } else { EntryKind::Request };
-        Entry { kind, read_only: self.is_read(head, body), mark: Mark::NONE, replier, request: *head, time }
+        let (reads, mut request) = (self.reads(head, body), *head);
+        if let Bundling::Bundle { count, .. } = head.bundling {
+            request.bundling = Bundling::Bundle { count, reads };
+        }
+        let read_only = reads.count_ones() == u32::from(head.operations());
+        Entry { kind, read_only, mark: Mark::NONE, replier, request, time }
     }
 
     /// Refuses the requests that were too long, and sends what the R2P2 server has written. Returns
@@ -242,7 +266,9 @@ impl Intake {
             // deaf to clients, so the receiver of a copy for a single node answers too.
             let is_for_me = request.via == Via::Unicast && request.head.extensions.session.is_some();
             let answers_alone = is_for_me && !mutated!(DeafLeaderAnswersAlone);
-            if raft.is_leader() || self.config.mode == Mode::Unreplicated || answers_alone {
+            // The operations of a bundle may each fit. Their client sends them alone after two timeouts.
+            let is_one = request.head.extensions.bundle.is_none() || mutated!(BundleTooLarge);
+            if is_one && (raft.is_leader() || self.config.mode == Mode::Unreplicated || answers_alone) {
                 let head = RequestHead::new(request.from, request.head.rid, &request.head.extensions);
                 self.refuse_too_long(&head, raft, out);
             }
@@ -329,7 +355,9 @@ impl Intake {
         let must_order = match bodies.recognise(now, head, raft, out) {
             Known::No => true,
             Known::Copy => false,
-            Known::Logged(index) => raft.is_leader() && index <= applied && self.answer_again(head, index, raft, out),
+            Known::Logged(index) => {
+                raft.is_leader() && index <= applied && self.answer_again(head, &body, index, raft, out)
+            }
         };
         if !must_order {
             return None;
@@ -337,7 +365,7 @@ impl Intake {
         if head.opens_session() {
             bodies.note_opening(*head);
         }
-        out.counters_mut().requests_received += 1;
+        count_received(head, out);
         self.insert(now, (arrival, head, body), raft, bodies, out)
     }
 
@@ -374,6 +402,7 @@ impl Intake {
     pub(super) fn answer_again(
         &mut self,
         head: &RequestHead,
+        body: &Bytes,
         index: LogIndex,
         raft: &Consensus,
         out: &mut Outbox,
@@ -397,7 +426,7 @@ impl Intake {
             }
             (EntryKind::Request, Some(_)) => {
                 out.counters_mut().requests_answered_from_cache += 1;
-                out.apply(Work::Answer { request: *head });
+                head.for_each_operation(body.clone(), |request, _| out.apply(Work::Answer { request }));
                 false
             }
             // A sessionless request is answered once, by its replier.
@@ -417,8 +446,8 @@ impl Intake {
         execution: &mut Execution,
         out: &mut Outbox,
     ) {
-        out.counters_mut().requests_received += 1;
-        out.counters_mut().replies_assigned += 1;
+        count_received(head, out);
+        out.counters_mut().replies_assigned += u64::from(head.operations());
         execution.dispatch_alone(now, arrival, self.entry_for(head, &body, self.config.me.node(), now), body, out);
     }
 
@@ -468,6 +497,24 @@ impl Intake {
     }
 }
 
+/// Whether a request that calls itself a bundle is one (§3.8). A gateway or router gives a request
+/// one credit, so none may come through them.
+fn is_valid_bundle(head: &RequestHead, message: &Message) -> bool {
+    let is_operation = |session: Session| session.client != 0 && (1..NUMBER_MAX / 2).contains(&session.seq);
+    // An entry has four bytes for this distance, which a window of seqs keeps far lower.
+    let is_near = |session: Session| u32::try_from(session.seq.wrapping_sub(session.first_unacked)).is_ok();
+    head.session.is_some_and(|session| is_operation(session) && is_near(session))
+        && message.extensions.forwarded.is_none()
+        && message.body.len() <= usize::from(u16::MAX)
+        && head.items(&message.body).is_some()
+}
+
+fn count_received(head: &RequestHead, out: &mut Outbox) {
+    let counters = out.counters_mut();
+    counters.requests_received += u64::from(head.operations());
+    counters.bundles_received += u64::from(head.operations() > 1);
+}
+
 fn server_config(config: &NodeConfig) -> ServerConfig {
     let mut server = ServerConfig::default();
     server.reassembly.message_max = config.limits.request_max;
@@ -487,7 +534,7 @@ fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], raft: &Conse
 
 #[cfg(test)]
 mod tests {
-    use r2p2::wire::MessageType;
+    use r2p2::wire::{BundleWriter, Header, MessageType};
 
     use super::*;
     use crate::node::fixture::*;
@@ -523,6 +570,42 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         assert!(matches!(send(&mut parts, Policy::Fixed, 1, None, b"read"), Some(Incoming::DirectRead { .. })));
         assert!(matches!(send(&mut parts, Policy::Fixed, 2, None, b"write"), Some(Incoming::Request { .. })));
+    }
+
+    #[test]
+    fn a_bundle_bypasses_the_log_only_if_it_is_valid_and_has_no_write() {
+        let mut parts = Parts::following(|_| {});
+        let rid = Header::parse(
+            &Packet::new_checked(&packet(MessageType::Request, Policy::Fixed, Extensions::default(), b"")[..]).unwrap(),
+        )
+        .unwrap()
+        .rid;
+        let mut send = |second: &[u8], count| {
+            let mut items = BundleWriter::default();
+            assert!(items.push((rid, 1), None, b"read", usize::MAX) && items.push((0, 2), None, second, usize::MAX));
+            let session = Some(Session { client: 7, seq: 1, first_unacked: 1 });
+            let extensions = Extensions { session, bundle: Some(count), ..Extensions::default() };
+            let packet = packet(MessageType::Request, Policy::Fixed, extensions, items.as_bytes());
+            parts.intake.handle_packet(START, START, Via::Unicast, CLIENT, &packet);
+            parts.intake.poll(parts.replica.raft(), &parts.bodies, &mut parts.out)
+        };
+        assert!(matches!(send(b"read", 2), Some(Incoming::DirectRead { .. })));
+        assert!(matches!(send(b"write", 2), Some(Incoming::Request { .. })));
+        assert!([0, 1, 3].into_iter().all(|count| send(b"read", count).is_none()));
+    }
+
+    #[test]
+    fn a_forwarded_bundle_is_ignored() {
+        let mut items = BundleWriter::default();
+        assert!(items.push((0, 1), None, b"", usize::MAX) && items.push((1, 2), None, b"", usize::MAX));
+        let is_valid = |forwarded| {
+            let session = Some(Session { client: 7, seq: 1, first_unacked: 1 });
+            let extensions = Extensions { session, forwarded, bundle: Some(2), ..Extensions::default() };
+            let body = Bytes::copy_from_slice(items.as_bytes());
+            let message = Message { kind: MessageType::Request, policy: Policy::Replicated, rid: 0, extensions, body };
+            is_valid_bundle(&RequestHead::new(CLIENT, 0, &extensions), &message)
+        };
+        assert_eq!([None, Some(r2p2::wire::Forwarded { client: CLIENT, hop: 1 })].map(is_valid), [true, false]);
     }
 
     #[test]

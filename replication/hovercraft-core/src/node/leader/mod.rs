@@ -228,7 +228,8 @@ impl Leader {
         let at = Position { last: raft.log().last(), applied: execution.applied(), time: self.time(now) };
         let (entries, is_stalled) =
             self.orderer.next_batch(now, at, (&self.replicator, raft), intake, execution.backlog_mut(), bodies);
-        self.orderer.follow_service(execution.backlog_mut(), at.last + entries.len() as u64 - at.applied);
+        let unapplied = execution.operations_until(at.last + entries.len() as u64);
+        self.orderer.follow_service(execution.backlog_mut(), unapplied);
         out.counters_mut().ordering_stalls += u64::from(is_stalled);
         (!entries.is_empty()).then_some(entries)
     }
@@ -250,7 +251,7 @@ impl Leader {
     /// has room.
     pub(super) fn announce_replier(&mut self, now: Instant, raft: &Consensus, applied: LogIndex) -> Option<NodeId> {
         let at = Position { last: raft.log().last(), applied, time: self.time(now) };
-        self.orderer.announce(now, None, false, at, &self.replicator)
+        self.orderer.announce(now, orderer::Need::UPKEEP, at, &self.replicator)
     }
 
     /// Notes that this node has executed the entries up to `index`, and has sent its answers.

@@ -8,7 +8,7 @@ use r2p2::{Address, Digest, Instant};
 
 use super::leeway::Leeway;
 use super::replicator::Replicator;
-use crate::collections::fair_queue::FairQueue;
+use crate::collections::fair_queue::{FairQueue, Size};
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId};
@@ -49,6 +49,23 @@ pub(super) struct Position {
     pub(super) time: Instant,
 }
 
+/// The inputs for the choice of a replier.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Need {
+    /// The client, if the entry is a write.
+    writer: Option<Address>,
+    operations: u8,
+    /// Whether the leader knows the request only by a Hint. It might not hear the client pull a long
+    /// reply either, so it answers only when no follower can.
+    is_unheard: bool,
+    is_link_full: bool,
+}
+
+impl Need {
+    /// That of an upkeep entry.
+    pub(super) const UPKEEP: Self = Self { writer: None, operations: 1, is_unheard: false, is_link_full: false };
+}
+
 /// Reason why the leader must not order a waiting request.
 #[derive(Clone, Copy, Debug)]
 enum Unorderable {
@@ -75,12 +92,13 @@ impl Orderer {
         let log = raft.log();
         for index in log.first().max(applied + 1)..=log.last() {
             if let Some(record) = log.get(index) {
-                repliers.announce(record.entry.replier, index);
+                repliers.announce(record.entry.replier, index, record.entry.request.operations());
             }
         }
         let mut pending = FairQueue::default();
         for waiting in bodies.unordered().in_arrival_order().filter(|_| !mutated!(WaitingForgotten)) {
-            pending.push_sized(waiting.head.key, waiting.body.len(), (waiting.head.identity, waiting.stay));
+            let size = Size { len: waiting.body.len(), operations: waiting.head.operations() };
+            pending.push_sized(waiting.head.key, size, (waiting.head.identity, waiting.stay));
         }
         Self {
             config: Arc::clone(config),
@@ -114,7 +132,7 @@ impl Orderer {
     }
 
     /// Adapts the next batch to the speed of the service, which has yet to execute `unapplied`
-    /// entries.
+    /// operations.
     #[inline]
     pub(super) fn follow_service(&mut self, backlog: &Backlog, unapplied: u64) {
         self.repliers.limit_work(|time| backlog.capacity(time));
@@ -123,8 +141,8 @@ impl Orderer {
 
     /// Queues a request. A Hint is remembered only with its request, and forgotten when that is
     /// ordered or dropped.
-    pub(crate) fn push(&mut self, Queued { key, identity, stay, len }: Queued, is_by_hint: bool) {
-        self.pending.push_sized(key, len, (identity, stay));
+    pub(crate) fn push(&mut self, Queued { key, identity, stay, size }: Queued, is_by_hint: bool) {
+        self.pending.push_sized(key, size, (identity, stay));
         if is_by_hint {
             self.by_hint.insert(identity);
         }
@@ -201,15 +219,19 @@ impl Orderer {
             if is_window_full && !mutated!(WindowUnbounded) {
                 return (entries, true);
             }
-            let writer = (!entry.read_only).then_some(entry.request.client);
-            let is_unheard = self.by_hint.contains(&identity);
-            let Some(replier) = self.announce(now, writer, is_unheard, Position { last, ..at }, replicator) else {
+            let need = Need {
+                writer: (!entry.read_only).then_some(entry.request.client),
+                operations: entry.request.operations(),
+                is_unheard: self.by_hint.contains(&identity),
+                is_link_full: waiting.arrival.is_link_full,
+            };
+            let Some(replier) = self.announce(now, need, Position { last, ..at }, replicator) else {
                 return (entries, true);
             };
             last += 1;
             entry.replier = replier;
             let queued = self.leeway.charge(now, len, waiting.arrival.queued);
-            entry.mark = backlog.mark(now, waiting.head.key, queued, !self.pending.is_in_order());
+            entry.mark = backlog.mark(now, &waiting.head, queued, !self.pending.is_in_order());
             self.window.announce(last, len);
             entries.push(AppendEntry { entry, body: None });
         }
@@ -233,16 +255,12 @@ impl Orderer {
         }
     }
 
-    /// Chooses the replier of the next entry, which then owes its answer (§5.3). `writer` is the
-    /// client of a write. `None` if no node has room.
-    ///
-    /// If the leader has not heard the request itself, it answers only when no follower can. It
-    /// might not hear the client pull a long reply either.
+    /// Chooses the replier of the next entry, which then owes its answers (§5.3). `None` if no node has
+    /// room.
     pub(super) fn announce(
         &mut self,
         now: Instant,
-        writer: Option<Address>,
-        is_unheard: bool,
+        Need { writer, operations, is_unheard, is_link_full }: Need,
         at: Position,
         replicator: &Replicator,
     ) -> Option<NodeId> {
@@ -251,9 +269,13 @@ impl Orderer {
         let is_spread = self.config.mode.is_spread();
         let can_reply =
             |node| if node == me { has_room } else { is_spread && replicator.can_reply(now, node, at.last) };
-        let follower = is_unheard.then(|| self.repliers.choose(me, writer, |node| node != me && can_reply(node)));
-        let replier = follower.flatten().or_else(|| self.repliers.choose(me, writer, can_reply))?;
-        self.repliers.announce(replier, at.last + 1);
+        let preferred = match (is_unheard, is_link_full) {
+            (true, _) => self.repliers.choose(me, writer, |node| node != me && can_reply(node)),
+            (false, true) => self.repliers.choose_in_turn(can_reply),
+            (false, false) => None,
+        };
+        let replier = preferred.or_else(|| self.repliers.choose(me, writer, can_reply))?;
+        self.repliers.announce(replier, at.last + 1, operations);
         Some(replier)
     }
 

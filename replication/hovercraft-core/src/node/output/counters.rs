@@ -4,8 +4,10 @@ r2p2::counters! {
     /// Counters of a node core since its start.
     pub struct Counters;
 
-    /// Requests taken into the unordered set.
+    /// Operations taken into the unordered set, alone or in bundles.
     requests_received,
+    /// Requests with several operations taken into the unordered set.
+    bundles_received,
     /// Copies of requests that this node already has, or that the log names.
     requests_duplicate,
     /// Retransmissions of executed writes, answered from the session's cache.
@@ -28,6 +30,8 @@ r2p2::counters! {
     requests_refused_too_long,
     /// Requests with a session id or seq that no group assigns.
     requests_refused_invalid_session,
+    /// Bundles that are malformed, or have come through a gateway or router.
+    requests_refused_invalid_bundle,
     /// Requests without a session of clients with a key, while sessionless clients are not allowed.
     requests_forbidden,
     /// Requests under a revoked key.
@@ -67,7 +71,7 @@ r2p2::counters! {
     admin_requests_forbidden,
     /// Bodies that expired before they were ordered.
     unordered_requests_expired,
-    /// Requests ordered, as leader.
+    /// Requests ordered, as leader. A bundle counts once.
     requests_ordered,
     /// Requests ordered, as leader, that only a follower had received.
     requests_ordered_by_hint,
@@ -78,7 +82,7 @@ r2p2::counters! {
     proposals_dropped,
     /// Batches of requests proposed.
     batches_proposed,
-    /// Entries of which this node is the replier.
+    /// Operations of which this node is the replier.
     replies_assigned,
     /// Appends sent to all followers in step at once.
     appends_shared,

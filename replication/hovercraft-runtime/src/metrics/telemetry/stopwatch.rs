@@ -62,10 +62,11 @@ impl Stopwatch {
         let base = Timeline { committed: now, is_replier: true, ..Timeline::default() };
         match *work {
             Work::Query { received, .. } => Some(Timeline { received, ordered: received, ..base }),
-            Work::Apply(Committed { index, ref entry, replayed, .. }) => {
+            Work::Apply(Committed { index, ref entry, replayed, part, .. }) => {
                 let ordered = self.ordered(index).unwrap_or(now);
                 let is_replier = entry.replier == node.me().node();
-                let is_traced = is_sampled(index, self.trace_one_in);
+                // The index names a trace, so a bundle has only one.
+                let is_traced = part.is_last && is_sampled(index, self.trace_one_in);
                 if !(is_replier || is_traced) || replayed || entry.kind != EntryKind::Request {
                     return None;
                 }

@@ -7,13 +7,13 @@ fn a_newer_format_is_refused() {
     let directory = TestStore::new();
     drop(directory.load());
     let refused = |found: Result<Contents, StorageError>| {
-        assert!(matches!(found, Err(StorageError::Version { found: 9, .. })), "{found:?}");
+        assert!(matches!(found, Err(StorageError::Version { found: 99, .. })), "{found:?}");
     };
     for key in ["identity", "first", "last", "safe"] {
         let copy = directory.copy();
         let db = copy.database();
         let mut value = db.get(key).unwrap().unwrap();
-        value[1] = 9;
+        value[1] = 99;
         value.truncate(value.len() - 8);
         let sum = crate::codec::checksum(&value);
         value.extend(sum.to_be_bytes());
@@ -21,7 +21,7 @@ fn a_newer_format_is_refused() {
         refused(copy.try_load());
     }
     change_file(&directory.segment(1), |bytes| {
-        bytes[9] = 9;
+        bytes[9] = 99;
         let sum = crc32fast::hash(&bytes[..SEGMENT_HEADER_LEN - 4]);
         bytes[SEGMENT_HEADER_LEN - 4..SEGMENT_HEADER_LEN].copy_from_slice(&sum.to_be_bytes());
     });
@@ -34,6 +34,6 @@ fn older_formats_are_refused_and_named() {
         let directory = TestStore::new();
         directory.files().create_directory(data()).unwrap();
         directory.file(file).write([1]);
-        assert_eq!(directory.try_load(), Err(StorageError::Version { found: version, known: 8 }));
+        assert_eq!(directory.try_load(), Err(StorageError::Version { found: version, known: 9 }));
     }
 }

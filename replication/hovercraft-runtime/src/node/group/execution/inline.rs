@@ -148,7 +148,7 @@ impl Execution for Inline {
         }
         self.paused_at = (now >= end && !self.backlog.is_empty()).then_some(now);
         if let Slot::Ready(applier) = &mut self.applier {
-            applier.flush_feedback(&mut |to, packet| answers.push(REQUESTS, to, packet));
+            applier.flush(&mut |to, packet| answers.push(REQUESTS, to, packet));
             self.agenda = applier.agenda();
             self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
         }

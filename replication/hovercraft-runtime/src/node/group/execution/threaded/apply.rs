@@ -75,6 +75,7 @@ pub(super) struct SharedAgenda {
     clock: [AtomicU64; 2],
     has_messages: AtomicBool,
     has_timers: AtomicBool,
+    token_surplus: AtomicU64,
 }
 
 impl Default for SharedAgenda {
@@ -85,15 +86,20 @@ impl Default for SharedAgenda {
             clock: [AtomicU64::new(0), AtomicU64::new(0)],
             has_messages: AtomicBool::new(false),
             has_timers: AtomicBool::new(false),
+            token_surplus: AtomicU64::new(0),
         }
     }
 }
 
 impl SharedAgenda {
-    fn publish(&self, Agenda { due, clock: AgreedClock { zero, floor }, has_messages, has_timers }: Agenda) {
+    fn publish(
+        &self,
+        Agenda { due, clock: AgreedClock { zero, floor }, has_messages, has_timers, token_surplus }: Agenda,
+    ) {
         self.due.store(due.as_nanos(), Ordering::Relaxed);
         self.clock[0].store(zero.as_nanos(), Ordering::Relaxed);
         self.clock[1].store(floor.as_nanos(), Ordering::Relaxed);
+        self.token_surplus.store(token_surplus, Ordering::Relaxed);
         self.has_timers.store(has_timers, Ordering::Relaxed);
         self.has_messages.store(has_messages, Ordering::Release);
     }
@@ -108,6 +114,7 @@ impl SharedAgenda {
             clock: AgreedClock { zero, floor },
             has_messages,
             has_timers: self.has_timers.load(Ordering::Relaxed),
+            token_surplus: self.token_surplus.load(Ordering::Relaxed),
         }
     }
 }
@@ -295,7 +302,7 @@ impl ApplyThread {
         }
         let now = self.clock.now();
         self.recorder.executed(now, timeline);
-        let is_lazy = self.applier.has_pipeline() && self.batch.is_empty();
+        let is_lazy = self.applier.has_pipeline() && self.batch.is_empty() && !self.applier.has_waiting_answers();
         if now >= self.last_flush + if is_lazy { PUBLISH_AFTER } else { FLUSH_AFTER } {
             self.flush()?;
         }
@@ -310,7 +317,7 @@ impl ApplyThread {
         }
         self.is_unflushed = false;
         let batch = &mut self.batch;
-        self.applier.flush_feedback(&mut |to, packet| batch.push(REQUESTS, to, packet));
+        self.applier.flush(&mut |to, packet| batch.push(REQUESTS, to, packet));
         if !self.batch.is_empty() {
             self.batch.stamp(self.last_flush);
             self.answers.transmit(&mut self.batch).map_err(NodeError::Sockets)?;
@@ -324,7 +331,10 @@ impl ApplyThread {
         }
         // While the state before a panic is restored, the index is lower than before.
         self.shared.applied.publish(self.applier.applied().max(self.shared.applied.read()));
-        let halt = self.applier.halt().map_or(0, |halt| halt.index << 1 | u64::from(halt.is_in_timer));
+        let halt = self
+            .applier
+            .halt()
+            .map_or(0, |halt| halt.index << 6 | u64::from(halt.position) << 1 | u64::from(halt.is_in_timer));
         self.shared.halted.store(halt, Ordering::Release);
         self.wake();
         Ok(())

@@ -63,6 +63,7 @@ mod tests {
             body: vec![0; len].into(),
             received: Instant::ZERO,
             replayed: false,
+            part: hovercraft_core::applier::Part::WHOLE,
         });
         let mut deferral = Deferral::new(Instant::ZERO);
         (0..count).for_each(|_| deferral.add(&work, NodeId(1)));

@@ -168,7 +168,7 @@ impl Execution for Threaded {
 
     fn halted(&self) -> Option<Halt> {
         let word = self.shared.halted.load(Ordering::Acquire);
-        (word > 0).then_some(Halt { index: word >> 1, is_in_timer: word & 1 == 1 })
+        (word > 0).then_some(Halt { index: word >> 6, position: (word >> 1 & 31) as u8, is_in_timer: word & 1 == 1 })
     }
 
     fn has_work(&self) -> bool {

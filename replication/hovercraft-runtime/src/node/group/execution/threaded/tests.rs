@@ -138,7 +138,14 @@ fn committed(index: LogIndex) -> Committed {
     let kind = EntryKind::Request;
     let entry =
         Entry { kind, read_only: false, mark: Default::default(), replier: NodeId(2), request, time: Instant::ZERO };
-    Committed { index, entry, body: Bytes::from_static(b"x"), received: Instant::ZERO, replayed: false }
+    Committed {
+        index,
+        entry,
+        body: Bytes::from_static(b"x"),
+        received: Instant::ZERO,
+        replayed: false,
+        part: hovercraft_core::applier::Part::WHOLE,
+    }
 }
 
 /// Blocks operations until it is opened, and records them.

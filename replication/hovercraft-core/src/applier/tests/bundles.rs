@@ -1,0 +1,141 @@
+//! Entries with several operations (protocol.md §3.8).
+
+use r2p2::wire::{BundleWriter, Items};
+
+use super::*;
+use crate::log::entry::Bundling;
+
+/// The seq, the status and the reply of one operation.
+type Answered = (u64, Option<ReplyStatus>, String);
+
+impl Group {
+    /// Returns the operations of the next entry: a bundle of the session 1, which node 1 answers.
+    fn bundle(&mut self, first_unacked: u64, operations: &[(u64, &str)]) -> Vec<Committed> {
+        let mut writer = BundleWriter::default();
+        for (at, (seq, body)) in operations.iter().enumerate() {
+            assert!(writer.push((5 + at as u16, *seq), None, body.as_bytes(), usize::MAX));
+        }
+        (self.index, self.time) = (self.index + 1, self.time + TICK);
+        let (mut entry, _) = self.request(1, Some((1, operations[0].0, first_unacked)), "");
+        let body = Bytes::copy_from_slice(writer.as_bytes());
+        let is_read = |body: &str| u32::from(Text::classify(body.as_bytes()) == Class::Read);
+        let reads = operations.iter().zip(0..).map(|((_, body), at)| is_read(body) << at).sum();
+        (entry.request.bundling, entry.request.body_len) =
+            (Bundling::Bundle { count: writer.count(), reads }, body.len() as u32);
+        assert_eq!(Entry::parse(&entry.to_bytes()), Some(entry));
+        let whole =
+            Committed { index: self.index, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE };
+        let mut parts = Vec::new();
+        whole.for_each_operation(|part| parts.push(part));
+        parts
+    }
+
+    /// Applies a bundle on all nodes, and returns the answers by packet.
+    fn apply_bundle(&mut self, first_unacked: u64, operations: &[(u64, &str)]) -> Vec<Vec<Answered>> {
+        let parts = self.bundle(first_unacked, operations);
+        let answers = self.nodes.iter_mut().flat_map(|node| execute(node, &parts)).collect();
+        assert_eq!(self.nodes[0].state_hash().unwrap(), self.nodes[1].state_hash().unwrap());
+        answers
+    }
+}
+
+fn execute(node: &mut Applier, parts: &[Committed]) -> Vec<Vec<Answered>> {
+    let mut packets = Vec::new();
+    let mut send = |to, packet: Bytes| packets.push(receive(1, to, &packet));
+    for part in parts {
+        _ = node.handle(Work::Apply(part.clone()), &mut send);
+        assert_eq!(node.check(), Ok(()));
+    }
+    node.flush(&mut send);
+    let answers = |Received { rid, extensions, body, .. }: Received| {
+        let (first, text) = (extensions.session.unwrap().seq, |bytes: &[u8]| String::from_utf8_lossy(bytes).into());
+        let Some(count) = extensions.bundle else { return vec![(first, extensions.status, text(&body))] };
+        let items = Items::parse(&body, rid, count).unwrap();
+        items.map(|item| (first + u64::from(item.offset), item.status, text(&body[item.body]))).collect()
+    };
+    packets.into_iter().map(answers).collect()
+}
+
+fn ok(seq: u64, reply: &str) -> Answered {
+    (seq, None, reply.to_owned())
+}
+
+fn opened() -> Group {
+    let mut group = Group::with(|config| config.settings.reply_max = 240);
+    group.open();
+    group
+}
+
+#[test]
+fn operations_run_in_order_and_share_their_answer() {
+    let answers = opened().apply_bundle(1, &[(1, "append a"), (2, "read"), (4, "append b")]);
+    assert_eq!(answers, [[ok(1, "a"), ok(2, "a"), ok(4, "ab")]]);
+}
+
+#[test]
+fn each_operation_is_executed_once_and_fenced_alone() {
+    let mut group = opened();
+    group.apply(group.request(1, Some((1, 2, 2)), "append b"));
+    let answers = group.apply_bundle(1, &[(1, "append a"), (2, "append b"), (3, "append c")]);
+    assert_eq!(answers, [[ok(2, "b")], [ok(3, "bc")]], "the copy names its first entry");
+    let (effects, packets) = group.apply(group.request(1, Some((1, 3, 2)), "append c"));
+    assert_eq!((effects[0], &only(packets).body[..]), (Effect::Duplicate, &b"bc"[..]));
+}
+
+#[test]
+fn a_long_reply_leaves_alone_and_each_has_its_own_limit() {
+    let answers = opened().apply_bundle(1, &[(1, "append a"), (2, "long 240"), (3, "long 241"), (4, "append b")]);
+    assert_eq!(answers[0], [ok(2, &"L".repeat(240))]);
+    let statuses: Vec<_> = answers[1].iter().map(|(seq, status, _)| (*seq, *status)).collect();
+    assert_eq!(statuses, [(1, None), (3, Some(ReplyStatus::ServiceError)), (4, None)]);
+}
+
+#[test]
+fn each_write_has_its_own_index_token_and_seed_also_after_a_snapshot() {
+    let mut group = opened();
+    group.apply_bundle(1, &[(1, "context"), (2, "context"), (3, "context")]);
+    let snapshot = group.nodes[0].snapshot();
+    group.nodes[1] = group.applier(2);
+    group.nodes[1].restore(&mut &snapshot[..]).unwrap();
+    group.apply_bundle(1, &[(4, "context"), (5, "context")]);
+    let [all, restored] = [0, 1].map(|at| group.nodes[at].service().downcast::<Text>().contexts.clone());
+    assert_eq!(all.iter().map(|at| (at.index(), at.token())).collect::<Vec<_>>(), [2, 3, 4, 5, 6].map(|n| (n, n)));
+    assert_eq!(all.iter().map(QueryContext::seed).collect::<std::collections::BTreeSet<_>>().len(), 5);
+    assert_eq!((&restored[..], group.nodes[0].applied()), (&all[3..], 3));
+}
+
+#[test]
+fn the_state_within_a_bundle_belongs_to_no_index() {
+    let mut group = opened();
+    let parts = group.bundle(1, &[(1, "append a"), (2, "append b")]);
+    assert_eq!(execute(&mut group.nodes[0], &parts[..1]), [[ok(1, "a")]]);
+    assert_eq!((group.nodes[0].applied(), group.nodes[0].state_hash()), (1, None));
+}
+
+#[test]
+fn a_decision_skips_only_the_operation_that_has_panicked() {
+    let mut group = opened();
+    let (snapshot, mut skip) = (group.nodes[0].snapshot(), Skip::default());
+    let parts = group.bundle(1, &[(1, "append a"), (2, "boom"), (3, "append b"), (4, "boom"), (5, "append c")]);
+    let node = &mut group.nodes[0];
+    for (position, answered) in [(1, 1), (3, 3)] {
+        assert_eq!(execute(node, &parts)[0].len(), answered);
+        assert_eq!(node.halt(), Some(Halt { index: 2, position, is_in_timer: false }));
+        skip = skip.and(node.halt().unwrap().skip(false));
+        node.handle(Work::Reset, &mut |_, _| ()).unwrap();
+        node.restore(&mut &snapshot[..]).unwrap();
+        node.handle(Work::Skip(2, skip), &mut |_, _| ()).unwrap();
+    }
+    let succeeded: Vec<_> =
+        execute(node, &parts).concat().into_iter().filter(|(_, status, _)| status.is_none()).collect();
+    assert_eq!(succeeded, [ok(1, "a"), ok(3, "ab"), ok(5, "abc")]);
+}
+
+#[test]
+fn a_key_without_the_right_to_write_gets_only_its_reads_executed() {
+    let mut group = opened();
+    let mut parts = group.bundle(1, &[(1, "append a"), (2, "read")]);
+    parts.iter_mut().for_each(|part| part.entry.request.only_reads = true);
+    let answers = execute(&mut group.nodes[0], &parts).concat();
+    assert_eq!((answers[0].1, &answers[1]), (Some(ReplyStatus::Refused), &ok(2, "")));
+}
