@@ -4,6 +4,7 @@
 pub mod checked;
 mod codec;
 mod expiries;
+mod key;
 mod map;
 mod scan;
 mod watches;
@@ -105,14 +106,13 @@ impl Partition {
     }
 
     fn set(&mut self, key: Bytes, value: Bytes, context: &mut Context<'_>) {
-        // The request may share its memory with a whole datagram or batch, so the store copies what
-        // it keeps.
-        let (key, value) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value));
         if !self.watches.is_empty() {
             self.notify(&key, &Change::Set { key: key.clone(), value: value.clone() }, context);
         }
         self.hash = self.hash.wrapping_add(pair_hash(&key, &value));
-        if let Some(old) = self.pairs.insert(key.clone(), value) {
+        // The request may share its memory with a whole datagram or batch, so the store copies what
+        // it keeps.
+        if let Some(old) = self.pairs.set(&key, Bytes::copy_from_slice(&value)) {
             self.hash = self.hash.wrapping_sub(pair_hash(&key, &old));
         }
     }
@@ -185,7 +185,7 @@ impl ParallelMachine for Partition {
             return parts[0].query(context, request, reply);
         };
         let maps = parts.iter().map(|partition| &partition.pairs);
-        reply.write(&scan::scan(maps, &start, end.as_ref(), limit, reply.remaining()).encode());
+        scan::scan(maps, &start, end.as_ref(), limit, reply.remaining()).write(|bytes| reply.write(bytes));
     }
 }
 
@@ -200,7 +200,7 @@ impl StateMachine for Partition {
             Ok(request) => self.change(request, context),
             Err(error) => return refuse(&error, reply),
         };
-        reply.write(&response.encode());
+        response.write(|bytes| reply.write(bytes));
     }
 
     fn query(&self, _: &QueryContext, request: &Bytes, reply: &mut Reply) {
@@ -209,7 +209,7 @@ impl StateMachine for Partition {
             Ok(_) => Response::Error("a write was ordered as a read".to_owned()),
             Err(error) => return refuse(&error, reply),
         };
-        reply.write(&response.encode());
+        response.write(|bytes| reply.write(bytes));
     }
 
     /// Deletes the value that has expired.
@@ -369,8 +369,21 @@ fn watch_hash(client: ClientId, prefix: &[u8]) -> u64 {
     hash(&[b"watch", &client.0.to_be_bytes(), prefix])
 }
 
+/// Number of bytes up to which [`hash`] joins its parts first.
+const JOINED_MAX: usize = 128;
+
 /// Replicas compare this hash, so it must not depend on the processor or on options of the build.
 fn hash(parts: &[&[u8]]) -> u64 {
+    // The hasher is several times faster for one text than for its short pieces.
+    let (mut joined, mut len) = ([0; JOINED_MAX], 0);
+    if parts.iter().map(|part| 8 + part.len()).sum::<usize>() <= JOINED_MAX {
+        for part in parts {
+            joined[len..len + 8].copy_from_slice(&(part.len() as u64).to_le_bytes());
+            joined[len + 8..][..part.len()].copy_from_slice(part);
+            len += 8 + part.len();
+        }
+        return SipHasher13::new().hash(&joined[..len]);
+    }
     let mut hasher = SipHasher13::new();
     for part in parts {
         hasher.write(&(part.len() as u64).to_le_bytes());

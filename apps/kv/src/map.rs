@@ -8,10 +8,11 @@
 
 use std::collections::{BTreeMap, btree_map};
 use std::iter::Peekable;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+
+use super::key::Key;
 
 /// Number of earlier changes that are merged with every further change. It must exceed 1, so that
 /// the merge catches up.
@@ -28,10 +29,10 @@ const SHARED_CHANGES_MAX: usize = 128;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Map {
     /// Never changed while a snapshot shares it.
-    base: Arc<BTreeMap<Bytes, Bytes>>,
+    base: Arc<BTreeMap<Key, Bytes>>,
     /// Changes since the last snapshot; `None` for a deleted key. Only filled while a snapshot
     /// shares `base`, and until the merge afterwards is complete.
-    changes: BTreeMap<Bytes, Option<Bytes>>,
+    changes: BTreeMap<Key, Option<Bytes>>,
     len: usize,
 }
 
@@ -41,6 +42,7 @@ impl Map {
     }
 
     pub(super) fn get(&self, key: &Bytes) -> Option<&Bytes> {
+        let key = &Key::new(key.clone());
         if !self.changes.is_empty()
             && let Some(change) = self.changes.get(key)
         {
@@ -51,25 +53,32 @@ impl Map {
 
     /// Sets the value of a key, and returns the old one.
     pub(super) fn insert(&mut self, key: Bytes, value: Bytes) -> Option<Bytes> {
-        let old = self.change(key, Some(value));
+        let old = self.change(Key::new(key), Some(value));
         self.len += usize::from(old.is_none());
         old
     }
 
+    /// Like [`insert`](Self::insert), but it keeps only a copy of the key, and makes that only if
+    /// it must.
+    pub(super) fn set(&mut self, key: &Bytes, value: Bytes) -> Option<Bytes> {
+        let base = Arc::get_mut(&mut self.base).filter(|_| self.changes.is_empty());
+        match base.and_then(|base| base.get_mut(&Key::new(key.clone()))) {
+            Some(old) => Some(std::mem::replace(old, value)),
+            None => self.insert(Bytes::copy_from_slice(key), value),
+        }
+    }
+
     /// Deletes the value of a key, and returns it.
     pub(super) fn remove(&mut self, key: &Bytes) -> Option<Bytes> {
-        let old = self.change(key.clone(), None);
+        let old = self.change(Key::new(key.clone()), None);
         self.len -= usize::from(old.is_some());
         old
     }
 
     /// All pairs from `start` on.
     pub(super) fn range(&self, start: &Bytes) -> Pairs<'_> {
-        let bounds = (Bound::Included(start), Bound::Unbounded);
-        Pairs {
-            base: self.base.range::<Bytes, _>(bounds).peekable(),
-            changes: self.changes.range::<Bytes, _>(bounds).peekable(),
-        }
+        let start = &Key::new(start.clone());
+        Pairs { base: self.base.range(start..).peekable(), changes: self.changes.range(start..).peekable() }
     }
 
     /// All pairs.
@@ -82,7 +91,7 @@ impl Map {
         (self.changes.len() <= SHARED_CHANGES_MAX).then(|| self.clone())
     }
 
-    fn change(&mut self, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
+    fn change(&mut self, key: Key, value: Option<Bytes>) -> Option<Bytes> {
         if !self.changes.is_empty() {
             self.merge_changes();
         }
@@ -124,8 +133,8 @@ impl Map {
 
 /// Iterator over pairs in key order.
 pub(super) struct Pairs<'a> {
-    base: Peekable<btree_map::Range<'a, Bytes, Bytes>>,
-    changes: Peekable<btree_map::Range<'a, Bytes, Option<Bytes>>>,
+    base: Peekable<btree_map::Range<'a, Key, Bytes>>,
+    changes: Peekable<btree_map::Range<'a, Key, Option<Bytes>>>,
 }
 
 impl<'a> Iterator for Pairs<'a> {
@@ -133,13 +142,13 @@ impl<'a> Iterator for Pairs<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let Some((changed, _)) = self.changes.peek() else { return self.base.next() };
-            if self.base.peek().is_some_and(|(key, _)| key < changed) {
-                return self.base.next();
+            let changed = self.changes.peek().map(|(changed, _)| *changed);
+            if let Some((key, value)) = self.base.next_if(|(key, _)| changed.is_none_or(|changed| *key < changed)) {
+                return Some((key.bytes(), value));
             }
-            self.base.next_if(|(key, _)| key == changed);
+            self.base.next_if(|(key, _)| Some(*key) == changed);
             if let (key, Some(value)) = self.changes.next()? {
-                return Some((key, value));
+                return Some((key.bytes(), value));
             }
         }
     }
@@ -182,7 +191,7 @@ mod tests {
             for step in steps {
                 match step {
                     Step::Insert(key, value) => {
-                        prop_assert_eq!(map.insert(bytes(key), bytes(value)), model.insert(bytes(key), bytes(value)));
+                        prop_assert_eq!(map.set(&bytes(key), bytes(value)), model.insert(bytes(key), bytes(value)));
                     }
                     Step::Remove(key) => prop_assert_eq!(map.remove(&bytes(key)), model.remove(&bytes(key))),
                     Step::Freeze => frozen.push_back((map.clone(), model.clone())),
@@ -226,10 +235,10 @@ mod tests {
     fn values_are_not_copied_without_a_snapshot() {
         let mut map = Map::default();
         map.insert(bytes(1), bytes(1));
-        let at = map.base.get(&bytes(1)).map(|value| value.as_ptr());
+        let at = map.get(&bytes(1)).map(|value| value.as_ptr());
         drop(map.clone());
         map.insert(bytes(2), bytes(2));
         assert!(map.changes.is_empty());
-        assert_eq!(map.clone().base.get(&bytes(1)).map(|value| value.as_ptr()), at);
+        assert_eq!(map.clone().get(&bytes(1)).map(|value| value.as_ptr()), at);
     }
 }

@@ -242,5 +242,10 @@ impl Requests for Fill {
 
 /// Key of a record. Keys sort by record number, so that a scan finds neighbouring records.
 fn key(record: u64) -> Bytes {
-    format!("user{record:012}").into()
+    // `format!` would cost the generator as much as the client core does.
+    let (mut key, mut rest) = (*b"user000000000000", record);
+    for digit in key[4..].iter_mut().rev() {
+        (*digit, rest) = (b'0' + (rest % 10) as u8, rest / 10);
+    }
+    Bytes::copy_from_slice(&key)
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
+use bytes::{Buf, Bytes, TryGetError};
 
 /// Maximum length of a key in bytes.
 pub const KEY_MAX: usize = 1024;
@@ -206,19 +206,23 @@ impl Request {
 
     /// Encodes the request.
     pub fn encode(&self) -> Bytes {
-        let encoder = match self {
-            Self::Get { key } => Encoder::new(GET).part(key),
-            Self::Set { key, value } => Encoder::new(SET).part(key).part(value),
+        collect(|to| self.write(to))
+    }
+
+    fn write(&self, to: impl FnMut(&[u8])) {
+        let to = Encoder(to);
+        match self {
+            Self::Get { key } => to.u8(GET).part(key),
+            Self::Set { key, value } => to.u8(SET).part(key).part(value),
             Self::SetFor { key, value, ttl } => {
-                Encoder::new(SET_FOR).part(key).part(value).u64(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
+                to.u8(SET_FOR).part(key).part(value).u64(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
             }
-            Self::Del { key } => Encoder::new(DEL).part(key),
-            Self::Cas { key, expect, new } => Encoder::new(CAS).part(key).option(expect.as_ref()).part(new),
-            Self::Incr { key, delta } => Encoder::new(INCR).part(key).u64(*delta as u64),
-            Self::Scan { start, end, limit } => Encoder::new(SCAN).part(start).option(end.as_ref()).u64(*limit),
-            Self::Watch { prefix } => Encoder::new(WATCH).part(prefix),
+            Self::Del { key } => to.u8(DEL).part(key),
+            Self::Cas { key, expect, new } => to.u8(CAS).part(key).option(expect.as_ref()).part(new),
+            Self::Incr { key, delta } => to.u8(INCR).part(key).u64(*delta as u64),
+            Self::Scan { start, end, limit } => to.u8(SCAN).part(start).option(end.as_ref()).u64(*limit),
+            Self::Watch { prefix } => to.u8(WATCH).part(prefix),
         };
-        encoder.0.freeze()
     }
 
     /// Decodes a request. Its fields share the memory of `bytes`.
@@ -255,21 +259,26 @@ impl Request {
 impl Response {
     /// Encodes the response.
     pub fn encode(&self) -> Bytes {
-        let encoder = match self {
-            Self::Value(value) => Encoder::new(VALUE).option(value.as_ref()),
-            Self::Stored => Encoder::new(STORED),
-            Self::Deleted(existed) => Encoder::new(DELETED).u8(u8::from(*existed)),
-            Self::Swapped => Encoder::new(SWAPPED),
-            Self::Mismatch(found) => Encoder::new(MISMATCH).option(found.as_ref()),
-            Self::Number(sum) => Encoder::new(NUMBER).u64(*sum as u64),
+        collect(|to| self.write(to))
+    }
+
+    /// Passes the encoded response to `to`, in pieces.
+    pub(super) fn write(&self, to: impl FnMut(&[u8])) {
+        let to = Encoder(to);
+        match self {
+            Self::Value(value) => to.u8(VALUE).option(value.as_ref()),
+            Self::Stored => to.u8(STORED),
+            Self::Deleted(existed) => to.u8(DELETED).u8(u8::from(*existed)),
+            Self::Swapped => to.u8(SWAPPED),
+            Self::Mismatch(found) => to.u8(MISMATCH).option(found.as_ref()),
+            Self::Number(sum) => to.u8(NUMBER).u64(*sum as u64),
             Self::Page(Page { pairs, next }) => {
-                let head = Encoder::new(PAGE).option(next.as_ref()).u32(pairs.len() as u32);
+                let head = to.u8(PAGE).option(next.as_ref()).u32(pairs.len() as u32);
                 pairs.iter().fold(head, |encoder, (key, value)| encoder.part(key).part(value))
             }
-            Self::Watching => Encoder::new(WATCHING),
-            Self::Error(why) => Encoder::new(ERROR).part(why.as_bytes()),
+            Self::Watching => to.u8(WATCHING),
+            Self::Error(why) => to.u8(ERROR).part(why.as_bytes()),
         };
-        encoder.0.freeze()
     }
 
     /// Decodes a response. Its fields share the memory of `bytes`.
@@ -317,9 +326,7 @@ impl Change {
             Self::Deleted(key) => (CHANGE_DELETED, key, None),
             Self::Expired(key) => (CHANGE_EXPIRED, key, None),
         };
-        let room = BytesMut::with_capacity(9 + key.len() + value.map_or(0, Bytes::len));
-        let encoder = Encoder(room).u8(kind).part(key);
-        if let Some(value) = value { encoder.part(value) } else { encoder }.0.freeze()
+        collect(|to| _ = value.into_iter().fold(Encoder(to).u8(kind).part(key), |to, value| to.part(value)))
     }
 
     /// Decodes a change. Its fields share the memory of `bytes`.
@@ -354,33 +361,38 @@ impl Page {
     }
 }
 
-/// A message that is being encoded. Each method appends one field.
-struct Encoder(BytesMut);
+/// Returns the pieces that `write` gives, in one allocation of their exact length.
+fn collect(write: impl Fn(&mut dyn FnMut(&[u8]))) -> Bytes {
+    let mut len = 0;
+    write(&mut |piece| len += piece.len());
+    let mut bytes = Vec::with_capacity(len);
+    write(&mut |piece| bytes.extend_from_slice(piece));
+    bytes.into()
+}
 
-impl Encoder {
-    fn new(kind: u8) -> Self {
-        Self(BytesMut::new()).u8(kind)
-    }
+/// A message that is being encoded. Each method passes one field to the function.
+struct Encoder<F>(F);
 
+impl<F: FnMut(&[u8])> Encoder<F> {
     fn u8(mut self, number: u8) -> Self {
-        self.0.put_u8(number);
+        self.0(&[number]);
         self
     }
 
     fn u32(mut self, number: u32) -> Self {
-        self.0.put_u32(number);
+        self.0(&number.to_be_bytes());
         self
     }
 
     fn u64(mut self, number: u64) -> Self {
-        self.0.put_u64(number);
+        self.0(&number.to_be_bytes());
         self
     }
 
     /// Appends bytes, after their length.
     fn part(mut self, part: &[u8]) -> Self {
-        self.0.put_u32(part.len() as u32);
-        self.0.put_slice(part);
+        self.0(&(part.len() as u32).to_be_bytes());
+        self.0(part);
         self
     }
 
