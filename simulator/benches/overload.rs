@@ -9,7 +9,8 @@
 //! 5 µs for each datagram and 10 µs for each batch. For each row it first finds the peak in a closed
 //! loop without congestion control. Then the clients offer a multiple of the peak, whether earlier
 //! operations have been answered or not. At last they offer half the peak until the cluster is back
-//! to normal.
+//! to normal. Clients have the defaults of real ones, with bundles and direct reads, unless their row
+//! is named `unbundled` or `ordered-reads`.
 //!
 //! The name of a row has the number of clients, the service time, the time after which clients give
 //! up, and the load. An argument selects the rows that have all of its words. A `*` marks the rows
@@ -45,7 +46,7 @@ struct Row {
 impl Row {
     /// Creates a row. `variant` names the changes that the caller makes to the setup.
     fn new(variant: &str, clients: usize, service_time: Duration, give_up: Duration, load: f64) -> Self {
-        let mut setup = Setup::new(1, clients, service_time);
+        let mut setup = Setup::new(1, clients, service_time).as_shipped();
         setup.world.client.give_up = give_up;
         let name = format!("{variant} {clients}c {service_time:?} {give_up:?} x{load}").replace('µ', "u");
         let cluster = format!("{variant} {} {service_time:?}", clients.min(16));
@@ -74,9 +75,10 @@ fn rows() -> Vec<Row> {
     };
     for clients in [4, 200] {
         add("reads", clients, 100 * US, IMPATIENT, &|setup| setup.kind = Kind::Read);
-        add("direct-reads", clients, 100 * US, IMPATIENT, &|setup| {
-            (setup.kind, setup.world.client.direct_reads) = (Kind::Read, true);
+        add("ordered-reads", clients, 100 * US, IMPATIENT, &|setup| {
+            (setup.kind, setup.world.client.direct_reads) = (Kind::Read, false);
         });
+        add("unbundled", clients, US, IMPATIENT, &|setup| setup.world.client.bundle_max = 1);
         add("disk-5ms", clients, 100 * US, PATIENT, &|setup| {
             setup.world.node.durable = true;
             (setup.world.disk.latency, setup.world.disk.jitter) = (5 * MS, Duration::ZERO);

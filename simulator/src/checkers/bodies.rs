@@ -22,7 +22,12 @@ pub fn holds(key: &DigestKey, node: NodeId, index: LogIndex, entry: &Entry, body
         return Err(Violation::BodyMissing { node, index, expected, found });
     }
     let named = identity(key, request.client, request.number(), request.session.as_ref(), request.key, body);
-    if named == request.identity { Ok(()) } else { Err(Violation::BodyWrong { node, index }) }
+    // The number of operations tells a bundle from a single operation with the same bytes.
+    if named.0 ^ u128::from(request.operations() - 1) == request.identity.0 {
+        Ok(())
+    } else {
+        Err(Violation::BodyWrong { node, index })
+    }
 }
 
 /// Checks that a node which has persisted its log up to `persisted` may acknowledge everything up

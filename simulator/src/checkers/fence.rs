@@ -4,31 +4,30 @@
 
 use std::collections::BTreeMap;
 
-use hovercraft_core::LogIndex;
 use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::Entry;
 
-use super::{Result, Violation};
+use super::{Place, Result, Violation};
 
 /// Lowest seq that the client of each session may still wait for, after the last entry that any
 /// node has executed.
 #[derive(Debug, Default)]
 pub struct Fence {
-    executed: LogIndex,
+    executed: Place,
     first_unacked: BTreeMap<u64, u64>,
 }
 
 impl Fence {
     /// Checks the effect of an entry that a node has executed. Only the first execution at each
-    /// index counts; [`super::at_most_once`] checks that other nodes reach the same effect.
+    /// place counts; [`super::at_most_once`] checks that other nodes reach the same effect.
     ///
     /// # Errors
     /// The operation took effect although its client had abandoned it.
-    pub fn applied(&mut self, index: LogIndex, entry: &Entry, effect: Effect) -> Result {
-        if index <= self.executed {
+    pub fn applied(&mut self, place @ (index, _): Place, entry: &Entry, effect: Effect) -> Result {
+        if place <= self.executed {
             return Ok(());
         }
-        self.executed = index;
+        self.executed = place;
         let Some(session) = entry.request.session else { return Ok(()) };
         if !matches!(effect, Effect::Wrote | Effect::Queried | Effect::ReadElsewhere | Effect::Refused) {
             return Ok(());
@@ -61,18 +60,18 @@ mod tests {
     #[test]
     fn effects_at_the_fence_and_rejected_copies_below_it_are_accepted() {
         let mut checker = Fence::default();
-        assert_eq!(checker.applied(1, &saying(1, 2), Effect::Wrote), Ok(()));
-        assert_eq!(checker.applied(2, &saying(0, 1), Effect::Wrote), Ok(()));
-        assert_eq!(checker.applied(3, &saying(2, 3), Effect::Wrote), Ok(()));
-        assert_eq!(checker.applied(4, &saying(0, 1), Effect::BelowWindow), Ok(()));
-        assert_eq!(checker.applied(1, &saying(1, 1), Effect::Wrote), Ok(()), "a slower node");
+        assert_eq!(checker.applied((1, 0), &saying(1, 2), Effect::Wrote), Ok(()));
+        assert_eq!(checker.applied((2, 0), &saying(0, 1), Effect::Wrote), Ok(()));
+        assert_eq!(checker.applied((3, 0), &saying(2, 3), Effect::Wrote), Ok(()));
+        assert_eq!(checker.applied((4, 0), &saying(0, 1), Effect::BelowWindow), Ok(()));
+        assert_eq!(checker.applied((1, 0), &saying(1, 1), Effect::Wrote), Ok(()), "a slower node");
     }
 
     #[test]
     fn an_effect_below_the_fence_is_found() {
         let mut checker = Fence::default();
-        assert_eq!(checker.applied(1, &saying(2, 3), Effect::Wrote), Ok(()));
+        assert_eq!(checker.applied((1, 0), &saying(2, 3), Effect::Wrote), Ok(()));
         let fenced = Violation::AbandonedOperationExecuted { client: 5, seq: 1, first_unacked: 2, index: 2 };
-        assert_eq!(checker.applied(2, &saying(0, 1), Effect::Wrote), Err(fenced));
+        assert_eq!(checker.applied((2, 0), &saying(0, 1), Effect::Wrote), Err(fenced));
     }
 }

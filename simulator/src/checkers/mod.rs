@@ -44,6 +44,8 @@
 //! | § | invariant | checker |
 //! |---|---|---|
 //! | 3.5 | guards pass on no copy and no altered packet, and repeat no nonce | [`sealed`] |
+//! | 3.8 | a node executes the operations that a bundle holds, each with its own number | [`bundled`] |
+//! | 3.8 | a client keeps the deadline, the kind and the end of each operation | [`own_fate`] |
 //! | 4 | no two processes answer each other for ever | [`exchanges`] |
 //! | 5.8 | the place of a direct read is proposed after the question | [`read_places`] |
 //! | 5.8 | a direct read waits for an entry that is committed after it was sent | [`stated`] |
@@ -57,6 +59,8 @@
 //! | 7.7 | a node requests votes only after a majority of pre-votes | [`pre_vote`] |
 //! | 9 | a gateway keeps its limit and refuses nothing that it has admitted | [`admission`] |
 //! | 9 | a router uses live workers within their bound, and never idles with work | [`routing`] |
+//!
+//! A checker of executed entries gets each operation of a bundle as an entry of its own.
 //!
 //! [`self_check`] lets each core check the invariants of its own data.
 //!
@@ -72,6 +76,7 @@ pub mod admission;
 pub mod aggregated;
 pub mod at_most_once;
 pub mod bodies;
+pub mod bundled;
 pub mod changes;
 pub mod commit_index;
 pub mod durable;
@@ -88,6 +93,7 @@ pub mod matched;
 pub mod memory;
 pub mod notices;
 pub mod one_leader;
+pub mod own_fate;
 pub mod persisted;
 pub mod plain_once;
 pub mod pre_vote;
@@ -113,7 +119,7 @@ pub mod window;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, Effect};
+use hovercraft_core::applier::{Applier, Committed, Effect, Part};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::log::Log;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
@@ -122,7 +128,7 @@ use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::ArchiveWork;
 use hovercraft_core::start::{Origin, Startup};
 use hovercraft_core::{
-    Class, ClusterId, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Term,
+    Class, ClusterId, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Skip, Term,
 };
 use r2p2::{Address, DigestKey};
 
@@ -136,6 +142,9 @@ pub const HISTORY_MAX: usize = 1 << 17;
 
 /// Result of a check.
 pub type Result = std::result::Result<(), Violation>;
+
+/// Place of an operation in the log: the index of its entry, and its position in that entry.
+pub type Place = (LogIndex, u8);
 
 /// Tells reads from writes, for a version in force.
 pub type Classifier = fn(u32, &[u8]) -> Class;
@@ -174,6 +183,7 @@ pub struct Checkers {
     log_time: log_time::LogTime,
     same_answer: same_answer::SameAnswer,
     aggregated: aggregated::Aggregated,
+    numbers: bundled::Numbers,
     /// Number of callbacks of each node's service so far, and the version that it executes.
     callbacks: BTreeMap<NodeId, (u64, u32)>,
     /// Scanned part of each node's log.
@@ -218,6 +228,7 @@ impl Checkers {
             log_time: log_time::LogTime::default(),
             same_answer: same_answer::SameAnswer::default(),
             aggregated: aggregated::Aggregated::default(),
+            numbers: bundled::Numbers::default(),
             callbacks: BTreeMap::new(),
             seen: BTreeMap::new(),
         }
@@ -258,6 +269,11 @@ impl Checkers {
         &self.snapshots
     }
 
+    /// Returns the numbers of the executed operations.
+    pub(crate) fn numbers(&self) -> &bundled::Numbers {
+        &self.numbers
+    }
+
     /// Records the time of the world.
     pub(crate) fn advance(&mut self, now: r2p2::Instant) {
         self.snapshots.advance(now);
@@ -276,8 +292,11 @@ impl Checkers {
     }
 
     /// Records an entry that workers may answer before any node has executed it in log order.
-    pub(crate) fn scheduled(&mut self, entry: &Entry) {
+    pub(crate) fn scheduled(&mut self, Committed { index, entry, part, .. }: &Committed) {
         self.same_answer.ordered(entry);
+        if !part.is_last {
+            self.same_answer.precedes_others(*index, entry);
+        }
     }
 
     /// Records that a node executes its log again from the beginning, to skip an entry.
@@ -477,19 +496,18 @@ impl Checkers {
         self.same_answer.answered(node, packet)
     }
 
-    /// Checks an entry that a node has executed.
-    pub fn applied(
-        &mut self,
-        node: &Node,
-        index: LogIndex,
-        (entry, body): (&Entry, &[u8]),
-        effect: Effect,
-        applier: &Applier,
-    ) -> Result {
-        let id = node.me().node();
+    /// Checks an entry that a node has executed, or one operation of a bundle.
+    pub fn applied(&mut self, node: &Node, operation: &Committed, effect: Effect, applier: &Applier) -> Result {
+        let Committed { index, ref entry, ref body, part, .. } = *operation;
+        let (id, place) = (node.me().node(), (index, part.position));
         self.scan_log(node)?;
-        self.same_log.applied(id, index, entry)?;
+        self.same_log.applied(id, (index, part), entry)?;
         let (consensus, sessions) = (node.consensus(), applier.sessions());
+        consensus.log().get(index).map_or(Ok(()), |record| bundled::is_of_record(id, operation, record))?;
+        if part != Part::WHOLE {
+            self.numbers.applied(operation);
+            self.check_class((id, index), entry, body, applier.settings().service_version())?;
+        }
         if let Some(term) = consensus.log().term_at(index) {
             // Check the commit index first: entries before it may be of earlier terms.
             for index in [consensus.commit(), index] {
@@ -514,30 +532,51 @@ impl Checkers {
                 what: "an executed write of a key that permits only reads",
             });
         }
-        self.at_most_once.applied(id, index, entry, effect)?;
+        self.at_most_once.applied(id, place, entry, effect)?;
         self.stated.applied(index, entry)?;
-        self.fence.applied(index, entry, effect)?;
+        self.fence.applied(place, entry, effect)?;
 
         self.session_model.start_with(&applier.settings().service);
         // The session of a skipped write keeps an error as its reply.
-        let is_skipped = effect == Effect::Skipped && consensus.log().settings().skips(index);
+        let is_skipped =
+            effect == Effect::Skipped && consensus.log().settings().skip(index).covers(Skip::operation(part.position));
         let in_session = if is_skipped { Effect::Wrote } else { effect };
-        self.session_model.applied(sessions.limits(), index, (entry, body), in_session)?;
-        self.session_model.counts(index, sessions.len())?;
+        self.session_model.applied(sessions.limits(), place, (entry, body), in_session)?;
+        self.session_model.counts(place, sessions.len())?;
         // Without a log, nodes do not remember sessionless requests.
-        if self.mode != Mode::Unreplicated {
+        if self.mode != Mode::Unreplicated && part.is_last {
             self.plain_once.applied(index, entry)?;
             self.snapshots.applied(node, (entry, body), applier)?;
         }
         self.log_time.applied(index, entry)?;
-        self.same_answer.ordered(entry);
+        self.scheduled(operation);
         let limits = sessions.limits();
         memory::within(id, "sessions", sessions.len(), limits.sessions_max)?;
         memory::within(id, "bytes of cached replies", sessions.cached_bytes(), limits.cache_bytes_max)?;
         if index.is_multiple_of(self_check::EVERY) {
             self_check::applier(id, applier)?;
         }
-        self.check_hash(id, index, applier)
+        if part.is_last { self.check_hash(id, index, applier) } else { Ok(()) }
+    }
+
+    /// Checks the read-only flag of an entry or an operation, while `version` is in force.
+    fn check_class(&self, (id, index): (NodeId, LogIndex), entry: &Entry, body: &[u8], version: u32) -> Result {
+        let class = |classify: &Classifier| match entry.request.items(body) {
+            Some(mut items) => {
+                if items.all(|item| classify(version, &body[item.body]) == Class::Read) {
+                    Class::Read
+                } else {
+                    Class::Write
+                }
+            }
+            None => classify(version, body),
+        };
+        // An old program takes a read that it cannot decode for a write.
+        let programs = self.classifiers.iter().filter(|(program, _)| *program >= version);
+        programs
+            .map(|(_, classify)| read_only::marked(id, index, entry, class(classify)))
+            .reduce(Result::or)
+            .unwrap_or(Ok(()))
     }
 
     /// Checks a node that has replaced its state with a snapshot of everything up to `index`.
@@ -694,12 +733,7 @@ impl Checkers {
             if record.entry.is_request() && log.settings_at(index).revoked.contains(&record.entry.request.key) {
                 return Err(Violation::RightsExceeded { index, what: "a request of a revoked key" });
             }
-            // An old program takes a read that it cannot decode for a write.
-            let version = log.settings_at(index).service_version();
-            let marked =
-                |classify: &Classifier| read_only::marked(id, index, &record.entry, classify(version, &record.body));
-            let leaders = self.classifiers.iter().filter(|(program, _)| *program >= version);
-            leaders.map(|(_, classify)| marked(classify)).reduce(Result::or).unwrap_or(Ok(()))?;
+            self.check_class((id, index), &record.entry, &record.body, log.settings_at(index).service_version())?;
             if record.entry.kind == EntryKind::Membership && log.membership_at(index).was_removed(node.me()) {
                 return Err(Violation::OwnRemovalStored { node: id, index });
             }
@@ -760,7 +794,11 @@ impl Checkers {
         for index in from + 1..=log.last() {
             let Some(record) = log.get(index) else { continue };
             let announced = record.entry.is_request();
-            self.replier_queue.announced(id, index, announced.then_some(record.entry.replier));
+            self.replier_queue.announced(
+                id,
+                index,
+                announced.then_some((record.entry.replier, record.entry.request.operations())),
+            );
         }
         let members = log.membership();
         self.replier_queue.retain_repliers(id, |node| members.incoming().any(|member| member.node() == node));

@@ -1,5 +1,5 @@
-//! In one leader's term, no node is the replier of more than B entries that it has not reported
-//! applied (protocol.md §6.5).
+//! In one leader's term, no node is the replier of more than B operations that it has not
+//! reported applied (protocol.md §6.5). The newest bundle needs room only for its first one (§3.8).
 //!
 //! The checker counts from the leader's log and from the acknowledgements that reached the leader,
 //! not from the leader's own counts. Entries that the leader inherited from earlier terms do not
@@ -25,6 +25,7 @@ struct Leading {
     looked_at: LogIndex,
     /// First entry that the leader announced.
     first: LogIndex,
+    /// The entries of each replier. A bundle is listed once for each of its operations.
     owed: BTreeMap<NodeId, VecDeque<LogIndex>>,
 }
 
@@ -53,16 +54,16 @@ impl ReplierQueue {
         self.leaders.get(&leader).map_or(0, |leading| leading.first)
     }
 
-    /// Records an entry of its term in the leader's log. `replier` is `None` for entries that are
-    /// no requests.
-    pub fn announced(&mut self, leader: NodeId, index: LogIndex, replier: Option<NodeId>) {
+    /// Records an entry of its term in the leader's log. A request comes with its replier and its
+    /// number of operations.
+    pub fn announced(&mut self, leader: NodeId, index: LogIndex, request: Option<(NodeId, u8)>) {
         let leading = self.leaders.entry(leader).or_default();
         leading.looked_at = index;
-        if let Some(replier) = replier {
+        if let Some((replier, operations)) = request {
             if leading.first == 0 {
                 leading.first = index;
             }
-            leading.owed.entry(replier).or_default().push_back(index);
+            leading.owed.entry(replier).or_default().extend((0..operations).map(|_| index));
         }
     }
 
@@ -91,8 +92,9 @@ impl ReplierQueue {
             while owed.front().is_some_and(|index| *index <= reported) {
                 owed.pop_front();
             }
-            if owed.len() > limit {
-                return Err(Violation::QueueTooLong { leader, term: leading.term, replier, owed: owed.len(), limit });
+            let owed = owed.back().map_or(0, |newest| owed.partition_point(|index| index < newest) + 1);
+            if owed > limit {
+                return Err(Violation::QueueTooLong { leader, term: leading.term, replier, owed, limit });
             }
         }
         Ok(())
@@ -108,8 +110,8 @@ mod tests {
         let mut checker = ReplierQueue::default();
         checker.leads(N1, 3);
         checker.announced(N1, 4, None);
-        checker.announced(N1, 5, Some(N2));
-        checker.announced(N1, 6, Some(N2));
+        checker.announced(N1, 5, Some((N2, 1)));
+        checker.announced(N1, 6, Some((N2, 1)));
         checker
     }
 
@@ -118,7 +120,7 @@ mod tests {
         let mut checker = two_owed();
         assert_eq!((checker.looked_at(N1), checker.first(N1)), (6, 5));
         assert_eq!(checker.check(N1, 2), Ok(()));
-        checker.announced(N1, 7, Some(N2));
+        checker.announced(N1, 7, Some((N2, 1)));
         checker.reported(N1, N2, 5);
         checker.reported(N1, N2, 3);
         assert_eq!(checker.check(N1, 2), Ok(()), "an old report does not count");
@@ -137,16 +139,25 @@ mod tests {
         let mut checker = two_owed();
         checker.retain_repliers(N1, |node| node == N1);
         checker.retain_repliers(N1, |_| true);
-        checker.announced(N1, 7, Some(N2));
+        checker.announced(N1, 7, Some((N2, 1)));
         assert_eq!(checker.check(N1, 1), Ok(()));
         checker.retain_repliers(N1, |_| true);
         assert!(checker.check(N1, 0).is_err(), "a replier that stays keeps its queue");
     }
 
     #[test]
+    fn a_bundle_counts_all_its_operations_once_another_entry_follows() {
+        let mut checker = two_owed();
+        checker.announced(N1, 7, Some((N2, 5)));
+        assert_eq!(checker.check(N1, 3), Ok(()));
+        checker.announced(N1, 8, Some((N2, 1)));
+        assert!(checker.check(N1, 8).is_ok() && checker.check(N1, 7).is_err());
+    }
+
+    #[test]
     fn one_entry_past_the_limit_is_found() {
         let mut checker = two_owed();
-        checker.announced(N1, 7, Some(N2));
+        checker.announced(N1, 7, Some((N2, 1)));
         let long = Violation::QueueTooLong { leader: N1, term: 3, replier: N2, owed: 3, limit: 2 };
         assert_eq!(checker.check(N1, 2), Err(long));
     }

@@ -15,6 +15,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 use super::{Result, Violation, self_check};
+use crate::bundles;
 
 /// Mean number of entries between two random snapshots.
 const PAUSE: u32 = 128;
@@ -29,20 +30,23 @@ pub struct Restored {
     rng: SmallRng,
     /// Index of the last snapshot, while the copy follows the original.
     since: Option<LogIndex>,
+    /// Whether the last entry was chosen for a snapshot, which waits for the flush of the original.
+    is_due: bool,
 }
 
 impl Restored {
     /// Creates the copy for an applier with this service and this configuration.
     pub fn new(service: Box<dyn Machine>, config: ApplierConfig, rng: SmallRng) -> Self {
-        Self { node: config.me, copy: Applier::new(service, config), rng, since: None }
+        Self { node: config.me, copy: Applier::new(service, config), rng, since: None, is_due: false }
     }
 
     /// Stops following the original, whose state is replaced or no longer follows from the log.
     pub fn lose_track(&mut self) {
-        self.since = None;
+        (self.since, self.is_due) = (None, false);
     }
 
     /// Restores the present state of the original, unless the copy follows an earlier snapshot.
+    /// No answer of the original may wait for a flush.
     ///
     /// # Errors
     /// The copy cannot restore the snapshot, or has another state afterwards.
@@ -51,6 +55,7 @@ impl Restored {
         if self.since.is_some() || self.copy.applied() > original.applied() {
             return Ok(());
         }
+        self.copy.flush(&mut |_, _| ());
         let snapshot = original.snapshot();
         self.since = Some(original.applied());
         self.copy.restore(&mut &snapshot[..]).map_err(|error| self.violation(error.to_string()))?;
@@ -64,6 +69,7 @@ impl Restored {
     /// # Errors
     /// The copy gets another result.
     pub fn follow(&mut self, work: &Work, effect: Effect, packets: &[(Address, Bytes)], original: &Applier) -> Result {
+        self.is_due = false;
         // The address belongs to the process and not to its state. So the original still has it when
         // it executes the entry again after a panic.
         if matches!(work, Work::AnswerAt(..)) {
@@ -72,7 +78,8 @@ impl Restored {
         }
         let is_entry = matches!(work, Work::Apply(_));
         let Some(since) = self.since else {
-            return if is_entry && self.rng.random_ratio(1, PAUSE) { self.restore(original) } else { Ok(()) };
+            self.is_due = is_entry && original.is_at_index() && self.rng.random_ratio(1, PAUSE);
+            return Ok(());
         };
         // These depend on what this process has sent before, which no snapshot contains.
         if matches!(work, Work::Pull { .. } | Work::Probe { .. } | Work::Repair { .. }) {
@@ -80,7 +87,6 @@ impl Restored {
         }
         let mut sent = Vec::new();
         let found = self.copy.handle(work.clone(), &mut |to, packet| sent.push((to, packet)));
-        self.copy.flush_feedback(&mut |_, _| ());
         if found != Ok(effect) || sent != packets {
             let index = original.applied();
             return Err(self.violation(format!("at index {index} it has {found:?} and {sent:?}, not {packets:?}")));
@@ -90,6 +96,19 @@ impl Restored {
             self.since = None;
         }
         Ok(())
+    }
+
+    /// Takes the `answers` that a flush of the original has sent.
+    ///
+    /// # Errors
+    /// The copy sends other ones, or cannot be restored.
+    pub fn flush(&mut self, answers: &[(Address, Bytes)], original: &Applier) -> Result {
+        let mut sent = Vec::new();
+        self.copy.flush(&mut |to, packet| sent.extend(bundles::has_answers(&packet).then_some((to, packet))));
+        if self.since.is_some() && sent != answers {
+            return Err(self.violation(format!("at index {} it sends {sent:?}, not {answers:?}", original.applied())));
+        }
+        if std::mem::take(&mut self.is_due) { self.restore(original) } else { Ok(()) }
     }
 
     /// Compares the state of the copy with that of the original, whose `snapshot` this is.

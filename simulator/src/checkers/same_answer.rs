@@ -1,16 +1,20 @@
 //! All answers to one write are equal, including the entry that they name. Answers to a read may
 //! differ, but not if they name the same entry: each is the state at that entry (protocol.md §6.9).
 //!
+//! A read in the middle of a bundle sees the state before the later operations. A direct copy of it
+//! sees the state behind them, and names the same entry. So such a read may have two answers.
+//!
 //! The statuses "reply gone" and "not executed" do not count as answers here. Answers of several
 //! packets are not compared, because nodes may split them differently.
 
 use bytes::Bytes;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{LogIndex, NodeId};
-use r2p2::wire::{Header, MessageType, Packet, ReplyStatus};
+use r2p2::wire::{Header, MessageType, ReplyStatus};
 
 use super::recent::Recent;
 use super::{HISTORY_MAX, Result, Violation};
+use crate::bundles;
 
 /// First answer to every write, and to every read at every index.
 #[derive(Debug, Default)]
@@ -19,6 +23,8 @@ pub struct SameAnswer {
     /// so that there is one answer whatever entry it names.
     answers: Recent<(u64, u64, Option<LogIndex>), Answer, HISTORY_MAX>,
     reads: Recent<(u64, u64), (), HISTORY_MAX>,
+    /// The second answer to each read that is not the last operation of the entry with this index.
+    inner_reads: Recent<(u64, u64, Option<LogIndex>), Option<Vec<u8>>, HISTORY_MAX>,
 }
 
 #[derive(Debug)]
@@ -37,14 +43,23 @@ impl SameAnswer {
         }
     }
 
+    /// Records an operation that is not the last one of the entry at `index`.
+    pub fn precedes_others(&mut self, index: LogIndex, entry: &Entry) {
+        if let (true, Some(session)) = (entry.read_only, entry.request.session) {
+            self.inner_reads.get_or_insert_with((session.client, session.seq, Some(index)), || None);
+        }
+    }
+
     /// Checks a packet that a node sends to a client.
     ///
     /// # Errors
     /// The answer to a write differs from an earlier one, or the answer to a read from an earlier
     /// one for the same entry.
     pub fn answered(&mut self, node: NodeId, packet: &Bytes) -> Result {
-        let Ok(view) = Packet::new_checked(&packet[..]) else { return Ok(()) };
-        let Ok(header) = Header::parse(&view) else { return Ok(()) };
+        bundles::operations(packet).try_for_each(|(header, payload)| self.answers(node, &header, payload))
+    }
+
+    fn answers(&mut self, node: NodeId, header: &Header, payload: &[u8]) -> Result {
         // A refusal is the reply of its operation too, so no other copy may be executed.
         let is_reply =
             matches!(header.extensions.status, None | Some(ReplyStatus::ServiceError | ReplyStatus::Refused));
@@ -58,7 +73,7 @@ impl SameAnswer {
         let (client, seq, index) = (session.client, session.seq, header.extensions.entry_index);
         let is_read = self.reads.contains(&(client, seq));
         // Only the first answer to a request for a session explains what is wrong with the client.
-        let body = if index == Some(client) { &[] } else { view.payload() };
+        let body = if index == Some(client) { &[] } else { payload };
         let key = (client, seq, index.filter(|_| is_read));
         let is_refusal = header.extensions.status == Some(ReplyStatus::Refused);
         let first =
@@ -66,6 +81,11 @@ impl SameAnswer {
         // A refusal that has left the cache names neither its entry nor its reason.
         let is_evicted = is_refusal && first.is_refusal && (index.is_none() || first.index.is_none());
         if is_evicted || (first.index, &first.body[..]) == (index, body) {
+            return Ok(());
+        }
+        if self.inner_reads.contains(&key)
+            && self.inner_reads.get_or_insert_with(key, || None).get_or_insert_with(|| body.to_vec()) == body
+        {
             return Ok(());
         }
         Err(Violation::AnswersDiffer {
@@ -131,6 +151,16 @@ mod tests {
         assert_eq!(checker.answered(N1, &answer_at(11, 1, None, b"x")), Ok(()));
         let differ = checker.answered(N2, &answer_at(11, 1, None, b"y"));
         assert!(matches!(differ, Err(Violation::AnswersDiffer { first: N1, second: N2, second_index: 11, .. })));
+    }
+
+    #[test]
+    fn a_read_in_the_middle_of_a_bundle_has_two_answers_at_most() {
+        let (mut checker, read) = (SameAnswer::default(), Entry { read_only: true, ..write(1) });
+        checker.ordered(&read);
+        checker.precedes_others(11, &read);
+        let accepted =
+            [b"x", b"y", b"x", b"y", b"z"].map(|body| checker.answered(N1, &answer_at(11, 1, None, body)).is_ok());
+        assert_eq!(accepted, [true, true, true, true, false]);
     }
 
     #[test]

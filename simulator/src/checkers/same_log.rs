@@ -3,40 +3,44 @@
 
 use std::collections::BTreeMap;
 
+use hovercraft_core::applier::Part;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{LogIndex, NodeId};
 
-use super::{Result, Violation, bound};
+use super::{Place, Result, Violation, bound};
 
 /// Executed entries that all nodes must agree on.
 #[derive(Debug, Default)]
 pub struct SameLog {
-    entries: BTreeMap<LogIndex, Entry>,
-    applied: BTreeMap<NodeId, LogIndex>,
+    entries: BTreeMap<Place, Entry>,
+    /// The place that each node must execute next.
+    next: BTreeMap<NodeId, Place>,
 }
 
 impl SameLog {
     /// Records that a node restarts without its state.
     pub fn started(&mut self, node: NodeId) {
-        self.applied.remove(&node);
+        self.next.remove(&node);
     }
 
     /// Records that a node has installed a snapshot of everything up to `index`.
     pub fn installed(&mut self, node: NodeId, index: LogIndex) {
-        self.applied.insert(node, index);
+        self.next.insert(node, (index + 1, 0));
     }
 
-    /// Checks an entry that a node executes.
+    /// Checks an entry that a node executes, or one operation of a bundle.
     ///
     /// # Errors
     /// The entry is not the next one, or differs from the one that another node executed at this
     /// index.
-    pub fn applied(&mut self, node: NodeId, index: LogIndex, entry: &Entry) -> Result {
-        let previous = self.applied.insert(node, index).unwrap_or(0);
-        if index != previous + 1 {
-            return Err(Violation::OutOfOrder { node, index, previous });
+    pub fn applied(&mut self, node: NodeId, (index, part): (LogIndex, Part), entry: &Entry) -> Result {
+        let place = (index, part.position);
+        let next = if part.is_last { (index + 1, 0) } else { (index, part.position + 1) };
+        let expected = self.next.insert(node, next).unwrap_or((1, 0));
+        if place != expected {
+            return Err(Violation::OutOfOrder { node, index, previous: expected.0 - u64::from(expected.1 == 0) });
         }
-        let known = *self.entries.entry(index).or_insert(*entry);
+        let known = *self.entries.entry(place).or_insert(*entry);
         bound(&mut self.entries);
         if known == *entry {
             return Ok(());
@@ -58,8 +62,8 @@ mod tests {
         let mut checker = SameLog::default();
         for node in [N1, N2, N1] {
             checker.started(node);
-            assert_eq!(checker.applied(node, 1, &write(1)), Ok(()));
-            assert_eq!(checker.applied(node, 2, &write(2)), Ok(()));
+            assert_eq!(checker.applied(node, (1, Part::WHOLE), &write(1)), Ok(()));
+            assert_eq!(checker.applied(node, (2, Part::WHOLE), &write(2)), Ok(()));
         }
     }
 
@@ -67,32 +71,38 @@ mod tests {
     fn execution_continues_after_an_installed_snapshot() {
         let mut checker = SameLog::default();
         checker.installed(N1, 7);
-        assert_eq!(checker.applied(N1, 8, &write(8)), Ok(()));
-        assert!(matches!(checker.applied(N1, 8, &write(8)), Err(Violation::OutOfOrder { index: 8, .. })));
+        assert_eq!(checker.applied(N1, (8, Part::WHOLE), &write(8)), Ok(()));
+        assert!(matches!(
+            checker.applied(N1, (8, Part::WHOLE), &write(8)),
+            Err(Violation::OutOfOrder { index: 8, .. })
+        ));
     }
 
     #[test]
     fn a_different_entry_is_found() {
         let mut checker = SameLog::default();
-        assert_eq!(checker.applied(N1, 1, &write(1)), Ok(()));
-        assert!(matches!(checker.applied(N2, 1, &write(2)), Err(Violation::EntriesDiffer { index: 1, .. })));
+        assert_eq!(checker.applied(N1, (1, Part::WHOLE), &write(1)), Ok(()));
+        assert!(matches!(
+            checker.applied(N2, (1, Part::WHOLE), &write(2)),
+            Err(Violation::EntriesDiffer { index: 1, .. })
+        ));
     }
 
     #[test]
     fn a_different_replier_is_found() {
         let mut checker = SameLog::default();
-        assert_eq!(checker.applied(N1, 1, &write(1)), Ok(()));
+        assert_eq!(checker.applied(N1, (1, Part::WHOLE), &write(1)), Ok(()));
         let differ = Violation::RepliersDiffer { node: N2, index: 1, found: N2, known: N1 };
-        assert_eq!(checker.applied(N2, 1, &Entry { replier: N2, ..write(1) }), Err(differ));
+        assert_eq!(checker.applied(N2, (1, Part::WHOLE), &Entry { replier: N2, ..write(1) }), Err(differ));
     }
 
     #[test]
     fn skipped_and_repeated_entries_are_found() {
         for index in [1, 3] {
             let mut checker = SameLog::default();
-            assert_eq!(checker.applied(N1, 1, &write(1)), Ok(()));
+            assert_eq!(checker.applied(N1, (1, Part::WHOLE), &write(1)), Ok(()));
             let wrong = Violation::OutOfOrder { node: N1, index, previous: 1 };
-            assert_eq!(checker.applied(N1, index, &write(index)), Err(wrong));
+            assert_eq!(checker.applied(N1, (index, Part::WHOLE), &write(index)), Err(wrong));
         }
     }
 }

@@ -13,7 +13,7 @@ use hovercraft_core::service::{Descriptor, Fit, Introduction};
 use hovercraft_core::session::SessionLimits;
 use r2p2::Instant;
 
-use super::{Result, Violation};
+use super::{Place, Result, Violation};
 
 /// Minimum expiry time that a client can choose.
 const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);
@@ -21,7 +21,7 @@ const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);
 /// All sessions after the last entry that any node has executed.
 #[derive(Debug, Default)]
 pub struct SessionModel {
-    executed: LogIndex,
+    executed: Place,
     /// Log time.
     time: Instant,
     /// Expiry time of the cluster after the last entry.
@@ -52,7 +52,7 @@ impl SessionModel {
     /// Creates the model for a cluster that inherits the entries up to `last`. It predicts nothing
     /// until a later entry begins a history, and so ends all sessions.
     pub fn after(last: LogIndex) -> Self {
-        Self { executed: last, is_inherited: true, ..Self::default() }
+        Self { executed: (last, u8::MAX), is_inherited: true, ..Self::default() }
     }
 
     /// Takes the version in force from the settings of a node, unless an entry has set one. In mode
@@ -84,7 +84,7 @@ impl SessionModel {
     }
 
     /// Checks the effect of an entry that a node has executed. `body` is that of the entry.
-    /// Only the first execution at each index counts; [`super::at_most_once`] checks that other
+    /// Only the first execution at each place counts; [`super::at_most_once`] checks that other
     /// nodes reach the same effect.
     ///
     /// # Errors
@@ -92,14 +92,14 @@ impl SessionModel {
     pub fn applied(
         &mut self,
         limits: &SessionLimits,
-        index: LogIndex,
+        place @ (index, _): Place,
         (entry, body): (&Entry, &[u8]),
         effect: Effect,
     ) -> Result {
-        if index <= self.executed {
+        if place <= self.executed {
             return Ok(());
         }
-        self.executed = index;
+        self.executed = place;
         let begins = || hovercraft_core::Settings::parse(body).is_some_and(|new| new.history.begins_at(index));
         self.is_inherited = self.is_inherited && !(entry.kind == EntryKind::Settings && begins());
         if self.is_inherited {
@@ -190,13 +190,13 @@ impl SessionModel {
         }
     }
 
-    /// Checks the number of sessions that a node has after the entry at `index`.
+    /// Checks the number of sessions that a node has after the operation at `place`.
     ///
     /// # Errors
     /// A session has ended too early or too late.
-    pub fn counts(&self, index: LogIndex, found: usize) -> Result {
+    pub fn counts(&self, place @ (index, _): Place, found: usize) -> Result {
         let expected = self.sessions.len();
-        if index != self.executed || found == expected || self.is_inherited {
+        if place != self.executed || found == expected || self.is_inherited {
             return Ok(());
         }
         Err(Violation::WrongSession { what: format!("{found} are open after index {index}, instead of {expected}") })
@@ -231,7 +231,7 @@ mod tests {
         let mut entry = write(seq);
         entry.request.session = Some(Extension { client: 1, seq, first_unacked });
         entry.time = Instant::from_nanos(time);
-        match model.applied(&LIMITS, index, (&entry, &[]), Effect::Skipped) {
+        match model.applied(&LIMITS, (index, 0), (&entry, &[]), Effect::Skipped) {
             Err(Violation::WrongEffect { expected, .. }) => expected,
             other => panic!("{other:?}"),
         }
@@ -240,7 +240,7 @@ mod tests {
     fn open(model: &mut SessionModel, index: LogIndex) {
         let mut entry = Entry { kind: EntryKind::SessionOpen, ..write(0) };
         entry.request.session = None;
-        assert_eq!(model.applied(&LIMITS, index, (&entry, &[]), Effect::SessionOpened), Ok(()));
+        assert_eq!(model.applied(&LIMITS, (index, 0), (&entry, &[]), Effect::SessionOpened), Ok(()));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use r2p2::wire::{Header, MessageType, Packet};
 
 use super::recent::Recent;
 use super::{HISTORY_MAX, Result, Violation};
+use crate::bundles;
 
 /// The statements of all clients about each operation of a session.
 #[derive(Debug, Default)]
@@ -52,7 +53,10 @@ impl Stated {
 
     /// Records a packet that a client sends.
     pub fn sends(&mut self, from: Address, packet: &Bytes) {
-        let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet)) else { return };
+        bundles::operations(packet).for_each(|(header, _)| self.states(from, &header));
+    }
+
+    fn states(&mut self, from: Address, header: &Header) {
         let Some(session) = header.extensions.session.filter(|session| session.client != 0) else { return };
         let is_replaced = header.extensions.cluster.is_some_and(|cluster| self.replaced.contains(&cluster));
         if header.kind == MessageType::Request && !is_replaced {

@@ -229,7 +229,7 @@ pub enum Violation {
     /// See [`super::replier_queue`].
     #[error(
         "a replier has at most B pending entries (protocol.md §6.5): in term {term} leader {leader} has assigned \
-         {owed} entries to {replier} that {replier} has not reported applied; B is {limit}"
+         {owed} operations to {replier} that {replier} has not reported applied; B is {limit}"
     )]
     QueueTooLong { leader: NodeId, term: Term, replier: NodeId, owed: usize, limit: usize },
     /// See [`super::window`].
@@ -347,6 +347,18 @@ pub enum Violation {
          {from} sent this operation with rid {rid} and a first unacknowledged seq from {least} to {most}"
     )]
     RequestAltered { index: LogIndex, entry: Box<Entry>, from: Address, rid: u16, least: u64, most: u64 },
+    /// See [`super::bundled`].
+    #[error(
+        "a node executes the operations that a bundle holds (protocol.md §3.8): at position {position} of index \
+         {index} {node} executes {entry:?}, but its log has another one there"
+    )]
+    OperationAltered { node: NodeId, index: LogIndex, position: u8, entry: Box<Entry> },
+    /// See [`super::own_fate`].
+    #[error("a client treats each operation by itself (protocol.md §3.8): client {client} {what}")]
+    FateShared { client: usize, what: String },
+    /// Two operations have got the same index or the same seed.
+    #[error("each write has an index and a seed of its own (protocol.md §3.8): not so at index {index}")]
+    ContextShared { index: u64 },
     /// See [`super::session_model`].
     #[error(
         "sessions open, execute, refuse and end as the log demands (protocol.md §3.3): index {index} has the effect \

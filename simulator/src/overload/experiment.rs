@@ -9,7 +9,7 @@ use std::time::Duration;
 use hovercraft_core::{Mode, Term};
 use r2p2::Instant;
 use r2p2::client::{Kind, NotExecuted, Outcome, Ticket};
-use r2p2::wire::Packet;
+
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -18,7 +18,7 @@ use super::{SHORT, Setup};
 use crate::recording::outcome_name;
 use crate::registers::Request;
 use crate::streams::stream;
-use crate::{Flight, Party, Registers, World};
+use crate::{Flight, Party, Registers, World, bundles};
 
 /// Position of the operation's number in the body of a request.
 const NUMBER_AT: usize = SHORT - 8;
@@ -94,10 +94,10 @@ impl Experiment {
             (settings.datagram_time, settings.service_time) = (setup.datagram_time, setup.service_time);
         }
         new.world.lose_when(move |flight| {
-            if let Some(operation) = number_in(flight).and_then(|number| usize::try_from(number).ok())
-                && let Some(operation) = operations.borrow_mut().get_mut(operation)
-            {
-                operation.sent = operation.sent.min(flight.at);
+            for number in numbers_in(flight) {
+                if let Some(operation) = operations.borrow_mut().get_mut(number) {
+                    operation.sent = operation.sent.min(flight.at);
+                }
             }
             false
         });
@@ -128,6 +128,7 @@ impl Experiment {
                 if due[at] <= self.world.now() {
                     let client = self.rng.random_range(flow.clients.clone());
                     self.submit(client, at, flow);
+                    self.end_turn(client);
                     due[at] = self.next_arrival(flow);
                 }
             }
@@ -219,6 +220,7 @@ impl Experiment {
                 let is_of_flow = |number: &&usize| self.operations.borrow()[**number].flow as usize == at;
                 let present = self.unfinished[client].values().filter(is_of_flow).count();
                 (present..(total - place).div_ceil(flow.clients.len())).for_each(|_| self.submit(client, at, flow));
+                self.end_turn(client);
             }
         }
         self.next_arrival(flow)
@@ -229,6 +231,17 @@ impl Experiment {
     fn next_arrival(&mut self, flow: &Flow) -> Instant {
         let Pace::Rate(rate) = flow.pace else { return Instant::FAR_FUTURE };
         self.world.now() + Duration::from_secs_f64(2.0 * self.rng.random::<f64>() / rate)
+    }
+
+    /// Lets a client with bundles send what it has got. Any other client has sent each operation at once.
+    fn end_turn(&mut self, client: usize) {
+        if self.has_bundles() {
+            self.world.drive_client(client);
+        }
+    }
+
+    fn has_bundles(&self) -> bool {
+        self.world.config().client.bundle_max > 1
     }
 
     fn submit(&mut self, client: usize, at: usize, flow: &Flow) {
@@ -252,7 +265,11 @@ impl Experiment {
         let request = request.encode();
         body[..request.len()].copy_from_slice(&request);
         body[NUMBER_AT..SHORT].copy_from_slice(&(number as u64).to_be_bytes());
-        match self.world.try_submit(client, flow.kind, body) {
+        let submitted = self.world.hand_in(client, Duration::ZERO, flow.kind, body.into());
+        if !self.has_bundles() {
+            self.world.drive_client(client);
+        }
+        match submitted {
             Ok(ticket) => _ = self.unfinished[client].insert(ticket, number),
             Err(_) => self.operations.borrow_mut()[number] = Operation { ended: now, outcome: "full", ..operation },
         }
@@ -272,16 +289,16 @@ impl Experiment {
                     self.submit(client, at, flow);
                 }
             }
+            self.end_turn(client);
         }
     }
 }
 
-/// Returns the number of the operation whose request begins with this datagram.
-fn number_in(flight: &Flight<'_>) -> Option<u64> {
-    if !matches!(flight.from, Party::Client(_)) || flight.what != "request" {
-        return None;
-    }
-    let packet = Packet::new_checked(&flight.packet[..]).ok().filter(|packet| packet.is_first())?;
-    Request::decode(packet.payload())?;
-    Some(u64::from_be_bytes(packet.payload().get(NUMBER_AT..SHORT)?.try_into().ok()?))
+/// Returns the numbers of the operations whose requests begin with this datagram.
+fn numbers_in(flight: &Flight<'_>) -> impl Iterator<Item = usize> {
+    let is_request = matches!(flight.from, Party::Client(_)) && flight.what == "request";
+    let operations = is_request.then(|| bundles::operations(flight.packet)).into_iter().flatten();
+    operations
+        .filter(|(header, body)| header.first && Request::decode(body).is_some())
+        .filter_map(|(_, body)| u64::from_be_bytes(body.get(NUMBER_AT..SHORT)?.try_into().ok()?).try_into().ok())
 }

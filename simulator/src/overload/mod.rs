@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use r2p2::client::{ClientConfig, Kind};
 use r2p2::congestion::TARGET_DELAY;
+use r2p2::wire::BUNDLE_MAX;
 
 pub use experiment::{Experiment, Flow, Pace};
 pub use measurement::Measurement;
@@ -61,8 +62,8 @@ pub struct Trial {
 }
 
 impl Setup {
-    /// Returns three nodes and so many clients with default settings, on a fast network. The
-    /// clients send short writes, and no checker runs.
+    /// Returns three nodes and so many clients on a fast network. The clients send short writes, each
+    /// in a request of its own as in the paper, and no checker runs.
     pub fn new(seed: u64, clients: usize, service_time: Duration) -> Self {
         let mut world = WorldConfig { clients, checks: false, read_at_once: 64, ..WorldConfig::new(seed, 3) };
         world.client = ClientConfig::default();
@@ -78,6 +79,14 @@ impl Setup {
             len: SHORT,
             reply_len: 0,
         }
+    }
+
+    /// Returns the same setup with the defaults of real clients: bundles, and direct reads under load.
+    #[must_use]
+    pub fn as_shipped(mut self) -> Self {
+        let client = &mut self.world.client;
+        (client.bundle_max, client.direct_reads, client.orders_lone_reads) = (BUNDLE_MAX.into(), true, true);
+        self
     }
 
     /// Returns the flow in which all clients send the requests of this setup.

@@ -7,12 +7,14 @@
 use std::collections::BTreeMap;
 
 use hovercraft_core::consensus::Role;
+use r2p2::Instant;
 use r2p2::client::Kind;
 use r2p2::server::Via;
-use r2p2::wire::{Header, MessageType, Packet};
+use r2p2::wire::{Header, MessageType};
 use serde_json::{Value, json};
 
 use super::About;
+use crate::bundles;
 use crate::event::EventKind;
 use crate::flight::Party;
 use crate::recording::{Datagram, Moment, Operation, Recording, outcome_name};
@@ -181,27 +183,26 @@ fn operations(recording: &Recording, places: &BTreeMap<Party, usize>) -> Vec<Val
 /// first request with that body which no earlier operation has claimed. Empty if there is no such
 /// request, and for clients without sessions.
 fn keys(recording: &Recording) -> Vec<String> {
-    let mut requests: BTreeMap<usize, Vec<(&Datagram, u64, u64)>> = BTreeMap::new();
+    let mut requests: BTreeMap<usize, Vec<(_, _, _)>> = BTreeMap::new();
     for datagram in recording.datagrams() {
         let (Party::Client(client), "request") = (datagram.from, datagram.kind) else { continue };
-        let header = Packet::new_checked(&datagram.packet[..]).and_then(|packet| Header::parse(&packet));
-        let Ok(Header { kind: MessageType::Request, first: true, extensions, .. }) = header else { continue };
-        let Some(session) = extensions.session.filter(|session| session.client != 0) else { continue };
-        let known = requests.entry(client).or_default();
-        if known.iter().all(|(_, client, seq)| (*client, *seq) != (session.client, session.seq)) {
-            known.push((datagram, session.client, session.seq));
+        for (header, body) in bundles::operations(&datagram.packet) {
+            let Header { kind: MessageType::Request, first: true, extensions, .. } = header else { continue };
+            let Some(session) = extensions.session.filter(|session| session.client != 0) else { continue };
+            let known = requests.entry(client).or_default();
+            if known.iter().all(|(.., name)| *name != (session.client, session.seq)) {
+                known.push((datagram.sent, body, (session.client, session.seq)));
+            }
         }
     }
     recording
         .operations()
         .map(|operation| {
             let Some(known) = requests.get_mut(&operation.client) else { return String::new() };
-            let fits = |datagram: &Datagram| {
-                let body = Packet::new_checked(&datagram.packet[..]).map(|packet| packet.payload());
-                datagram.sent >= operation.call && body.is_ok_and(|body| operation.body.starts_with(body))
-            };
-            let Some(at) = known.iter().position(|(datagram, ..)| fits(datagram)) else { return String::new() };
-            let (_, client, seq) = known.remove(at);
+            let fits =
+                |(sent, body, _): &(Instant, &[u8], _)| *sent >= operation.call && operation.body.starts_with(body);
+            let Some(at) = known.iter().position(fits) else { return String::new() };
+            let (.., (client, seq)) = known.remove(at);
             format!("session {client} seq {seq}")
         })
         .collect()

@@ -5,9 +5,9 @@ use std::fmt::Write;
 use bytes::Bytes;
 use hovercraft_core::message::{AppendAck, Envelope, Holding, Message, ReadPlace, Refusal};
 use r2p2::Digest;
-use r2p2::wire::{Feedback, Header, MessageType, Nodes, Packet, ReplyStatus};
+use r2p2::wire::{Feedback, Header, Items, MessageType, Nodes, Packet, ReplyStatus};
 
-use crate::flight;
+use crate::{bundles, flight};
 
 /// Describes a datagram. Never fails: a malformed datagram is described as such.
 pub fn summary(datagram: &Bytes, request: fn(&[u8]) -> String, reply: fn(&[u8]) -> String) -> String {
@@ -21,6 +21,10 @@ pub fn summary(datagram: &Bytes, request: fn(&[u8]) -> String, reply: fn(&[u8]) 
     };
     let body = packet.payload();
     match header.kind {
+        _ if Items::of_packet(&header, body).is_some() => {
+            let (alone, count) = (bundles::packets(datagram.clone()), header.extensions.bundle.unwrap_or_default());
+            format!("bundle of {count}: {}", list(alone.iter().map(|packet| summary(packet, request, reply))))
+        }
         MessageType::RaftMessage if header.first && header.last => match flight::message(datagram) {
             Some((envelope, message)) => internal(&envelope, &message),
             None => "malformed internal message".to_owned(),

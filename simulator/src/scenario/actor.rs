@@ -62,6 +62,11 @@ impl<'a> ClientHandle<'a> {
         (0..count).map(|_| self.world.submit(self.number, operation.kind(), operation.body())).collect()
     }
 
+    /// Submits operations in one turn, so that they may share a bundle.
+    pub fn begin_together(&mut self, operations: impl IntoIterator<Item = impl Operation>) -> Vec<Ticket> {
+        self.world.submit_together(self.number, operations.into_iter().map(|one| (one.kind(), one.body())))
+    }
+
     /// Returns the number of operations that have not ended.
     pub fn outstanding(&self) -> usize {
         self.world.client(self.number).outstanding()

@@ -151,11 +151,15 @@ impl fmt::Display for Options {
             ("snapshot-commands", self.snapshot_commands),
             ("intruder", self.intruder),
             ("anonymous", self.anonymous),
+            ("ordered-lone-reads", self.direct_reads && self.orders_lone_reads),
             ("abandons", self.abandons && self.closes > 0.0),
         ];
         let others: Vec<&str> = others.into_iter().filter_map(|(name, is_drawn)| is_drawn.then_some(name)).collect();
         writeln!(f, "also       {}", others.join(", "))?;
         writeln!(f, "lasting    {:?}", self.lasting)?;
+        if let Some(bundles) = &self.bundles {
+            writeln!(f, "bundles    {bundles}")?;
+        }
         if let Some(overload) = &self.overload {
             writeln!(f, "overload   {overload}")?;
         }

@@ -264,7 +264,7 @@ impl Drill<'_> {
         }
         let (at, completion) = world.completions(client).pop()?;
         let outcome = completion.outcome.clone();
-        self.workload.ended(self.options, client, at, completion);
+        self.workload.ended(self.options, world, client, at, completion);
         Some(outcome)
     }
 

@@ -111,6 +111,7 @@ impl Histories {
         (config.client.needs_cluster, config.client.give_up) = (true, UNLIMITED);
         // Only a client that relies on its session learns of its end.
         config.client.session_expiry = Some(Duration::from_secs(60));
+        config.client.bundle_max = options.bundle_max();
         // No node runs before the clocks are set.
         config.launch = Launch::default();
         let mut phase = Phase::new(*self, slot.insert(World::new(config, Ledger::default)), rng);
@@ -300,9 +301,13 @@ impl<'a> Phase<'a> {
         }
     }
 
+    /// Submits a write, or a few for a bundle.
     fn submit(&mut self, client: usize) {
-        self.writes += 1;
-        self.pending.insert((client, self.world.submit(client, Kind::Write, encode(&self.writes))), self.writes);
+        let count = if self.world.config().client.bundle_max > 1 { self.rng.random_range(1..=3) } else { 1 };
+        let writes = self.writes + 1..=self.writes + count;
+        let tickets = self.world.submit_together(client, writes.clone().map(|write| (Kind::Write, encode(&write))));
+        self.pending.extend(tickets.into_iter().map(|ticket| (client, ticket)).zip(writes));
+        self.writes += count;
     }
 
     /// Hands the events and the completions of the clients to the audit, in their order.

@@ -78,7 +78,7 @@ impl Injector {
         if let Some((distant, one_way)) = options.distant {
             world.set_distance(Party::Node(distant), one_way);
         }
-        (1..=world.hosts()).for_each(|id| world.host_mut(id).settings_mut().service_time = options.service_time);
+        (1..=world.hosts()).for_each(|id| world.host_mut(id).settings_mut().service_time = options.time_of_service());
         let mut injector =
             Self { operator: Operator::new(options), rollout: Rollout::new(options, world), ..Self::default() };
         world.impersonate(options.imposters);

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use hovercraft_core::admin::AdminCommand;
-use hovercraft_core::log::entry::EntryKind;
+use hovercraft_core::log::entry::{Bundling, EntryKind, RequestHead};
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, Session};
@@ -36,6 +36,8 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
     }
     let of_intruder = Extensions { key: Some(KEY), cluster, ..Extensions::default() };
     let choice = rng.random_range(0..6);
+    // A bundle is valid only with the rid of its first operation.
+    let mut rid = None;
     let (extensions, body) = match choice {
         0 => {
             let command = AdminCommand::Revoke { key: KEY.number, undo: log.settings().revoked.contains(&KEY.number) };
@@ -55,11 +57,19 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
             if write.body.len() > BODY_MAX || session.is_none() && !options.jump_max.is_zero() {
                 return None;
             }
-            (Extensions { session, ..of_intruder }, Bytes::clone(&write.body))
+            let RequestHead { rid: first, bundling, .. } = write.entry.request;
+            let bundle = if let Bundling::Bundle { count, .. } = bundling { Some(count) } else { None };
+            rid = bundle.map(|_| first);
+            (Extensions { session, bundle, ..of_intruder }, Bytes::clone(&write.body))
         }
     };
     let (from, is_command) = (Address::new([10, 9, 7, 7], 777), extensions.admin);
-    let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: rng.random(), extensions };
+    let head = MessageHead {
+        kind: MessageType::Request,
+        policy: Policy::Replicated,
+        rid: rid.unwrap_or(rng.random()),
+        extensions,
+    };
     let mut send = |packet| {
         if is_command {
             world.send_raw(from, request_address(leader), packet);

@@ -48,6 +48,8 @@ struct Receipt {
     write: u64,
     /// Position of the write in the ledger.
     position: usize,
+    /// Index of the entry, which the client takes from its answer.
+    #[serde(skip)]
     index: LogIndex,
     token: u64,
     /// The first token of the history, which tells it from the others.
@@ -76,7 +78,7 @@ impl StateMachine for Ledger {
         reply.write(&encode(&Receipt {
             write,
             position: self.lines.len(),
-            index: context.index(),
+            index: 0,
             token,
             first_token: history.first_token(),
             lease_wait: history.earlier_leases_end(LEASE).since(context.now()),
@@ -195,6 +197,7 @@ impl Audit {
             _ => None,
         };
         let receipt = receipt.ok_or_else(|| format!("write {write} has ended as {:?}", completion.outcome))?;
+        let receipt = Receipt { index: completion.entry_index.unwrap_or(LogIndex::MAX), ..receipt };
         let is_its = |history: &History| history.first_token() == Some(receipt.first_token);
         let number = self.histories.iter().position(is_its).unwrap_or(self.present());
         let before = std::mem::replace(&mut self.clients[client], Client { history: Some(number), is_told: false });

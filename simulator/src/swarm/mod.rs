@@ -10,6 +10,7 @@
 mod background_work;
 mod backups;
 mod budget;
+mod bundles;
 pub(crate) mod case;
 mod catch_up;
 pub mod coverage;
@@ -61,6 +62,7 @@ pub(crate) mod verdict;
 mod witness;
 mod workload;
 
+pub use bundles::Bundles;
 pub use case::Case;
 pub use catch_up::{CatchUp, Missed};
 pub use exercises::Exercise;

@@ -11,6 +11,7 @@ use network_roles::router::{Choice, RouterConfig};
 use r2p2::client::{ActsFor, Route};
 use r2p2::wire::Policy;
 
+use super::bundles::Bundles;
 use super::catch_up::CatchUp;
 use super::exercises::Exercise;
 use super::fault_kinds::{FaultId, LastingFault};
@@ -78,6 +79,10 @@ pub struct Options {
     pub imposters: f64,
     /// Whether clients first send a read to a single node.
     pub direct_reads: bool,
+    /// Whether clients with direct reads send a lone read through the log nevertheless.
+    pub orders_lone_reads: bool,
+    /// How clients form bundles, if they do. Behind a gateway or router they only submit in bursts.
+    pub bundles: Option<Bundles>,
     /// Whether senders make one copy for each node, instead of the network.
     pub unicast: bool,
     /// The network during the fault phase.
@@ -354,6 +359,16 @@ impl Options {
         self.plain_clients + if self.router().is_some() { self.clients } else { 0 }
     }
 
+    /// Returns the maximum number of operations in a request.
+    pub fn bundle_max(&self) -> usize {
+        self.bundles.map_or(1, |bundles| bundles.operations_max)
+    }
+
+    /// Returns the time that the services need for each request during the fault phase.
+    pub fn time_of_service(&self) -> Duration {
+        self.service_time.min(self.bundles.and_then(|bundles| bundles.service_time_max).unwrap_or(Duration::MAX))
+    }
+
     /// Returns whether the membership may change.
     pub fn changes_members(&self) -> bool {
         self.joins || self.leaves || self.replaces || self.rolls_back() || self.upgrades() || self.restarts_nodes()
@@ -480,6 +495,8 @@ impl Options {
         config.client.give_up = Duration::from_secs(3600);
         config.client.remote = self.nats || self.multicast_failures;
         config.client.direct_reads = self.direct_reads;
+        config.client.orders_lone_reads = self.orders_lone_reads;
+        config.client.bundle_max = self.bundle_max();
         // With the policy `Fixed`, every copy of a read is a direct one. But only an entry can
         // refuse a read that the version in force does not know (protocol.md §3.3).
         let hides_refusals = self.policy == Some(Policy::Fixed) && self.upgrades();
@@ -567,6 +584,8 @@ impl Options {
             gateway_pauses: draw.chance("gateway pauses", 0.3),
             gateway_cuts: draw.chance("gateway cuts", 0.3),
             direct_reads: draw.chance("direct reads", 0.5),
+            orders_lone_reads: draw.chance("ordered lone reads", 0.4),
+            bundles: Bundles::draw(draw),
             unicast: draw.chance("unicast", 0.3),
             network: network(draw),
             receiver_loss: (1..=nodes).map(loss_of).collect(),

@@ -17,6 +17,7 @@ use std::time::Duration;
 use hovercraft_core::Mode;
 use r2p2::client::{Kind, Route};
 use r2p2::congestion::TARGET_DELAY;
+use r2p2::wire::BUNDLE_MAX;
 
 use super::options::Options;
 use super::random::Draw;
@@ -143,6 +144,9 @@ impl Overload {
         (world.node.mode, world.aggregators) = (mode, options.aggregators().min(1));
         (world.node.durable, world.disk) = (options.disk.is_some(), options.disk.unwrap_or_default());
         (world.client.give_up, world.client.direct_reads) = (GIVE_UP, options.direct_reads && !has_no_bursts);
+        if options.bundles.is_some() {
+            (world.client.bundle_max, world.client.orders_lone_reads) = (BUNDLE_MAX.into(), true);
+        }
         world.client.session_expiry = (has_log && self.clients <= 32).then_some(OWN_EXPIRY);
         if !mode.is_spread() {
             world.client.fan_out = Route::Sticky;
@@ -171,10 +175,12 @@ impl Overload {
     }
 
     /// Measures the goodput of one client whose fixed window just fills the cluster. It has no
-    /// congestion control, so a mistake in that does not lower the bounds.
+    /// congestion control, so a mistake in that does not lower the bounds. Neither has it bundles,
+    /// which a light load could not form.
     fn peak(&self, setup: &Setup) -> f64 {
         let mut setup = setup.clone();
         (setup.world.clients, setup.world.checks, setup.world.client.congestion_control) = (1, false, false);
+        setup.world.client.bundle_max = 1;
         // Retransmissions of requests that only wait would lower the peak.
         (setup.world.client.retransmit_min, setup.world.client.retransmit_max) = (GIVE_UP, GIVE_UP);
         let round_trip = setup.idle_latency(setup.len) + TARGET_DELAY;

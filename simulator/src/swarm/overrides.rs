@@ -164,6 +164,8 @@ pub const FEATURES: &[Feature] = &[
     feature("sets", |o| o.mix[1] = 0),
     feature("cas", |o| o.mix[2] = 0),
     feature("direct-reads", |o| o.direct_reads = false),
+    feature("ordered-lone-reads", |o| o.orders_lone_reads = false),
+    feature("bundles", |o| o.bundles = None),
     feature("session-limits", |o| {
         let limits = hovercraft_core::session::SessionLimits::default();
         (o.session_expiry, o.sessions_max) = (limits.session_expiry, limits.sessions_max);

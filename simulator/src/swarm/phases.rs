@@ -7,6 +7,7 @@ use hovercraft_core::Mode;
 use r2p2::Instant;
 
 use super::events::ErrorWatch;
+use super::exercises::Exercise;
 use super::injector::Injector;
 use super::neighbour::Neighbour;
 use super::options::Options;
@@ -87,8 +88,12 @@ pub(crate) fn run_plan(
     if let Some(rekeying) = options.rekeying.filter(|_| plan.has_overload && !report.has_failed()) {
         failure = run_apart(&mut report, |slot| rekeying.run(options, recording, slot), |world| world);
     }
-    if let Some(exercise) = options.exercise.filter(|_| plan.has_overload && !report.has_failed()) {
-        failure = exercise.add_to(&mut report, recording);
+    let of_bundles =
+        options.exercise.and(options.bundles).filter(|bundles| bundles.has_exercise).map(|_| Exercise::BUNDLES);
+    for exercise in options.exercise.into_iter().chain(of_bundles) {
+        if plan.has_overload && !report.has_failed() {
+            failure = exercise.add_to(&mut report, recording);
+        }
     }
     (report, failure.or(recorded))
 }
@@ -155,7 +160,7 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
         }
         injector.act(options, world);
         workload.act(options, world);
-        let next = end.min(injector.next()).min(workload.next(options)).min(world.now() + LOOK_EVERY);
+        let next = end.min(injector.next()).min(workload.next()).min(world.now() + LOOK_EVERY);
         advance(world, next);
     }
     injector.heal(options, world);
@@ -210,7 +215,7 @@ fn recover(
         if waits_for.is_none() || world.now() >= end {
             break;
         }
-        let next = end.min(workload.next(options)).min(world.now() + LOOK_EVERY);
+        let next = end.min(workload.next()).min(world.now() + LOOK_EVERY);
         advance(world, next);
     }
     waits_for.map(|what| format!("{HEAL_BOUND:?} after the last fault, {what}{}", obstacles(world)))

@@ -58,7 +58,7 @@ impl StableLeader {
 /// Describes the first thing that has not recovered after the faults, if any.
 pub(super) fn unfinished(options: &Options, world: &World, workload: &Workload, injector: &Injector) -> Option<String> {
     let outstanding = workload.outstanding(options);
-    if outstanding > 0 || workload.next(options) < Instant::FAR_FUTURE {
+    if outstanding > 0 || workload.next() < Instant::FAR_FUTURE {
         return Some(format!("{outstanding} operations have not ended"));
     }
     if let Some(router) = world.router() {

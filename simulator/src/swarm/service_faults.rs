@@ -39,10 +39,10 @@ impl ServiceFaults {
     /// Gives the commands that a halted service or a dispute needs.
     pub(super) fn act(&self, options: &Options, world: &mut World) {
         if options.panics()
-            && let Some(index) = world.leader().and_then(|id| world.applier(id)).and_then(Applier::halted)
+            && let Some(halt) = world.leader().and_then(|id| world.applier(id)).and_then(Applier::halt)
         {
             // The leader refuses until all members have reported that they lack the entry.
-            _ = world.command(|node, now| node.skip_entry(now, index));
+            _ = world.command(|node, now| node.skip_entry(now, halt.index, halt.position));
         }
         if self.damaged.is_some() && states(world).len() > 1 {
             // A node ignores the command unless it reports a dispute.

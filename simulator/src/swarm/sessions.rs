@@ -8,6 +8,7 @@
 //! - The service learns of its end, and takes it for closed only if the client has closed it.
 //! - The service never sees an anonymous session.
 //! - Log time and the time of day never decrease, and tokens rise.
+//! - Each write has an index and a seed of its own, also in a bundle (§3.8).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -33,6 +34,8 @@ pub(super) struct Sessions {
     all: BTreeMap<u64, Session>,
     /// The last call of the service that was checked.
     last: Option<(Place, QueryContext)>,
+    /// The context of the last write.
+    written: Option<QueryContext>,
     bytes: usize,
     /// The lowest limit of a message's length that the cluster has had.
     len_max: usize,
@@ -98,9 +101,10 @@ impl Sessions {
     /// Checks that the service knows the end of each session that has left the session table. It
     /// need not if an entry `was_skipped`, because the callbacks of that entry are dropped.
     fn compare_with_table(&mut self, world: &World, was_skipped: bool) -> Result {
-        let from = self.last.map_or(0, |((index, _), _)| index).max(self.compared + 1);
+        let last = self.last.map_or(0, |((index, _), _)| index);
+        let is_ahead = |applied| applied > self.compared && world.number_after(applied) >= last;
         let mut appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
-        let Some(applier) = appliers.find(|of| of.applied() >= from && of.halted().is_none()) else { return Ok(()) };
+        let Some(applier) = appliers.find(|of| is_ahead(of.applied()) && of.halted().is_none()) else { return Ok(()) };
         self.compared = applier.applied();
         for (id, session) in self.all.iter_mut().filter(|(_, session)| session.is_opened && !session.has_ended) {
             session.has_ended = applier.sessions().owner(*id).is_none();
@@ -135,6 +139,12 @@ impl Sessions {
                 || last.clock().is_set() && context.wall_clock() < last.wall_clock())
         {
             return Err(Violation::TimeDecreases { index });
+        }
+        if matches!(action, Action::Write(_))
+            && let Some(last) = self.written.replace(*context)
+            && (index <= last.index() || context.seed() == last.seed())
+        {
+            return Err(Violation::ContextShared { index });
         }
         let (client, ends) = match (action, context.client()) {
             (Action::SessionOpened(client), _)

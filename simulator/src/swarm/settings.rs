@@ -33,7 +33,7 @@ pub(super) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -
     let (command, result) = if rng.random_bool(0.1) {
         // An entry that the leader has executed cannot be skipped, unless it is skipped already.
         let index = rng.random_range(1..=applied.max(1));
-        let result = (index <= applied).then(|| world.command(|node, now| node.skip_entry(now, index)))?;
+        let result = (index <= applied).then(|| world.command(|node, now| node.skip_entry(now, index, 0)))?;
         (format!("skip {index}"), result)
     } else {
         let (name, value) = draw(options, &mut expected, rng);

@@ -11,11 +11,12 @@ use r2p2::client::{Completion, Kind, NotExecuted, Outcome, SubmitError, Ticket};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
+use super::bundles::Bundles;
 use super::faults::wait;
 use super::options::Options;
 use super::sessions::Sessions;
 use crate::World;
-use crate::check::executed::Logs;
+use crate::check::executed::{Answer, Logs, lock};
 use crate::check::operation::Operation;
 use crate::check::plan::{Age, Generator, Plan, SimulatedClient};
 use crate::checkers::Violation;
@@ -54,6 +55,10 @@ struct ClientWork {
     generator: Generator,
     state: SimulatedClient,
     left: usize,
+    /// Maximum number of operations in flight.
+    pipeline: usize,
+    /// Draws the number of operations in each turn, if the client submits in bursts.
+    bursts: Option<(Bundles, SmallRng)>,
     next: Instant,
     /// Operations in flight: their places in the list of all operations, and when they are
     /// cancelled.
@@ -70,8 +75,14 @@ impl Workload {
     pub(super) fn new(options: &Options, plan: Arc<Plan>, logs: Logs) -> Self {
         let version = plan.first_version();
         let clients = (0..options.clients + options.plain_clients)
-            .map(|number| (number, age_of_client(options, number)))
-            .map(|(number, age)| ClientWork {
+            .map(|number| {
+                (
+                    number,
+                    age_of_client(options, number),
+                    options.bundles.filter(|_| number >= options.without_sessions()),
+                )
+            })
+            .map(|(number, age, bundles)| ClientWork {
                 rng: match number.checked_sub(options.plain_clients) {
                     None => stream(options.seed, "plain client", number as u64),
                     Some(number) => stream(options.seed, "client's work", number as u64),
@@ -86,7 +97,9 @@ impl Workload {
                     last_reply: None,
                     details: stream(options.seed, "details", number as u64),
                 },
-                left: options.operations,
+                left: options.operations * bundles.map_or(1, Bundles::load),
+                pipeline: options.pipeline.max(bundles.map_or(1, |bundles| bundles.burst)),
+                bursts: bundles.map(|bundles| (bundles, stream(options.seed, "bursts", number as u64))),
                 next: Instant::ZERO,
                 outstanding: BTreeMap::new(),
             })
@@ -114,11 +127,11 @@ impl Workload {
     }
 
     /// Returns when a client must act next.
-    pub(super) fn next(&self, options: &Options) -> Instant {
+    pub(super) fn next(&self) -> Instant {
         let submits = self
             .clients
             .iter()
-            .filter(|client| client.left > 0 && client.outstanding.len() < options.pipeline)
+            .filter(|client| client.left > 0 && client.outstanding.len() < client.pipeline)
             .map(|client| client.next);
         let cancels = self.clients.iter().flat_map(|client| client.outstanding.values().map(|(_, at)| *at));
         submits.chain(cancels).min().unwrap_or(Instant::FAR_FUTURE)
@@ -170,7 +183,7 @@ impl Workload {
         }
         for number in 0..self.clients.len() {
             for (at, completion) in world.completions(number) {
-                self.ended(options, number, at, completion);
+                self.ended(options, world, number, at, completion);
                 // A further operation waits until the session has ended, so the run does too.
                 let client = &mut self.clients[number];
                 if client.left > 0 && client.state.details.random_bool(options.closes) {
@@ -185,25 +198,45 @@ impl Workload {
             }
             while self.clients[number].left > 0
                 && self.clients[number].next <= now
-                && self.clients[number].outstanding.len() < options.pipeline
+                && self.clients[number].outstanding.len() < self.clients[number].pipeline
             {
-                self.submit(options, world, number);
+                self.take_turn(options, world, number);
             }
         }
     }
 
-    fn submit(&mut self, options: &Options, world: &mut World, number: usize) {
+    /// Lets a client submit one operation, or a burst of them.
+    fn take_turn(&mut self, options: &Options, world: &mut World, number: usize) {
+        let ClientWork { bursts, left, pipeline, outstanding, .. } = &mut self.clients[number];
+        let (count, load, is_uniform) = bursts.as_mut().map_or((1, 1, false), |(bundles, rng)| {
+            (rng.random_range(1..=bundles.burst), bundles.load(), bundles.is_uniform)
+        });
+        let count = count.min(*left).min(*pipeline - outstanding.len());
+        // The operations last as long as those of a client without bursts.
+        let (think, first) = (options.think * count as u32 / load as u32, self.operations.len());
+        for _ in 0..count {
+            let like = self.operations.get(first).filter(|_| is_uniform);
+            let kind = like.map(|first| if first.is_read { Kind::Read } else { Kind::Write });
+            self.submit(options, world, number, (think, kind));
+        }
+        world.drive_client(number);
+    }
+
+    /// Submits an operation, if possible of this `kind`. The next turn follows after a mean time of `think`.
+    fn submit(&mut self, options: &Options, world: &mut World, number: usize, (think, kind): (Duration, Option<Kind>)) {
         let now = world.now();
         let may_write = self.plan.has_sessionless_writes;
         let client = &mut self.clients[number];
         client.left -= 1;
-        client.next = now + wait(&mut client.rng, options.think);
+        client.next = now + wait(&mut client.rng, think);
         if self.needs_sessions && !client.state.has_session {
             return;
         }
         let build = self.plan.build(client.state.age);
         let request = if client.state.has_session || may_write {
-            (client.generator)(&mut client.rng, &mut client.state)
+            let drawn =
+                kind.and_then(|kind| build.draw_kind(kind, &mut client.rng, &mut client.state, &mut client.generator));
+            drawn.unwrap_or_else(|| (client.generator)(&mut client.rng, &mut client.state))
         } else {
             let drawn = build.draw_kind(Kind::Read, &mut client.rng, &mut client.state, &mut client.generator);
             let Some(request) = drawn else { return };
@@ -248,9 +281,12 @@ impl Workload {
             None => build.draw_kind(kind, &mut client.rng, &mut client.state, &mut client.generator),
         };
         let Some(request) = request else { return Ok(false) };
-        self.send(world, number, kind, request, Instant::FAR_FUTURE).map(|()| true)
+        let sent = self.send(world, number, kind, request, Instant::FAR_FUTURE);
+        world.drive_client(number);
+        sent.map(|()| true)
     }
 
+    /// Hands an operation to a client, which sends it when it is driven.
     fn send(
         &mut self,
         world: &mut World,
@@ -262,7 +298,7 @@ impl Workload {
         if let Some(what) = self.classified_differently(number, &request) {
             world.report(Violation::UpgradeUnsafe { what });
         }
-        let ticket = world.try_submit(number, kind, request.clone())?;
+        let ticket = world.hand_in(number, Duration::ZERO, kind, request.clone())?;
         let client = &mut self.clients[number];
         client.outstanding.insert(ticket, (self.operations.len(), cancel_at));
         self.operations.push(Operation {
@@ -305,7 +341,14 @@ impl Workload {
     }
 
     /// Processes the end of an operation.
-    pub(super) fn ended(&mut self, options: &Options, number: usize, at: Instant, completion: Completion) {
+    pub(super) fn ended(
+        &mut self,
+        options: &Options,
+        world: &mut World,
+        number: usize,
+        at: Instant,
+        completion: Completion,
+    ) {
         let client = &mut self.clients[number];
         let Some((place, _)) = client.outstanding.remove(&completion.ticket) else { return };
         let rest = client.rng.random_bool(options.rests);
@@ -339,7 +382,23 @@ impl Workload {
         }
         // Other answers may name an entry that has executed nothing.
         let is_executed = matches!(completion.outcome, Outcome::Ok(_) | Outcome::ServiceError(_));
-        operation.index = completion.entry_index.filter(|_| is_executed);
+        // A direct copy of a read may be executed behind the bundle that has the read.
+        let is_from = |index: &u64| {
+            let is_received = |answer: &Answer| match (answer, &completion.outcome) {
+                (Answer::Reply(given), Outcome::Ok(received)) => given == received,
+                (_, outcome) => !matches!(outcome, Outcome::Ok(_)),
+            };
+            self.logs
+                .all()
+                .iter()
+                .any(|log| lock(log).answers(*index, &operation.request).any(|(_, answer)| is_received(answer)))
+        };
+        let in_bundle =
+            world.number_in_bundle(number, &completion).filter(|index| !operation.is_read || is_from(index));
+        operation.index = completion
+            .entry_index
+            .filter(|_| is_executed)
+            .map(|index| in_bundle.unwrap_or_else(|| world.number_after(index)));
         operation.end = Some((at, completion.outcome));
     }
 }

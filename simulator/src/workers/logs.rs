@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Work};
-use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Part, Work};
+use hovercraft_core::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use hovercraft_core::log::upkeep::{SessionUpdate, Upkeep};
 use hovercraft_core::service::{Introduction, Needs, Parallel, ParallelService, Parts, Typed, encode, with_key};
 use hovercraft_core::{Class, ClientId, Context, NodeId, QueryContext, Reply, Service, SessionEnd, StateMachine};
@@ -62,7 +62,7 @@ fn compare<M: StateMachine + Default>(seed: u64, flaw: Option<Flaw>) -> Result<C
     let sessions = &mut config.settings.sessions;
     (sessions.seq_window, sessions.session_expiry) = (32, TICK * rng.random_range(20..200));
     (sessions.sessions_max, sessions.cache_bytes_max) = (if seed.is_multiple_of(4) { 3 } else { 1000 }, 2000);
-    let log = random_log(&mut rng, flaw);
+    let log = with_bundles(random_log(&mut rng, flaw), &mut stream(seed, "bundles", 0));
     let mut trial = Applier::new(M::default(), config.clone());
     if flaw.is_some() {
         _ = log.iter().try_for_each(|work| trial.handle(work.clone(), &mut |_, _| ()).map(drop));
@@ -78,11 +78,13 @@ fn compare<M: StateMachine + Default>(seed: u64, flaw: Option<Flaw>) -> Result<C
         let skip = trial
             .halt()
             .filter(|halt| halt.index == original.applied() + 1)
-            .map(|halt| if halt.is_in_timer { Work::SkipCallbacks(halt.index) } else { Work::Skip(halt.index) });
+            .map(|halt| Work::Skip(halt.index, halt.skip(true)));
         for work in skip.into_iter().chain([work.clone()]) {
             original.handle(work, &mut send).map_err(|panic| differs(format!("one thread halts: {panic}")))?;
         }
-        twin.follow(work, &packets, original.take_checkpoint())?;
+        original.flush(&mut send);
+        twin.expect(&packets);
+        twin.follow(work, original.take_checkpoint())?;
     }
     twin.catch_up(&original)?;
     if twin.applier().halt() != trial.halt() {
@@ -149,9 +151,53 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
             body,
             received: Instant::ZERO,
             replayed: rng.random_ratio(1, 20),
+            part: Part::WHOLE,
         }));
     }
     log
+}
+
+/// In half of the cases, puts further operations around some requests of a log. They have the
+/// neighbouring seqs, so many are copies.
+fn with_bundles(log: Vec<Work>, rng: &mut SmallRng) -> Vec<Work> {
+    let (share, mut all) = (if rng.random() { 0.25 } else { 0.0 }, Vec::new());
+    for work in log {
+        let (own, session) = match &work {
+            Work::Apply(
+                own @ Committed {
+                    entry: Entry { kind: EntryKind::Request, request: RequestHead { session: Some(session), .. }, .. },
+                    ..
+                },
+            ) if rng.random_bool(share) => (own, *session),
+            _ => {
+                all.push(work);
+                continue;
+            }
+        };
+        let count: u8 = rng.random_range(2..6);
+        let own_position = rng.random_range(0..u64::from(count).min(session.seq));
+        for position in 0..count {
+            let other = Request {
+                is_read: own.entry.read_only || rng.random_ratio(1, 8),
+                partition: rng.random_range(0..8),
+                second: rng.random_ratio(1, 4).then(|| rng.random_range(0..8)),
+                cost_us: [0, 10, 100][rng.random_range(0..3)],
+                flaw: None,
+            };
+            let (read_only, body) = if own_position == u64::from(position) {
+                (own.entry.read_only, own.body.clone())
+            } else {
+                (other.is_read, encode(&other))
+            };
+            let session = Some(Session { seq: session.seq + u64::from(position) - own_position, ..session });
+            let request =
+                RequestHead { session, body_len: body.len() as u32, bundling: Bundling::Member, ..own.entry.request };
+            let (entry, part) =
+                (Entry { read_only, request, ..own.entry }, Part { position, is_last: position + 1 == count });
+            all.push(Work::Apply(Committed { entry, body, part, ..*own }));
+        }
+    }
+    all
 }
 
 #[derive(Serialize, Deserialize)]

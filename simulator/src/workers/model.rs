@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Job, Route, Step, Work, poll_time};
+use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Job, Part, Route, Step, Work, poll_time};
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{Bytewise, Needs, Parallel, ParallelMachine};
 use hovercraft_core::{Class, Context, NodeId, QueryContext, Reply, StateMachine};
@@ -235,7 +235,7 @@ fn entry(index: u64, operation: Option<Operation>) -> Work {
         request: RequestHead { client: Address::v4(Ipv4Addr::LOCALHOST, 1), session, body_len, ..RequestHead::NONE },
         time: Instant::ZERO,
     };
-    Work::Apply(Committed { index, entry, body, received: Instant::ZERO, replayed: false })
+    Work::Apply(Committed { index, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE })
 }
 
 fn last_word(bytes: &[u8]) -> u64 {

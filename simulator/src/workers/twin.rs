@@ -10,12 +10,14 @@ use r2p2::Address;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
+use crate::bundles;
 use crate::checkers::{Result, Violation, self_check};
 
 /// An applier with workers, which gets the same work as an original without.
 ///
 /// It lags behind by a random amount, and its jobs end in random order. It must send exactly the
-/// packets of the original, in any order, and reach the same hashes and snapshots.
+/// packets of the original, in any order, and reach the same hashes and snapshots. Only the way in
+/// which answers share packets may differ.
 #[derive(Debug)]
 pub struct Twin {
     applier: Applier,
@@ -57,15 +59,22 @@ impl Twin {
         &self.applier
     }
 
-    /// Takes work that the original has executed, with the packets and the checkpoint that it has
-    /// caused.
+    /// Takes packets that the original has sent. Those for a pull must not be among them: a real pull
+    /// follows an answer that was sent, but the twin may not have sent that answer yet.
+    pub fn expect(&mut self, packets: &[(Address, Bytes)]) {
+        for (to, packet) in packets {
+            for alone in bundles::packets(packet.clone()) {
+                *self.expected.packets.entry((*to, alone)).or_default() += 1;
+            }
+        }
+    }
+
+    /// Takes work that the original has executed, with the checkpoint that it has caused. The twin must
+    /// [expect](Self::expect) all packets of that work already.
     ///
     /// # Errors
     /// The twin has got another result, for this work or earlier one.
-    pub fn follow(&mut self, work: Work, packets: &[(Address, Bytes)], checkpoint: Option<Checkpoint>) -> Result {
-        // A real pull follows an answer that was sent, but the twin may not have sent that answer yet.
-        let packets = if matches!(work, Work::Pull { .. }) { &[] } else { packets };
-        packets.iter().for_each(|packet| *self.expected.packets.entry(packet.clone()).or_default() += 1);
+    pub fn follow(&mut self, work: Work, checkpoint: Option<Checkpoint>) -> Result {
         self.expected.checkpoints.extend(checkpoint);
         self.backlog.push_back(work);
         // Work also comes in batches.
@@ -140,7 +149,11 @@ impl Twin {
                 job.run();
                 self.applier.complete(job, &mut |to, packet| self.expected.sent(to, packet));
             } else if !has_moved {
-                return;
+                return self.applier.flush(&mut |to, packet| {
+                    if bundles::has_answers(&packet) {
+                        self.expected.sent(to, packet);
+                    }
+                });
             }
         }
     }
@@ -159,13 +172,17 @@ impl Twin {
                 step => return Ok(step.is_some()),
             },
         }
-        self.applier.flush_feedback(&mut |_, _| ());
+
         Ok(true)
     }
 }
 
 impl Expected {
     fn sent(&mut self, to: Address, packet: Bytes) {
+        bundles::packets(packet).into_iter().for_each(|alone| self.sent_alone(to, alone));
+    }
+
+    fn sent_alone(&mut self, to: Address, packet: Bytes) {
         let sent = (to, packet);
         match self.packets.remove(&sent) {
             None => match &mut self.early {

@@ -15,6 +15,7 @@ use super::config::WorldConfig;
 use super::nat::Translation;
 use super::timer::Timer;
 use crate::checkers;
+use crate::checkers::own_fate::OwnFate;
 use crate::checkers::self_check::SelfCheck;
 use crate::flight::Party;
 use crate::streams::{scramble, stream};
@@ -30,6 +31,7 @@ pub(super) struct ClientHost {
     /// Whether the application takes no events.
     ignores_events: bool,
     self_check: SelfCheck,
+    own_fate: OwnFate,
 }
 
 impl ClientHost {
@@ -53,6 +55,7 @@ impl ClientHost {
             events: Vec::new(),
             ignores_events: false,
             self_check: SelfCheck::new(Party::Client(number)),
+            own_fate: OwnFate::new(number),
         }
     }
 
@@ -114,6 +117,7 @@ impl ClientHost {
 
     /// Keeps a completion until [`take_completions`](Self::take_completions).
     pub(super) fn complete(&mut self, now: Instant, completion: Completion) {
+        self.own_fate.ended(completion.ticket);
         self.completions.push((now, completion));
     }
 
@@ -139,8 +143,18 @@ impl ClientHost {
         self.ignores_events = ignores;
     }
 
-    /// Lets the client check its own invariants, if that is due.
-    pub(super) fn check(&mut self) -> checkers::Result {
+    pub(super) fn own_fate(&mut self) -> &mut OwnFate {
+        &mut self.own_fate
+    }
+
+    /// Checks a packet that the client sends.
+    pub(super) fn check_packet(&mut self, packet: &[u8]) -> checkers::Result {
+        self.own_fate.sends(packet, |rid| self.endpoint.core().ticket_of(rid))
+    }
+
+    /// Checks a client that waits until `at`, and lets it check its own invariants if that is due.
+    pub(super) fn check(&mut self, at: Instant) -> checkers::Result {
+        self.own_fate.waits(at)?;
         self.self_check.run(|| self.endpoint.core().check())
     }
 }

@@ -617,6 +617,7 @@ impl Host {
         // finishes would cause an Append at no cost.
         if is_busy {
             process.serve(now, self.volume.archive(), checkers, drained);
+            process.end_batch(now, drained);
             return End::Waits(process.service_due());
         }
         process.node_mut().set_time_of_day(now, uptime, time_of_day);
@@ -657,9 +658,13 @@ impl Host {
                     process.serve(now, self.volume.archive(), checkers, drained);
                 }
                 Output::Timeout(..) if self.settings.service_delay.is_zero() && process.owes_report() => {
+                    process.end_batch(now, drained);
                     process.report_applied(now);
                 }
-                Output::Timeout(deadline, _) => return End::Waits(deadline.min(process.service_due())),
+                Output::Timeout(deadline, _) => {
+                    process.end_batch(now, drained);
+                    return End::Waits(deadline.min(process.service_due()));
+                }
                 output @ (Output::Peers { .. } | Output::Client { .. }) => {
                     // The leader may begin a membership change before it has no more outputs.
                     if let Output::Peers { to: to @ Destination::Aggregator { .. }, packet } = &output

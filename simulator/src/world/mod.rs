@@ -1138,17 +1138,54 @@ impl World {
     /// # Errors
     /// See [`SubmitError`].
     pub fn try_submit(&mut self, client: usize, kind: Kind, body: impl Into<Bytes>) -> Result<Ticket, SubmitError> {
-        let body = body.into();
+        let submitted = self.hand_in(client, Duration::ZERO, kind, body.into());
+        self.drive_client(client);
+        submitted
+    }
+
+    /// Submits operations of a client in one turn, so that they may share a bundle.
+    pub fn submit_together(
+        &mut self,
+        client: usize,
+        operations: impl IntoIterator<Item = (Kind, Bytes)>,
+    ) -> Vec<Ticket> {
+        let submit = |(kind, body)| self.hand_in(client, Duration::ZERO, kind, body);
+        let tickets: Result<_, _> = operations.into_iter().map(submit).collect();
+        self.drive_client(client);
+        tickets.expect("the client has not reached its limits")
+    }
+
+    /// Submits an operation whose caller has `waited` for so long, which counts for its deadline. The
+    /// client sends nothing before it is [driven](World::drive_client).
+    ///
+    /// # Errors
+    /// See [`SubmitError`].
+    pub fn hand_in(&mut self, client: usize, waited: Duration, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
         let now = self.local_now(Party::Client(client));
-        let submitted = self.clients[client].endpoint_mut().submit(now, kind, body.clone());
+        let (since, host) = (now - waited, &mut self.clients[client]);
+        let submitted = host.endpoint_mut().submit_since(now, since, kind, body.clone());
         if let Ok(ticket) = submitted {
+            if self.config.checks {
+                host.own_fate().submitted(ticket, kind, body.clone(), since + self.config.client.give_up);
+            }
             if let Some(recording) = self.observer.recording() {
                 recording.invoked(self.timeline.now(), client, ticket, kind, body);
             }
             self.record(EventKind::Invoked { client, ticket });
         }
-        self.drive_client(client);
         submitted
+    }
+
+    /// Returns the index that the service has seen for the last operation in the entries up to `index`.
+    pub(crate) fn number_after(&self, index: LogIndex) -> u64 {
+        self.checkers[0].numbers().last_of(index)
+    }
+
+    /// Returns the index that the service has seen for an operation in the bundle that its answer names.
+    /// `None` if that entry is no bundle with the operation.
+    pub(crate) fn number_in_bundle(&mut self, client: usize, completion: &Completion) -> Option<u64> {
+        let name = self.clients[client].own_fate().name(completion.ticket)?;
+        self.checkers[0].numbers().within(completion.entry_index?, name)
     }
 
     /// Makes a client give up an operation.
@@ -1230,7 +1267,7 @@ impl World {
     }
 
     /// Executes all outputs of a client, and schedules its next timeout.
-    fn drive_client(&mut self, number: usize) {
+    pub fn drive_client(&mut self, number: usize) {
         let (me, address) = (Party::Client(number), client_address(number));
         let (now, local, date) = (self.now(), self.local_now(me), self.date(me));
         let follow = |seals: &mut Seals| seals.follow_key(number, self.clients[number].endpoint_mut(), local, date);
@@ -1244,6 +1281,9 @@ impl World {
                 EndpointOutput::Transmit { to, packet } => {
                     // Behind a router no client has a session, and each node has its own checkers.
                     self.checkers[0].client_sends(address, &packet);
+                    if self.config.checks {
+                        self.observer.judge(now, self.clients[number].check_packet(&packet));
+                    }
                     match (to, self.client(number).group()) {
                         (Recipient::Address(to), _) => self.transmit((me, address), to, Via::Unicast, packet),
                         (Recipient::Group, Receivers::Unicast(members)) => {
@@ -1276,7 +1316,7 @@ impl World {
                 }
                 EndpointOutput::Timeout(at, _) => {
                     if self.config.checks {
-                        self.observer.judge(now, self.clients[number].check());
+                        self.observer.judge(now, self.clients[number].check(at));
                     }
                     self.flush(me, Thread::Network);
                     return self.set_alarm(me, at.min(key_due));

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, Work};
+use hovercraft_core::applier::{Applier, Checkpoint, Work};
+use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::{ArchiveEvent, SnapshotInfo};
 use hovercraft_core::storage::StorageError;
@@ -15,6 +16,7 @@ use super::archive::{Archive, Job};
 use super::service_thread::ServiceThread;
 use super::tally::{self, CounterTotals};
 use super::transit::Datagram;
+use crate::bundles;
 use crate::check::observed::Observed;
 use crate::checkers::notices::{self, Knowledge};
 use crate::checkers::restored::Restored;
@@ -22,6 +24,10 @@ use crate::checkers::self_check::SelfCheck;
 use crate::checkers::{self, Checkers};
 use crate::flight::Party;
 use crate::workers::Twin;
+
+/// Time after which a busy service sends the answers that wait for others of their bundle, as in the
+/// runtime.
+const FLUSH_AFTER: Duration = Duration::from_micros(50);
 
 /// The collected outputs of a node.
 pub(super) struct Drained {
@@ -75,6 +81,12 @@ pub(super) struct Process {
     node: Node,
     applier: Applier,
     thread: ServiceThread,
+    /// Time at which the applier was last flushed, or has got work after an idle time.
+    batch_began: Instant,
+    /// Whether the applier has executed work since its last flush.
+    is_unflushed: bool,
+    /// That work with its checkpoints, if there is a twin. The twin must not answer before the applier.
+    for_twin: Vec<(Work, Option<Checkpoint>)>,
     /// A second applier with workers, which must agree with the first.
     twin: Option<Twin>,
     /// A further applier that continues from snapshots, and must agree too.
@@ -98,6 +110,9 @@ impl Process {
             node,
             applier,
             thread: ServiceThread::default(),
+            batch_began: Instant::ZERO,
+            is_unflushed: false,
+            for_twin: Vec::new(),
             twin,
             restored,
             self_check,
@@ -138,6 +153,9 @@ impl Process {
     /// Hands work to a service that needs `service_time` for each request. Returns the work if it
     /// need not wait.
     pub(super) fn enqueue(&mut self, now: Instant, work: Work, service_time: Duration) -> Option<Work> {
+        if self.thread.is_idle() {
+            self.batch_began = now;
+        }
         self.thread.push(now, work, self.node.me().node(), service_time)
     }
 
@@ -164,7 +182,32 @@ impl Process {
         }
     }
 
-    /// Carries out work for the applier, and checks its results.
+    /// Ends a batch of work, unless the service goes on with a young one. The node must not learn of an
+    /// applied entry before its answers have left.
+    pub(super) fn end_batch(&mut self, now: Instant, drained: &mut Drained) {
+        if self.is_unflushed && (self.thread.is_idle() || self.owes_report() || now >= self.batch_began + FLUSH_AFTER) {
+            self.flush(now, drained);
+        }
+    }
+
+    /// Sends the waiting answers and the feedback of the applier, and lets its copies follow.
+    fn flush(&mut self, now: Instant, drained: &mut Drained) {
+        let earlier = drained.replies.len();
+        (self.batch_began, self.is_unflushed) = (now, false);
+        self.applier.flush(&mut |to, packet| {
+            if bundles::has_answers(&packet) { &mut drained.replies } else { &mut drained.feedback }.push((to, packet));
+        });
+        let answers = &drained.replies[earlier..];
+        let restored = self.restored.as_mut().map_or(Ok(()), |copy| copy.flush(answers, &self.applier));
+        let twin = self.twin.as_mut().map_or(Ok(()), |twin| {
+            twin.expect(answers);
+            self.for_twin.drain(..).try_for_each(|(work, checkpoint)| twin.follow(work, checkpoint))
+        });
+        drained.judge(restored.and(twin));
+    }
+
+    /// Carries out work for the applier, and checks its results. An operation from a bundle leaves its
+    /// answer to [`end_batch`](Self::end_batch).
     pub(super) fn apply(
         &mut self,
         now: Instant,
@@ -173,7 +216,10 @@ impl Process {
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) {
-        let mut entry = None;
+        if self.is_unflushed && matches!(work, Work::Install(_) | Work::Reset | Work::Snapshot(_)) {
+            self.flush(now, drained);
+        }
+        let (mut entry, is_bundled) = (None, is_from_bundle(&work));
         match work {
             _ if self.has_lost_state => return,
             Work::Install(info) => return drained.judge(self.install(now, info, archive, checkers)),
@@ -188,7 +234,7 @@ impl Process {
                 drained.archive = drained.archive.or(wait);
                 return;
             }
-            Work::Apply(ref committed) => entry = Some((committed.index, committed.entry, committed.body.clone())),
+            Work::Apply(ref committed) => entry = Some(committed.clone()),
             Work::Query { ref request, .. } => drained.judge(checkers.read_directly(&self.node, request)),
             _ => {}
         }
@@ -197,33 +243,43 @@ impl Process {
         let handled = self.applier.handle(work, &mut |to, packet| drained.replies.push((to, packet)));
         if handled.is_err() && self.may_halt {
             self.restored.iter_mut().for_each(Restored::lose_track);
+            self.flush(now, drained);
             copy.into_iter().for_each(|work| self.overtake_panic(work, checkers));
             return self.node.handle_halted(self.applier.halt());
         }
         let effect = handled.expect("simulated services do not panic");
-        self.applier.flush_feedback(&mut |to, packet| drained.feedback.push((to, packet)));
+
         let checkpoint = self.applier.take_checkpoint();
         if let Some(checkpoint) = checkpoint {
             self.node.handle_checkpoint(now, checkpoint);
         }
-        if let Some((index, entry, body)) = entry.filter(|_| checkers.are_on()) {
-            drained.judge(checkers.applied(&self.node, index, (&entry, &body), effect, &self.applier));
+        if let Some(operation) = entry.filter(|_| checkers.are_on()) {
+            drained.judge(checkers.applied(&self.node, &operation, effect, &self.applier));
         }
         if Observed::is_damaged(&self.applier) {
             // The copies have not met the fault.
             (self.twin, self.restored) = (None, None);
         }
-        let (Some(work), packets) = (copy, &drained.replies[earlier..]) else { return };
-        let restored = self.restored.as_mut().map_or(Ok(()), |copy| copy.follow(&work, effect, packets, &self.applier));
-        let twin = self.twin.as_mut().map_or(Ok(()), |twin| twin.follow(work, packets, checkpoint));
-        drained.judge(restored.and(twin));
+        if let (Some(work), packets) = (copy, &drained.replies[earlier..]) {
+            let restored =
+                self.restored.as_mut().map_or(Ok(()), |copy| copy.follow(&work, effect, packets, &self.applier));
+            if let Some(twin) = &mut self.twin {
+                twin.expect(if matches!(work, Work::Pull { .. }) { &[] } else { packets });
+                self.for_twin.push((work, checkpoint));
+            }
+            drained.judge(restored);
+        }
+        self.is_unflushed = true;
+        if !is_bundled {
+            self.flush(now, drained);
+        }
     }
 
     /// Gives the twin an entry on which the service has panicked, or a later one. Its workers may
     /// answer later requests, which must get the same answers when the entry is skipped.
     fn overtake_panic(&mut self, work: Work, checkers: &mut Checkers) {
         let (Some(twin), Work::Apply(committed)) = (&mut self.twin, &work) else { return };
-        checkers.scheduled(&committed.entry);
+        checkers.scheduled(committed);
         twin.follow_halted(work);
     }
 
@@ -241,7 +297,7 @@ impl Process {
         self.node.handle_halted(self.applier.halt());
         self.restored.iter_mut().for_each(Restored::lose_track);
         checkers.reset(self.node.me().node());
-        self.twin.as_mut().map_or(Ok(()), |twin| twin.follow(Work::Reset, &[], None).and(twin.catch_up(&self.applier)))
+        self.twin.as_mut().map_or(Ok(()), |twin| twin.follow(Work::Reset, None).and(twin.catch_up(&self.applier)))
     }
 
     /// Replaces the state of the applier by a snapshot from the archive.
@@ -298,4 +354,14 @@ impl Process {
     pub(super) fn add_counters(&self, totals: &mut CounterTotals) {
         tally::add_node(totals, &self.node, &self.applier, self.twin.as_ref());
     }
+}
+
+/// Returns whether the answer to this work may share a packet.
+fn is_from_bundle(work: &Work) -> bool {
+    let request = match work {
+        Work::Apply(committed) => &committed.entry.request,
+        Work::Query { request, .. } | Work::Answer { request } => request,
+        _ => return false,
+    };
+    request.bundling == Bundling::Member
 }

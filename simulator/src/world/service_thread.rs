@@ -35,6 +35,11 @@ impl ServiceThread {
         None
     }
 
+    /// Returns whether no work waits.
+    pub(super) fn is_idle(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
     /// Returns when the oldest work is finished, or `FAR_FUTURE` if there is none.
     pub(super) fn due(&self) -> Instant {
         self.waiting.front().map_or(Instant::FAR_FUTURE, |(_, arrived, takes)| self.free.max(*arrived) + *takes)

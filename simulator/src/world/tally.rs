@@ -17,6 +17,8 @@ pub type CounterTotals = BTreeMap<&'static str, u64>;
 pub(super) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) {
     for (name, count) in [
         ("client_timeouts", counters.timeouts),
+        ("client_bundles_sent", counters.bundles_sent),
+        ("client_bundled", counters.bundled),
         ("client_sessions_opened", counters.sessions_opened),
         ("client_sessions_expired", counters.sessions_expired),
         ("client_completed_unknown", counters.completed_unknown),

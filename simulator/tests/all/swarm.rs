@@ -24,11 +24,18 @@ fn the_same_seed_gives_the_same_run() {
 /// bug. Bugs that could be reduced to a schedule also have a test of their own.
 #[test]
 fn kept_seeds_are_clean() {
-    for &seed in KEPT {
-        let report = swarm::run(seed);
-        assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");
+    // These runs are older than bundles, which would change their schedules.
+    let older = KEPT.iter().map(|seed| format!("--seed {seed} --without ordered-lone-reads,bundles"));
+    for case in older.chain(KEPT_WITH_BUNDLES.iter().map(|seed| format!("--seed {seed}"))) {
+        let report = swarm::run_options(&case.parse::<swarm::Case>().unwrap().options());
+        assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay {case}");
     }
 }
+
+const KEPT_WITH_BUNDLES: &[u64] = &[
+    // Each node classified the operations of a bundle, and only the new program knew a read among them.
+    18442242499471217595,
+];
 
 const KEPT: &[u64] = &[
     // A node answered a skipped request behind a NAT, and a check had not told its copy the port.

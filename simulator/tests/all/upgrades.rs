@@ -280,7 +280,7 @@ fn a_peer_with_another_message_version_is_reported_once() {
     let warnings = Arc::new(AtomicU64::new(0));
     let guard = tracing::subscriber::set_default(Warnings(Arc::clone(&warnings)));
     let mut said = Vec::new();
-    for (from, version) in [(2, 8), (2, 8), (3, 8), (2, 8), (3, 9), (9, 8)] {
+    for (from, version) in [(2, 98), (2, 98), (3, 98), (2, 98), (3, 99), (9, 98)] {
         let envelope = Envelope::new(GroupId(0), member(from), 1, 1);
         let mut body = Message::CommitNotice(CommitNotice { commit: 0 }).emit(&envelope);
         body[0] = version;

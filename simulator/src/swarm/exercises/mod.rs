@@ -9,6 +9,7 @@
 //! all parameters that it draws.
 
 mod attackers;
+mod bundles;
 mod cluster;
 mod failovers;
 mod messages;
@@ -89,6 +90,8 @@ const KINDS: &[Kind] = &[
     with_bug("changed-program", 7, replicas::changed_program),
     with_bug("diverged-replicas", 7, replicas::diverged_replicas),
     with_bug("logs", 10, random_logs),
+    // Runs with bundles have this one beside the drawn one.
+    kind("bundles", 0, bundles::own_fates),
 ];
 
 /// The kind of disturbance in the last phase of a run.
@@ -96,6 +99,9 @@ const KINDS: &[Kind] = &[
 pub struct Exercise(usize);
 
 impl Exercise {
+    /// The exercise that only runs with bundles have.
+    pub const BUNDLES: Self = Self(KINDS.len() - 1);
+
     /// Draws the exercise of a run. A variation does not inherit that of its parent, which was kept
     /// for its other phases.
     pub fn draw(seed: u64) -> Self {

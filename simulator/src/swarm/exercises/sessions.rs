@@ -142,10 +142,11 @@ pub(super) fn slow_reads(site: &mut Site) -> Result {
     require(executed <= 2 * count as u64, || format!("the node executes {executed} reads"))
 }
 
-/// All nodes restart and execute their logs again. They answer none of these requests again.
+/// All nodes restart and execute their logs again. They answer none of these requests again. Then
+/// one node heals a damaged snapshot, which no regular one replaces in a quiet cluster.
 pub(super) fn quiet_restart(site: &mut Site) -> Result {
     let mut config = site.patient_config(&[1, 3]);
-    config.node.durable = true;
+    (config.node.durable, config.node.timing.scrub_pause) = (true, 50 * TICK);
     let c = site.start_busy(config)?;
     let (before, down) = (c.call(Add(1, 0))?, c.between(Duration::ZERO..=SECOND));
     c.run_for(TICK);
@@ -156,5 +157,13 @@ pub(super) fn quiet_restart(site: &mut Site) -> Result {
     c.run_for(2 * TICK);
     require(answers.hits() == 0, || format!("the nodes repeat {} answers", answers.hits()))?;
     let after = c.call(Add(1, 0))?;
-    forbid(after != before, || format!("a register has {after} instead of {before}"))
+    forbid(after != before, || format!("a register has {after} instead of {before}"))?;
+    let (all, bit) = (c.all(), c.rng().random());
+    let id = c.pick(&all);
+    c.within(SECOND, "a node has executed an entry", |world| world.node(id).is_some_and(|node| node.applied() > 0))?;
+    c.take_snapshot(id);
+    c.within(SECOND, "a snapshot is taken", |world| world.node(id).is_some_and(|node| node.snapshots().count() > 0))?;
+    c.host_mut(id).volume_mut().damage_snapshot(bit);
+    c.note(format!("a bit flips in the snapshot of n{id}"));
+    c.within(SECOND, "the snapshot is replaced", |world| !world.host(id).volume().is_damaged())
 }

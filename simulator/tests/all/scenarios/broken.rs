@@ -258,6 +258,10 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::TimeOfDayFreezes, super::time::a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back),
     (Mutation::TokensIgnoreClock, super::time::a_new_history_has_greater_tokens_than_a_lost_end_can_have),
     (Mutation::TokensFollowClockBack, super::time::tokens_of_a_wrong_time_still_rise_after_it_was_taken_back),
+    (
+        Mutation::TokensForgetBundles,
+        super::time::tokens_rise_behind_bundles_although_the_clocks_of_a_new_history_are_behind,
+    ),
     (Mutation::EarlierLeasesForgotten, super::time::a_new_history_waits_for_earlier_leases_and_a_restart_does_not),
     (Mutation::SessionsOutliveHistory, super::time::a_new_history_ends_all_sessions),
     (Mutation::AcknowledgeWithoutBody, bodies::followers_fetch_a_body_that_only_the_leader_received),

@@ -112,7 +112,7 @@ fn skip_executed_entry(s: &mut Scenario) -> Result<(), CommandError> {
         let log = node.consensus().log();
         let is_request = |index: &u64| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Request);
         let index = (log.first()..=log.last()).find(is_request).expect("the write has an entry");
-        node.skip_entry(now, index)
+        node.skip_entry(now, index, 0)
     })
 }
 

@@ -29,6 +29,8 @@
 //! - §3.6, the leader's clock is one hour ahead:
 //!   `timers_and_messages::the_time_of_day_is_that_of_most_clocks`
 //! - §3.3, 3.6, 3.7, an idle cluster restarts, all clocks jump, or the end of the log is lost: `time`
+//! - §3.8, one operation of a bundle times out, is cancelled, panics or has a huge reply; the shared
+//!   answer is lost; the leader dies: `bundles`
 //! - §5.4, the last Append, notice or acknowledgement of an idle system is lost:
 //!   `messages::the_last_message_of_an_idle_group_is_repeated_if_it_is_lost`
 //! - §5.3, 7.1, 7.2, 7.4, nodes are far away, links are narrow, or disks are slow: `windows`
@@ -174,6 +176,7 @@ mod bodies;
 mod bottlenecks;
 #[cfg(feature = "mutations")]
 mod broken;
+mod bundles;
 mod callers;
 mod changes;
 mod client_keys;

@@ -60,7 +60,7 @@ fn an_acknowledged_write_on_which_a_changed_program_panics_is_not_skipped() {
     c.all().for_each(|id| c.s.host_mut(id).settings_mut().may_halt = true);
     c.restart_all(PANICKING, None);
     c.s.run_for(2 * SECOND);
-    let refused = c.s.command(|node, now| node.skip_entry(now, index)).unwrap_err().to_string();
+    let refused = c.s.command(|node, now| node.skip_entry(now, index, 0)).unwrap_err().to_string();
     assert!(refused.contains("a majority executed it"), "{refused}");
     c.restart_all(1, None);
     assert_eq!(c.s.client(0).value(Get(CHANGED)), 1);

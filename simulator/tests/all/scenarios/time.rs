@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use hovercraft_core::UnixTime;
+use hovercraft_core::service::encode;
+use r2p2::client::Kind;
 use simulator::Party;
 
 use super::desk::{Answer, MS, Office, Request, call, desk, last_index, office, submit};
@@ -216,6 +218,21 @@ pub(crate) fn tokens_of_a_wrong_time_still_rise_after_it_was_taken_back() {
     recover(&mut world);
     let after = token(&mut world, 1).0;
     assert!(after > before + 1_000_000, "{after} after {before}");
+}
+
+#[test]
+pub(crate) fn tokens_rise_behind_bundles_although_the_clocks_of_a_new_history_are_behind() {
+    let mut world =
+        office(13, |config| (config.node.durable, config.clients, config.client.bundle_max) = (true, 2, 32));
+    token(&mut world, 0);
+    world.submit_together(0, vec![(Kind::Write, encode(&Request::Time)); 60]);
+    world.run_for(100 * MS);
+    world.completions(0);
+    let before = token(&mut world, 0).0;
+    set_clocks(&mut world, -10);
+    recover(&mut world);
+    let after = token(&mut world, 1).0;
+    assert!((before + 1..before + 1_000).contains(&after), "{after} after {before}");
 }
 
 #[test]

@@ -330,7 +330,7 @@ pub(super) fn failed_migration(seed: u64) {
     cluster.install(&[1, 2, 3], V2_THAT_FAILS);
     assert!((1..=3).all(|id| cluster.status(id).has_upgrade_failed()));
     let index = cluster.leader().version_since;
-    let refused = cluster.world.command(|node, now| node.skip_entry(now, index));
+    let refused = cluster.world.command(|node, now| node.skip_entry(now, index, 0));
     assert!(refused.as_ref().is_err_and(|error| error.to_string().contains("a corrected program")), "{refused:?}");
     cluster.install(&[1, 2, 3], V2);
     cluster.assert_reaches(2);
