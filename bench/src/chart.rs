@@ -4,6 +4,7 @@ use std::io;
 
 use plotters::coord::CoordTranslate;
 use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 /// One line of a chart.
 #[derive(Clone, Debug)]
@@ -41,6 +42,10 @@ type Drawn = Result<(), DrawingAreaErrorKind<io::Error>>;
 const SIZE: (u32, u32) = (860, 520);
 /// Width reserved for the name of a group of bars, in pixels.
 const NAME_WIDTH: u32 = 115;
+/// Width reserved for the names of horizontal bars, in pixels.
+const ROW_NAME_WIDTH: u32 = 400;
+/// Height of a group of horizontal bars, in pixels.
+const ROW_HEIGHT: u32 = 24;
 const COLOURS: [RGBColor; 8] = [
     RGBColor(31, 119, 180),
     RGBColor(214, 39, 40),
@@ -158,6 +163,92 @@ pub fn bars(
     })
 }
 
+/// Draws multiples of a baseline over whole numbers, such as gains over the number of nodes. A
+/// horizontal line marks the baseline.
+///
+/// # Errors
+/// If there are no positive values, or if drawing fails.
+pub fn multiples(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError> {
+    let all = || lines.iter().flat_map(|line| line.points.iter().copied());
+    let high = all().map(|(_, y)| y).fold(0.0, f64::max);
+    if high <= 0.0 {
+        return Err(ChartError::Empty);
+    }
+    let (left, right) =
+        all().fold((f64::MAX, f64::MIN), |(left, right), (x, _)| (left.min(x - 0.25), right.max(x + 0.25)));
+    render(labels, SIZE, |frame| {
+        // The space above the lines is for the legend.
+        let mut chart = frame.build_cartesian_2d(left..right, 0.0..high.max(1.0) * 1.25)?;
+        let name = |x: &f64| if all().any(|(at, _)| (at - x).abs() < 1e-6) { format!("{x:.0}") } else { String::new() };
+        chart
+            .configure_mesh()
+            .disable_x_mesh()
+            .x_labels((right - left) as usize + 2)
+            .x_label_formatter(&name)
+            .x_desc(labels.x)
+            .y_desc(labels.y)
+            .light_line_style(WHITE)
+            .draw()?;
+        chart.draw_series(LineSeries::new([(left, 1.0), (right, 1.0)], BLACK.stroke_width(1)))?;
+        for (line, colour) in lines.iter().zip(COLOURS.iter().cycle()) {
+            chart
+                .draw_series(
+                    LineSeries::new(line.points.iter().copied(), colour.filled().stroke_width(2)).point_size(4),
+                )?
+                .label(&line.name)
+                .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
+        }
+        add_legend(&mut chart)
+    })
+}
+
+/// Draws groups of horizontal bars from top to bottom. Unlike [`bars`], it has room for many groups
+/// with long names.
+///
+/// # Errors
+/// If there are no positive values, or if drawing fails.
+pub fn horizontal_bars(
+    labels: Labels<'_>,
+    groups: &[String],
+    series: &[(String, Vec<Option<f64>>)],
+) -> Result<String, ChartError> {
+    let high = series.iter().flat_map(|(_, values)| values.iter().flatten().copied()).fold(0.0, f64::max);
+    if groups.is_empty() || high <= 0.0 {
+        return Err(ChartError::Empty);
+    }
+    let (size, top) = ((SIZE.0, SIZE.1.max(ROW_HEIGHT * groups.len() as u32 + 110)), groups.len() as f64);
+    render(labels, size, |frame| {
+        // The space beside the bars is for the legend.
+        let mut chart = frame.y_label_area_size(ROW_NAME_WIDTH).build_cartesian_2d(0.0..high * 1.35, 0.0..top)?;
+        chart
+            .configure_mesh()
+            .disable_y_mesh()
+            .y_labels(0)
+            .x_desc(labels.x)
+            .y_desc(labels.y)
+            .light_line_style(WHITE)
+            .draw()?;
+        let font = TextStyle::from(("sans-serif", 14)).pos(Pos::new(HPos::Right, VPos::Center));
+        // Unlike a series, the plotting area draws outside the axes.
+        for (group, name) in groups.iter().enumerate() {
+            let text = Text::new(name.clone(), (-8, 0), font.clone());
+            chart.plotting_area().draw(&(EmptyElement::at((0.0, top - group as f64 - 0.5)) + text))?;
+        }
+        let bar = 0.8 / series.len().max(1) as f64;
+        for (number, ((name, values), colour)) in series.iter().zip(COLOURS.iter().cycle()).enumerate() {
+            let rectangle = |(group, value): (usize, &Option<f64>)| {
+                let upper = top - group as f64 - 0.1 - number as f64 * bar;
+                value.map(|value| Rectangle::new([(0.0, upper), (value, upper - bar * 0.92)], colour.filled()))
+            };
+            chart
+                .draw_series(values.iter().enumerate().filter_map(rectangle))?
+                .label(name)
+                .legend(move |(x, y)| Rectangle::new([(x, y - 5), (x + 14, y + 5)], colour.filled()));
+        }
+        add_legend_at(&mut chart, SeriesLabelPosition::UpperRight)
+    })
+}
+
 /// Returns the SVG of a chart. `draw` adds the axes and the data to a frame that has the title
 /// and the margins.
 fn render(
@@ -177,9 +268,16 @@ fn render(
 }
 
 fn add_legend<'a, 'b: 'a, C: CoordTranslate>(chart: &mut ChartContext<'a, SVGBackend<'b>, C>) -> Drawn {
+    add_legend_at(chart, SeriesLabelPosition::UpperLeft)
+}
+
+fn add_legend_at<'a, 'b: 'a, C: CoordTranslate>(
+    chart: &mut ChartContext<'a, SVGBackend<'b>, C>,
+    position: SeriesLabelPosition,
+) -> Drawn {
     chart
         .configure_series_labels()
-        .position(SeriesLabelPosition::UpperLeft)
+        .position(position)
         .background_style(WHITE.mix(0.8))
         .border_style(BLACK.mix(0.3))
         .draw()
@@ -211,6 +309,8 @@ mod tests {
     fn charts_without_data_are_refused() {
         assert!(matches!(lines(LABELS, &[], Some(1.0)), Err(ChartError::Empty)));
         assert!(matches!(amounts(LABELS, &[]), Err(ChartError::Empty)));
+        assert!(matches!(multiples(LABELS, &[]), Err(ChartError::Empty)));
+        assert!(matches!(horizontal_bars(LABELS, &[], &[]), Err(ChartError::Empty)));
         assert!(matches!(bars(LABELS, &[], &[]), Err(ChartError::Empty)));
     }
 }

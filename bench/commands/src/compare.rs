@@ -14,12 +14,13 @@ use measure::chart::{self, Labels};
 use measure::load::Pace;
 use measure::machine::Machine;
 use measure::verdict::Demands;
-use rows::{Row, Spread};
+use rows::Row;
 use serde_json::json;
 
 use super::load::LoadArgs;
 use super::peers;
 use super::placement::PlacementArgs;
+use super::spread::Spread;
 use super::system::{GroupArgs, System};
 use super::trial::{Bench, Trial};
 use super::{floor, progress};

@@ -12,8 +12,10 @@ mod peers;
 mod placement;
 mod progress;
 mod run;
+mod scale;
 mod servers;
 mod soak;
+mod spread;
 mod system;
 mod trial;
 pub mod workload;
@@ -48,6 +50,7 @@ enum Command {
     Run(run::Args),
     Curve(curve::Args),
     Compare(compare::Args),
+    Scale(scale::Args),
     Failover(failover::Args),
     Floor(floor::Args),
     Soak(soak::Args),
@@ -78,6 +81,7 @@ fn run(args: &Args) -> Result<ExitCode, Failure> {
         Command::Run(args) => run::run(args),
         Command::Curve(args) => curve::run(args),
         Command::Compare(args) => compare::run(args),
+        Command::Scale(args) => scale::run(args),
         Command::Failover(args) => failover::run(args),
         Command::Floor(args) => floor::run(args),
         Command::Soak(args) => soak::run(args),
@@ -102,6 +106,12 @@ fn save(directory: &Path, name: &str, document: &Value, chart: Result<String, Ch
         Err(error) => tell(format_args!("cannot draw the chart: {error}")),
     }
     Ok(())
+}
+
+/// Creates the directory for a result, so that a wrong path shows before a long measurement.
+fn prepare(directory: &Path) -> Result<(), Failure> {
+    trusted::create_directory(directory)
+        .map_err(|error| Failure::new(format!("cannot create {}: {error}", directory.display())))
 }
 
 /// Writes a file, and creates its directory if needed. The file is replaced atomically: a

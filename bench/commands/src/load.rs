@@ -26,9 +26,9 @@ pub(crate) struct LoadArgs {
     pub(super) workload: Option<String>,
     #[command(flatten)]
     pub(crate) operations: WorkloadOptions,
-    /// Send each read to a single node, which answers it without a log entry of its own.
+    /// Send each operation in a request of its own, and each read through the log.
     #[arg(long, help_heading = "Load")]
-    pub(crate) direct_reads: bool,
+    pub(crate) as_in_paper: bool,
     /// Number of logical clients, 1 to 512; each has a socket and a session.
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=CLIENTS_MAX), help_heading = "Load")]
     pub(crate) clients: u64,
@@ -79,8 +79,8 @@ impl LoadArgs {
 
     /// Adapts the options of a client to this load.
     pub(crate) fn client(&self, options: ClientOptions) -> ClientOptions {
-        let direct_reads = self.direct_reads || options.direct_reads;
-        ClientOptions { give_up: self.give_up, direct_reads, ..options }
+        let (direct_reads, bundles) = (options.direct_reads && !self.as_in_paper, !self.as_in_paper);
+        ClientOptions { give_up: self.give_up, direct_reads, bundles, ..options }
     }
 
     /// Options of the load generator.
@@ -103,8 +103,8 @@ impl LoadArgs {
     /// One-line description of the load.
     pub(crate) fn describe(&self) -> String {
         let what = self.workload().map_or_else(|_| String::new(), |(_, workload)| workload.describe(&self.operations));
-        let reads = if self.direct_reads { ", each read sent to one node" } else { "" };
-        format!("{what}{reads}; {} on {}", counted(self.clients, "client"), counted(self.load_threads, "thread"))
+        let way = if self.as_in_paper { ", without bundles and direct reads" } else { "" };
+        format!("{what}{way}; {} on {}", counted(self.clients, "client"), counted(self.load_threads, "thread"))
     }
 
     /// The load in the JSON document.

@@ -1,8 +1,8 @@
 //! Redis and etcd for comparison, if they are installed: the same number of connections with one
 //! operation in flight each, values of the same size, and the same cores.
 //!
-//! Redis keeps all data in memory. It runs alone, and with two replicas of which one must have the
-//! write (`WAIT 1`), which is replication without consensus. etcd always writes to disk. It is used
+//! Redis keeps all data in memory. It runs alone, alone with pipelines of 16 commands, and with two
+//! replicas of which one must have the write (`WAIT 1`), which is replication without consensus. etcd always writes to disk. It is used
 //! through its JSON gateway, so its cost includes the gateway.
 
 use std::cell::RefCell;
@@ -23,6 +23,9 @@ use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 use super::progress::{self, Watch};
 use super::servers::{self, Scratch, at, exchange, free_ports, installed, wait_until};
+
+/// Number of commands that a connection to Redis sends at once, in the row with pipelining.
+const PIPELINE: usize = 16;
 
 /// Result for one other system.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -61,11 +64,12 @@ pub(crate) fn run(load: &LoadArgs, placement: &PlacementArgs, events: &Events) -
     let scratch = Scratch::new()?;
     let bench = Bench { load, placement, events };
     let mut peers = Vec::new();
-    for replicas in [0, 2] {
-        let name = if replicas == 0 { "Redis, alone" } else { "Redis, 2 replicas, WAIT 1" };
+    for (name, replicas, sets) in
+        [("Redis, alone", 0, 1), ("Redis, pipelines of 16", 0, PIPELINE), ("Redis, 2 replicas, WAIT 1", 2, 1)]
+    {
         peers.push(match installed("redis-server") {
             false => Peer::skipped(name, "redis-server is not installed"),
-            true => bench.redis(name, replicas, scratch.path())?,
+            true => bench.redis(name, replicas, sets, scratch.path())?,
         });
     }
     let name = "etcd, 3 members";
@@ -83,7 +87,7 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    fn redis(&self, name: &str, replicas: u16, scratch: &Path) -> Result<Peer, Failure> {
+    fn redis(&self, name: &str, replicas: u16, sets: usize, scratch: &Path) -> Result<Peer, Failure> {
         let ports = free_ports(1 + usize::from(replicas))?;
         let mut processes = Vec::new();
         for (number, port) in ports.iter().enumerate() {
@@ -103,21 +107,22 @@ impl Bench<'_> {
             0 => exchange(server, b"PING\r\n").starts_with(b"+PONG"),
             _ => exchange(server, ready).starts_with(b":2"),
         })?;
-        let mut dialogue = Resp { lines: if replicas == 0 { 1 } else { 2 }, number: 0, load: self.load };
-        self.measure(name, &[server], &mut dialogue, &processes)
+        let mut dialogue = Resp { sets, waits: replicas > 0, number: 0, load: self.load };
+        self.measure(name, &[server], (&mut dialogue, sets), &processes)
     }
 
     fn etcd(&self, name: &str, scratch: &Path) -> Result<Peer, Failure> {
         let etcd = Etcd::start(name, Timers::default(), scratch, self.placement)?;
         let mut puts = Puts::new(self.load.operations.records, self.load.operations.value_len());
-        self.measure(name, &etcd.servers(), &mut puts, &etcd.members)
+        self.measure(name, &etcd.servers(), (&mut puts, 1), &etcd.members)
     }
 
+    /// Measures servers that get so many `writes` in each request of the `dialogue`.
     fn measure(
         &self,
         name: &str,
         servers: &[Address],
-        dialogue: &mut dyn RequestProtocol,
+        (dialogue, writes): (&mut dyn RequestProtocol, usize),
         processes: &[Process],
     ) -> Result<Peer, Failure> {
         let edges: RefCell<Vec<(u64, Vec<Duration>)>> = RefCell::default();
@@ -136,7 +141,7 @@ impl Bench<'_> {
         let [(before, times_before), (after, times_after)] = &edges[..] else {
             return Err(Failure::new(format!("{name}: the run ended before the measurement was complete")));
         };
-        let operations = after.saturating_sub(*before).max(1) as f64;
+        let operations = after.saturating_sub(*before).max(1) as f64 * writes as f64;
         let costs: Vec<f64> = times_after
             .iter()
             .zip(times_before)
@@ -145,7 +150,7 @@ impl Bench<'_> {
         Ok(Peer {
             name: name.to_owned(),
             skipped: None,
-            rate: report.answered as f64 / load.duration.as_secs_f64(),
+            rate: report.answered as f64 * writes as f64 / load.duration.as_secs_f64(),
             latency: report.latencies.summary(),
             busiest_us: costs.iter().copied().fold(0.0, f64::max),
             all_us: costs.iter().sum(),
@@ -153,24 +158,29 @@ impl Bench<'_> {
     }
 }
 
-/// Requests to Redis: SET, followed by WAIT if two lines are expected back.
+/// Requests to Redis: so many `sets`, followed by WAIT if the server has replicas.
 struct Resp<'a> {
-    lines: usize,
+    sets: usize,
+    waits: bool,
     number: u64,
     load: &'a LoadArgs,
 }
 
 impl RequestProtocol for Resp<'_> {
     fn request(&mut self, to: &mut Vec<u8>) {
-        self.number += 1;
-        let (key, value) = (
-            format!("user{:012}", self.number % self.load.operations.records),
-            vec![b'x'; self.load.operations.value_len()],
-        );
-        to.extend_from_slice(format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n", key.len(), value.len()).as_bytes());
-        to.extend_from_slice(&value);
-        to.extend_from_slice(b"\r\n");
-        if self.lines == 2 {
+        for _ in 0..self.sets {
+            self.number += 1;
+            let (key, value) = (
+                format!("user{:012}", self.number % self.load.operations.records),
+                vec![b'x'; self.load.operations.value_len()],
+            );
+            to.extend_from_slice(
+                format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n", key.len(), value.len()).as_bytes(),
+            );
+            to.extend_from_slice(&value);
+            to.extend_from_slice(b"\r\n");
+        }
+        if self.waits {
             to.extend_from_slice(b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n");
         }
     }
@@ -179,7 +189,7 @@ impl RequestProtocol for Resp<'_> {
         if bytes.first() == Some(&b'-') {
             return Err(format!("Redis refused a request: {}", String::from_utf8_lossy(bytes).trim()));
         }
-        Ok(bytes.iter().filter(|byte| **byte == b'\n').count() >= self.lines)
+        Ok(bytes.iter().filter(|byte| **byte == b'\n').count() >= self.sets + usize::from(self.waits))
     }
 }
 
@@ -192,7 +202,7 @@ mod tests {
         let arguments = <LoadArgs as clap::Args>::augment_args(clap::Command::new("load")).get_matches_from(["load"]);
         let load =
             <LoadArgs as clap::FromArgMatches>::from_arg_matches(&arguments).expect("every load option has a default");
-        let mut redis = Resp { lines: 2, number: 0, load: &load };
+        let mut redis = Resp { sets: 1, waits: true, number: 0, load: &load };
         assert_eq!(redis.answered(b"+OK\r\n"), Ok(false));
         assert_eq!(redis.answered(b"+OK\r\n:1\r\n"), Ok(true));
         assert!(redis.answered(b"-ERR no\r\n").is_err());

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
+use hovercraft_core::requests::repliers::ReplierChoice;
 use hovercraft_program::health::Activity;
 use hovercraft_program::local::{self, LocalCluster, PortBlock};
 use hovercraft_program::output::{Failure, tell};
@@ -47,11 +48,21 @@ pub(crate) struct GroupArgs {
     /// Turn off authentication and encryption.
     #[arg(long)]
     pub(crate) insecure: bool,
+    /// How the leader chooses the node that answers a request.
+    #[arg(skip)]
+    pub(crate) replier_choice: ReplierChoice,
 }
 
 impl GroupArgs {
     pub(crate) fn new(mode: ModeArg, nodes: u16, durability: DurabilityArg) -> Self {
-        Self { mode, nodes: Some(nodes), durability, snapshot_mib: SNAPSHOT_MIB, insecure: false }
+        Self {
+            mode,
+            nodes: Some(nodes),
+            durability,
+            snapshot_mib: SNAPSHOT_MIB,
+            insecure: false,
+            replier_choice: ReplierChoice::default(),
+        }
     }
 
     /// Number of nodes.
@@ -70,12 +81,18 @@ impl GroupArgs {
         if let Some(note) = note {
             tell(format_args!("note: {note}"));
         }
+        self.apply(&mut config, files);
+        Ok((config, ports))
+    }
+
+    /// Writes these options into a configuration, except for the number of nodes.
+    pub(super) fn apply(&self, config: &mut ClusterConfig, files: &ClusterFiles) {
         config.mode = self.mode.into();
         config.durability = self.durability.into();
         config.insecure = self.insecure;
+        config.replier_choice = self.replier_choice;
         config.limits.snapshot_bytes = usize::from(self.snapshot_mib) << 20;
         config.data_dir = (self.durability != DurabilityArg::Memory).then(|| files.runtime_dir());
-        Ok((config, ports))
     }
 }
 
@@ -96,10 +113,15 @@ impl System {
         load: &LoadArgs,
         events: &Events,
     ) -> Result<Option<Self>, Failure> {
-        let Some(cluster) = start_cluster(group, node, placement, events)? else { return Ok(None) };
-        let options = ClientOptions { spin: placement.spin(), ..load.client(cluster.client_options()) };
+        start_cluster(group, node, placement, events)?.map(|cluster| Self::own(cluster, placement, load)).transpose()
+    }
+
+    /// A cluster that this program has started with the service of the workload.
+    pub(crate) fn own(cluster: LocalCluster, placement: &PlacementArgs, load: &LoadArgs) -> Result<Self, Failure> {
+        let service = Some(load.workload()?.0.name.clone());
+        let options = ClientOptions { spin: placement.spin(), service, ..load.client(cluster.client_options()) };
         let target = Target::Cluster(Box::new(options));
-        Ok(Some(Self { name: name(&cluster.config), target, cluster: Some(cluster) }))
+        Ok(Self { name: name(&cluster.config), target, cluster: Some(cluster) })
     }
 
     /// The running cluster of a configuration.
@@ -119,6 +141,11 @@ impl System {
     /// Whether this program has started the system.
     pub(crate) const fn is_own(&self) -> bool {
         self.cluster.is_some()
+    }
+
+    /// Fails if a process that this program has started for the system has ended.
+    pub(crate) fn expect_all_alive(&mut self) -> Result<(), Failure> {
+        self.cluster.as_mut().map_or(Ok(()), |cluster| cluster.expect_all_alive("under load"))
     }
 
     /// Resource usage of the nodes so far. `answered` is the number of operations that the load has
@@ -173,7 +200,8 @@ pub(super) fn name(config: &ClusterConfig) -> String {
         durability => format!(", {}", durability.name()),
     };
     let insecure = if config.insecure { ", insecure" } else { "" };
-    format!("{}{by}, N = {}{kept}{insecure}", config.mode.name(), config.nodes.len())
+    let random = if config.replier_choice == ReplierChoice::Random { ", random" } else { "" };
+    format!("{}{by}, N = {}{kept}{insecure}{random}", config.mode.name(), config.nodes.len())
 }
 
 /// Resource usage and counters of the nodes at one point in time.

@@ -98,7 +98,7 @@ impl Bench<'_> {
     pub(crate) fn run(&self, system: &System, pace: Pace, attempts: u32, bar: &ProgressBar) -> Result<Trial, Failure> {
         let mut attempt = 1;
         loop {
-            let trial = Trial { attempts: attempt, ..self.once(system, pace, bar, attempt)? };
+            let trial = Trial { attempts: attempt, ..self.once(system, pace, bar, attempt, &mut || {})? };
             if trial.usable || attempt >= attempts {
                 return Ok(trial);
             }
@@ -107,12 +107,23 @@ impl Bench<'_> {
         }
     }
 
-    fn once(&self, system: &System, pace: Pace, bar: &ProgressBar, attempt: u32) -> Result<Trial, Failure> {
+    /// Runs the load once. Calls `at_boundary` when the measured time begins, and when it ends.
+    pub(crate) fn once(
+        &self,
+        system: &System,
+        pace: Pace,
+        bar: &ProgressBar,
+        attempt: u32,
+        at_boundary: &mut dyn FnMut(),
+    ) -> Result<Trial, Failure> {
         let mut options = self.options(system, pace);
         // The same schedule could fail in the same way, so every attempt has its own.
         options.seed = options.seed.wrapping_add(u64::from(attempt) << 32);
         let usages: RefCell<Vec<Usage>> = RefCell::default();
-        let on_boundary = |answered| usages.borrow_mut().push(system.usage(answered));
+        let on_boundary = |answered| {
+            at_boundary();
+            usages.borrow_mut().push(system.usage(answered));
+        };
         let mut watch = Watch { bar: bar.clone(), events: self.events, on_boundary: Box::new(on_boundary) };
         let load = self.load;
         let (_, workload) = load.workload()?;

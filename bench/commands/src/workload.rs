@@ -73,10 +73,10 @@ impl Part {
 #[derive(clap::Args, Clone, Debug)]
 pub struct WorkloadOptions {
     /// Size of a synthetic request in bytes, at least 9.
-    #[arg(long, value_name = "BYTES", default_value_t = DEFAULT.request_size, help_heading = "Load")]
+    #[arg(long, value_name = "BYTES", default_value_t = WorkloadOptions::DEFAULT.request_size, help_heading = "Load")]
     pub request_size: usize,
     /// Size of a synthetic reply in bytes.
-    #[arg(long, value_name = "BYTES", default_value_t = DEFAULT.reply_size, help_heading = "Load")]
+    #[arg(long, value_name = "BYTES", default_value_t = WorkloadOptions::DEFAULT.reply_size, help_heading = "Load")]
     pub reply_size: u32,
     /// Computing time of a synthetic operation in µs, 0 to 100000: `10`, `exp:10` (exponential with
     /// this mean), or `bimodal:1,100,10%` (10 % take 100 µs, the others 1 µs).
@@ -87,7 +87,7 @@ pub struct WorkloadOptions {
     #[arg(long, value_name = "SHARE", value_parser = parse_whole_share, default_value = "0", help_heading = "Load")]
     pub reads: f64,
     /// Number of records that the service is filled with, 1 to 10000000.
-    #[arg(long, value_name = "N", default_value_t = DEFAULT.records, value_parser = clap::value_parser!(u64).range(1..=RECORDS_MAX), help_heading = "Load")]
+    #[arg(long, value_name = "N", default_value_t = WorkloadOptions::DEFAULT.records, value_parser = clap::value_parser!(u64).range(1..=RECORDS_MAX), help_heading = "Load")]
     pub records: u64,
     /// Size of a value in bytes, at most 61440 [default: 24; 1000 for ycsb].
     #[arg(long, value_name = "BYTES", help_heading = "Load")]
@@ -98,22 +98,24 @@ pub struct WorkloadOptions {
 const RECORDS_MAX: u64 = 10_000_000;
 /// Size of a value without `--value-size`, in bytes.
 const VALUE_SIZE: usize = 24;
-const DEFAULT: WorkloadOptions = WorkloadOptions {
-    request_size: 24,
-    reply_size: 8,
-    service_time: ServiceTime::Fixed { us: 0.0 },
-    reads: 0.0,
-    records: 10_000,
-    value_size: None,
-};
 
 impl Default for WorkloadOptions {
     fn default() -> Self {
-        DEFAULT
+        Self::DEFAULT
     }
 }
 
 impl WorkloadOptions {
+    /// The options of an empty command line.
+    pub(crate) const DEFAULT: Self = Self {
+        request_size: 24,
+        reply_size: 8,
+        service_time: ServiceTime::Fixed { us: 0.0 },
+        reads: 0.0,
+        records: 10_000,
+        value_size: None,
+    };
+
     /// Size of a value in bytes.
     pub fn value_len(&self) -> usize {
         self.value_size.unwrap_or(VALUE_SIZE)

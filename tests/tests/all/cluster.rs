@@ -264,7 +264,9 @@ fn all_nodes_send_replies_and_each_read_is_executed_once() {
         }
         let queries: u64 = executed("applier.reads_executed").iter().sum::<u64>() - queries_before.iter().sum::<u64>();
         let retransmitted = client.counters().iter().find(|(name, _)| *name == "retransmissions").map_or(0, |(_, n)| n);
-        assert!(queries >= share_of_reads && queries <= share_of_reads + retransmitted, "{queries} reads executed");
+        // A retransmission of a bundle repeats all its reads.
+        let expected = share_of_reads..=share_of_reads + retransmitted * u64::from(r2p2::wire::BUNDLE_MAX);
+        assert!(expected.contains(&queries), "{queries} reads executed, with {retransmitted} retransmissions");
     }
 }
 

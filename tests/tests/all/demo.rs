@@ -27,6 +27,7 @@ fn assert_passed(finished: &Finished, value: &Value) {
     assert_eq!(value["lost_acknowledged"], 0);
     assert_eq!(value["duplicated"], 0);
     assert!(value["operations"].as_u64() > Some(100), "{value}");
+    assert!(value["bundled"].as_u64() > Some(0), "the history has bundles: {value}");
     assert!(value["failover_ms"].as_f64() > Some(0.0), "{value}");
     assert!(value["p50_us"].as_u64() <= value["p99_us"].as_u64(), "{value}");
     assert_ne!(value["killed"], value["leader_after"]);

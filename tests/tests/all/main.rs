@@ -26,6 +26,7 @@ mod redis;
 mod replacement;
 mod restarts;
 mod rolling;
+mod scale;
 mod shape;
 mod sim;
 mod strangers;

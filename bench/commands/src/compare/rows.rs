@@ -5,6 +5,7 @@ use measure::floor::Floor;
 use measure::statistics::median;
 use serde::Serialize;
 
+use crate::spread::Spread;
 use crate::system::Traffic;
 use crate::trial::{Trial, class_table};
 
@@ -41,24 +42,6 @@ pub(super) struct Row {
     pub(super) single_core_all_us: Option<Spread>,
     pub(super) trials: Vec<Trial>,
     pub(super) single_core_trials: Vec<Trial>,
-}
-
-/// Median and range over the rounds.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
-pub(super) struct Spread {
-    pub(super) median: f64,
-    pub(super) least: f64,
-    pub(super) most: f64,
-}
-
-impl Spread {
-    fn of(values: &[f64]) -> Option<Self> {
-        if values.is_empty() {
-            return None;
-        }
-        let (least, most) = values.iter().fold((f64::MAX, f64::MIN), |(least, most), &v| (least.min(v), most.max(v)));
-        Some(Self { median: median(values), least, most })
-    }
 }
 
 /// Prints all tables.
@@ -248,16 +231,5 @@ impl Row {
             trials,
             single_core_trials,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_spread_has_median_and_range() {
-        assert_eq!(Spread::of(&[]), None);
-        assert_eq!(Spread::of(&[3.0, 1.0, 2.0]), Some(Spread { median: 2.0, least: 1.0, most: 3.0 }));
     }
 }

@@ -1,0 +1,70 @@
+//! The size of the small machine that each node gets.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+
+use serde::Serialize;
+
+/// Permitted shares, in percent of a core. The kernel accepts no quota below 1 ms, which is 10 % of
+/// the period of a cgroup.
+const CPU_PERCENT: RangeInclusive<u32> = 10..=1600;
+/// Permitted rates of a link, in Mbit/s.
+const LINK_MBIT: RangeInclusive<u32> = 1..=10_000;
+
+/// An amount, or `None` for no limit. The alias keeps clap from reading `None` as a missing option.
+type Allowance = Option<u32>;
+
+/// Processor time and bandwidth of each node.
+#[derive(clap::Args, Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+pub(super) struct Resources {
+    /// Share of a core for each node, 10% to 1600%, or `none` for no limit.
+    #[arg(long = "cpu", value_name = "SHARE", value_parser = parse_cpu, default_value = "15%")]
+    pub(super) cpu_percent: Allowance,
+    /// Rate of the link of each node in each direction, 1mbit to 10gbit, or `none` for no limit.
+    #[arg(long = "link", value_name = "RATE", value_parser = parse_link, default_value = "none")]
+    pub(super) link_mbit: Allowance,
+}
+
+impl fmt::Display for Resources {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cpu = self.cpu_percent.map(|percent| format!("{percent} % of a core"));
+        let link = self.link_mbit.map(|mbit| format!("{mbit} Mbit/s"));
+        write!(f, "{} for each node", cpu.into_iter().chain(link).collect::<Vec<_>>().join(" and "))
+    }
+}
+
+fn parse_cpu(text: &str) -> Result<Allowance, String> {
+    parse(text, &[("%", 1)], &CPU_PERCENT).ok_or_else(|| "expected 10% to 1600%, such as 15%, or none".to_owned())
+}
+
+fn parse_link(text: &str) -> Result<Allowance, String> {
+    parse(text, &[("mbit", 1), ("gbit", 1000)], &LINK_MBIT)
+        .ok_or_else(|| "expected 1mbit to 10gbit, such as 100mbit, or none".to_owned())
+}
+
+/// Parses `none`, or a whole number with one of `units`. Each unit has a name and a factor.
+fn parse(text: &str, units: &[(&str, u32)], range: &RangeInclusive<u32>) -> Option<Allowance> {
+    let text = text.to_ascii_lowercase();
+    if text == "none" {
+        return Some(None);
+    }
+    let amount = |&(unit, factor): &(&str, u32)| text.strip_suffix(unit)?.parse::<u32>().ok()?.checked_mul(factor);
+    units.iter().find_map(amount).filter(|amount| range.contains(amount)).map(Some)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shares_and_rates_are_parsed_up_to_their_limits() {
+        assert_eq!(["10%", "1600%", "none"].map(parse_cpu), [Ok(Some(10)), Ok(Some(1600)), Ok(None)]);
+        assert_eq!(["1Mbit", "10gbit", "none"].map(parse_link), [Ok(Some(1)), Ok(Some(10_000)), Ok(None)]);
+        for wrong in ["", "15", "9%", "1601%", "100mbit"] {
+            assert!(parse_cpu(wrong).is_err(), "{wrong}");
+        }
+        for wrong in ["", "100", "0mbit", "10001mbit", "4294968gbit"] {
+            assert!(parse_link(wrong).is_err(), "{wrong}");
+        }
+    }
+}
