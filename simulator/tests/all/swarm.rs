@@ -35,6 +35,8 @@ fn kept_seeds_are_clean() {
 const KEPT_WITH_BUNDLES: &[u64] = &[
     // Each node classified the operations of a bundle, and only the new program knew a read among them.
     18442242499471217595,
+    // A check expected a backup to have the first part of a bundle in which the service had panicked.
+    18442241943621275977,
 ];
 
 const KEPT: &[u64] = &[
