@@ -123,10 +123,7 @@ pub fn bars(
     groups: &[String],
     series: &[(String, Vec<Option<f64>>)],
 ) -> Result<String, ChartError> {
-    let high = series.iter().flat_map(|(_, values)| values.iter().flatten().copied()).fold(0.0, f64::max);
-    if groups.is_empty() || high <= 0.0 {
-        return Err(ChartError::Empty);
-    }
+    let high = longest_bar(groups, series)?;
     let size = (SIZE.0.max(NAME_WIDTH * groups.len() as u32), SIZE.1);
     render(labels, size, |frame| {
         let mut chart = frame.build_cartesian_2d(0.0..groups.len() as f64, 0.0..high * 1.15)?;
@@ -212,10 +209,7 @@ pub fn horizontal_bars(
     groups: &[String],
     series: &[(String, Vec<Option<f64>>)],
 ) -> Result<String, ChartError> {
-    let high = series.iter().flat_map(|(_, values)| values.iter().flatten().copied()).fold(0.0, f64::max);
-    if groups.is_empty() || high <= 0.0 {
-        return Err(ChartError::Empty);
-    }
+    let high = longest_bar(groups, series)?;
     let (size, top) = ((SIZE.0, SIZE.1.max(ROW_HEIGHT * groups.len() as u32 + 110)), groups.len() as f64);
     render(labels, size, |frame| {
         // The space beside the bars is for the legend.
@@ -247,6 +241,12 @@ pub fn horizontal_bars(
         }
         add_legend_at(&mut chart, SeriesLabelPosition::UpperRight)
     })
+}
+
+/// Returns the highest value of a bar chart, if the chart has anything to draw.
+fn longest_bar(groups: &[String], series: &[(String, Vec<Option<f64>>)]) -> Result<f64, ChartError> {
+    let high = series.iter().flat_map(|(_, values)| values.iter().flatten().copied()).fold(0.0, f64::max);
+    if groups.is_empty() || high <= 0.0 { Err(ChartError::Empty) } else { Ok(high) }
 }
 
 /// Returns the SVG of a chart. `draw` adds the axes and the data to a frame that has the title

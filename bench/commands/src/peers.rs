@@ -2,8 +2,8 @@
 //! operation in flight each, values of the same size, and the same cores.
 //!
 //! Redis keeps all data in memory. It runs alone, alone with pipelines of 16 commands, and with two
-//! replicas of which one must have the write (`WAIT 1`), which is replication without consensus. etcd always writes to disk. It is used
-//! through its JSON gateway, so its cost includes the gateway.
+//! replicas of which one must have the write (`WAIT 1`), which is replication without consensus. etcd
+//! always writes to disk. It is used through its JSON gateway, so its cost includes the gateway.
 
 use std::cell::RefCell;
 use std::path::Path;

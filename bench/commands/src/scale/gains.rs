@@ -139,15 +139,14 @@ impl Gains {
             "unanswered",
         ];
         let mut table = Table::new(&head);
-        let cell = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-        let percent = |share: Option<f64>| cell(share.map(|share| format!("{:.0} %", share * 100.0)));
+        let percent = |share: Option<f64>| or_dash(share.map(|share| format!("{:.0} %", share * 100.0)));
         for Row { rate, gain, limit, rounds } in &self.0 {
             let Utilization { processor, link, generator, machine } = rounds.utilization;
             let result = [
                 rounds.name.clone(),
-                cell(rate.map(|rate| grouped(rate.median as u64))),
-                cell(gain.map(|gain| format!("{:.2}", gain.median))),
-                cell(gain.map(|gain| format!("{:.2} to {:.2}", gain.least, gain.most))),
+                or_dash(rate.map(|rate| grouped(rate.median as u64))),
+                or_dash(gain.map(|gain| format!("{:.2}", gain.median))),
+                or_dash(gain.map(|gain| format!("{:.2} to {:.2}", gain.least, gain.most))),
                 limit.name().to_owned(),
             ];
             let used = [processor, link, Some(generator), Some(machine)].map(percent);
@@ -191,6 +190,11 @@ impl Gains {
         let x = nodes_axis(!self.warnings().is_empty());
         chart::bars(Labels { title, x, y: GAIN_AXIS }, &groups, &series)
     }
+}
+
+/// The text of a cell in a table, or a dash if it has none.
+pub(super) fn or_dash(cell: Option<String>) -> String {
+    cell.unwrap_or_else(|| "-".to_owned())
 }
 
 /// The mark after a doubtful gain, or after its name.

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::Report;
 use super::estimate::{Cost, Estimate};
 use super::experiment::Experiment;
-use super::gains::{GAIN_AXIS, Gains, Row, doubt_mark};
+use super::gains::{GAIN_AXIS, Gains, Row, doubt_mark, or_dash};
 use super::published::{EXPERIMENTS, Point, Published, Source};
 use crate::load::LoadArgs;
 use crate::system::GroupArgs;
@@ -130,10 +130,6 @@ impl Comparison {
     fn difference_mark(&self) -> &'static str {
         if self.differs { " !" } else { "" }
     }
-}
-
-fn or_dash(cell: Option<String>) -> String {
-    cell.unwrap_or_else(|| "-".to_owned())
 }
 
 fn gain_table(comparisons: &[Comparison]) -> Table {
