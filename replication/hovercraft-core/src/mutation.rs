@@ -439,7 +439,7 @@ mutations! {
     SessionEndOvertaken "session-end-overtaken" "§5.12" "A request overtakes the entry that ends its session";
     CorrectionOvertaken "correction-overtaken" "§5.12" "Requests overtake a correction of the time of day";
     SettingsOvertaken "settings-overtaken" "§5.12" "Requests overtake a change of the settings";
-    CheckpointOvertaken "checkpoint-overtaken" "§5.12" "Writes overtake the computation of a state hash";
+    HashOvertaken "hash-overtaken" "§5.12" "Writes overtake the computation of a state hash";
     PanicFreesPartitions "panic-frees-partitions" "§5.12" "Requests use the partitions of a write that has panicked";
     PanicCancelsTimers "panic-cancels-timers" "§5.12" "Requests overtake the timers of a write that has panicked";
     UndeclaredPartitionsGiven "undeclared-partitions-given" "§5.12" "A write on the main thread receives all partitions";

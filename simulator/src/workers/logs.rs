@@ -84,7 +84,7 @@ fn compare<M: StateMachine + Default>(seed: u64, flaw: Option<Flaw>) -> Result<C
         }
         original.flush(&mut send);
         twin.expect(&packets);
-        twin.follow(work, original.take_checkpoint())?;
+        twin.follow(work, original.take_digest())?;
     }
     twin.catch_up(&original)?;
     if twin.applier().halt() != trial.halt() {
@@ -97,7 +97,7 @@ fn compare<M: StateMachine + Default>(seed: u64, flaw: Option<Flaw>) -> Result<C
 }
 
 /// Returns a log with copies, fenced and refused requests, sessions that begin and end, direct
-/// reads and checkpoints.
+/// reads and digests.
 fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
     let (mut log, mut clients, mut time) = (Vec::new(), vec![1], Instant::ZERO);
     for index in 1..200_u64 {
@@ -133,7 +133,7 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
                 let update = SessionUpdate { client, key: 0, acknowledged: 1, end, address, rid, number: 0 };
                 (kind, body) = (EntryKind::Upkeep, Upkeep { updates: vec![update], ..Upkeep::default() }.emit());
             }
-            5 => log.push(Work::Checkpoint),
+            5 => log.push(Work::Digest),
             6 => log.push(Work::Answer { request: head }),
             7 => log.push(Work::AnswerAt(index, client_address(1))),
             8..14 => {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use hovercraft_core::NodeId;
-use hovercraft_core::applier::{Applier, ApplierConfig, ApplyPanic, Checkpoint, Job, Route, Step, Work};
+use hovercraft_core::applier::{Applier, ApplierConfig, ApplyPanic, Job, Route, StateDigest, Step, Work};
 use hovercraft_core::service::Machine;
 use r2p2::Address;
 use rand::Rng;
@@ -38,7 +38,7 @@ pub struct Twin {
 struct Expected {
     node: NodeId,
     packets: BTreeMap<(Address, Bytes), usize>,
-    checkpoints: VecDeque<Checkpoint>,
+    digests: VecDeque<StateDigest>,
     difference: Option<String>,
     /// After a panic of the original's service: the packets that only the twin has sent.
     early: Option<Vec<Bytes>>,
@@ -47,8 +47,8 @@ struct Expected {
 impl Twin {
     /// Creates a twin with `config.workers` workers.
     pub fn new(service: Box<dyn Machine>, config: ApplierConfig, mut rng: SmallRng) -> Self {
-        let (backlog, jobs, packets, checkpoints) = Default::default();
-        let expected = Expected { node: config.me, packets, checkpoints, difference: None, early: None };
+        let (backlog, jobs, packets, digests) = Default::default();
+        let expected = Expected { node: config.me, packets, digests, difference: None, early: None };
         let (workers, haste) = (config.workers, [0.05, 0.3, 0.7][rng.random_range(0..3)]);
         let diligence = [0.5, 0.1][rng.random_range(0..2)];
         Self { applier: Applier::new(service, config), backlog, jobs, workers, rng, haste, diligence, expected }
@@ -69,19 +69,19 @@ impl Twin {
         }
     }
 
-    /// Takes work that the original has executed, with the checkpoint that it has caused. The twin must
+    /// Takes work that the original has executed, with the digest that it has caused. The twin must
     /// [expect](Self::expect) all packets of that work already.
     ///
     /// # Errors
     /// The twin has got another result, for this work or earlier one.
-    pub fn follow(&mut self, work: Work, checkpoint: Option<Checkpoint>) -> Result {
-        self.expected.checkpoints.extend(checkpoint);
+    pub fn follow(&mut self, work: Work, digest: Option<StateDigest>) -> Result {
+        self.expected.digests.extend(digest);
         self.backlog.push_back(work);
         // Work also comes in batches.
         if self.rng.random_bool(self.diligence) {
             self.advance(self.haste);
         }
-        if checkpoint.is_some() {
+        if digest.is_some() {
             self_check::applier(self.expected.node, &self.applier)?;
         }
         self.expected.verdict(self.workers)
@@ -138,8 +138,8 @@ impl Twin {
                 }
                 true
             });
-            if let Some(found) = self.applier.take_checkpoint()
-                && self.expected.checkpoints.pop_front() != Some(found)
+            if let Some(found) = self.applier.take_digest()
+                && self.expected.digests.pop_front() != Some(found)
             {
                 self.expected.differs(format!("it has another hash after entry {}", found.index));
             }

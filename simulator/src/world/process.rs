@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, Checkpoint, Work};
+use hovercraft_core::applier::{Applier, StateDigest, Work};
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::{ArchiveEvent, SnapshotInfo};
@@ -85,8 +85,8 @@ pub(super) struct Process {
     batch_began: Instant,
     /// Whether the applier has executed work since its last flush.
     is_unflushed: bool,
-    /// That work with its checkpoints, if there is a twin. The twin must not answer before the applier.
-    for_twin: Vec<(Work, Option<Checkpoint>)>,
+    /// That work with its digests, if there is a twin. The twin must not answer before the applier.
+    for_twin: Vec<(Work, Option<StateDigest>)>,
     /// A second applier with workers, which must agree with the first.
     twin: Option<Twin>,
     /// A further applier that continues from snapshots, and must agree too.
@@ -201,7 +201,7 @@ impl Process {
         let restored = self.restored.as_mut().map_or(Ok(()), |copy| copy.flush(answers, &self.applier));
         let twin = self.twin.as_mut().map_or(Ok(()), |twin| {
             twin.expect(answers);
-            self.for_twin.drain(..).try_for_each(|(work, checkpoint)| twin.follow(work, checkpoint))
+            self.for_twin.drain(..).try_for_each(|(work, digest)| twin.follow(work, digest))
         });
         drained.judge(restored.and(twin));
     }
@@ -249,9 +249,9 @@ impl Process {
         }
         let effect = handled.expect("simulated services do not panic");
 
-        let checkpoint = self.applier.take_checkpoint();
-        if let Some(checkpoint) = checkpoint {
-            self.node.handle_checkpoint(now, checkpoint);
+        let digest = self.applier.take_digest();
+        if let Some(digest) = digest {
+            self.node.handle_digest(now, digest);
         }
         if let Some(operation) = entry.filter(|_| checkers.are_on()) {
             drained.judge(checkers.applied(&self.node, &operation, effect, &self.applier));
@@ -265,7 +265,7 @@ impl Process {
                 self.restored.as_mut().map_or(Ok(()), |copy| copy.follow(&work, effect, packets, &self.applier));
             if let Some(twin) = &mut self.twin {
                 twin.expect(if matches!(work, Work::Pull { .. }) { &[] } else { packets });
-                self.for_twin.push((work, checkpoint));
+                self.for_twin.push((work, digest));
             }
             drained.judge(restored);
         }

@@ -55,7 +55,7 @@ pub struct Frozen {
 
 /// The part of a snapshot that precedes the state of the service.
 pub(super) struct Head {
-    pub(super) tables: Tables,
+    pub(super) sections: Sections,
     /// Hash of the whole state; `None` if the service has no state hash.
     pub(super) hash: Option<u64>,
     /// Version of the service in the program that has computed `hash`.
@@ -63,7 +63,7 @@ pub(super) struct Head {
 }
 
 /// The replicated state without the service, on its way into a snapshot or out of one.
-pub(super) struct Tables {
+pub(super) struct Sections {
     pub(super) applied: LogIndex,
     pub(super) numbering: Numbering,
     pub(super) settings: Settings,
@@ -82,7 +82,7 @@ impl Frozen {
 
     /// Index of the last entry that the state contains.
     pub fn applied(&self) -> LogIndex {
-        self.head.tables.applied
+        self.head.sections.applied
     }
 }
 
@@ -105,18 +105,18 @@ impl fmt::Debug for Frozen {
 
 impl Head {
     fn write(&self, to: &mut dyn Write) -> io::Result<()> {
-        let Self { tables, hash, program } = self;
+        let Self { sections, hash, program } = self;
         to.write_all(&VERSION.to_be_bytes())?;
-        to.write_all(&tables.applied.to_be_bytes())?;
+        to.write_all(&sections.applied.to_be_bytes())?;
         to.write_all(&[u8::from(hash.is_some())])?;
         to.write_all(&hash.unwrap_or(0).to_be_bytes())?;
-        write_section(to, SECTION_SETTINGS, &tables.settings.emit())?;
-        write_section(to, SECTION_SESSIONS, &tables.sessions.snapshot())?;
-        write_section(to, SECTION_PENDING, &tables.emit_pending())?;
-        let hashes = [&tables.replies_hash.to_be_bytes()[..], &program.to_be_bytes(), &(!program).to_be_bytes()];
+        write_section(to, SECTION_SETTINGS, &sections.settings.emit())?;
+        write_section(to, SECTION_SESSIONS, &sections.sessions.snapshot())?;
+        write_section(to, SECTION_PENDING, &sections.emit_pending())?;
+        let hashes = [&sections.replies_hash.to_be_bytes()[..], &program.to_be_bytes(), &(!program).to_be_bytes()];
         write_section(to, SECTION_HASHES, &hashes.concat())?;
-        if tables.numbering != Numbering::plain(tables.applied, tables.settings.history) {
-            write_section(to, SECTION_NUMBERING, tables.numbering.to_numbers().map(u64::to_be_bytes).as_flattened())?;
+        if sections.numbering != Numbering::plain(sections.applied, sections.settings.history) {
+            write_section(to, SECTION_NUMBERING, sections.numbering.to_numbers().map(u64::to_be_bytes).as_flattened())?;
         }
         to.write_all(&SECTION_END.to_be_bytes())
     }
@@ -169,12 +169,12 @@ impl Head {
         if kind != SECTION_END {
             return Err(Bad::Damaged("it has a section that this program does not know").into());
         }
-        let tables = Tables { applied, numbering, settings, sessions, clock, timers, unacknowledged, replies_hash };
-        Ok(Self { tables, hash: (has_hash == 1).then_some(hash), program })
+        let sections = Sections { applied, numbering, settings, sessions, clock, timers, unacknowledged, replies_hash };
+        Ok(Self { sections, hash: (has_hash == 1).then_some(hash), program })
     }
 }
 
-impl Tables {
+impl Sections {
     /// The state before the first log entry.
     pub(super) fn empty(settings: Settings) -> Self {
         let (sessions, (clock, timers, unacknowledged)) = (SessionTable::new(settings.sessions), Default::default());

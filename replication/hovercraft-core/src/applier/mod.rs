@@ -15,8 +15,8 @@
 //! Which node answers decides only which packets are sent.
 
 mod answering;
-pub(crate) mod checkpoints;
 mod config;
+pub(crate) mod digests;
 mod effect;
 mod failure;
 mod frozen;
@@ -40,7 +40,7 @@ use bytes::Bytes;
 use r2p2::Address;
 use r2p2::wire::{ReplyStatus, Session};
 
-pub use crate::applier::checkpoints::Checkpoint;
+pub use crate::applier::digests::StateDigest;
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
@@ -90,8 +90,8 @@ pub struct Applier {
     health: Health,
     pipeline: Pipeline,
     scheduler: Scheduler,
-    /// The result of the last [`Work::Checkpoint`], until the driver takes it.
-    checkpoint: Option<Checkpoint>,
+    /// The result of the last [`Work::Digest`], until the driver takes it.
+    digest: Option<StateDigest>,
     counters: ApplierCounters,
 }
 
@@ -111,7 +111,7 @@ impl Applier {
             pipeline: Pipeline::new(config.me, service.in_flight_max()),
             scheduler: Scheduler::new(config.me, service.partitions().map_or(0, |_| config.workers)),
             replicated: Replicated::new(service, config.settings),
-            checkpoint: None,
+            digest: None,
             counters: ApplierCounters::default(),
         }
     }
@@ -162,8 +162,8 @@ impl Applier {
                 });
                 Effect::Repeated
             }
-            Work::Checkpoint => {
-                self.checkpoint = Some(self.replicated.checkpoint());
+            Work::Digest => {
+                self.digest = Some(self.replicated.digest());
                 Effect::Hashed
             }
             Work::Reset => self.reset(),
@@ -682,10 +682,10 @@ impl Applier {
         self.replicated.agenda()
     }
 
-    /// Returns the result of the last [`Work::Checkpoint`], once. The driver passes it to
-    /// [`Node::handle_checkpoint`](crate::Node::handle_checkpoint).
-    pub fn take_checkpoint(&mut self) -> Option<Checkpoint> {
-        self.checkpoint.take()
+    /// Returns the result of the last [`Work::Digest`], once. The driver passes it to
+    /// [`Node::handle_digest`](crate::Node::handle_digest).
+    pub fn take_digest(&mut self) -> Option<StateDigest> {
+        self.digest.take()
     }
 
     /// The entry on which the service has panicked, and whether a timer was the cause. The driver

@@ -8,9 +8,9 @@ use r2p2::wire::{Receipt, Session, SessionTerms};
 use r2p2::{Address, Instant};
 
 use super::answering::status_of;
-use super::checkpoints::Checkpoint;
+use super::digests::StateDigest;
 use super::failure::{Cause, Panic, RestoreError, catch};
-use super::frozen::{self, Frozen, Head, Tables};
+use super::frozen::{self, Frozen, Head, Sections};
 use super::numbering::Numbering;
 use super::unacknowledged::{Outgoing, Unacknowledged};
 use super::{ApplierCounters, Part};
@@ -416,7 +416,7 @@ impl Replicated {
             // A client of an earlier version might misread the message, so it misses it instead.
             let body = body.filter(|_| self.sessions.standing(client).fits());
             counters.messages_dropped += self.unacknowledged.push(client, index, body);
-            // The client may acknowledge the message before the next checkpoint.
+            // The client may acknowledge the message before the next digest.
             self.replies_hash = self.replies_hash.wrapping_add(self.unacknowledged.hash());
             if let Some(deliver) = &mut deliver
                 && let Some(message) = self.unacknowledged.first_copy(client)
@@ -461,8 +461,8 @@ impl Replicated {
     }
 
     /// The hashes that replicas compare.
-    pub(super) fn checkpoint(&self) -> Checkpoint {
-        Checkpoint {
+    pub(super) fn digest(&self) -> StateDigest {
+        StateDigest {
             index: self.applied,
             version: self.settings.service_version(),
             replies: self.hash_without_service(),
@@ -480,7 +480,7 @@ impl Replicated {
 
     /// Returns a copy of the whole state, which another thread can write as a snapshot.
     pub(super) fn freeze(&self) -> Frozen {
-        let mut tables = Tables {
+        let mut sections = Sections {
             applied: self.applied,
             numbering: self.numbering,
             settings: self.settings.clone(),
@@ -491,26 +491,26 @@ impl Replicated {
             replies_hash: self.replies_hash,
         };
         if mutated!(SnapshotWithoutSessions) {
-            tables.sessions = SessionTable::new(*self.sessions.limits());
+            sections.sessions = SessionTable::new(*self.sessions.limits());
         }
         if mutated!(SnapshotWithoutTimers) {
-            (tables.clock, tables.timers, tables.unacknowledged) = Default::default();
+            (sections.clock, sections.timers, sections.unacknowledged) = Default::default();
         }
         if mutated!(SnapshotWithoutNumbers) {
-            tables.numbering = Numbering::plain(self.applied, self.settings.history);
+            sections.numbering = Numbering::plain(self.applied, self.settings.history);
         }
         if mutated!(SnapshotWithoutMessages) {
-            tables.unacknowledged = Unacknowledged::default();
+            sections.unacknowledged = Unacknowledged::default();
         }
-        Frozen::new(Head { tables, hash: self.state_hash(), program: self.program }, self.service.view())
+        Frozen::new(Head { sections, hash: self.state_hash(), program: self.program }, self.service.view())
     }
 
     /// Replaces the state by that of a snapshot. `head` was read from `from`, where the service's
     /// part follows. After an error the state is unspecified.
     pub(super) fn restore(&mut self, head: Head, from: &mut dyn Read) -> Result<(), RestoreError> {
-        catch(|| self.service.follow(&head.tables.settings.service)).map_err(RestoreError::Service)?;
+        catch(|| self.service.follow(&head.sections.settings.service)).map_err(RestoreError::Service)?;
         frozen::read_service(from, &mut *self.service)?;
-        self.install(head.tables);
+        self.install(head.sections);
         // Another version of the service may compute another hash for the same state.
         match (self.state_hash(), head.hash.filter(|_| head.program == self.program)) {
             (Some(found), Some(expected)) if found != expected => Err(RestoreError::StateHash { found, expected }),
@@ -528,12 +528,12 @@ impl Replicated {
         let state = self.initial.0.as_ref().ok_or("it could not write that state")?;
         catch(|| self.service.follow(&self.initial.1.service))?;
         catch(|| self.service.restore_from(&mut &state[..]))??;
-        self.install(Tables::empty(self.initial.1.clone()));
+        self.install(Sections::empty(self.initial.1.clone()));
         Ok(())
     }
 
-    fn install(&mut self, tables: Tables) {
-        let Tables { applied, numbering, settings, sessions, clock, timers, unacknowledged, replies_hash } = tables;
+    fn install(&mut self, sections: Sections) {
+        let Sections { applied, numbering, settings, sessions, clock, timers, unacknowledged, replies_hash } = sections;
         (self.applied, self.sessions, self.clock) = (applied, sessions, clock);
         (self.numbering, self.is_in_bundle) = (numbering, false);
         (self.unacknowledged, self.replies_hash) = (unacknowledged, replies_hash);
@@ -611,10 +611,10 @@ mod tests {
         Box::new(original.freeze()).write(&mut bytes).unwrap();
         let from = &mut &bytes[..];
         restored.restore(Head::read(from, 0, original.service()).unwrap(), from).unwrap();
-        assert_eq!((restored.checkpoint(), restored.agenda()), (original.checkpoint(), original.agenda()));
+        assert_eq!((restored.digest(), restored.agenda()), (original.digest(), original.agenda()));
         assert!(restored.agenda().has_messages && restored.agenda().due == DUE && restored.check().is_ok());
         restored.reset().unwrap();
-        assert_eq!((restored.checkpoint(), restored.agenda()), (new().checkpoint(), Agenda::default()));
+        assert_eq!((restored.digest(), restored.agenda()), (new().digest(), Agenda::default()));
     }
 
     #[test]

@@ -109,8 +109,8 @@ pub enum Work {
     AnswerAt(LogIndex, Address),
     /// Send FEEDBACK to these gateways and routers from now on.
     Forwarders(Vec<Address>),
-    /// Hash the state, for [`Applier::take_checkpoint`](super::Applier::take_checkpoint).
-    Checkpoint,
+    /// Hash the state, for [`Applier::take_digest`](super::Applier::take_digest).
+    Digest,
     /// Probe the clients that have not acknowledged their messages for a while. Only the leader
     /// does so.
     Probe {

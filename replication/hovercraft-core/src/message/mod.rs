@@ -211,7 +211,7 @@ pub struct Welcome {
 pub struct StateHash {
     /// Index of the entry.
     pub index: LogIndex,
-    /// See [`Checkpoint::replies`](crate::applier::Checkpoint::replies).
+    /// See [`StateDigest::replies`](crate::applier::StateDigest::replies).
     pub replies: u64,
     /// The service's hash of its state. `None` if it has none, or if another version than that of
     /// `program` is in force.

@@ -41,7 +41,7 @@
 //! - [`Output::Apply`] is work for an [`Applier`](crate::applier::Applier), which may run on
 //!   another thread. Entries are reported to [`Node::handle_applied`] and [`Node::handle_agenda`]
 //!   after their answers have been sent. Hashes of the state are reported to
-//!   [`Node::handle_checkpoint`], and snapshots to [`Node::handle_archive`].
+//!   [`Node::handle_digest`], and snapshots to [`Node::handle_archive`].
 //! - [`Output::Archive`] is work for an [`Archive`](crate::snapshot::Archive) or for the
 //!   [`Journal`], which may be slow and must not block the network. It is reported
 //!   to [`Node::handle_archive`].
@@ -136,7 +136,7 @@ use self::scrubber::Scrubber;
 use self::snapshots::{Meta, Snapshots, Transfer};
 use self::time::Timekeeper;
 use crate::admin::{AdminCommand, MembersReport, SnapshotsReport};
-use crate::applier::checkpoints::Checkpoint;
+use crate::applier::digests::StateDigest;
 use crate::applier::{Agenda, Halt, Work};
 use crate::config::{Mode, NodeConfig, OldCopy};
 use crate::consensus::{Consensus, Role};
@@ -1341,16 +1341,16 @@ impl Node {
         }
     }
 
-    /// Handles a result of [`Applier::take_checkpoint`](crate::applier::Applier::take_checkpoint).
-    pub fn handle_checkpoint(&mut self, now: Instant, checkpoint: Checkpoint) {
+    /// Handles a result of [`Applier::take_digest`](crate::applier::Applier::take_digest).
+    pub fn handle_digest(&mut self, now: Instant, digest: StateDigest) {
         if !self.takes_input() {
             return;
         }
         let (raft, out) = (self.replica.raft(), &mut self.out);
-        if let Some(index) = self.execution.check_replay(now, checkpoint, self.snapshots.newest_begun(), out) {
+        if let Some(index) = self.execution.check_replay(now, digest, self.snapshots.newest_begun(), out) {
             self.snapshots.want(index);
         }
-        if self.execution.share_checkpoint(now, checkpoint, self.peers.members(), raft, out) {
+        if self.execution.share_digest(now, digest, self.peers.members(), raft, out) {
             self.judge_state(now);
         }
     }

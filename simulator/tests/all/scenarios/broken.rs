@@ -219,7 +219,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::EvictionOvertaken, super::workers::workers_change_neither_state_nor_answers),
     (Mutation::SessionEndOvertaken, super::workers::workers_change_neither_state_nor_answers),
     (Mutation::SkippedTimersStay, super::workers::skipping_a_panic_changes_no_earlier_answer),
-    (Mutation::CheckpointOvertaken, super::workers::workers_change_neither_state_nor_answers),
+    (Mutation::HashOvertaken, super::workers::workers_change_neither_state_nor_answers),
     (Mutation::PanicFreesPartitions, super::workers::skipping_a_panic_changes_no_earlier_answer),
     (Mutation::PanicCancelsTimers, super::workers::skipping_a_panic_changes_no_earlier_answer),
     (Mutation::UndeclaredPartitionsGiven, super::workers::skipping_a_panic_changes_no_earlier_answer),

@@ -334,7 +334,7 @@ impl Scheduler {
             Work::Apply(committed) => committed,
             Work::Query { .. } => return self.plan_request(lender.service, work),
             Work::Answer { .. } | Work::Probe { .. } | Work::Repair { .. } => return Some(Plan::default()),
-            Work::Checkpoint if mutated!(CheckpointOvertaken) => return Some(Plan::default()),
+            Work::Digest if mutated!(HashOvertaken) => return Some(Plan::default()),
             _ => return None,
         };
         let expiry = lender.sessions.next_expiry().unwrap_or(Instant::FAR_FUTURE).min(self.expiry_of_new);

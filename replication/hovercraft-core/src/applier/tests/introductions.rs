@@ -166,7 +166,7 @@ fn the_service_sees_a_session_only_once_its_client_fits() {
     assert_eq!((effects, only(packets).body), (vec![Effect::Duplicate; 2], refusal.body));
     assert_eq!(group.apply(write(&group, 2, Class::Write)).0, [Effect::Wrote; 2]);
     assert_eq!(group.status_of(stranger), Some(ReplyStatus::Refused));
-    assert_eq!(group.nodes[0].replicated.checkpoint(), group.nodes[1].replicated.checkpoint());
+    assert_eq!(group.nodes[0].replicated.digest(), group.nodes[1].replicated.digest());
 }
 
 #[test]

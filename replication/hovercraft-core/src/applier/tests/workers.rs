@@ -26,7 +26,7 @@ fn only_independent_requests_overtake_a_long_write() {
     assert!(["set ab", "append c", "append xy"].iter().all(|body| node.offer(body)));
     assert_eq!(node.answers, ["xy"]);
     assert_eq!((node.applier.applied(), node.applier.state_hash()), (0, None));
-    assert_eq!(node.applier.route([&Work::Checkpoint].into_iter()), Route::Wait);
+    assert_eq!(node.applier.route([&Work::Digest].into_iter()), Route::Wait);
     node.finish(0);
     assert_eq!(node.answers, ["xy", "ab", "abc"]);
     assert!(node.applier.applied() == 3 && node.applier.is_idle());

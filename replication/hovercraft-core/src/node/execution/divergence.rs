@@ -16,7 +16,7 @@ use std::time::Duration;
 use r2p2::Instant;
 
 use crate::applier::Work;
-use crate::applier::checkpoints::{Checkpoints, Verdict};
+use crate::applier::digests::{StateDigests, Verdict};
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
@@ -38,7 +38,7 @@ const REPAIR_PAUSE: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct Divergence {
     config: Arc<NodeConfig>,
-    checkpoints: Checkpoints,
+    digests: StateDigests,
     /// Log time at which the next period begins.
     period_end: Instant,
     /// The last index at which the applier was asked for a hash.
@@ -105,7 +105,7 @@ impl Divergence {
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
-            checkpoints: Checkpoints::default(),
+            digests: StateDigests::default(),
             period_end: Instant::ZERO,
             requested: 0,
             open_from: 0,
@@ -134,16 +134,16 @@ impl Divergence {
     }
 
     /// Asks the applier for a hash after the entries up to `dispatched`.
-    pub(super) fn request_checkpoint(&mut self, dispatched: LogIndex, out: &mut Outbox) {
+    pub(super) fn request_digest(&mut self, dispatched: LogIndex, out: &mut Outbox) {
         self.requested = dispatched;
-        out.apply(Work::Checkpoint);
+        out.apply(Work::Digest);
     }
 
     /// Asks the applier for a hash after the entries up to `dispatched`, unless it was asked for
     /// one from `index` on.
-    pub(super) fn request_checkpoint_from(&mut self, index: LogIndex, dispatched: LogIndex, out: &mut Outbox) {
+    pub(super) fn request_digest_from(&mut self, index: LogIndex, dispatched: LogIndex, out: &mut Outbox) {
         if self.requested < index && index <= dispatched {
-            self.request_checkpoint(dispatched, out);
+            self.request_digest(dispatched, out);
         }
     }
 
@@ -151,7 +151,7 @@ impl Divergence {
     pub(super) fn add_own(&mut self, hash: StateHash) -> bool {
         let is_open = hash.index >= self.open_from;
         if is_open {
-            self.checkpoints.add(self.config.me, hash);
+            self.digests.add(self.config.me, hash);
         }
         is_open
     }
@@ -161,7 +161,7 @@ impl Divergence {
         let is_ignored = mutated!(OtherVersionsIgnored) && hash.program.version != self.config.program().version;
         let counts = hash.index > 0 && !is_ignored;
         if counts {
-            self.checkpoints.add(from, hash);
+            self.digests.add(from, hash);
         }
         counts
     }
@@ -178,9 +178,9 @@ impl Divergence {
         // The applier of a diverged replica gets no work, so it would never deliver the hash.
         let is_unhashed = |of: &Self| dispatched > of.requested && of.diverged_at.is_none();
         // A member that stops waits for this hash.
-        let is_awaited = |member: &MemberId| self.checkpoints.newest(*member).is_some_and(|of| of.index == dispatched);
+        let is_awaited = |member: &MemberId| self.digests.newest(*member).is_some_and(|of| of.index == dispatched);
         if is_unhashed(self) && members.iter().any(is_awaited) {
-            self.request_checkpoint(dispatched, out);
+            self.request_digest(dispatched, out);
         }
         let (due, dispatched_then) = self.round;
         if now < due {
@@ -188,10 +188,10 @@ impl Divergence {
         }
         // An idle group has no entry that would begin the next period.
         if dispatched_then == dispatched && is_unhashed(self) {
-            self.request_checkpoint(dispatched, out);
+            self.request_digest(dispatched, out);
         }
         self.send_hash(now, dispatched, members, term, out);
-        self.checkpoints.retain(|member| member == self.config.me || members.contains(&member));
+        self.digests.retain(|member| member == self.config.me || members.contains(&member));
     }
 
     /// Sends the newest hash to each member by unicast, which also works without multicast.
@@ -204,7 +204,7 @@ impl Divergence {
         out: &mut Outbox,
     ) {
         self.round = (now + PERIOD, dispatched);
-        let Some(message) = self.checkpoints.newest(self.config.me).map(Message::StateHash) else { return };
+        let Some(message) = self.digests.newest(self.config.me).map(Message::StateHash) else { return };
         for peer in members {
             out.send(peer.node(), term, &message);
         }
@@ -224,7 +224,7 @@ impl Divergence {
             return None;
         }
         let node = self.config.me.node();
-        match self.checkpoints.judge(self.config.me, self.open_from, raft.membership())? {
+        match self.digests.judge(self.config.me, self.open_from, raft.membership())? {
             (index, Verdict::Confirmed(hash)) => {
                 (self.confirmed, self.open_from) = (index, index + 1);
                 (self.dispute, self.disputed_at, self.defers) = (None, None, false);
@@ -263,7 +263,7 @@ impl Divergence {
     /// Describes the difference to the other replicas at `index`.
     fn explain(&self, index: LogIndex) -> Difference {
         let (me, own) = (self.config.me, self.config.program());
-        match self.checkpoints.other_program(me, index) {
+        match self.digests.other_program(me, index) {
             // This program has executed no entry before its snapshot.
             Some((other, program)) => {
                 let equal_at = self.confirmed.max(self.installed);
@@ -284,7 +284,7 @@ impl Divergence {
         // A leader that has given up its own state has no hash from its term. So two replicas never
         // wait for each other's state.
         let is_current = |index: &LogIndex| raft.log().term_at(*index) == Some(raft.term());
-        if let Some(index) = self.checkpoints.newest_difference(self.config.me, leader).filter(is_current) {
+        if let Some(index) = self.digests.newest_difference(self.config.me, leader).filter(is_current) {
             tracing::warn!(
                 node = %self.config.me.node(), leader = %leader.node(), index,
                 "this replica fetches the state of the leader, as commanded"
@@ -318,7 +318,7 @@ impl Divergence {
     pub(super) fn stop_without_source(&self, now: Instant, members: &[MemberId], out: &mut Outbox) {
         if let Some((changed, at)) = self.changed
             && (now >= at || members.is_empty())
-            && members.iter().all(|member| self.checkpoints.newest(*member).is_none())
+            && members.iter().all(|member| self.digests.newest(*member).is_none())
         {
             out.stop(StopReason::ChangedReplies(changed));
         }
@@ -345,7 +345,7 @@ impl Divergence {
     /// Notes that a snapshot of this index replaces the state. Earlier hashes say nothing about it.
     pub(super) fn note_state_replaced(&mut self, index: LogIndex, out: &mut Outbox) {
         let me = self.config.me;
-        self.checkpoints.retain(|member| member != me);
+        self.digests.retain(|member| member != me);
         self.open_from = self.open_from.max(self.requested + 1);
         (self.dispute, self.disputed_at, self.changed, self.installed) = (None, None, None, index);
         if self.diverged_at.take().is_some() {

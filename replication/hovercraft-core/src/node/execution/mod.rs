@@ -29,7 +29,7 @@ use self::replay::{Comparison, Replay};
 use super::bodies::Bodies;
 use super::output::{Outbox, StopReason};
 use super::status::Queue;
-use crate::applier::checkpoints::Checkpoint;
+use crate::applier::digests::StateDigest;
 use crate::applier::{Committed, Halt, Part, Work};
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
@@ -347,7 +347,7 @@ impl Execution {
             self.hand_over(committed, out);
             // The other members have long forgotten their hashes of replayed entries.
             if begins_period && !replayed || index == compared {
-                self.divergence.request_checkpoint(index, out);
+                self.divergence.request_digest(index, out);
             }
         }
     }
@@ -505,13 +505,13 @@ impl Execution {
     pub(super) fn check_replay(
         &mut self,
         now: Instant,
-        checkpoint: Checkpoint,
+        digest: StateDigest,
         newest_snapshot: LogIndex,
         out: &mut Outbox,
     ) -> Option<LogIndex> {
-        match self.replay.compare(checkpoint.comparable(self.config.program()), out) {
+        match self.replay.compare(digest.comparable(self.config.program()), out) {
             Comparison::None => {}
-            Comparison::Equal => self.divergence.note_replayed(checkpoint.index),
+            Comparison::Equal => self.divergence.note_replayed(digest.index),
             Comparison::Accepted(last) => {
                 // The nodes replay from different snapshots, so all their states may differ now.
                 self.divergence.defer();
@@ -534,21 +534,21 @@ impl Execution {
         if !is_sound || self.dispatched == 0 || self.divergence.confirmed() >= last {
             return true;
         }
-        self.divergence.request_checkpoint_from(last, self.dispatched, out);
+        self.divergence.request_digest_from(last, self.dispatched, out);
         false
     }
 
     /// Sends a hash of this replica to the other members. Returns whether it counts, so that
     /// [`Self::judge_state`] is due.
-    pub(super) fn share_checkpoint(
+    pub(super) fn share_digest(
         &mut self,
         now: Instant,
-        checkpoint: Checkpoint,
+        digest: StateDigest,
         members: &[MemberId],
         raft: &Consensus,
         out: &mut Outbox,
     ) -> bool {
-        let counts = self.is_verified() && self.divergence.add_own(checkpoint.comparable(self.config.program()));
+        let counts = self.is_verified() && self.divergence.add_own(digest.comparable(self.config.program()));
         if counts {
             self.divergence.send_hash(now, self.dispatched, members, raft.term(), out);
         }
@@ -743,10 +743,10 @@ mod tests {
             parts.execution = Execution::new(&parts.config, Some(log));
             let stored = StateHash { index: 2, replies: 7, ..StateHash::default() };
             parts.execution.expect_hashes([stored].into_iter().collect(), log, &mut parts.out);
-            assert!(matches!(parts.commit()[..], [Work::Apply(_), Work::Apply(_), Work::Checkpoint]));
+            assert!(matches!(parts.commit()[..], [Work::Apply(_), Work::Apply(_), Work::Digest]));
             assert!(parts.commit().is_empty() && !parts.execution.is_verified());
-            let checkpoint = Checkpoint { index: 2, version: 1, replies, state: None };
-            parts.execution.check_replay(START, checkpoint, 0, &mut parts.out);
+            let digest = StateDigest { index: 2, version: 1, replies, state: None };
+            parts.execution.check_replay(START, digest, 0, &mut parts.out);
             assert_eq!((parts.out.is_stopped(), entries(parts.commit())), (rest.is_empty(), rest));
         }
     }

@@ -345,8 +345,8 @@ impl Group {
         let applied = self.execution.applied();
         self.node.handle_agenda(self.execution.agenda());
         self.node.handle_applied(now, applied);
-        if let Some(checkpoint) = self.execution.take_checkpoint() {
-            self.node.handle_checkpoint(now, checkpoint);
+        if let Some(digest) = self.execution.take_digest() {
+            self.node.handle_digest(now, digest);
         }
     }
 

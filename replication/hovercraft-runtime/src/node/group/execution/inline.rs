@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, TryRecvError};
-use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Halt, RestoreError, Route, Work};
+use hovercraft_core::applier::{Agenda, Applier, Halt, RestoreError, Route, StateDigest, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
 use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
@@ -167,9 +167,9 @@ impl Execution for Inline {
         self.agenda
     }
 
-    fn take_checkpoint(&mut self) -> Option<Checkpoint> {
+    fn take_digest(&mut self) -> Option<StateDigest> {
         let Slot::Ready(applier) = &mut self.applier else { return None };
-        applier.take_checkpoint()
+        applier.take_digest()
     }
 
     fn halted(&self) -> Option<Halt> {

@@ -7,7 +7,7 @@ mod workers;
 
 use std::collections::VecDeque;
 
-use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Checkpoint, Halt, Work};
+use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Halt, StateDigest, Work};
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::node::Histogram;
 use r2p2::Instant;
@@ -46,7 +46,7 @@ pub(super) trait Execution: Send {
 
     /// Takes the newest hash of the replicated state, if the applier has computed one since the
     /// last call.
-    fn take_checkpoint(&mut self) -> Option<Checkpoint>;
+    fn take_digest(&mut self) -> Option<StateDigest>;
 
     /// The entry on which the service has panicked, until its state is restored.
     fn halted(&self) -> Option<Halt>;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded, select_biased};
-use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Route, Work};
+use hovercraft_core::applier::{Agenda, Applier, Route, StateDigest, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::service::{AgreedClock, UnixTime};
 use r2p2::Instant;
@@ -39,7 +39,7 @@ pub(super) struct Shared {
     pub(super) applied: AppliedIndex,
     pub(super) agenda: SharedAgenda,
     /// The newest hash of the state. The network thread only tries this lock, so it never waits.
-    pub(super) checkpoint: Mutex<Option<Checkpoint>>,
+    pub(super) digest: Mutex<Option<StateDigest>>,
     /// Index of the entry on which the service has panicked, shifted left by one bit; 0 if there is
     /// none, or the state was restored since. The lowest bit says whether the panic was in a timer.
     pub(super) halted: AtomicU64,
@@ -56,7 +56,7 @@ impl Shared {
         Self {
             applied: AppliedIndex::new(applied),
             agenda: SharedAgenda::default(),
-            checkpoint: Mutex::default(),
+            digest: Mutex::default(),
             halted: AtomicU64::new(0),
             network: WakeFlag::new(),
             stop: AtomicBool::new(false),
@@ -324,10 +324,10 @@ impl ApplyThread {
         }
         self.recorder.answered(self.clock.now());
         self.shared.agenda.publish(self.applier.agenda());
-        if let Some(checkpoint) = self.applier.take_checkpoint()
-            && let Ok(mut newest) = self.shared.checkpoint.lock()
+        if let Some(digest) = self.applier.take_digest()
+            && let Ok(mut newest) = self.shared.digest.lock()
         {
-            *newest = Some(checkpoint);
+            *newest = Some(digest);
         }
         // While the state before a panic is restored, the index is lower than before.
         self.shared.applied.publish(self.applier.applied().max(self.shared.applied.read()));

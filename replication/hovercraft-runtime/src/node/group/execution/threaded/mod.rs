@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
-use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Halt};
+use hovercraft_core::applier::{Agenda, Applier, Halt, StateDigest};
 use hovercraft_core::id::{LogIndex, NodeId};
 use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
@@ -162,8 +162,8 @@ impl Execution for Threaded {
         self.shared.agenda.read()
     }
 
-    fn take_checkpoint(&mut self) -> Option<Checkpoint> {
-        self.shared.checkpoint.try_lock().ok()?.take()
+    fn take_digest(&mut self) -> Option<StateDigest> {
+        self.shared.digest.try_lock().ok()?.take()
     }
 
     fn halted(&self) -> Option<Halt> {

@@ -17,7 +17,7 @@ const KEPT_MAX: usize = 16;
 
 /// Hashes of the replicated state after a log entry, as the applier computes them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Checkpoint {
+pub struct StateDigest {
     /// Index of the entry.
     pub index: LogIndex,
     /// Version of the service that is in force after the entry; 0 before the first settings.
@@ -29,7 +29,7 @@ pub struct Checkpoint {
     pub state: Option<u64>,
 }
 
-impl Checkpoint {
+impl StateDigest {
     /// Returns the hashes that other programs can compare, if `program` has computed these.
     ///
     /// A program of a later version may hash an equal state differently. Its new fields may also
@@ -54,9 +54,9 @@ pub(crate) enum Verdict {
 
 /// The recent hashes of all members, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Checkpoints(BTreeMap<MemberId, VecDeque<StateHash>>);
+pub(crate) struct StateDigests(BTreeMap<MemberId, VecDeque<StateHash>>);
 
-impl Checkpoints {
+impl StateDigests {
     /// Records a hash. It replaces those from its index on: a restarted member executes entries
     /// again.
     pub(crate) fn add(&mut self, member: MemberId, hash: StateHash) {
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn only_the_newest_hashes_are_kept_and_a_restart_replaces_them() {
-        let (member, mut all) = (MemberId::new(NodeId(1), Incarnation(1)), Checkpoints::default());
+        let (member, mut all) = (MemberId::new(NodeId(1), Incarnation(1)), StateDigests::default());
         let hash = |index, replies| StateHash { index, replies, ..StateHash::default() };
         for index in 0..=KEPT_MAX as u64 {
             all.add(member, hash(index, 1));
@@ -171,8 +171,8 @@ mod tests {
 
     #[test]
     fn only_a_program_of_the_version_in_force_reports_a_hash_of_the_state() {
-        let checkpoint = Checkpoint { index: 5, version: 1, replies: 6, state: Some(7) };
-        let states = [1, 2].map(|version| checkpoint.comparable(Program { version, build: 0 }).state);
+        let digest = StateDigest { index: 5, version: 1, replies: 6, state: Some(7) };
+        let states = [1, 2].map(|version| digest.comparable(Program { version, build: 0 }).state);
         assert_eq!(states, [Some(7), None]);
     }
 }
