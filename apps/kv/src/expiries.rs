@@ -1,49 +1,81 @@
-//! [`Expiries`]: which keys expire, and the number of the timer for each.
-
-use std::collections::BTreeMap;
+//! [`Expiries`]: which keys expire, and when.
 
 use bytes::Bytes;
+use hovercraft_core::table::ByteTable;
+use hovercraft_core::{Context, Instant};
+use serde::{Deserialize, Serialize};
 
-use super::map::Map;
+/// Id of the one timer of a partition. Timers are in memory, so the keys have none of their own.
+const TIMER: u64 = 0;
 
-/// The keys whose values expire.
-#[derive(Debug, Default)]
+/// The keys whose values expire. A deadline is a log time in nanoseconds, as 8 bytes.
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Expiries {
-    /// Number of the timer for each key, as 8 bytes. Snapshots share this map.
-    timers: Map,
-    /// The same pairs, by the number of the timer.
-    keys: BTreeMap<u64, Bytes>,
+    /// The deadline of each key.
+    deadlines: ByteTable,
+    /// The same pairs as keys without a value, with the deadline in front.
+    queue: ByteTable,
+    /// No deadline is earlier than this one. A search from the beginning of the queue would pass all
+    /// keys that were deleted since the last checkpoint.
+    earliest: u64,
 }
 
 impl Expiries {
-    /// Records the timer for a key that has none.
-    pub(super) fn insert(&mut self, key: Bytes, timer: u64) {
-        self.timers.insert(key.clone(), Bytes::copy_from_slice(&timer.to_be_bytes()));
-        self.keys.insert(timer, key);
+    /// Records the deadline of a key that has none.
+    pub(super) fn insert(&mut self, key: &[u8], at: Instant, context: &mut Context<'_>) {
+        let deadline = at.as_nanos().to_be_bytes();
+        self.earliest = if self.queue.is_empty() { at.as_nanos() } else { self.earliest.min(at.as_nanos()) };
+        self.deadlines.put(key, &deadline);
+        self.queue.put(&[&deadline, key].concat(), &[]);
+        self.set_timer(context);
     }
 
-    /// Forgets the timer for a key, and returns its number.
-    pub(super) fn remove(&mut self, key: &Bytes) -> Option<u64> {
-        if self.keys.is_empty() {
+    /// Forgets the deadline of a key.
+    pub(super) fn remove(&mut self, key: &[u8], context: &mut Context<'_>) {
+        if !self.deadlines.is_empty()
+            && let Some(deadline) = self.deadlines.delete(key)
+        {
+            self.queue.delete(&[&deadline, key].concat());
+            if self.queue.is_empty() {
+                context.cancel_timer(TIMER);
+            }
+        }
+    }
+
+    /// Removes and returns a key that has expired. If there is none, it sets the timer for the next.
+    pub(super) fn take_due(&mut self, context: &mut Context<'_>) -> Option<Bytes> {
+        let (first, _) = self.queue.range(&self.earliest.to_be_bytes()[..]..).next()?;
+        self.earliest = u64::from_be_bytes(*first.first_chunk()?);
+        if self.earliest > context.now().as_nanos() {
+            self.set_timer(context);
             return None;
         }
-        let timer = number(&self.timers.remove(key)?);
-        self.keys.remove(&timer);
-        Some(timer)
+        let key = first.slice(size_of::<u64>()..);
+        self.remove(&key, context);
+        Some(key)
     }
 
-    /// Key for which this timer was set.
-    pub(super) fn key(&self, timer: u64) -> Option<&Bytes> {
-        self.keys.get(&timer)
+    pub(super) fn prefetch(&self, key: &[u8]) {
+        if !self.deadlines.is_empty() {
+            self.deadlines.prefetch(key);
+        }
     }
 
-    /// Takes a snapshot, which [`number`] decodes.
-    pub(super) fn freeze(&self) -> Map {
-        self.timers.clone()
+    /// Returns a copy for a long read, if that is cheap.
+    pub(super) fn read_view(&self) -> Option<Self> {
+        Some(Self { deadlines: self.deadlines.read_view()?, queue: self.queue.read_view()?, ..*self })
     }
-}
 
-/// Decodes the number of a timer.
-pub(super) fn number(bytes: &Bytes) -> u64 {
-    bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
+    /// Length of all stored bytes.
+    pub(super) fn size(&self) -> u64 {
+        self.deadlines.size() + self.queue.size()
+    }
+
+    pub(super) fn hash(&self) -> u64 {
+        self.queue.state_hash()
+    }
+
+    fn set_timer(&self, context: &mut Context<'_>) {
+        context.set_timer(TIMER, Instant::from_nanos(self.earliest)).expect("a partition has only this timer");
+    }
 }

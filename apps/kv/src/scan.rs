@@ -5,13 +5,13 @@ use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 
 use bytes::Bytes;
+use hovercraft_core::table::ByteTable;
 
 use super::codec::{PAGE_MAX, Page, Response};
-use super::map::Map;
 
 /// Returns the first page of `start..end`, of at most `room` bytes.
 pub(super) fn scan<'a>(
-    maps: impl Iterator<Item = &'a Map>,
+    tables: impl Iterator<Item = &'a ByteTable>,
     start: &Bytes,
     end: Option<&Bytes>,
     limit: u64,
@@ -22,9 +22,9 @@ pub(super) fn scan<'a>(
     }
     let mut page = Page::default();
     let mut len = Page::EMPTY_LEN;
-    let mut pairs = merged(maps, start).take_while(|(key, _)| end.is_none_or(|end| *key < end)).peekable();
+    let mut pairs = merged(tables, start).take_while(|(key, _)| end.is_none_or(|end| key < end)).peekable();
     while let Some((key, value)) = pairs.next() {
-        let pair_len = Page::pair_len(key, value);
+        let pair_len = Page::pair_len(&key, &value);
         // If the next pair does not fit, its key must still fit as `next`.
         let next_len = pairs.peek().map_or(0, |(next, _)| Page::next_len(next));
         if len + pair_len + next_len > room && page.pairs.is_empty() {
@@ -35,30 +35,30 @@ pub(super) fn scan<'a>(
             ));
         }
         if page.pairs.len() as u64 >= limit.min(PAGE_MAX) || len + pair_len + next_len > room {
-            page.next = Some(key.clone());
+            page.next = Some(key);
             break;
         }
         len += pair_len;
-        page.pairs.push((key.clone(), value.clone()));
+        page.pairs.push((key, value));
     }
     Response::Page(page)
 }
 
-/// The pairs of all maps from `start` on, in key order.
+/// The pairs of all tables from `start` on, in key order.
 pub(super) fn merged<'a>(
-    maps: impl Iterator<Item = &'a Map>,
-    start: &Bytes,
-) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> {
-    let mut ranges: Vec<_> = maps.map(|map| map.range(start)).collect();
+    tables: impl Iterator<Item = &'a ByteTable>,
+    start: &[u8],
+) -> impl Iterator<Item = (Bytes, Bytes)> {
+    let mut ranges: Vec<_> = tables.map(|table| table.range(start..)).collect();
     let heads = ranges.iter_mut().enumerate().filter_map(|(number, range)| Some(Reverse((range.next()?, number))));
     let mut heads: BinaryHeap<_> = heads.collect();
     std::iter::from_fn(move || {
         let mut least = heads.peek_mut()?;
-        let Reverse((pair, number)) = *least;
-        match ranges[number].next() {
-            Some(next) => *least = Reverse((next, number)),
-            None => _ = PeekMut::pop(least),
-        }
+        let number = least.0.1;
+        let Reverse((pair, _)) = match ranges[number].next() {
+            Some(next) => std::mem::replace(&mut *least, Reverse((next, number))),
+            None => PeekMut::pop(least),
+        };
         Some(pair)
     })
 }

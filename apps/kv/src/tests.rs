@@ -149,9 +149,9 @@ fn the_error_for_a_newer_snapshot_names_its_version() {
     ask(&mut kv, set("a", "1"));
     let mut newer = kv.snapshot();
     let at = newer.windows(8).position(|bytes| bytes == SNAPSHOT_MAGIC).unwrap() + 8;
-    newer[at..at + 4].copy_from_slice(&3_u32.to_be_bytes());
+    newer[at..at + 4].copy_from_slice(&4_u32.to_be_bytes());
     let error = kv.restore(&newer).unwrap_err();
-    assert!(error.contains("version 3, this program reads 2"), "{error}");
+    assert!(error.contains("version 4, this program reads 3"), "{error}");
     assert_eq!(pairs(&kv).len(), 1, "a rejected snapshot changes nothing");
 }
 
@@ -202,8 +202,8 @@ fn a_value_expires_unless_it_is_replaced() {
 
     group.sleep(Duration::from_millis(9999));
     assert_eq!(pairs(&group.kv).len(), 6);
-    assert_eq!(group.sleep(Duration::from_millis(1)), 2, "a value that stays has no timer");
-    let keys = |kv: &Kv| pairs(kv).into_iter().map(|(key, _)| key.clone()).collect::<Vec<_>>();
+    group.sleep(Duration::from_millis(1));
+    let keys = |kv: &Kv| pairs(kv).into_iter().map(|(key, _)| key).collect::<Vec<_>>();
     assert_eq!(keys(&group.kv), ["deleted", "kept", "renewed", "swapped"]);
     group.sleep(Duration::from_secs(10));
     assert_eq!(pairs(&group.kv).len(), 3);
@@ -242,6 +242,35 @@ fn a_watching_client_receives_each_change_once() {
     assert_eq!(group.kv.state_hash(), hash);
     group.ask(self::set("a/0", "after"));
     assert_eq!(group.changes(2), []);
+}
+
+#[test]
+fn values_expire_at_their_own_times_with_one_timer_for_each_partition() {
+    let mut group = Group::default();
+    for n in (1..=100).rev() {
+        group.ask(set_for(&format!("{n:03}"), "v", n));
+    }
+    assert!(group.effects.timers.len() <= Partition::PARTITIONS);
+    for left in (0..100).rev() {
+        group.sleep(Duration::from_secs(1));
+        assert_eq!(pairs(&group.kv).len(), left);
+    }
+}
+
+#[test]
+fn beyond_the_quota_only_writes_that_add_bytes_are_refused() {
+    let mut kv = Kv::default();
+    let is_refused = |response| matches!(response, Response::Error(why) if why.contains("quota of 80 bytes"));
+    assert_eq!(ask(&mut kv, Request::Quota { bytes: Some(80) }), Response::Usage { used: 0, quota: 80 });
+    assert_eq!(ask(&mut kv, set("a", "123456789")), Response::Stored, "a partition has room for 10 bytes");
+    assert!(is_refused(ask(&mut kv, set("a", "1234567890"))));
+    assert!(is_refused(ask(&mut kv, Request::Incr { key: "a".into(), delta: 1_000_000_000 })));
+    assert_eq!(ask(&mut kv, Request::Quota { bytes: None }), Response::Usage { used: 10, quota: 80 });
+
+    ask(&mut kv, Request::Quota { bytes: Some(0) });
+    assert_eq!(ask(&mut kv, set("a", "12345")), Response::Stored);
+    assert_eq!(ask(&mut kv, Request::Del { key: "a".into() }), Response::Deleted(true));
+    assert!(matches!(ask(&mut kv, set("a", "")), Response::Error(_)));
 }
 
 #[test]
@@ -313,7 +342,7 @@ proptest! {
                 Response::Mismatch(found) => Ret::Mismatch(found),
                 Response::Number(sum) => Ret::Number(sum),
                 Response::Page(Page { pairs, next }) => Ret::Page(model::Page { pairs, next }),
-                Response::Watching => unreachable!("the model does not watch"),
+                Response::Watching | Response::Usage { .. } => unreachable!("the model has no such request"),
                 Response::Error(why) if why.contains("not a decimal") => Ret::NotANumber,
                 Response::Error(why) if why.contains("does not fit 64") => Ret::Overflow,
                 Response::Error(why) => {
@@ -325,7 +354,7 @@ proptest! {
             prop_assert!(next.is_some(), "{:?} must not answer {:?} in {:?}", op, ret, state);
             state = next.unwrap_or_default();
         }
-        prop_assert!(state.iter().eq(pairs(&kv)));
+        prop_assert!(state.iter().map(|(key, value)| (key.clone(), value.clone())).eq(pairs(&kv)));
     }
 }
 
@@ -429,6 +458,6 @@ fn set_for(key: &str, value: &str, seconds: u64) -> Request {
     Request::SetFor { key, value, ttl: Duration::from_secs(seconds) }
 }
 
-fn pairs(kv: &Kv) -> Vec<(&Bytes, &Bytes)> {
-    scan::merged(kv.iter().map(|partition| &partition.pairs), &Bytes::new()).collect()
+fn pairs(kv: &Kv) -> Vec<(Bytes, Bytes)> {
+    scan::merged(kv.iter().map(|partition| &partition.pairs), &[]).collect()
 }

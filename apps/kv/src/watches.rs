@@ -4,27 +4,36 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use hovercraft_core::ClientId;
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
 
 /// The clients that watch keys. Each client watches the keys with one prefix.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "Stored", into = "Stored")]
 pub(super) struct Watches {
     clients: BTreeMap<ClientId, Bytes>,
     /// The same pairs, by the length and the bytes of the prefix.
     prefixes: BTreeMap<usize, BTreeMap<Bytes, BTreeSet<ClientId>>>,
+    /// Sum of the hashes of all watches.
+    hash: u64,
 }
 
+/// The watches in a snapshot.
+type Stored = Vec<(ClientId, Vec<u8>)>;
+
 impl Watches {
-    /// Makes a client watch the keys with this prefix, and no others. Returns its former prefix.
-    pub(super) fn insert(&mut self, client: ClientId, prefix: Bytes) -> Option<Bytes> {
-        let former = self.remove(client);
+    /// Makes a client watch the keys with this prefix, and no others.
+    pub(super) fn insert(&mut self, client: ClientId, prefix: Bytes) {
+        self.remove(client);
+        self.hash = self.hash.wrapping_add(hash(client, &prefix));
         self.prefixes.entry(prefix.len()).or_default().entry(prefix.clone()).or_default().insert(client);
         self.clients.insert(client, prefix);
-        former
     }
 
     /// Removes the watch of a client, and returns its prefix.
     pub(super) fn remove(&mut self, client: ClientId) -> Option<Bytes> {
         let prefix = self.clients.remove(&client)?;
+        self.hash = self.hash.wrapping_sub(hash(client, &prefix));
         let same_length = self.prefixes.get_mut(&prefix.len())?;
         if let Some(clients) = same_length.get_mut(&prefix) {
             clients.remove(&client);
@@ -50,9 +59,26 @@ impl Watches {
         prefixes.filter_map(|(len, same_length)| same_length.get(&key[..*len])).flatten().copied()
     }
 
-    /// Returns all clients with their prefixes.
-    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (ClientId, &Bytes)> {
-        self.clients.iter().map(|(client, prefix)| (*client, prefix))
+    pub(super) fn hash(&self) -> u64 {
+        self.hash
+    }
+}
+
+fn hash(client: ClientId, prefix: &[u8]) -> u64 {
+    SipHasher13::new_with_keys(client.0, 0).hash(prefix)
+}
+
+impl From<Stored> for Watches {
+    fn from(stored: Stored) -> Self {
+        let mut watches = Self::default();
+        stored.into_iter().for_each(|(client, prefix)| watches.insert(client, prefix.into()));
+        watches
+    }
+}
+
+impl From<Watches> for Stored {
+    fn from(watches: Watches) -> Self {
+        watches.clients.into_iter().map(|(client, prefix)| (client, prefix.into())).collect()
     }
 }
 
@@ -64,14 +90,14 @@ mod tests {
     fn a_change_reaches_the_clients_whose_prefix_matches() {
         let mut watches = Watches::default();
         for (client, prefix) in [(1, ""), (2, "a"), (3, "a/b"), (4, "a/b"), (5, "b")] {
-            assert_eq!(watches.insert(ClientId(client), prefix.into()), None);
+            watches.insert(ClientId(client), prefix.into());
         }
         let of = |watches: &Watches, key: &str| watches.of(key.as_bytes()).map(|client| client.0).collect::<Vec<_>>();
         assert_eq!(of(&watches, "a/b/c"), [1, 2, 3, 4]);
         assert_eq!(of(&watches, "a"), [1, 2]);
         assert_eq!(of(&watches, ""), [1]);
 
-        assert_eq!(watches.insert(ClientId(3), "b".into()), Some("a/b".into()));
+        watches.insert(ClientId(3), "b".into());
         assert_eq!(watches.remove(ClientId(1)), Some("".into()));
         assert_eq!(watches.remove(ClientId(1)), None);
         assert_eq!(of(&watches, "a/b/c"), [2, 4]);

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::kv::{Change, CodecError, Request, Response};
 
-/// Read, write and watch keys of a key-value cluster: get, set, del, cas, incr, scan, watch.
+/// Read, write and watch keys of a key-value cluster: get, set, del, cas, incr, scan, watch, quota.
 ///
 /// Keys and values are bytes, taken exactly as typed. The value `-` is read from standard input.
 /// With --hex, keys and values are written and printed as hexadecimal digits.
@@ -123,6 +123,15 @@ enum KvCommand {
         #[arg(default_value = "")]
         prefix: OsString,
     },
+    /// Print how many bytes the store has, and its quota; with an argument, set the quota first.
+    ///
+    /// Beyond the quota, writes that add bytes are refused. It applies in 8 equal shares, by the hash
+    /// of the key. The disk of each node needs about three times as much.
+    Quota {
+        /// The new quota in mebibytes [default of a new store: 8192].
+        #[arg(value_name = "MIB")]
+        mebibytes: Option<u32>,
+    },
 }
 
 /// Time without contact after which the cluster forgets a watch.
@@ -200,6 +209,7 @@ impl KvCommand {
                 Request::Scan { start, end: to.map(bytes).transpose()?, limit }
             }
             Self::Watch { prefix } => Request::Watch { prefix: bytes(prefix)? },
+            Self::Quota { mebibytes } => Request::Quota { bytes: mebibytes.map(|count| u64::from(count) << 20) },
         })
     }
 }
@@ -244,6 +254,9 @@ impl OutputFormat {
             Response::Stored => self.done("ok", json!({ "stored": true })),
             Response::Swapped => self.done("ok", json!({ "swapped": true })),
             Response::Number(sum) => self.done(&sum.to_string(), json!({ "value": sum })),
+            Response::Usage { used, quota } => {
+                self.done(&format!("{used} of {quota} bytes"), json!({ "used": used, "quota": quota }));
+            }
             Response::Deleted(true) => self.done("ok", json!({ "deleted": true })),
             Response::Deleted(false) => return Ok(self.not_done("the key has no value", json!({ "deleted": false }))),
             Response::Mismatch(found) => {

@@ -262,6 +262,29 @@ pub struct SnapshotLimits {
     pub retry_after: Duration,
 }
 
+impl SnapshotLimits {
+    /// Ratios between the limits for a snapshot and those for a checkpoint, in bytes and in entries.
+    /// The defaults give 16 MiB and 62 500 entries.
+    const CHECKPOINT_RATIOS: (usize, u64) = (32, 128);
+
+    /// These limits, with the growth after which a checkpoint of tables is due (protocol.md §7.17).
+    pub(crate) fn for_checkpoints(self) -> Self {
+        let (bytes, entries) = Self::CHECKPOINT_RATIOS;
+        Self {
+            after_bytes: (self.after_bytes / bytes).max(1),
+            after_entries: (self.after_entries / entries).max(1),
+            ..self
+        }
+    }
+
+    /// Returns the limits with which a checkpoint is due after this many bytes or entries.
+    #[must_use]
+    pub fn with_checkpoints_after(self, bytes: usize, entries: u64) -> Self {
+        let ratios = Self::CHECKPOINT_RATIOS;
+        Self { after_bytes: bytes * ratios.0, after_entries: entries * ratios.1, ..self }
+    }
+}
+
 impl Default for SnapshotLimits {
     fn default() -> Self {
         Self {

@@ -49,6 +49,7 @@ pub mod session;
 pub mod snapshot;
 pub mod start;
 pub mod storage;
+pub mod table;
 
 pub use config::{Limits, Mode, NodeConfig, Timing};
 pub use id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};

@@ -42,6 +42,7 @@ mod safety;
 mod segment;
 pub mod simulated;
 pub mod store;
+pub mod tables;
 mod task;
 
 pub use config::StoreConfig;

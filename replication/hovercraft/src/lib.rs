@@ -112,6 +112,8 @@ pub use hovercraft_bench::workload;
 #[doc(inline)]
 pub use hovercraft_core::service::Migration;
 #[doc(inline)]
+pub use hovercraft_core::table::{MigratingTable, Table};
+#[doc(inline)]
 pub use hovercraft_core::{Class, ClientId, Context, Instant, NodeId, QueryContext, Service, SessionEnd, UnixTime};
 #[cfg(feature = "program")]
 #[doc(inline)]

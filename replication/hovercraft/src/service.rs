@@ -1,9 +1,9 @@
-//! Other traits than [`Service`], for long requests, large states or an encoding of your own.
+//! Other traits than [`Service`], for long requests or an encoding of your own.
 //!
 //! | if | implement |
 //! |---|---|
 //! | some requests take 50 µs or more | [`ParallelService`], beside `Service` |
-//! | the state is large, or requests have their own encoding | [`StateMachine`] instead |
+//! | requests have their own encoding | [`StateMachine`] instead |
 //! | both apply | [`ParallelMachine`], beside `StateMachine` |
 
 #[doc(no_inline)]
@@ -17,3 +17,5 @@ pub use hovercraft_core::service::{
 
 #[doc(no_inline)]
 pub use crate::Service;
+#[doc(inline)]
+pub use hovercraft_core::table::{ByteTable, Pairs};

@@ -6,11 +6,13 @@
 use std::any::Any;
 use std::cell::Cell;
 use std::io::{self, Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use hovercraft_core::applier::Applier;
 use hovercraft_core::service::{Descriptor, Effects, Machine, Partitions, SnapshotView, Versions};
+use hovercraft_core::table::UNREADABLE;
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
 use r2p2::client::Kind;
 
@@ -61,10 +63,7 @@ impl Observed {
         let Some(log) = &self.log else { return drop(action.execute(&mut *self.machine, context, reply)) };
         let call = Call { action, context: **context, reply_max: reply.remaining() };
         let earlier = context.effects().messages.len();
-        let answer = {
-            let _reporter = PanicReporter { log, call: &call };
-            call.action.execute(&mut *self.machine, context, reply)
-        };
+        let answer = reporting_panics(log, &call, || call.action.execute(&mut *self.machine, context, reply));
         let done = Done { answer, messages: context.effects().messages[earlier..].to_vec() };
         let state = || state_of(&*self.machine, context.effects(), context.version());
         let is_first = lock(log).called(&mut self.progress, &call, &done, state);
@@ -97,6 +96,7 @@ impl Observed {
     fn check_invariants(&self, log: &Log, call: &Call, done: &Done) {
         for invariant in &self.plan.build(self.progress.replica.age()).invariants {
             let name = match panics::catch(|| (invariant.holds)(&*self.machine)) {
+                Err(message) if message.starts_with(UNREADABLE) => continue,
                 Ok(true) => continue,
                 Ok(false) => invariant.name.clone(),
                 Err(message) => format!("{}: {message}", invariant.name),
@@ -151,13 +151,14 @@ impl Machine for Observed {
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         let Some(log) = &self.log else { return self.machine.query(context, request, reply) };
         let call = Call { action: Action::Read(request.clone()), context: *context, reply_max: reply.remaining() };
-        {
-            let _reporter = PanicReporter { log, call: &call };
-            self.machine.query(context, request, reply);
-        }
+        reporting_panics(log, &call, || self.machine.query(context, request, reply));
         let done = Done { answer: Answer::of(reply), messages: Vec::new() };
         self.check_refusal(log, &call, &done);
         lock(log).read(&self.progress, call, done);
+    }
+
+    fn prefetch(&self, request: &Bytes) {
+        self.machine.prefetch(request);
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
@@ -246,20 +247,16 @@ pub(super) fn migrate(machine: &mut dyn Machine, to: &Descriptor) -> Result<(), 
     panics::catch(|| machine.upgrade(to))?
 }
 
-/// Records a panic of the service. A node catches it, and no other part of the simulator knows the
-/// call.
-struct PanicReporter<'a> {
-    log: &'a Log,
-    call: &'a Call,
-}
-
-impl Drop for PanicReporter<'_> {
-    fn drop(&mut self) {
-        if std::thread::panicking() && panics::last().starts_with(PLANNED_PANIC) {
-            lock(self.log).halted(&self.call.context);
-        } else if std::thread::panicking() {
-            let finding = Finding::Panicked { call: self.call.clone(), message: panics::last() };
-            lock(self.log).finding.get_or_insert(finding);
+/// Executes a call, and records a panic of the service. A node catches it, and no other part of the
+/// simulator knows the call.
+fn reporting_panics<R>(log: &Log, call: &Call, execute: impl FnOnce() -> R) -> R {
+    catch_unwind(AssertUnwindSafe(execute)).unwrap_or_else(|panic| {
+        match panics::last() {
+            // The disk has failed, and not the service.
+            _ if panic.downcast_ref() == Some(&UNREADABLE) => {}
+            message if message.starts_with(PLANNED_PANIC) => lock(log).halted(&call.context),
+            message => _ = lock(log).finding.get_or_insert(Finding::Panicked { call: call.clone(), message }),
         }
-    }
+        resume_unwind(panic)
+    })
 }

@@ -56,6 +56,7 @@ fn is_lost(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
         let has_entry = world.host(other).volume().intact_term_at(index) == term;
         peer.old_copy().is_none()
             && (peer.snapshots().any(|info| info.index >= index)
+                || world.host(other).volume().checkpoint() >= Some(index)
                 || has_entry && (!needs_snapshot || peer.damaged_at().is_none()))
     };
     !world.running().into_iter().any(|other| other != id && !affected.contains(&other) && can_send(other))

@@ -157,6 +157,9 @@ impl fmt::Display for Options {
         let others: Vec<&str> = others.into_iter().filter_map(|(name, is_drawn)| is_drawn.then_some(name)).collect();
         writeln!(f, "also       {}", others.join(", "))?;
         writeln!(f, "lasting    {:?}", self.lasting)?;
+        if let Some(tables) = &self.tables {
+            writeln!(f, "tables     {tables}")?;
+        }
         if let Some(bundles) = &self.bundles {
             writeln!(f, "bundles    {bundles}")?;
         }

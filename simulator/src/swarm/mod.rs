@@ -54,6 +54,7 @@ mod settings;
 pub mod shrink;
 mod starts;
 mod stragglers;
+mod tables;
 mod terminal;
 mod traps;
 mod typed;
@@ -77,6 +78,7 @@ pub use recovery::HEAL_BOUND;
 pub use registers::{LongRegisters, registers};
 pub use rekeying::Rekeying;
 pub use starts::Starts;
+pub use tables::Tables;
 pub use typed::Schemas;
 pub use verdict::{Report, Verdict, VerdictKind};
 

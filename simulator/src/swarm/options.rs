@@ -21,6 +21,7 @@ use super::overload::Overload;
 use super::random::Draw;
 use super::rekeying::Rekeying;
 use super::starts::Starts;
+use super::tables::Tables;
 use super::terminal::TERMINALS;
 use super::typed::Schemas;
 use crate::world::{ClockConfig, DiskConfig, ExitDetectionConfig, Launch, StorageConfig};
@@ -83,6 +84,8 @@ pub struct Options {
     pub orders_lone_reads: bool,
     /// How clients form bundles, if they do. Behind a gateway or router they only submit in bursts.
     pub bundles: Option<Bundles>,
+    /// When checkpoints are due, if the project's own service has a table.
+    pub tables: Option<Tables>,
     /// Whether senders make one copy for each node, instead of the network.
     pub unicast: bool,
     /// The network during the fault phase.
@@ -467,6 +470,7 @@ impl Options {
             node.limits.retention.entries_max = self.retained_entries_max.min(super::traps::RETAINED_MAX);
         }
         node.limits.snapshots.after_entries = self.snapshot_after;
+        self.tables.iter().for_each(|tables| tables.configure(&mut node.limits.snapshots));
         node.limits.snapshots.chunks_in_flight_max = self.chunks_max;
         node.limits.snapshots.hold_entries_max = self.held_entries_max;
         node.limits.snapshots.keep_after_use = Duration::from_millis(500);
@@ -586,6 +590,7 @@ impl Options {
             direct_reads: draw.chance("direct reads", 0.5),
             orders_lone_reads: draw.chance("ordered lone reads", 0.4),
             bundles: Bundles::draw(draw),
+            tables: Tables::draw(draw),
             unicast: draw.chance("unicast", 0.3),
             network: network(draw),
             receiver_loss: (1..=nodes).map(loss_of).collect(),

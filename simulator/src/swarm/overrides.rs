@@ -165,6 +165,7 @@ pub const FEATURES: &[Feature] = &[
     feature("cas", |o| o.mix[2] = 0),
     feature("direct-reads", |o| o.direct_reads = false),
     feature("ordered-lone-reads", |o| o.orders_lone_reads = false),
+    feature("tables", |o| o.tables = None),
     feature("bundles", |o| o.bundles = None),
     feature("session-limits", |o| {
         let limits = hovercraft_core::session::SessionLimits::default();

@@ -18,6 +18,7 @@ use rand::seq::IndexedRandom;
 
 use super::model::{RegisterModel, RegisterOp};
 use super::options::Options;
+use super::tables::Rows;
 use super::typed::{self, Schemas};
 use super::witness::{self, Witness};
 use crate::check::observed::PLANNED_PANIC;
@@ -36,6 +37,8 @@ const DRILL: u64 = 1 << 40;
 const PANICS: u64 = 1 << 59;
 /// Mean number of such writes in a run that has any, if all its requests were writes.
 const PANICS_MEAN: usize = 10;
+/// Bit in the tag of a write that changes the table.
+const ROWS: u64 = 1 << 58;
 /// Bit in the tag of a write after which snapshots have [`PADDING`] more bytes.
 const PADS: u64 = 1 << 60;
 /// Bit in the tag of a request that only version 2 knows.
@@ -132,8 +135,9 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
     let is_chosen = || scramble(options.seed ^ value) as usize % (options.clients * options.operations) < PANICS_MEAN;
     let panics = if may_panic && is_chosen() { PANICS } else { 0 };
     let pads = if options.large_states { PADS } else { 0 };
+    let rows = if options.tables.is_some() { ROWS } else { 0 };
     let newer = if options.upgrades() && client.details.random_bool(NEWER_SHARE) { NEWER } else { 0 };
-    tagged(&request, len_min, reply_len, value | witnessed | panics | pads | newer).into()
+    tagged(&request, len_min, reply_len, value | witnessed | panics | pads | newer | rows).into()
 }
 
 /// Returns a request that wants an answer of `reply_len` bytes, with a tag at its end. The tag
@@ -169,6 +173,7 @@ fn lengthen(request: &[u8], (hash, version): (u64, u32), reply: &mut Reply) {
 pub struct LongRegisters<const VERSION: u32> {
     registers: Registers,
     witness: Witness,
+    rows: Rows,
     is_padded: bool,
 }
 
@@ -178,15 +183,18 @@ impl<const VERSION: u32> LongRegisters<VERSION> {
         let tag = tag_of(request);
         self.is_padded |= tag & PADS != 0 && register_of(request).is_multiple_of(Self::PARTITIONS as u64);
         self.registers.apply(context, request, reply);
+        if tag & ROWS != 0 {
+            self.rows.write(tag);
+        }
         assert!(tag & PANICS == 0, "{PLANNED_PANIC}");
-        lengthen(request, (hash, context.version()), reply);
+        lengthen(request, (hash ^ self.rows.read(tag), context.version()), reply);
     }
 
     /// Executes a read on the partition of its register. `hash` is that of the witnesses.
     fn read(&self, hash: u64, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         if !refuses(context, request, reply) {
             self.registers.query(context, request, reply);
-            lengthen(request, (hash, context.version()), reply);
+            lengthen(request, (hash ^ self.rows.read(tag_of(request)), context.version()), reply);
         }
     }
 
@@ -270,6 +278,10 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
         self.read(self.witness.read(context), context, request, reply);
     }
 
+    fn prefetch(&self, request: &Bytes) {
+        self.rows.prefetch(tag_of(request));
+    }
+
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         self.witness.fire(id, context);
     }
@@ -283,11 +295,11 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.registers.state_hash().map(|hash| hash ^ self.witness.hash() ^ u64::from(VERSION))
+        self.registers.state_hash().map(|hash| hash ^ self.witness.hash() ^ self.rows.hash() ^ u64::from(VERSION))
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        let mut snapshot = Vec::from(encode(&(self.registers.snapshot(), &self.witness)));
+        let mut snapshot = Vec::from(encode(&(self.registers.snapshot(), &self.witness, &self.rows)));
         snapshot.resize(snapshot.len() + if self.is_padded { PADDING } else { 0 }, 0);
         snapshot
     }
@@ -296,7 +308,7 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
         self.is_padded = snapshot.len() > PADDING;
         let state = &snapshot[..snapshot.len() - if self.is_padded { PADDING } else { 0 }];
         let registers: Vec<u8>;
-        (registers, self.witness) = decode(state).map_err(|error| error.to_string())?;
+        (registers, self.witness, self.rows) = decode(state).map_err(|error| error.to_string())?;
         self.registers.restore(&registers)
     }
 }

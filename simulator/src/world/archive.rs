@@ -2,8 +2,12 @@
 //!
 //! It handles one job after the other. The file operations of a job all happen at its end, or as far
 //! as they get when the process dies earlier. Without a disk the snapshots are in memory.
+//!
+//! A real node writes checkpoints on another thread. So here they overtake an export, which has
+//! taken its checkpoint when it began.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hovercraft_core::applier::Frozen;
@@ -11,6 +15,7 @@ use hovercraft_core::snapshot::{
     self, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, SnapshotInfo, SnapshotWanted, carry_out, keep,
 };
 use hovercraft_core::storage::{Journal, StorageError};
+use hovercraft_core::table::{Export, Store};
 use hovercraft_core::{LogIndex, Term};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -26,6 +31,8 @@ pub(super) struct Archive {
     config: DiskConfig,
     rng: SmallRng,
     kept: Box<dyn snapshot::Archive>,
+    /// The tables of a durable node.
+    store: Option<Arc<Store>>,
     /// Pending jobs; the first one is in progress.
     work: VecDeque<Job>,
     /// Additional time for the check of a received snapshot.
@@ -36,6 +43,8 @@ pub(super) struct Archive {
 #[derive(Debug)]
 pub(super) enum Job {
     Take(SnapshotWanted, Box<Frozen>),
+    Save(SnapshotWanted, Box<Frozen>),
+    Export(SnapshotWanted, Box<Export>),
     Work(ArchiveWork),
 }
 
@@ -43,13 +52,23 @@ impl Archive {
     /// Creates an empty archive.
     pub(super) fn new(config: DiskConfig, seed: u64) -> Self {
         let rng = SmallRng::seed_from_u64(seed ^ 0xa2c4);
-        Self { config, rng, kept: Box::new(MemoryArchive::new()), work: VecDeque::new(), seal_delay: Duration::ZERO }
+        Self {
+            config,
+            rng,
+            kept: Box::new(MemoryArchive::new()),
+            store: None,
+            work: VecDeque::new(),
+            seal_delay: Duration::ZERO,
+        }
     }
 
     /// Adds a job. If the job begins at once, returns its duration; the caller then calls
     /// [`Archive::end`].
     pub(super) fn push(&mut self, job: Job) -> Option<Duration> {
-        self.work.push_back(job);
+        match (&job, self.work.front()) {
+            (Job::Save(..), Some(Job::Export(..))) => self.work.push_front(job),
+            _ => self.work.push_back(job),
+        }
         if self.work.len() == 1 { self.begin() } else { None }
     }
 
@@ -60,7 +79,12 @@ impl Archive {
                 assert_eq!(frozen.applied(), wanted.index, "a snapshot is taken at its index");
                 keep(&mut *self.kept, &wanted, frozen).map(Some)
             }
-            Some(Job::Work(work)) => carry_out(&mut *self.kept, journal, work),
+            Some(Job::Save(wanted, frozen)) => {
+                assert_eq!(frozen.applied(), wanted.index, "a checkpoint is taken at its index");
+                self.store.as_ref().expect("only a durable node has checkpoints").save(&wanted, *frozen).map(Some)
+            }
+            Some(Job::Export(wanted, export)) => keep(&mut *self.kept, &wanted, export).map(Some),
+            Some(Job::Work(work)) => carry_out(&mut *self.kept, (journal, self.store.as_deref()), work),
             None => Ok(None),
         }
     }
@@ -83,22 +107,40 @@ impl Archive {
     /// Begins the next job, if there is one, and returns its duration.
     pub(super) fn begin(&mut self) -> Option<Duration> {
         let whole = self.config.draw_duration(&mut self.rng);
+        // After a failure the job stays as it is, and fails again at its end.
+        if let (Some(job @ Job::Work(ArchiveWork::Export)), Some(store)) = (self.work.front_mut(), &self.store)
+            && let Ok((wanted, export)) = store.export()
+        {
+            *job = Job::Export(wanted, Box::new(export));
+        }
         self.work.front().map(|job| match job {
+            Job::Work(ArchiveWork::ScrubTables) => whole / 16,
+            Job::Save(..) => (whole * 2).min(HANGS_FOR_MAX),
             // Caches make these fast.
             Job::Work(ArchiveWork::Read { .. } | ArchiveWork::Receive(_)) => whole / 16,
             Job::Work(ArchiveWork::ReadJournal { .. } | ArchiveWork::Scrub { .. } | ArchiveWork::ScrubJournal) => {
                 whole / 16
             }
-            Job::Take(..) => (whole * 8).min(HANGS_FOR_MAX),
+            Job::Take(..) | Job::Export(..) => (whole * 8).min(HANGS_FOR_MAX),
             Job::Work(ArchiveWork::Seal) => whole + self.seal_delay,
             Job::Work(_) => whole,
         })
     }
 
-    /// Drops all jobs, and continues with the snapshots in `kept`.
-    pub(super) fn restart(&mut self, kept: Box<dyn snapshot::Archive>) {
+    /// Drops all jobs, and continues with the snapshots in `kept` and the tables in `store`.
+    pub(super) fn restart(&mut self, kept: Box<dyn snapshot::Archive>, store: Option<Arc<Store>>) {
         self.work.clear();
-        self.kept = kept;
+        (self.kept, self.store) = (kept, store);
+    }
+
+    /// Returns the tables of a durable node.
+    pub(super) fn store(&self) -> Option<&Arc<Store>> {
+        self.store.as_ref()
+    }
+
+    /// Returns the newest checkpoint.
+    pub(super) fn checkpoint(&self) -> Option<SnapshotInfo> {
+        self.store.as_ref()?.checkpoint().map(|(info, _)| info)
     }
 
     /// Returns the complete snapshots, ordered by index.
@@ -116,9 +158,9 @@ impl Archive {
         matches!(self.work.front(), Some(Job::Work(ArchiveWork::Seal)))
     }
 
-    /// Whether the archive is taking a snapshot.
+    /// Whether the archive is taking a snapshot or a checkpoint.
     pub(super) fn is_taking(&self) -> bool {
-        matches!(self.work.front(), Some(Job::Take(..)))
+        matches!(self.work.front(), Some(Job::Take(..) | Job::Save(..) | Job::Export(..)))
     }
 
     /// Changes how long jobs take.
@@ -134,6 +176,6 @@ impl Archive {
     /// Returns the term of the last entry in the snapshot of this index, if the archive has that
     /// snapshot.
     pub(super) fn term_at(&self, index: LogIndex) -> Option<Term> {
-        self.kept.list().iter().find(|info| info.index == index).map(|info| info.term)
+        self.kept.list().into_iter().chain(self.checkpoint()).find(|info| info.index == index).map(|info| info.term)
     }
 }

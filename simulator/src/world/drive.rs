@@ -7,18 +7,20 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use hovercraft_core::snapshot::{Archive as _, Opened, SnapshotInfo};
 use hovercraft_core::start::Data;
 use hovercraft_core::storage::{Journal as _, Persist, Storage, StorageError, Stored};
+use hovercraft_core::table::Store;
 use hovercraft_core::{GroupId, LogIndex, MemberId, Membership, NodeId};
 use hovercraft_storage::archive::{FileArchive, SNAPSHOT_SUFFIX, file_name};
 use hovercraft_storage::directory::{REGISTERS, SNAPSHOTS};
 use hovercraft_storage::file_system::{Access, Kind};
 use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::restore::{RestoreError, restore};
-use hovercraft_storage::simulated::{Fault, Loss, SimulatedDisk, Trap};
-use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig};
+use hovercraft_storage::simulated::{Fault, Loss, ReadFault, SimulatedDisk, Trap, table_files};
+use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, tables};
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
@@ -69,6 +71,7 @@ pub struct DataCopy {
 pub(super) struct Mounted {
     pub(super) store: DiskStorage,
     pub(super) archive: FileArchive,
+    pub(super) tables: Arc<Store>,
     /// The contents of the journal, without a snapshot.
     pub(super) stored: Stored,
 }
@@ -115,6 +118,7 @@ pub(super) struct Drive {
     owner: (GroupId, NodeId),
     acknowledged: Acknowledged,
     fault: Option<DiskFault>,
+    read_fault: ReadFault,
     /// The files in which bits were flipped since the process has started.
     damaged: Vec<PathBuf>,
     /// Whether a bit has ever flipped.
@@ -139,6 +143,7 @@ impl Drive {
             owner,
             acknowledged: Acknowledged::default(),
             fault: None,
+            read_fault: ReadFault::default(),
             damaged: Vec::new(),
             was_damaged: false,
             is_broken: false,
@@ -244,6 +249,23 @@ impl Drive {
         is_flipped
     }
 
+    /// Lets the next lookup in the file of the tables fail.
+    pub(super) fn fail_next_lookup(&mut self) {
+        self.read_fault.set(true);
+        self.was_damaged = true;
+    }
+
+    /// Makes all flipped bits right again, and returns the file of tables that a node has set aside.
+    fn undo_damage(&self) {
+        self.disk.undo_flips(None);
+        let (files, directory) = (self.disk.files(), Path::new(DATA).join(SNAPSHOTS));
+        if files.kind(&directory.join(tables::DAMAGED)).is_some() {
+            self.disk.set_fault(None);
+            _ = files.rename(&directory.join(tables::DAMAGED), &directory.join(format!("{:010}{}", 0, tables::SUFFIX)));
+            _ = files.sync_directory(&directory);
+        }
+    }
+
     /// Whether a file with a flipped bit has been neither replaced nor removed.
     pub(super) fn is_damaged(&self) -> bool {
         self.damaged.iter().any(|path| self.disk.has_flips(path))
@@ -260,7 +282,9 @@ impl Drive {
             let directory = Path::new(DATA).join(if self.rng.random() { SNAPSHOTS } else { "" });
             let names = files.list(&directory).unwrap_or_default().into_iter();
             let name = names
-                .filter(|name| name.starts_with("segment") || name.ends_with(SNAPSHOT_SUFFIX))
+                .filter(|name| {
+                    name.starts_with("segment") || name.ends_with(SNAPSHOT_SUFFIX) || name.ends_with(tables::SUFFIX)
+                })
                 .choose(&mut self.rng);
             name.map(|name| directory.join(name)).and_then(|path| {
                 let len = files.open(&path, Access::Read).and_then(|file| file.size()).ok().filter(|len| *len > 0)?;
@@ -308,7 +332,7 @@ impl Drive {
         let number = |disk| load(disk).filter(|stored| !stored.peers.is_empty()).map(|stored| stored.number);
         if self.was_damaged && number(self.disk.copy(0)).is_none_or(|found| Some(found) != number(self.copy_of_disk(0)))
         {
-            self.disk.undo_flips(None);
+            self.undo_damage();
         }
     }
 
@@ -359,11 +383,12 @@ impl Drive {
     /// # Errors
     /// The files cannot be loaded.
     pub(super) fn mount(&mut self, me: MemberId, first: &Membership) -> Result<(Mounted, u64), StorageError> {
+        self.read_fault.set(false);
         let next_start = std::mem::replace(&mut self.next_start, NextStart::Unchanged);
         match next_start {
             NextStart::Unchanged => {}
             NextStart::Damaged => (0..self.rng.random_range(1..=3)).for_each(|_| self.rot()),
-            NextStart::Whole => self.disk.undo_flips(None),
+            NextStart::Whole => self.undo_damage(),
         }
         self.undo_fatal_damage();
         let mut crashes = 0;
@@ -403,7 +428,8 @@ impl Drive {
         };
         let stored = store.load()?;
         let archive = FileArchive::open(store.files(), &path.join(SNAPSHOTS), safety)?;
-        Ok(Mounted { stored, store, archive })
+        let tables = table_files(store.files(), &path.join(SNAPSHOTS), &self.read_fault);
+        Ok(Mounted { stored, tables: Store::open(tables, store.identity().boot_id)?, store, archive })
     }
 
     // Audits. They need a process whose batches are all reported as safe.
@@ -414,19 +440,20 @@ impl Drive {
         self.audit_in == 0
     }
 
-    /// Checks that the safe batches and the `snapshots` would survive a power loss now. With
-    /// durability `os`, they must survive the end of the process. Also checks that a scrub would
+    /// Checks that the safe batches, the `snapshots` and the `checkpoint` would survive a power loss now.
+    /// With durability `os`, they must survive the end of the process. Also checks that a scrub would
     /// find a flipped bit in the newest snapshot.
     ///
     /// # Errors
     /// A description of what would be lost.
-    pub(super) fn audit(&mut self, snapshots: &[SnapshotInfo]) -> Result<(), String> {
+    pub(super) fn audit(&mut self, snapshots: &[SnapshotInfo], checkpoint: Option<SnapshotInfo>) -> Result<(), String> {
         let copy = self.audited_copy();
         self.cut_power_of(&copy);
         let choice: u64 = self.audits.random();
         let mut check = || {
             let (stored, mut journal) = self.inspect(&copy).map_err(|error| error.detail())?;
             self.acknowledged.check(&stored, &mut journal)?;
+            checkpoint.iter().try_for_each(|info| self.find_checkpoint(&copy, info))?;
             snapshots.iter().try_for_each(|info| scrub(&copy, info))
         };
         check().map_err(|what| format!("if it crashes now, {what}"))?;
@@ -506,6 +533,17 @@ impl Drive {
         if self.config.syncs {
             copy.lose_power(if self.audits.random_ratio(1, 3) { Loss::Everything } else { Loss::Random });
         }
+    }
+
+    /// Checks that a start on this copy of the disk would continue from a checkpoint.
+    fn find_checkpoint(&self, copy: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
+        let (files, directory) = (copy.files(), Path::new(DATA).join(SNAPSHOTS));
+        let found = DiskStorage::inspect(&files, Path::new(DATA), self.owner.0, self.owner.1).ok().flatten();
+        let open = |owner| Store::open(table_files(&files, &directory, &ReadFault::default()), owner).ok();
+        let found = found.and_then(|(identity, ..)| open(identity.boot_id)?.checkpoint());
+        let is_set_aside = self.disk.files().kind(&directory.join(tables::DAMAGED)).is_some();
+        let is_there = found.is_some_and(|(found, _)| found == *info) || is_set_aside;
+        is_there.then_some(()).ok_or(format!("the checkpoint of entry {} is missing", info.index))
     }
 
     fn inspect(&self, copy: &SimulatedDisk) -> Result<(Stored, DiskJournal), StorageError> {

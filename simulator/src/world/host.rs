@@ -497,8 +497,11 @@ impl Host {
         let twin = new_twin(number, &config, world, program);
         let restored = || Restored::new(program.make(0), config.clone(), stream(world.seed, "restored", number));
         let copies = (twin, world.restores.then(restored));
-        self.process =
-            Some(Process::new(node, Applier::new(program.make(self.id), config), copies, self.settings.may_halt));
+        let mut applier = Applier::new(program.make(self.id), config);
+        if let Some(store) = self.volume.archive().store() {
+            applier = applier.with_store(Arc::clone(store));
+        }
+        self.process = Some(Process::new(node, applier, copies, self.settings.may_halt));
 
         self.is_gone &= self.member() == Some(me);
         self.identity = Some((me, first));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, StateDigest, Work};
+use hovercraft_core::applier::{Applier, RestoreError, StateDigest, Work};
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::{ArchiveEvent, SnapshotInfo};
@@ -216,7 +216,8 @@ impl Process {
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) {
-        if self.is_unflushed && matches!(work, Work::Install(_) | Work::Reset | Work::Snapshot(_)) {
+        if self.is_unflushed && matches!(work, Work::Install(_) | Work::Reset | Work::Snapshot(_) | Work::Checkpoint(_))
+        {
             self.flush(now, drained);
         }
         let (mut entry, is_bundled) = (None, is_from_bundle(&work));
@@ -225,12 +226,13 @@ impl Process {
             Work::Install(info) => return drained.judge(self.install(now, info, archive, checkers)),
             Work::Reset => return drained.judge(self.reset(checkers)),
             _ if self.applier.halted().is_some() => return self.overtake_panic(work, checkers),
-            Work::Snapshot(wanted) => {
+            Work::Snapshot(ref wanted) | Work::Checkpoint(ref wanted) => {
                 if checkers.are_on() {
-                    drained.judge(checkers.snapshots().taken(&self.node, &wanted, &self.applier));
+                    drained.judge(checkers.snapshots().taken(&self.node, wanted, &self.applier));
                 }
                 drained.judge(self.restored.as_mut().map_or(Ok(()), |copy| copy.restore(&self.applier)));
-                let wait = archive.push(Job::Take(wanted, Box::new(self.applier.freeze())));
+                let job = if matches!(work, Work::Snapshot(_)) { Job::Take } else { Job::Save };
+                let wait = archive.push(job(wanted.clone(), Box::new(self.applier.freeze())));
                 drained.archive = drained.archive.or(wait);
                 return;
             }
@@ -240,7 +242,12 @@ impl Process {
         }
         let copy = (self.twin.is_some() || self.restored.is_some()).then(|| work.clone());
         let earlier = drained.replies.len();
+        self.applier.prefetch([&work]);
         let handled = self.applier.handle(work, &mut |to, packet| drained.replies.push((to, packet)));
+        if let Some(Err(error)) = self.applier.store().map(|store| store.check()) {
+            drained.replies.truncate(earlier);
+            return self.lose_state(error);
+        }
         if handled.is_err() && self.may_halt {
             self.restored.iter_mut().for_each(Restored::lose_track);
             self.flush(now, drained);
@@ -310,23 +317,36 @@ impl Process {
     ) -> checkers::Result {
         let finished = self.settle_twin(checkers);
         self.restored.iter_mut().for_each(Restored::lose_track);
-        let restored = archive.open(&info).and_then(|opened| {
-            let mut opened = opened.expect("an archive keeps a snapshot until it is installed");
-            self.applier.restore(&mut opened.state).map_err(|error| {
+        let of_storage = |error| match error {
+            RestoreError::Tables(error) => error,
+            error => {
                 assert!(error.is_damage(), "a frozen state cannot be restored: {error}");
                 StorageError::Damaged(error.to_string())
-            })
-        });
+            }
+        };
+        let restored = match info.is_checkpoint() {
+            true => self.applier.resume().map_err(of_storage),
+            false => archive.open(&info).and_then(|opened| {
+                let mut opened = opened.expect("an archive keeps a snapshot until it is installed");
+                self.applier.restore(&mut opened.state).map_err(of_storage)
+            }),
+        };
         if let Err(error) = restored {
-            self.has_lost_state = true;
-            self.node.handle_storage_error(error);
+            self.lose_state(error);
             return finished;
         }
+        assert_eq!(self.applier.applied(), info.index, "the applier continues from the index that the node names");
         self.twin.iter_mut().for_each(|twin| twin.install(&self.applier));
         let installed = checkers.installed(&self.node, info.index, &self.applier);
         self.node.handle_halted(None);
         self.node.handle_archive(now, ArchiveEvent::Installed(info));
         finished.and(installed)
+    }
+
+    /// Stops the node, because the disk has failed under its state. No waiting answer leaves it.
+    fn lose_state(&mut self, error: StorageError) {
+        (self.has_lost_state, self.is_unflushed, self.twin, self.restored) = (true, false, None, None);
+        self.node.handle_storage_error(error);
     }
 
     /// Returns whether the applier has executed entries of which the node does not know yet.

@@ -108,6 +108,11 @@ impl Volume {
         self.drive.as_ref().map(Drive::stored)
     }
 
+    /// Returns the index of the newest checkpoint of the running node's tables.
+    pub fn checkpoint(&self) -> Option<LogIndex> {
+        self.archive.checkpoint().map(|info| info.index)
+    }
+
     /// Returns a copy of the data, as a snapshot of the machine has it.
     ///
     /// # Panics
@@ -118,7 +123,13 @@ impl Volume {
 
     /// Flips a bit in the file of the newest snapshot, at a place that `choice` selects; 0 is the
     /// middle. Returns whether a durable node runs and has a snapshot.
+    ///
+    /// If the node has a checkpoint instead, the next lookup in its file fails.
     pub fn damage_snapshot(&mut self, choice: u64) -> bool {
+        if let (Some(drive), Some(_), []) = (&mut self.drive, self.archive.checkpoint(), &self.archive.list()[..]) {
+            drive.fail_next_lookup();
+            return true;
+        }
         let (Some(drive), Some(info)) = (&mut self.drive, self.archive.list().pop()) else { return false };
         let path = snapshot_path(&info);
         let len = drive.disk().files().open(&path, Access::Read).and_then(|file| file.size());
@@ -279,16 +290,16 @@ impl Volume {
         let drive = self.drive.as_mut()?;
         let cannot_start =
             |error: StorageError| -> ! { panic!("{me:?} cannot start from its files: {}", error.detail()) };
-        let (Mounted { store, mut archive, mut stored }, crashes) =
+        let (Mounted { store, mut archive, tables, mut stored }, crashes) =
             drive.mount(me, first).unwrap_or_else(|error| cannot_start(error));
         let (boot_id, mut thread) = (store.identity().boot_id, DiskThread::new(store));
         let is_damaged = drive.was_damaged();
         let checked = drive.acknowledged().loaded(&stored, thread.journal(), is_damaged);
-        load_newest(&mut archive, &mut stored).unwrap_or_else(|error| cannot_start(error));
+        load_newest(&mut archive, &tables, &mut stored).unwrap_or_else(|error| cannot_start(error));
         if let Some((newest, _)) = &stored.snapshot {
             self.counters.starts_behind_snapshot += u64::from(stored.log.term_at(newest.index) != Some(newest.term));
         }
-        self.archive.restart(Box::new(archive));
+        self.archive.restart(Box::new(archive), Some(tables));
         (self.thread, self.was_trapped, self.loaded) = (Some(thread), false, Some(stored.log.clone()));
         self.counters.starts_crashed += crashes;
         self.judge(checked);
@@ -330,7 +341,7 @@ impl Volume {
             drop(killed);
             (self.trap, self.was_trapped) = (None, was_trapped);
         }
-        self.archive.restart(Box::new(MemoryArchive::new()));
+        self.archive.restart(Box::new(MemoryArchive::new()), None);
     }
 
     // The work of a process.
@@ -425,7 +436,7 @@ impl Volume {
 
     fn audit(&mut self) {
         if let Some(drive) = self.drive.as_mut().filter(|_| self.is_audited) {
-            let mut checked = drive.audit(&self.archive.list());
+            let mut checked = drive.audit(&self.archive.list(), self.archive.checkpoint());
             if let Some(thread) = self.thread.as_mut().filter(|_| self.counters.audits % 3 == 2) {
                 checked = checked.and_then(|()| drive.audit_damage(thread.journal()));
             }

@@ -45,7 +45,9 @@ pub(super) fn operation(request: &Bytes) -> Result<Op, CodecError> {
         Request::Incr { key, delta } => Op::incr(key, delta),
         Request::Scan { start, end, limit } => Op::Scan { start, end, limit },
         // The checker has no model for time.
-        Request::SetFor { .. } | Request::Watch { .. } => return Err(CodecError::BadValue("checked operation")),
+        Request::SetFor { .. } | Request::Watch { .. } | Request::Quota { .. } => {
+            return Err(CodecError::BadValue("checked operation"));
+        }
     })
 }
 

@@ -74,6 +74,14 @@ pub enum Request {
         /// The prefix; all keys if it is empty.
         prefix: Bytes,
     },
+    /// Returns the [usage](Response::Usage) of the store, and may set its quota first.
+    ///
+    /// Keys, values and expiries count. Each of the 8 partitions may have an eighth of the quota.
+    /// Beyond that, a write that would add bytes gets an error, the same on all replicas.
+    Quota {
+        /// The new quota in bytes, if it is to change.
+        bytes: Option<u64>,
+    },
 }
 
 /// A response of the store.
@@ -95,6 +103,13 @@ pub enum Response {
     Page(Page),
     /// Reply to `Watch`.
     Watching,
+    /// Reply to `Quota`.
+    Usage {
+        /// Number of bytes that count against the quota.
+        used: u64,
+        /// The quota in bytes.
+        quota: u64,
+    },
     /// Reply to a request that was rejected: nothing was changed, for this reason.
     Error(String),
 }
@@ -155,6 +170,8 @@ const INCR: u8 = 5;
 const SCAN: u8 = 6;
 const SET_FOR: u8 = 7;
 const WATCH: u8 = 8;
+const GET_QUOTA: u8 = 9;
+const SET_QUOTA: u8 = 10;
 
 const VALUE: u8 = 1;
 const STORED: u8 = 2;
@@ -165,6 +182,7 @@ const NUMBER: u8 = 6;
 const PAGE: u8 = 7;
 const ERROR: u8 = 8;
 const WATCHING: u8 = 9;
+const USAGE: u8 = 10;
 
 const CHANGE_SET: u8 = 1;
 const CHANGE_DELETED: u8 = 2;
@@ -173,7 +191,7 @@ const CHANGE_EXPIRED: u8 = 3;
 impl Request {
     /// Whether the request changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Self::Get { .. } | Self::Scan { .. })
+        matches!(self, Self::Get { .. } | Self::Scan { .. } | Self::Quota { bytes: None })
     }
 
     /// Whether the bytes decode to a read. Only a scan has to be decoded for that.
@@ -183,6 +201,7 @@ impl Request {
                 key.len() == u32::from_be_bytes([a, b, c, d]) as usize && key.len() <= KEY_MAX
             }
             [SCAN, ..] => Self::decode(&Bytes::copy_from_slice(bytes)).is_ok(),
+            [GET_QUOTA] => true,
             _ => false,
         }
     }
@@ -191,7 +210,7 @@ impl Request {
     /// result is arbitrary.
     pub(super) fn key_in(bytes: &[u8]) -> Option<&[u8]> {
         match *bytes {
-            [SCAN | WATCH, ..] => None,
+            [SCAN | WATCH | GET_QUOTA | SET_QUOTA, ..] => None,
             [_, a, b, c, d, ref rest @ ..] => {
                 Some(rest.get(..u32::from_be_bytes([a, b, c, d]) as usize).unwrap_or(rest))
             }
@@ -222,6 +241,8 @@ impl Request {
             Self::Incr { key, delta } => to.u8(INCR).part(key).u64(*delta as u64),
             Self::Scan { start, end, limit } => to.u8(SCAN).part(start).option(end.as_ref()).u64(*limit),
             Self::Watch { prefix } => to.u8(WATCH).part(prefix),
+            Self::Quota { bytes: None } => to.u8(GET_QUOTA),
+            Self::Quota { bytes: Some(bytes) } => to.u8(SET_QUOTA).u64(*bytes),
         };
     }
 
@@ -249,6 +270,8 @@ impl Request {
                 Self::Scan { start, end, limit: from.try_get_u64()? }
             }
             WATCH => Self::Watch { prefix: take_key(&mut from)? },
+            GET_QUOTA => Self::Quota { bytes: None },
+            SET_QUOTA => Self::Quota { bytes: Some(from.try_get_u64()?) },
             other => return Err(CodecError::UnknownKind(other)),
         };
         end(&from)?;
@@ -277,6 +300,7 @@ impl Response {
                 pairs.iter().fold(head, |encoder, (key, value)| encoder.part(key).part(value))
             }
             Self::Watching => to.u8(WATCHING),
+            Self::Usage { used, quota } => to.u8(USAGE).u64(*used).u64(*quota),
             Self::Error(why) => to.u8(ERROR).part(why.as_bytes()),
         };
     }
@@ -307,6 +331,7 @@ impl Response {
                 Self::Page(Page { pairs, next })
             }
             WATCHING => Self::Watching,
+            USAGE => Self::Usage { used: from.try_get_u64()?, quota: from.try_get_u64()? },
             ERROR => {
                 let why = take(&mut from)?;
                 Self::Error(std::str::from_utf8(&why).map_err(|_| CodecError::BadValue("text"))?.to_owned())

@@ -72,6 +72,7 @@ fn any_request() -> impl Strategy<Value = Request> {
         (part(), any::<i64>()).prop_map(|(key, delta)| Request::Incr { key, delta }),
         (part(), option(), any::<u64>()).prop_map(|(start, end, limit)| Request::Scan { start, end, limit }),
         part().prop_map(|prefix| Request::Watch { prefix }),
+        any::<Option<u64>>().prop_map(|bytes| Request::Quota { bytes }),
     ]
 }
 
@@ -96,6 +97,7 @@ fn any_response() -> impl Strategy<Value = Response> {
         any::<i64>().prop_map(Response::Number),
         page,
         Just(Response::Watching),
+        any::<(u64, u64)>().prop_map(|(used, quota)| Response::Usage { used, quota }),
         ".{0,10}".prop_map(Response::Error),
     ]
 }

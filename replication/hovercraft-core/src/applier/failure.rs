@@ -12,6 +12,8 @@ use crate::id::LogIndex;
 use crate::log::settings::Skip;
 use crate::service::Misfit;
 use crate::session::SnapshotError;
+use crate::storage::StorageError;
+use crate::table::UNREADABLE;
 
 /// The service panicked while it applied an entry. It would do so on every replica.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -84,6 +86,12 @@ impl Halt {
 const BODY_START_MAX: usize = 64;
 
 impl ApplyPanic {
+    /// Whether the disk has failed under a table, and not the service. The node then stops with the
+    /// error of [`Store::check`](crate::table::Store::check).
+    pub fn is_failed_read(&self) -> bool {
+        self.message.starts_with(UNREADABLE)
+    }
+
     pub(super) fn new(Committed { index, entry, body, .. }: &Committed, Panic { cause, message }: Panic) -> Self {
         let (body, message) = match cause {
             Cause::Write => (&body[..body.len().min(BODY_START_MAX)], message),
@@ -133,6 +141,9 @@ pub enum RestoreError {
     /// Reading the snapshot failed.
     #[error("the snapshot cannot be read: {0}")]
     Read(String),
+    /// The file of the tables cannot be read or written.
+    #[error(transparent)]
+    Tables(#[from] StorageError),
     /// The snapshot is older than the present state.
     #[error("the snapshot ends at entry {found}, this node has applied entry {applied}")]
     Stale {
@@ -164,12 +175,15 @@ impl RestoreError {
     /// Whether the file of the snapshot is damaged or truncated. The next start of the node
     /// replaces it.
     pub fn is_damage(&self) -> bool {
-        matches!(self, Self::Read(_) | Self::Snapshot(SnapshotError::Truncated))
+        matches!(
+            self,
+            Self::Read(_) | Self::Snapshot(SnapshotError::Truncated) | Self::Tables(StorageError::Damaged(_))
+        )
     }
 }
 
 /// Runs code of the service. Returns the message of a panic as an error.
-pub(super) fn catch<R>(run: impl FnOnce() -> R) -> Result<R, String> {
+pub(crate) fn catch<R>(run: impl FnOnce() -> R) -> Result<R, String> {
     // A panic can leave data half changed. A reply is then discarded, and a service is not used
     // again after a panic in `apply`.
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| message(&*panic))

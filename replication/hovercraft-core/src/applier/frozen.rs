@@ -12,6 +12,9 @@
 //!    u64. Kind 0 ends the sections, without a length.
 //! 3. Service: blocks of length u32 and as many bytes. The last block is empty.
 //!
+//! If the service has tables, the format version 8 and their pairs ([`crate::table`]) precede all
+//! this. A checkpoint has the three parts alone.
+//!
 //! The empty block marks the end of the service's part. So a service may read until the end, and a
 //! truncated part is never taken for a complete one.
 
@@ -30,11 +33,16 @@ use crate::message::NUMBER_MAX;
 use crate::service::{AgreedClock, Machine, SnapshotView, Timers, UnixTime};
 use crate::session::{SessionTable, SnapshotError};
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
+use crate::table::stream::{self, Destination, Image};
+use crate::table::{ByteTable, scope};
 
 /// Version of the snapshot format.
 const VERSION: u16 = 7;
 /// The version before bundles. Its backups are valid snapshots of the present format.
 const PREVIOUS_VERSION: u16 = 6;
+
+/// The version that announces tables. A snapshot of [`VERSION`] follows behind them.
+const VERSION_WITH_TABLES: u16 = 8;
 
 const SECTION_END: u16 = 0;
 const SECTION_SETTINGS: u16 = 1;
@@ -51,6 +59,9 @@ const SECTION_NUMBERING: u16 = 5;
 pub struct Frozen {
     head: Head,
     service: Box<dyn SnapshotView>,
+    tables: Vec<Image>,
+    /// See [`Frozen::origin`].
+    origin: (u64, u64),
 }
 
 /// The part of a snapshot that precedes the state of the service.
@@ -76,8 +87,21 @@ pub(super) struct Sections {
 }
 
 impl Frozen {
-    pub(super) fn new(head: Head, service: Box<dyn SnapshotView>) -> Self {
-        Self { head, service }
+    pub(super) fn new(head: Head, service: &dyn Machine, origin: (u64, u64)) -> Self {
+        let (service, tables) = scope::collect(|| service.view());
+        Self { head, service, tables: tables.into_iter().map(Image::of).collect(), origin }
+    }
+
+    /// The [growth](super::Agenda::table_growth) of the tables so far, and the generation of the
+    /// state in its store.
+    pub(crate) fn origin(&self) -> (u64, u64) {
+        self.origin
+    }
+
+    /// Returns the tables, and the snapshot without them.
+    pub(crate) fn into_parts(mut self) -> io::Result<(Vec<Image>, Vec<u8>)> {
+        let (tables, mut rest) = (std::mem::take(&mut self.tables), Vec::new());
+        Box::new(self).write(&mut rest).map(|()| (tables, rest))
     }
 
     /// Index of the last entry that the state contains.
@@ -89,6 +113,7 @@ impl Frozen {
 impl SnapshotView for Frozen {
     /// Writes the whole snapshot. A panic of the service becomes an error.
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
+        write_tables(&self.tables, to)?;
         self.head.write(to)?;
         let mut blocks = BlockWriter::new(to);
         let written = catch(|| self.service.write(&mut blocks));
@@ -121,17 +146,17 @@ impl Head {
         to.write_all(&SECTION_END.to_be_bytes())
     }
 
-    /// Reads a snapshot up to the service's part. Any bytes are safe.
+    /// Reads a snapshot from behind its format `version` up to the service's part. Any bytes are
+    /// safe.
     ///
     /// It refuses a snapshot that ends before the entry at `applied_min`, or has a version that
     /// `service` does not fit.
     pub(super) fn read(
-        from: &mut dyn Read,
+        (version, from): (u16, &mut dyn Read),
         applied_min: LogIndex,
         service: &dyn Machine,
     ) -> Result<Self, RestoreError> {
         use SnapshotError as Bad;
-        let version = u16::from_be_bytes(array(from)?);
         if version != VERSION && version != PREVIOUS_VERSION {
             return Err(Bad::Version { found: version, expected: VERSION }.into());
         }
@@ -198,10 +223,31 @@ impl Sections {
     }
 }
 
-/// Replaces the state of `service` by the last part of a snapshot, which must end with `from`.
-pub(super) fn read_service(from: &mut dyn Read, service: &mut dyn Machine) -> Result<(), RestoreError> {
+/// Writes the beginning of a snapshot with these tables. Without any it writes nothing.
+pub(crate) fn write_tables(tables: &[Image], to: &mut dyn Write) -> io::Result<()> {
+    if tables.is_empty() {
+        return Ok(());
+    }
+    to.write_all(&VERSION_WITH_TABLES.to_be_bytes())?;
+    catch(|| stream::write(tables, to)).map_err(io::Error::other)?
+}
+
+/// Reads the tables of a snapshot, and the format version behind them.
+pub(super) fn read_tables(from: &mut dyn Read, to: &Destination) -> Result<(Vec<ByteTable>, u16), RestoreError> {
+    match u16::from_be_bytes(array(from)?) {
+        VERSION_WITH_TABLES => Ok((stream::read(from, to)?, u16::from_be_bytes(array(from)?))),
+        version => Ok((Vec::new(), version)),
+    }
+}
+
+/// Replaces the state of `service` by these `tables` and the last part of a snapshot, which must end
+/// with `from`.
+pub(super) fn read_service(
+    (tables, from): (Vec<ByteTable>, &mut dyn Read),
+    service: &mut dyn Machine,
+) -> Result<(), RestoreError> {
     let mut blocks = BlockReader::new(from);
-    let restored = catch(|| service.restore_from(&mut blocks));
+    let restored = catch(|| scope::provide(tables, || service.restore_from(&mut blocks)));
     let restored = restored.unwrap_or_else(|panic| Err(format!("it panicked: {panic}")));
     if let Some(error) = blocks.error {
         return Err(read_error(&error));
@@ -242,12 +288,17 @@ fn read_section(from: &mut dyn Read, kind: u16) -> Result<Vec<u8>, RestoreError>
         return Err(SnapshotError::Damaged("a section is missing").into());
     }
     let len = u64::from_be_bytes(array(from)?);
-    let mut bytes = Vec::new();
+    read_exactly(from, len)
+}
+
+/// Reads `len` bytes. A damaged length reserves little memory.
+pub(crate) fn read_exactly(from: &mut dyn Read, len: u64) -> Result<Vec<u8>, RestoreError> {
+    let mut bytes = Vec::with_capacity(len.min(64 << 10) as usize);
     from.take(len).read_to_end(&mut bytes).map_err(|error| read_error(&error))?;
     if bytes.len() as u64 == len { Ok(bytes) } else { Err(SnapshotError::Truncated.into()) }
 }
 
-fn array<const LEN: usize>(from: &mut dyn Read) -> Result<[u8; LEN], RestoreError> {
+pub(crate) fn array<const LEN: usize>(from: &mut dyn Read) -> Result<[u8; LEN], RestoreError> {
     let mut bytes = [0; LEN];
     from.read_exact(&mut bytes).map_err(|error| read_error(&error))?;
     Ok(bytes)

@@ -18,8 +18,8 @@ mod answering;
 mod config;
 pub(crate) mod digests;
 mod effect;
-mod failure;
-mod frozen;
+pub(crate) mod failure;
+pub(crate) mod frozen;
 mod health;
 mod numbering;
 mod pipeline;
@@ -48,6 +48,8 @@ use crate::log::upkeep::Upkeep;
 use crate::membership::Membership;
 use crate::service::{Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers};
 use crate::session::{Admission, Lookup, SessionTable, Standing};
+use crate::table::stream::Destination;
+use crate::table::{ByteTable, Store, scope};
 use answering::{Answer, Answering};
 pub use config::ApplierConfig;
 pub use effect::{ApplierCounters, Effect};
@@ -93,6 +95,10 @@ pub struct Applier {
     /// The result of the last [`Work::Digest`], until the driver takes it.
     digest: Option<StateDigest>,
     counters: ApplierCounters,
+    /// The place for the tables of a snapshot.
+    tables: Destination,
+    /// See [`Agenda::table_growth`].
+    table_growth: u64,
 }
 
 impl Applier {
@@ -113,7 +119,32 @@ impl Applier {
             replicated: Replicated::new(service, config.settings),
             digest: None,
             counters: ApplierCounters::default(),
+            tables: Destination::Memory,
+            table_growth: 0,
         }
+    }
+
+    /// Keeps the tables of the service in the store of a durable node.
+    #[must_use]
+    pub fn with_store(self, store: Arc<Store>) -> Self {
+        Self { tables: Destination::Disk(store), ..self }
+    }
+
+    /// Whether the state of the service contains a table now.
+    pub fn has_tables(&self) -> bool {
+        catch(|| !scope::collect(|| self.service().view()).1.is_empty()).unwrap_or(false)
+    }
+
+    /// Leaves the tables of snapshots empty, so that a trial of a program needs little memory.
+    #[must_use]
+    pub fn without_pairs(self) -> Self {
+        Self { tables: Destination::Nowhere, ..self }
+    }
+
+    /// The store of the tables, if the node is durable.
+    #[inline]
+    pub fn store(&self) -> Option<&Arc<Store>> {
+        if let Destination::Disk(store) = &self.tables { Some(store) } else { None }
     }
 
     /// Executes one piece of work. It calls `send(to, packet)` for every packet to a client, in
@@ -183,7 +214,7 @@ impl Applier {
                 self.answering.raise_epoch(epoch);
                 Effect::Membership
             }
-            work @ (Work::Snapshot(_) | Work::Install(_)) => {
+            work @ (Work::Snapshot(_) | Work::Checkpoint(_) | Work::Install(_)) => {
                 panic!("the caller must handle work that needs an archive: {work:?}")
             }
         })
@@ -208,6 +239,24 @@ impl Applier {
         }
     }
 
+    /// Lets the service [name the keys](crate::StateMachine::prefetch) of the `upcoming` requests
+    /// that this node executes, if its tables have had to wait for the disk lately. The call is
+    /// optional.
+    pub fn prefetch<'a>(&self, upcoming: impl IntoIterator<Item = &'a Work>) {
+        if !self.store().is_some_and(|store| store.is_cold()) || !self.health.is_sound() {
+            return;
+        }
+        let is_executed = |of: &Committed| !of.entry.read_only || of.entry.replier == self.me && !of.replayed;
+        for work in upcoming {
+            let body = match work {
+                Work::Apply(of) if of.entry.kind == EntryKind::Request && is_executed(of) => &of.body,
+                Work::Query { body, .. } => body,
+                _ => continue,
+            };
+            _ = catch(|| self.service().prefetch(body));
+        }
+    }
+
     /// Applies the next entry, and halts if the service panics.
     ///
     /// `translated` is the address at which this node reaches the entry's client, if the entry
@@ -219,7 +268,7 @@ impl Applier {
         started: Option<Started>,
         send: &mut Transmit<'_>,
     ) -> Result<Effect, ApplyPanic> {
-        let stated = committed.entry.request.client;
+        let (stated, growth) = (committed.entry.request.client, scope::growth());
         let executed = match translated {
             None => self.execute_entry(committed, started, send),
             Some(seen) => {
@@ -229,6 +278,7 @@ impl Applier {
                 executed
             }
         };
+        self.table_growth += scope::growth() - growth;
         executed.map_err(|panic| {
             let is_in_timer = panic.cause == Cause::Timer && !mutated!(AnsweredWriteSkipped);
             self.health.panicked(Halt { index: committed.index, position: committed.part.position, is_in_timer });
@@ -379,6 +429,7 @@ impl Applier {
         match started {
             Some(Started::Read) => {}
             Some(Started::Write(mut job)) => {
+                self.table_growth += job.table_growth();
                 let executed = job.retire(&mut self.replicated, reply);
                 self.scheduler.recycle(job);
                 executed?;
@@ -588,7 +639,7 @@ impl Applier {
     pub fn freeze(&self) -> Frozen {
         assert!(self.health.is_sound(), "there is no state to snapshot after an error");
         assert!(self.is_at_index(), "a snapshot waits for all scheduled work, and for the end of a bundle");
-        self.replicated.freeze()
+        self.replicated.freeze((self.table_growth, self.store().map_or(0, |store| store.generation())))
     }
 
     /// Returns the present state as bytes, as [`Applier::freeze`] would write it.
@@ -611,9 +662,37 @@ impl Applier {
     /// # Panics
     /// After an earlier error that left the state unspecified.
     pub fn restore(&mut self, from: &mut dyn Read) -> Result<(), RestoreError> {
+        let (tables, version) = frozen::read_tables(from, &self.tables)?;
+        self.restore_with(tables, (version, from))
+    }
+
+    /// Replaces all replicated state by that of the newest checkpoint in the store. It reads no pair
+    /// of a table.
+    ///
+    /// # Errors
+    /// As for [`restore`](Self::restore).
+    ///
+    /// # Panics
+    /// As for [`restore`](Self::restore), and if there is no checkpoint.
+    pub fn resume(&mut self) -> Result<(), RestoreError> {
+        let (tables, rest) = self.store().expect("only a durable node has checkpoints").resume()?;
+        let from = &mut &rest[..];
+        self.restore_with(tables, (u16::from_be_bytes(frozen::array(from)?), from))
+    }
+
+    fn restore_with(
+        &mut self,
+        tables: Vec<ByteTable>,
+        (version, from): (u16, &mut dyn Read),
+    ) -> Result<(), RestoreError> {
         assert!(!self.health.is_broken(), "an applier cannot go on after an error");
-        let head = Head::read(from, self.applied(), self.service())?;
-        let restored = self.replicated.restore(head, from);
+        let mut head = Head::read((version, from), self.applied(), self.service())?;
+        if matches!(self.tables, Destination::Nowhere) && !tables.is_empty() {
+            head.hash = None;
+        }
+        // The node core takes checkpoints only for a service whose tables have grown.
+        self.table_growth += u64::from(!tables.is_empty());
+        let restored = self.replicated.restore(head, (tables, from));
         self.health.restored(restored.is_ok());
         if !mutated!(RestoredSettingsIgnored) {
             self.answering.follow(self.replicated.settings());
@@ -630,15 +709,18 @@ impl Applier {
         self.replicated.change_version(to)
     }
 
-    /// Tries to restore a snapshot, and returns the service in its initial state. The applier must
+    /// Tries to `restore` a state, and returns the service in its initial state. The applier must
     /// be new. There is no trial if the service cannot return to that state, as when a validating
     /// field refuses its own default.
     ///
     /// # Errors
     /// Why the snapshot cannot be restored.
-    pub fn try_snapshot(mut self, from: &mut dyn Read) -> Result<Box<dyn Machine>, RestoreError> {
+    pub fn try_snapshot(
+        mut self,
+        restore: impl FnOnce(&mut Self) -> Result<(), RestoreError>,
+    ) -> Result<Box<dyn Machine>, RestoreError> {
         if self.replicated.reset().is_ok() {
-            self.restore(from)?;
+            restore(&mut self)?;
             self.replicated.reset().map_err(RestoreError::Service)?;
         }
         Ok(self.replicated.into_service())
@@ -679,7 +761,7 @@ impl Applier {
     /// Returns the work for the leader that follows from the applied state. The driver passes it to
     /// [`Node::handle_agenda`](crate::Node::handle_agenda) together with the applied index.
     pub fn agenda(&mut self) -> Agenda {
-        self.replicated.agenda()
+        Agenda { table_growth: self.table_growth, ..self.replicated.agenda() }
     }
 
     /// Returns the result of the last [`Work::Digest`], once. The driver passes it to

@@ -23,6 +23,7 @@ use crate::service::{
     SessionEnd, Timers, UnixTime,
 };
 use crate::session::{Admission, SessionTable, Standing, mix, mix_bytes};
+use crate::table::ByteTable;
 
 /// Maximum number of probes for one [`Work::Probe`](super::Work::Probe).
 const PROBES_MAX: usize = 256;
@@ -85,6 +86,9 @@ pub struct Agenda {
     pub has_timers: bool,
     /// By how much bundles have raised the tokens above those that follow from the log's indices.
     pub token_surplus: u64,
+    /// Bytes of changes that the tables of the service have put into memory since this node started.
+    /// It is 0 for a service without tables.
+    pub table_growth: u64,
 }
 
 impl Default for Agenda {
@@ -95,6 +99,7 @@ impl Default for Agenda {
             has_messages: false,
             has_timers: false,
             token_surplus: 0,
+            table_growth: 0,
         }
     }
 }
@@ -180,6 +185,7 @@ impl Replicated {
             has_messages: self.unacknowledged.is_awaiting(),
             has_timers: !self.effects.timers.is_empty(),
             token_surplus: self.numbering.token_surplus(self.applied, self.settings.history),
+            table_growth: 0,
         }
     }
 
@@ -478,8 +484,9 @@ impl Replicated {
         mix(&[self.sessions.hash(), self.number(), self.settings_hash.wrapping_add(surplus), pending, replies])
     }
 
-    /// Returns a copy of the whole state, which another thread can write as a snapshot.
-    pub(super) fn freeze(&self) -> Frozen {
+    /// Returns a copy of the whole state, which another thread can write as a snapshot. The copy
+    /// keeps `origin` for its checkpoint.
+    pub(super) fn freeze(&self, origin: (u64, u64)) -> Frozen {
         let mut sections = Sections {
             applied: self.applied,
             numbering: self.numbering,
@@ -502,12 +509,12 @@ impl Replicated {
         if mutated!(SnapshotWithoutMessages) {
             sections.unacknowledged = Unacknowledged::default();
         }
-        Frozen::new(Head { sections, hash: self.state_hash(), program: self.program }, self.service.view())
+        Frozen::new(Head { sections, hash: self.state_hash(), program: self.program }, &*self.service, origin)
     }
 
     /// Replaces the state by that of a snapshot. `head` was read from `from`, where the service's
     /// part follows. After an error the state is unspecified.
-    pub(super) fn restore(&mut self, head: Head, from: &mut dyn Read) -> Result<(), RestoreError> {
+    pub(super) fn restore(&mut self, head: Head, from: (Vec<ByteTable>, &mut dyn Read)) -> Result<(), RestoreError> {
         catch(|| self.service.follow(&head.sections.settings.service)).map_err(RestoreError::Service)?;
         frozen::read_service(from, &mut *self.service)?;
         self.install(head.sections);
@@ -608,9 +615,10 @@ mod tests {
     #[test]
     fn a_snapshot_carries_the_whole_state_and_a_reset_drops_it() {
         let (mut original, mut restored, mut bytes) = (greeted(), new(), Vec::new());
-        Box::new(original.freeze()).write(&mut bytes).unwrap();
+        Box::new(original.freeze((0, 0))).write(&mut bytes).unwrap();
         let from = &mut &bytes[..];
-        restored.restore(Head::read(from, 0, original.service()).unwrap(), from).unwrap();
+        let (tables, version) = frozen::read_tables(from, &Default::default()).unwrap();
+        restored.restore(Head::read((version, from), 0, original.service()).unwrap(), (tables, from)).unwrap();
         assert_eq!((restored.digest(), restored.agenda()), (original.digest(), original.agenda()));
         assert!(restored.agenda().has_messages && restored.agenda().due == DUE && restored.check().is_ok());
         restored.reset().unwrap();

@@ -98,8 +98,13 @@ pub enum Work {
     /// Take a snapshot at this point: call [`Applier::freeze`](super::Applier::freeze), and write
     /// the result with [`crate::snapshot::keep`] while the applier continues.
     Snapshot(SnapshotWanted),
+    /// Take a checkpoint at this point: call [`Applier::freeze`](super::Applier::freeze), and write
+    /// the result with [`Store::save`](crate::table::Store::save) while the applier continues.
+    Checkpoint(SnapshotWanted),
     /// Replace the state by a snapshot from the archive, with
-    /// [`Applier::restore`](super::Applier::restore). Later work refers to the new state.
+    /// [`Applier::restore`](super::Applier::restore), or by the checkpoint, with
+    /// [`Applier::resume`](super::Applier::resume). Later
+    /// work refers to the new state.
     Install(SnapshotInfo),
     /// Name this epoch of the membership in answers, unless they already name a later one. It
     /// follows the installation of a snapshot, whose membership the applier does not read.

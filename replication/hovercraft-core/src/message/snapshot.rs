@@ -41,8 +41,9 @@ pub struct SnapshotChunk {
 pub struct SnapshotMissing {
     /// Id of the requested snapshot.
     pub id: u64,
-    /// Minimum index in the request.
-    pub min: LogIndex,
+    /// Number of bytes that the sender has written of the snapshot that it is taking, as far as it
+    /// knows. The receiver waits for as long as this number rises.
+    pub written: u64,
     /// Whether the sender is taking such a snapshot. The receiver should then ask again shortly.
     pub soon: bool,
 }
@@ -113,11 +114,11 @@ impl SnapshotChunk {
 impl SnapshotMissing {
     pub(super) fn emit(&self, to: &mut Writer) {
         to.u64(self.id);
-        to.u64(self.min);
+        to.u64(self.written);
         to.u8(u8::from(self.soon));
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        Ok(Self { id: from.u64()?, min: from.number()?, soon: from.bool()? })
+        Ok(Self { id: from.u64()?, written: from.number()?, soon: from.bool()? })
     }
 }

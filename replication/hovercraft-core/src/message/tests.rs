@@ -295,7 +295,7 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
     let fetch = (any::<u64>(), number(), number(), 0..=CHUNKS_MAX)
         .prop_map(|(id, min, first, count)| Message::SnapshotFetch(SnapshotFetch { id, min, first, count }));
     let missing = (any::<u64>(), number(), any::<bool>())
-        .prop_map(|(id, min, soon)| Message::SnapshotMissing(SnapshotMissing { id, min, soon }));
+        .prop_map(|(id, written, soon)| Message::SnapshotMissing(SnapshotMissing { id, written, soon }));
     prop_oneof![
         chunk,
         fetch,

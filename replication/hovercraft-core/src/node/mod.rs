@@ -335,7 +335,9 @@ impl Node {
             self.reads.request_place(now, self.replica.raft(), &mut self.out);
         }
         let raft = self.replica.raft();
-        self.execution.dispatch(raft, self.snapshots.kept(), &mut self.bodies, &mut self.out);
+        if self.snapshots.permits_execution(&self.execution, &mut self.out) {
+            self.execution.dispatch(raft, self.snapshots.restorable(), &mut self.bodies, &mut self.out);
+        }
         let may_read = self.execution.is_verified() || mutated!(UnverifiedAnswers);
         let reads = if may_read { self.reads.dispatch(self.execution.dispatched(), raft, &mut self.out) } else { 0 };
         self.execution.end_round(now, reads);
@@ -423,7 +425,7 @@ impl Node {
             self.repair_state(now);
         }
         self.snapshots.tick(now, &self.execution, &mut self.out);
-        self.scrubber.tick(now, self.snapshots.kept().last(), &mut self.out);
+        self.scrubber.tick(now, self.snapshots.restorable().last(), &mut self.out);
         self.recall.tick(now, &mut self.replica);
         self.repair_source.tick(now);
         self.intake.set_acknowledging(self.acknowledges_handshakes(now));
@@ -887,6 +889,7 @@ impl Node {
     fn advance_repair(&mut self, now: Instant) {
         let Self { repair, peers, replica, transfer, out, .. } = self;
         let Some(repair) = repair.take_if(|repair| repair.advance(now, peers, replica, transfer, out)) else {
+            self.snapshots.export_if_wanted(now, &self.execution, &mut self.out);
             return self.replica.persist_without_compaction(&mut self.snapshots, &mut self.out);
         };
         let continues_alone = repair.is_given_up();
@@ -1315,12 +1318,14 @@ impl Node {
         if let Some(leader) = &mut self.leader {
             leader.handle_applied(index);
         }
-        self.replica.compact(index, self.leader.as_ref().and_then(|leader| leader.replicator().held(now)));
+        let held = self.leader.as_ref().and_then(|leader| leader.replicator().held(now));
+        self.replica.compact(index, self.snapshots.hold_in_journal(held));
     }
 
     /// Handles the report of [`Applier::agenda`](crate::applier::Applier::agenda). The driver
     /// passes it together with the applied index.
     pub fn handle_agenda(&mut self, agenda: Agenda) {
+        self.snapshots.handle_table_growth(agenda.table_growth);
         self.is_unsettled |= self.time.set_agenda(agenda);
     }
 
@@ -1335,8 +1340,8 @@ impl Node {
             if let Some(leader) = &mut self.leader {
                 leader.set_halted(halt.is_some());
             }
-            if halt.is_some() {
-                self.snapshots.forget_taking();
+            if let Some(halt) = halt {
+                self.snapshots.forget_taking(halt.index);
             }
         }
     }
@@ -1381,6 +1386,9 @@ impl Node {
         let (raft, execution, out) = (self.replica.raft(), &self.execution, &mut self.out);
         match event {
             ArchiveEvent::Taken(info) => self.snapshots.handle_taken(now, info, execution, out),
+            ArchiveEvent::Taking(written) => self.snapshots.handle_progress(written),
+            ArchiveEvent::Saved { info, growth } => self.snapshots.handle_saved(now, (info, growth), execution, out),
+            ArchiveEvent::NotSaved(error) => self.snapshots.handle_not_saved(now, error.as_ref(), out),
             ArchiveEvent::NotTaken(index) => self.snapshots.handle_not_taken(now, index, out),
             ArchiveEvent::NotWritten(index, reason) => self.snapshots.handle_not_written(now, index, &reason, out),
             ArchiveEvent::Read { to, info, chunk } => self.snapshots.send_chunk(to, info, chunk, raft, execution, out),
@@ -1842,7 +1850,7 @@ impl Node {
     fn report(&self) -> Report<'_> {
         let Self { config, election, peers, intake, bodies, execution, time, load, out, .. } = self;
         let (raft, leader) = (self.replica.raft(), self.leader.as_ref());
-        let snapshot = self.snapshots().last().map_or(0, |info| info.index);
+        let snapshot = self.execution.trusted(self.snapshots.restorable()).last().map_or(0, |info| info.index);
         let repair = self.repair.as_deref();
         Report { snapshot, repair, config, raft, leader, election, peers, intake, bodies, execution, time, load, out }
     }

@@ -1,8 +1,8 @@
 //! Finds damage on the disk before the data is needed (protocol.md §7.5).
 //!
-//! A *pass* reads everything that a restart would read: the newest snapshot, then the journal. It
-//! takes one small step at a time, so it leaves the disk to the writes. While a node runs, its
-//! memory has the whole state, and a new snapshot replaces whatever is damaged.
+//! A *pass* reads everything that a restart would read: the newest snapshot or the tables, then the
+//! journal. It takes one small step at a time, so it leaves the disk to the writes. While a node runs,
+//! a new snapshot replaces a damaged one or a damaged journal. Damaged tables stop the node.
 
 use std::sync::Arc;
 
@@ -49,10 +49,16 @@ impl Scrubber {
         }
         let (steps, step) = self.pass.get_or_insert((0, newest.map_or(Step::Journal, |info| Step::Snapshot(info, 0))));
         *steps += 1;
-        if matches!(*step, Step::Snapshot(info, first) if first >= info.chunks() || newest != Some(info)) {
+        // The store remembers its own place, which outlasts a checkpoint.
+        let is_current = |info: SnapshotInfo| newest.is_some_and(|newest| newest.id == info.id);
+        if matches!(*step, Step::Snapshot(info, first) if first >= info.chunks().max(1) || !is_current(info)) {
             *step = Step::Journal;
         }
         out.archive(match step {
+            Step::Snapshot(info, next) if info.is_checkpoint() => {
+                *next += SCRUB_STEP_CHUNKS;
+                ArchiveWork::ScrubTables
+            }
             Step::Snapshot(info, next) => {
                 ArchiveWork::Scrub { id: info.id, first: std::mem::replace(next, *next + SCRUB_STEP_CHUNKS) }
             }

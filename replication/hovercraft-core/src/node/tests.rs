@@ -125,7 +125,7 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
     for _ in 0..100 {
         for output in core.outputs() {
             let Output::Archive(work) = output else { continue };
-            match carry_out(&mut core.archive, &mut MemoryJournal::default(), work).unwrap() {
+            match carry_out(&mut core.archive, (&mut MemoryJournal::default(), None), work).unwrap() {
                 Some(sealed @ ArchiveEvent::Sealed { .. }) => held.push(sealed),
                 Some(event) => core.node.handle_archive(core.now, event),
                 None => {}
@@ -376,7 +376,8 @@ impl Core {
             for output in self.outputs() {
                 match output {
                     Output::Archive(work) => {
-                        if let Some(event) = carry_out(&mut self.archive, &mut MemoryJournal::default(), work).unwrap()
+                        if let Some(event) =
+                            carry_out(&mut self.archive, (&mut MemoryJournal::default(), None), work).unwrap()
                         {
                             self.node.handle_archive(self.now, event);
                         }

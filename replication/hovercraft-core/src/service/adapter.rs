@@ -24,6 +24,8 @@ use super::{
     Class, ClientId, Context, Descriptor, Machine, Partitions, QueryContext, Reply, Service, SessionEnd, SnapshotView,
     StateMachine, Versions,
 };
+use crate::session::mix;
+use crate::table::scope;
 
 /// The state machine of a [`Service`]: decodes requests and encodes replies.
 ///
@@ -131,6 +133,14 @@ impl<S: Service> Typed<S> {
         Ok(())
     }
 
+    /// Hashes the tables in the state; `None` if its type has none. The other fields may contain a
+    /// hash map, whose order differs between replicas, so the order of the tables does not count.
+    fn hash_of_tables(&self) -> Option<u64> {
+        Schemas::of::<S>().ok().filter(|schemas| schemas.state().has_tables())?;
+        let (written, tables) = scope::collect(|| postcard::experimental::serialized_size(&self.0));
+        written.ok().map(|_| tables.iter().map(|table| mix(&[table.state_hash()])).fold(0, u64::wrapping_add))
+    }
+
     /// Writes the idempotency keys, and the state in the layout of the version in force.
     fn write_state(&self) -> Result<Vec<u8>, String> {
         match &self.2 {
@@ -203,6 +213,14 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
+    fn prefetch(&self, request: &Bytes) {
+        if let InForce::Previous(previous) = &self.2 {
+            previous.prefetch(request);
+        } else if let Some((request, _)) = self.known(request) {
+            self.0.prefetch(&request);
+        }
+    }
+
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         match &mut self.2 {
             InForce::Previous(previous) => previous.timer(id, context),
@@ -227,7 +245,7 @@ impl<S: Service> StateMachine for Typed<S> {
     /// There is none while an older version is in force: new fields differ between replicas until
     /// the change.
     fn state_hash(&self) -> Option<u64> {
-        if let InForce::Own = self.2 { self.0.state_hash() } else { None }
+        if let InForce::Own = self.2 { self.0.state_hash().or_else(|| self.hash_of_tables()) } else { None }
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
@@ -283,8 +301,9 @@ impl<S: Service> StateMachine for Typed<S> {
             InForce::Previous(previous) => self.migrate(previous, to.name())?,
             // Each replica has written to the new fields since its own restart.
             InForce::Older(older) if older.state.added().is_some() && !mutated!(NewFieldsKept) => {
-                let state = encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new())?;
-                self.0 = decode_older(&state, &older.state)?;
+                let (state, tables) =
+                    scope::collect(|| encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new()));
+                self.0 = scope::provide(tables, || decode_older(&state?, &older.state))?;
             }
             InForce::Own | InForce::Older(_) => {}
         }

@@ -45,6 +45,8 @@ pub trait Machine: Any + Send {
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply);
     /// Begins a request that completes later; see [`StateMachine::begin`].
     fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool;
+    /// Names the keys that a request is going to read; see [`StateMachine::prefetch`].
+    fn prefetch(&self, request: &Bytes);
     /// Handles a timer that is due; see [`StateMachine::timer`].
     fn timer(&mut self, id: u64, context: &mut Context<'_>);
     /// Handles a new session; see [`StateMachine::session_opened`].
@@ -134,6 +136,10 @@ impl<M: StateMachine> Machine for Adapter<M> {
 
     fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool {
         self.0.begin(context, class, request)
+    }
+
+    fn prefetch(&self, request: &Bytes) {
+        self.0.prefetch(request);
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | nearly every service | [`Service`], whose requests, replies and state are serde values | `S` |
 //! | one with long requests | [`ParallelService`] in addition | [`Parallel<S>`] |
-//! | one with its own encoding or a large state | [`StateMachine`], which handles bytes | `M` |
+//! | one with its own encoding | [`StateMachine`], which handles bytes | `M` |
 //! | one with both needs | [`ParallelMachine`] in addition | `Parallel<M, Bytewise>` |
 //!
 //! Each kind is an adapter to the next lower one. [`Parallel`] makes one service out of many
@@ -52,8 +52,8 @@ pub use wall_clock::{AgreedClock, UnixTime};
 /// A deterministic state machine whose requests and replies are bytes. Every node of a group runs
 /// one copy of it.
 ///
-/// Implement [`Service`] instead, unless you need your own encoding, have a state of many
-/// megabytes, or pass requests on to another process.
+/// Implement [`Service`] instead, unless you need your own encoding or pass requests on to another
+/// process.
 ///
 /// The group puts all requests of its clients into one log. Every node executes the writes of that
 /// log in order, each on its own copy, and one node answers the client. A read is executed on one
@@ -169,6 +169,11 @@ pub trait StateMachine: Send + 'static {
     fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool {
         let _ = (context, class, request);
         false
+    }
+
+    /// Names the keys of tables that a request is going to read; see [`Service::prefetch`].
+    fn prefetch(&self, request: &Bytes) {
+        let _ = request;
     }
 
     /// Handles a timer that the service has set with [`Context::set_timer`] and that is due.

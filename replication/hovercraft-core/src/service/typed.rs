@@ -29,8 +29,8 @@ use super::{Class, ClientId, Context, Message, Migration, Partitions, QueryConte
 /// An encoded request has at most `limits.request_max` bytes, and a reply `limits.reply_max`
 /// (64 KiB each by default). Each call should return within a few milliseconds: the node executes
 /// no other request meanwhile, unless the service is a [`ParallelService`](super::ParallelService).
-/// A state of many megabytes should implement [`StateMachine`] instead, whose
-/// [`view`](StateMachine::view) is written while the service continues.
+/// A state of many megabytes belongs into [tables](crate::table::Table), which may be larger than
+/// memory.
 pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// A request of a client.
     type Request: Message;
@@ -76,6 +76,16 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// A panic becomes an error for this client, and the node continues.
     fn query(&self, request: Self::Request, context: &QueryContext) -> Self::Reply;
 
+    /// Names the keys that a request is going to read or write, with
+    /// [`Table::prefetch`](crate::table::Table::prefetch). Other threads then read them from the disk
+    /// while earlier requests are executed.
+    ///
+    /// A node calls this only while its reads wait for the disk, and on a state before the request's
+    /// turn. So it must have no other effect.
+    fn prefetch(&self, request: &Self::Request) {
+        let _ = request;
+    }
+
     /// Handles a timer that the service has set with [`Context::set_timer`] and that is due. Every
     /// node calls this in the same order, before it executes the next write.
     fn timer(&mut self, id: u64, context: &mut Context<'_, Self::Event>) {
@@ -92,7 +102,8 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
         let _ = (client, reason, context);
     }
 
-    /// Returns a hash of the state, which replicas compare; see [`StateMachine::state_hash`].
+    /// Returns a hash of the state, which replicas compare; see [`StateMachine::state_hash`]. With
+    /// `None` they compare the service's tables, if it has any.
     fn state_hash(&self) -> Option<u64> {
         None
     }

@@ -54,7 +54,7 @@ pub const CHUNK_LEN: usize = 8 << 10;
 /// Identifies a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotInfo {
-    /// Hash over the whole snapshot; never 0.
+    /// Hash over the whole snapshot. It is 0 only for a [checkpoint](crate::table).
     pub id: u64,
     /// Index of the last entry in the snapshot.
     pub index: LogIndex,
@@ -82,6 +82,12 @@ impl SnapshotInfo {
         let (words, _) = bytes.as_chunks();
         let word = |at: usize| u64::from_be_bytes(words[at]);
         Self { id: word(0), index: word(1), term: word(2), len: word(3) }
+    }
+
+    /// Whether this is the checkpoint in a node's [`Store`](crate::table::Store). No archive has it,
+    /// and no other node can fetch it.
+    pub fn is_checkpoint(&self) -> bool {
+        self.id == 0
     }
 
     /// Number of chunks. They are numbered from 0.

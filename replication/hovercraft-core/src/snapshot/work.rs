@@ -13,6 +13,7 @@ use crate::id::{LogIndex, NodeId, Term};
 use crate::service::SnapshotView;
 use crate::storage::journal::SCRUB_STEP_BYTES;
 use crate::storage::{Journal, StorageError, Stored, StoredRecord};
+use crate::table::Store;
 
 /// Number of chunks that one [`ArchiveWork::Scrub`] checks.
 pub const SCRUB_STEP_CHUNKS: u64 = (SCRUB_STEP_BYTES / CHUNK_LEN) as u64;
@@ -70,6 +71,10 @@ pub enum ArchiveWork {
         /// Number of the first chunk.
         first: u64,
     },
+    /// Write the newest checkpoint as a snapshot. Has the results of [`keep`].
+    Export,
+    /// Check the next part of the tables. Results in [`ArchiveEvent::Scrubbed`].
+    ScrubTables,
     /// Read records; see [`Journal::read`]. Results in [`ArchiveEvent::JournalRead`].
     ReadJournal {
         /// Index of the first record.
@@ -86,6 +91,17 @@ pub enum ArchiveWork {
 pub enum ArchiveEvent {
     /// A snapshot was taken and is safe.
     Taken(SnapshotInfo),
+    /// The snapshot that is being taken has this many bytes so far. A driver may omit this event.
+    Taking(u64),
+    /// A checkpoint is safe.
+    Saved {
+        /// The checkpoint.
+        info: SnapshotInfo,
+        /// The [growth](crate::applier::Agenda::table_growth) of the tables that it contains.
+        growth: u64,
+    },
+    /// No checkpoint was written: for this reason, or because a snapshot has replaced its state.
+    NotSaved(Option<StorageError>),
     /// A chunk was read.
     Read {
         /// Receiver of the chunk.
@@ -156,18 +172,24 @@ pub struct SnapshotWanted {
     pub meta: Bytes,
 }
 
-/// Does a piece of work.
+/// Does a piece of work. Only a durable node has a `store`.
 ///
 /// # Errors
 /// The node must stop after any error. A full disk and a failed read are not errors here, but
 /// events.
 pub fn carry_out(
     archive: &mut dyn Archive,
-    journal: &mut dyn Journal,
+    (journal, store): (&mut dyn Journal, Option<&Store>),
     work: ArchiveWork,
 ) -> Result<Option<ArchiveEvent>, StorageError> {
     let receiving = archive.receiving();
+    let store = || store.expect("only a durable node has checkpoints");
     let event = match work {
+        ArchiveWork::Export => {
+            let (wanted, export) = store().export()?;
+            return keep(archive, &wanted, Box::new(export)).map(Some);
+        }
+        ArchiveWork::ScrubTables => store().scrub().map(|()| Some(ArchiveEvent::Scrubbed(0, Ok(())))),
         ArchiveWork::Read { to, id, number } => Ok(Some(read(archive, to, id, number))),
         ArchiveWork::Begin(info) => match archive.begin(info) {
             Err(StorageError::Full(_)) => Ok(Some(ArchiveEvent::NotReceived(info))),
@@ -214,11 +236,14 @@ pub fn keep(
 }
 
 /// Reads the snapshots from the newest one on, until one is intact, and notes them in `stored`.
+/// The checkpoint in `store` takes the place of all snapshots up to its index.
 ///
 /// # Errors
 /// [`StorageError::Version`] if another version has written a snapshot.
-pub fn load_newest(archive: &mut dyn Archive, stored: &mut Stored) -> Result<(), StorageError> {
-    for info in archive.list().into_iter().rev() {
+pub fn load_newest(archive: &mut dyn Archive, store: &Store, stored: &mut Stored) -> Result<(), StorageError> {
+    stored.snapshot = store.checkpoint();
+    let saved = stored.snapshot.as_ref().map(|(info, _)| info.index);
+    for info in archive.list().into_iter().rev().take_while(|info| Some(info.index) > saved) {
         // A scrub would bypass the cache and the read-ahead, and the service reads the file next.
         let checked = (0..info.chunks()).try_for_each(|number| archive.read(info.id, number).map(drop));
         match checked.and_then(|()| archive.open(info.id)) {

@@ -45,7 +45,8 @@ section! {
         pub log_bytes_max: usize = Retention::default().bytes_max, range Limits::default().window_bytes_max..=1 << 40;
         /// Growth of the log after which a durable node takes a snapshot, in bytes. An entry counts
         /// as its request and 80 bytes. The log takes about twice this size on disk, plus up to three
-        /// segments of 64 MiB.
+        /// segments of 64 MiB. A service with tables takes a checkpoint after 1/32 of it, and keeps
+        /// a quarter of it for nodes that are behind.
         pub snapshot_bytes: usize = SnapshotLimits::default().after_bytes, range 1 << 10..=1 << 40, common true;
         /// Maximum number of client sessions. Opening another one ends the least recently used.
         pub sessions_max: usize = SessionLimits::default().sessions_max, range 1..=1 << 24;

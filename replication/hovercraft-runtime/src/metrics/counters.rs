@@ -108,6 +108,24 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
+    /// Counters of the file of a durable node's tables.
+    pub(crate) struct TableCounters;
+
+    /// Reads from the file of the tables, because the engine's cache lacked a page.
+    reads,
+    /// Reads from the file of the tables that took 40 µs or more.
+    slow_reads,
+    /// Keys of tables that other threads were asked to read ahead.
+    prefetches,
+    /// Keys of tables not read ahead, because 1024 others were waiting.
+    prefetches_dropped,
+    /// Bytes written to the file of the tables.
+    bytes_written,
+    /// Writes to the file of the tables that waited for room on the disk.
+    waits_for_room,
+}
+
+r2p2::counters! {
     /// Current values of the thread that stores snapshots.
     pub(crate) struct ArchiveGauges;
 

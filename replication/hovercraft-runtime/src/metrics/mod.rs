@@ -45,7 +45,7 @@ use crate::keys::{KeyError, KeyWatch};
 
 pub(crate) use counters::{
     AdminCounters, ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, LoopCounters, ProcessCounters,
-    ProcessGauges, QueueCounters, QueueGauges, SpaceGauges, WatchCounters,
+    ProcessGauges, QueueCounters, QueueGauges, SpaceGauges, TableCounters, WatchCounters,
 };
 
 /// Time within which the process has to report its status.

@@ -24,7 +24,7 @@ use crate::metrics::telemetry::OperationCounters;
 
 use super::counters::{
     AdminCounters, ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, LoopCounters, NodeGauges, OverloadGauges,
-    PeerGauges, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges, SpaceGauges, WatchCounters,
+    PeerGauges, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges, SpaceGauges, TableCounters, WatchCounters,
 };
 
 /// Type of a metric.
@@ -94,6 +94,7 @@ pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     all.add("process", Kind::Gauge, None, ProcessGauges::describe());
     all.add("archive", Kind::Counter, None, ArchiveCounters::describe());
     all.add("archive", Kind::Gauge, None, ArchiveGauges::describe());
+    all.add("tables", Kind::Counter, None, TableCounters::describe());
     all.add("watch", Kind::Counter, None, WatchCounters::describe());
     all.add("runtime", Kind::Counter, None, LoopCounters::describe().chain(AdminCounters::describe()));
     all.add("log", Kind::Counter, None, LogCounters::describe());

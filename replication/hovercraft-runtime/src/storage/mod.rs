@@ -5,6 +5,7 @@
 
 mod database;
 mod file_system;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod window;
@@ -18,6 +19,7 @@ pub(crate) use hovercraft_storage::directory::{OLD_COPY, is_of_volume, parent};
 use hovercraft_storage::file_system::Files;
 pub use hovercraft_storage::{DiskJournal, DiskStorage, Identity, Safety, StoreConfig, archive, backups};
 
+pub(crate) use self::tables::Tables;
 use crate::system::entropy;
 
 /// Returns the file system of this machine.

@@ -14,6 +14,7 @@
 //! owner waits for it, before a random change of its owner, or when the test says so.
 
 mod contents;
+mod engine;
 mod machine;
 mod process;
 #[cfg(test)]
@@ -22,6 +23,8 @@ mod tree;
 
 use std::path::Path;
 use std::sync::Arc;
+
+pub use engine::{ReadFault, table_files};
 
 use crate::file_system::Files;
 use machine::Shared;

@@ -12,6 +12,7 @@ use crate::applier::{ApplierCounters, Transmit};
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 use crate::service::{Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply};
+use crate::table::scope;
 
 /// Maximum size in bytes of a buffer for replies that is kept for another job.
 const SPARE_REPLY_MAX: usize = 4096;
@@ -27,6 +28,8 @@ pub struct Job {
     effects: Effects,
     /// Message of the service's panic.
     panic: Option<String>,
+    /// Bytes of changes that the request has added to tables.
+    table_growth: u64,
 }
 
 /// The inputs of a job.
@@ -51,7 +54,9 @@ impl Job {
     /// Creates a job. It reuses the memory of `spare`, a job that has been [cleared](Self::clear).
     pub(super) fn new(task: Task, reply_max: usize, spare: Option<Box<Self>>) -> Box<Self> {
         let (effects, panic) = Default::default();
-        let Some(mut job) = spare else { return Box::new(Self { task, reply: Reply::new(reply_max), effects, panic }) };
+        let Some(mut job) = spare else {
+            return Box::new(Self { task, reply: Reply::new(reply_max), effects, panic, table_growth: 0 });
+        };
         job.reply.set_limit(reply_max);
         (job.task, job.effects, job.panic) = (task, effects, panic);
         job
@@ -62,7 +67,9 @@ impl Job {
         let class = if self.is_write() { Class::Write } else { Class::Read };
         let mut context = Context::new(self.task.context, &mut self.effects);
         let loan = self.task.loan.as_mut().expect("a job runs once");
+        let growth = scope::growth();
         self.panic = catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
+        self.table_growth = scope::growth() - growth;
         if class == Class::Read {
             // Freeing a view may take long, so the worker does it.
             let _ = catch(|| drop(self.task.loan.take()));
@@ -82,6 +89,10 @@ impl Job {
     /// Whether the job reads a view, so that no other request waits for it.
     pub fn is_on_view(&self) -> bool {
         self.task.access == Access::View
+    }
+
+    pub(in crate::applier) fn table_growth(&self) -> u64 {
+        self.table_growth
     }
 
     fn is_write(&self) -> bool {

@@ -468,7 +468,7 @@ impl Execution {
 
     /// Continues from the snapshot in the archive after a restart.
     pub(super) fn resume(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
-        out.archive(ArchiveWork::RemoveBefore(info.index));
+        out.archive(ArchiveWork::RemoveBefore(info.index + u64::from(info.is_checkpoint())));
         self.install(info, log, out);
     }
 

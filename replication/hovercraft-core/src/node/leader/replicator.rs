@@ -312,7 +312,7 @@ impl Replicator {
     ) {
         let Some((matched, is_replicating)) = raft.peer(from) else { return };
         let next = raft.next(from);
-        let first = if next == Some(1) { self.snapshot_min(raft) + 1 } else { raft.log().oldest() };
+        let first = if next == Some(1) { self.snapshot_min(raft, None) + 1 } else { raft.log().oldest() };
         // The log no longer has the entries that the follower needs next, or that the next probe
         // would need.
         let is_out_of_reach = next.is_some_and(|next| next < first);
@@ -367,24 +367,26 @@ impl Replicator {
 
     /// Tells a follower that the log no longer has the entries that it needs.
     pub(crate) fn send_behind(&mut self, to: MemberId, raft: &Consensus, out: &mut Outbox) {
-        let min = self.snapshot_min(raft);
+        // A transfer may last long. Its snapshot stays useful while the journal continues it.
+        let held = self.follower(to).and_then(|follower| follower.hold).filter(|held| held + 1 >= raft.log().oldest());
+        let min = self.snapshot_min(raft, held);
         self.hold(to, min);
         out.counters_mut().snapshots_offered += 1;
         out.send(to.node(), raft.term(), &Message::Behind(Behind { min }));
     }
 
     /// The lowest index of a snapshot for a follower. A follower with an empty log needs one unless
-    /// this is 0.
+    /// this is 0. The log is kept behind the index `held` for this follower.
     ///
     /// The snapshot is from behind the last change of the version, because the follower's program
     /// may have dropped the previous version. A change counts only while this node has executed it
     /// and is not halted: after a failed migration or a panic no node can take such a snapshot.
-    fn snapshot_min(&self, raft: &Consensus) -> LogIndex {
+    fn snapshot_min(&self, raft: &Consensus, held: Option<LogIndex>) -> LogIndex {
         let log = raft.log();
         let executed = if mutated!(FailedChangeCounts) { raft.commit() } else { self.applied };
         let is_ignored = self.is_halted && !mutated!(FailedChangeCounts) || mutated!(OldVersionReplayed);
         let changed = if is_ignored { 0 } else { log.settings_at(executed).version_since };
-        changed.max(log.first() - 1)
+        changed.max(held.unwrap_or(LogIndex::MAX).min(log.first() - 1))
     }
 
     fn follower_mut(&mut self, member: MemberId) -> Option<&mut Progress> {
@@ -540,7 +542,7 @@ impl Replicator {
     fn send_probes(&mut self, raft: &Consensus, out: &mut Outbox) {
         for at in 0..self.followers.len() {
             let Some(prev) = self.followers[at].probe_due.take() else { continue };
-            if prev == 0 && self.snapshot_min(raft) > 0 {
+            if prev == 0 && self.snapshot_min(raft, None) > 0 {
                 continue;
             }
             let appends =

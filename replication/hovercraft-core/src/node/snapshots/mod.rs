@@ -18,10 +18,14 @@
 //! requests. The archive has it safely before that. So a crash at any moment leaves either the old
 //! state or the snapshot, and a restart continues from the newer one.
 //!
+//! A durable node whose service has tables takes [checkpoints](checkpoints) instead. It *exports*
+//! the newest one as a snapshot only when another node or an operator wants one.
+//!
 //! [`Snapshots`] takes and keeps snapshots, and gives their chunks to other nodes and to operators.
 //! The archive reads those, so nothing here waits for a disk. The number of chunks that it reads at
 //! a time is limited, because replication has priority. [`Transfer`] receives a snapshot.
 
+mod checkpoints;
 mod meta;
 mod transfer;
 
@@ -31,6 +35,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use r2p2::Instant;
 
+use self::checkpoints::Checkpoints;
 use self::meta::SESSIONLESS_MAX;
 use super::bodies::Bodies;
 use super::execution::Execution;
@@ -70,6 +75,9 @@ pub(super) struct Snapshots {
     journal_damaged: LogIndex,
     /// Index and term of the snapshot that is being taken.
     taking: Option<(LogIndex, Term)>,
+    /// Whether the snapshot that is being taken is an export, and its length so far in bytes.
+    progress: (bool, u64),
+    checkpoints: Checkpoints,
     /// Minimum index of a snapshot that another node or an operator wants.
     wanted: Option<LogIndex>,
     /// Growth of the journal since the last snapshot.
@@ -92,6 +100,14 @@ struct Kept {
     used: Instant,
     /// Whether another node or an operator has read the snapshot.
     is_read: bool,
+    /// Whether the snapshot is a copy of a checkpoint, so that this node does not need it.
+    is_export: bool,
+}
+
+impl Kept {
+    fn new(now: Instant, info: SnapshotInfo) -> Self {
+        Self { info, used: now, is_read: false, is_export: false }
+    }
 }
 
 /// Growth of the journal.
@@ -104,8 +120,13 @@ pub(super) struct Growth {
 impl Growth {
     /// Counts a record.
     pub(super) fn add(&mut self, record: &LogRecord) {
-        self.bytes += ENTRY_LEN + record.body.len();
+        self.bytes = self.bytes.wrapping_add(ENTRY_LEN + record.body.len());
         self.entries += 1;
+    }
+
+    /// The growth since the total was `earlier`.
+    fn since(self, earlier: Self) -> Self {
+        Self { bytes: self.bytes.wrapping_sub(earlier.bytes), entries: self.entries - earlier.entries }
     }
 
     /// Whether the journal has grown by `times` the limit.
@@ -117,7 +138,7 @@ impl Growth {
 
 /// The snapshots in the archive.
 impl Snapshots {
-    /// State after a start. `kept` is the snapshot in the archive, if there is one. The journal
+    /// State after a start. `kept` is the snapshot or the checkpoint, if there is one. The journal
     /// begins after `compacted`, and has `written` behind that snapshot.
     pub(super) fn new(
         now: Instant,
@@ -128,7 +149,9 @@ impl Snapshots {
     ) -> Self {
         Self {
             config: Arc::clone(config),
-            kept: kept.into_iter().map(|info| Kept { info, used: now, is_read: false }).collect(),
+            kept: kept.filter(|info| !info.is_checkpoint()).map(|info| Kept::new(now, info)).into_iter().collect(),
+            checkpoints: Checkpoints::new(config, kept.filter(SnapshotInfo::is_checkpoint), written),
+            progress: (false, 0),
             damaged: Vec::new(),
             journal_damaged: 0,
             taking: None,
@@ -156,6 +179,13 @@ impl Snapshots {
         self.kept.iter().map(|kept| kept.info)
     }
 
+    /// The snapshots and the checkpoint from which the applier can continue, by index. The checkpoint
+    /// takes the place of all snapshots up to its index.
+    pub(super) fn restorable(&self) -> impl Iterator<Item = SnapshotInfo> {
+        let saved = self.checkpoints.saved();
+        saved.into_iter().chain(self.kept().filter(move |info| saved.is_none_or(|saved| info.index > saved.index)))
+    }
+
     /// Index of the newest snapshot; 0 if there is none.
     fn newest(&self) -> LogIndex {
         self.kept.last().map_or(0, |kept| kept.info.index)
@@ -165,13 +195,13 @@ impl Snapshots {
     /// is none.
     pub(super) fn newest_begun(&self) -> LogIndex {
         let others = self.damaged.iter().map(|info| info.index).chain(self.taking.map(|(index, _)| index));
-        others.fold(self.newest(), LogIndex::max)
+        others.fold(self.newest().max(self.checkpoints.newest_begun()), LogIndex::max)
     }
 
     /// Notes that the archive has a snapshot.
     pub(super) fn keep(&mut self, now: Instant, info: SnapshotInfo) {
         if self.kept.iter().all(|kept| kept.info != info) {
-            self.kept.push(Kept { info, used: now, is_read: false });
+            self.kept.push(Kept::new(now, info));
             self.kept.sort_by_key(|kept| kept.info.index);
         }
     }
@@ -180,6 +210,7 @@ impl Snapshots {
     pub(super) fn written(&mut self, record: &LogRecord) {
         self.written.add(record);
         self.written_since_taking.add(record);
+        self.checkpoints.written(record);
     }
 
     /// Index and term up to which the journal may now drop its entries; `None` if it was told
@@ -191,7 +222,9 @@ impl Snapshots {
         {
             return Some(taking);
         }
-        let info = self.kept.iter().rev().map(|kept| kept.info).find(|info| info.index <= limit)?;
+        let needed = self.kept.iter().rev().filter(|kept| !kept.is_export).map(|kept| kept.info);
+        let candidates = needed.filter(|info| info.index <= limit).take(1).chain(self.checkpoints.compaction(limit));
+        let info = candidates.max_by_key(|info| info.index)?;
         let is_news = info.index > self.compacted;
         self.compacted = self.compacted.max(info.index);
         is_news.then_some((info.index, info.term))
@@ -205,6 +238,7 @@ impl Snapshots {
     /// Removes unused snapshots and ends the pause after a failure, at every tick.
     pub(super) fn tick(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         self.remove_unused(now, execution, out);
+        self.checkpoints.tick(now);
         if self.retry_at.is_some_and(|at| now >= at) {
             self.retry_at = None;
         }
@@ -228,9 +262,13 @@ impl Snapshots {
     /// The index below which snapshots can be removed; `None` if there are none.
     fn removable(&self, now: Instant, is_installing: bool) -> Option<LogIndex> {
         let (newest, limits, durable) = (self.newest(), &self.config.limits.snapshots, self.config.durable);
-        let in_use = |kept: &&Kept| now.since(kept.used) < limits.keep_after_use && (kept.is_read || !durable);
+        let in_use =
+            |kept: &&Kept| now.since(kept.used) < limits.keep_after_use && (kept.is_read || kept.is_export || !durable);
         let oldest_used = self.kept.iter().find(in_use).map(|kept| kept.info.index);
-        let needed = durable || self.taking.is_some() || is_installing;
+        // The journal must know of a received snapshot before the checkpoint takes its place.
+        let is_replaced =
+            |kept: &Kept| kept.is_export || kept.info.index <= self.checkpoints.index().min(self.compacted);
+        let needed = durable && !self.kept.iter().all(is_replaced) || self.taking.is_some() || is_installing;
         let before = match oldest_used {
             Some(index) => index,
             None if needed => newest,
@@ -257,7 +295,10 @@ impl Snapshots {
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         invariant!(self.kept().is_sorted_by_key(|info| info.index), "the snapshots are not in order");
         let taking = self.taking.map_or(0, |(index, _)| index);
-        invariant!(taking <= raft.commit(), "a snapshot is taken at entry {taking}, which is not committed");
+        invariant!(
+            taking <= raft.commit() || self.progress.0,
+            "a snapshot is taken at entry {taking}, which is not committed"
+        );
         invariant!(self.config.durable || self.compacted == 0, "a node without a disk has compacted its journal");
         Ok(())
     }
@@ -290,19 +331,23 @@ impl Snapshots {
         let newest = self.newest();
         self.wanted = self.wanted.filter(|wanted| *wanted > newest);
         let is_wanted = self.wanted.is_some_and(|wanted| wanted <= index);
+        // Another leader may have replaced the end of the log by fewer entries.
+        self.journal_damaged = self.journal_damaged.min(log.last());
+        if self.checkpoints.are_used() {
+            self.save_if_due(now, raft, execution, bodies, out);
+            return self.export_if_wanted(now, execution, out);
+        }
         let times = if self.is_read(now, limits) { GROWTH_WHILE_READ } else { 1 };
         let has_changed =
             || (newest + 1..=index).contains(&log.settings().version_since) && !mutated!(NoSnapshotAtChange);
-        // Another leader may have replaced the end of the log by fewer entries.
-        self.journal_damaged = self.journal_damaged.min(log.last());
         let replaces_journal = (newest + 1..=index).contains(&self.journal_damaged) && !mutated!(DamagedJournalStays);
         let is_due = self.config.durable && (self.written.reaches(limits, times) || has_changed() || replaces_journal);
-        if !(is_wanted || is_due) || !self.may_take(now, log, execution) {
+        if !(is_wanted || is_due) || !(index > newest && self.has_room(now) && may_freeze(log, execution)) {
             return;
         }
         let Some(term) = raft.log().term_at(index) else { return };
         let meta = meta_at(now, (index, term), raft, bodies).emit();
-        self.taking = Some((index, term));
+        (self.taking, self.progress) = (Some((index, term)), (false, 0));
         self.retry_at = None;
         self.written_since_taking = Growth::default();
         for record in (index + 1..=raft.persisted()).filter_map(|at| log.get(at)) {
@@ -311,24 +356,9 @@ impl Snapshots {
         out.apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
     }
 
-    /// Whether this node can take a snapshot now, of the entries that the applier was given.
-    fn may_take(&self, now: Instant, log: &Log, execution: &Execution) -> bool {
-        let index = execution.dispatched();
-        let has_room = self.taking.is_none() && self.retry_at.is_none_or(|at| now >= at) && self.kept.len() < KEPT_MAX;
-        let is_sound = execution.halted().is_none() && execution.divergence().diverged_at().is_none();
-        // A node that has not seen the decision to skip an entry may have executed the entry.
-        let knows_skips = log.settings().skipped.is_empty() || log.settings_since() <= index;
-        // A snapshot removes the entries from which the previous program could restore the state.
-        let is_verified = execution.is_verified() || mutated!(UnverifiedSnapshot);
-        // The metadata needs the entries around the index, which a replay may not have in memory.
-        let is_in_memory = index + 1 >= log.first();
-        index > self.newest()
-            && is_in_memory
-            && has_room
-            && is_sound
-            && is_verified
-            && knows_skips
-            && !log.precedes_version(index)
+    /// Whether the archive can take another snapshot now.
+    fn has_room(&self, now: Instant) -> bool {
+        self.taking.is_none() && self.retry_at.is_none_or(|at| now >= at) && self.kept.len() < KEPT_MAX
     }
 
     /// Whether other nodes or operators have read any of the snapshots lately.
@@ -341,8 +371,17 @@ impl Snapshots {
         out.counters_mut().snapshots_taken += 1;
         self.taking = None;
         self.written = self.written_since_taking;
+        if self.progress.0 && self.kept().all(|kept| kept != info) {
+            self.kept.push(Kept { is_export: true, ..Kept::new(now, info) });
+            self.kept.sort_by_key(|kept| kept.info.index);
+        }
         self.keep(now, info);
         self.remove_unused(now, execution, out);
+    }
+
+    /// Notes that the snapshot that is being taken has this length so far, in bytes.
+    pub(super) fn handle_progress(&mut self, written: u64) {
+        self.progress.1 = written;
     }
 
     /// Handles the report that the archive has no room for the snapshot that was being taken.
@@ -365,12 +404,109 @@ impl Snapshots {
 
     fn retry_later(&mut self, now: Instant) {
         self.taking = None;
-        self.retry_at = Some(now + self.config.limits.snapshots.retry_after);
+        self.retry_at = self.retry_at.max(Some(now + self.config.limits.snapshots.retry_after));
     }
 
-    /// Notes that the applier does not take the snapshot that it was asked for.
-    pub(super) fn forget_taking(&mut self) {
-        self.taking = None;
+    /// Notes that the applier freezes no state from the entry `halted` on, because the service has
+    /// panicked there.
+    pub(super) fn forget_taking(&mut self, halted: LogIndex) {
+        self.taking.take_if(|_| !self.progress.0);
+        self.checkpoints.forget_from(halted);
+    }
+}
+
+/// Checkpoints, for a service with tables.
+impl Snapshots {
+    /// Notes the [growth](crate::applier::Agenda::table_growth) of the tables.
+    pub(super) fn handle_table_growth(&mut self, growth: u64) {
+        self.checkpoints.set_growth(growth);
+    }
+
+    /// Whether the applier may get further entries, or must wait for a checkpoint.
+    pub(super) fn permits_execution(&mut self, execution: &Execution, out: &mut Outbox) -> bool {
+        self.checkpoints.permits_execution(execution.halted().is_some(), out)
+    }
+
+    /// Keeps the journal behind `held` for a follower that receives a snapshot. Returns `held` if the
+    /// log in memory must keep these entries instead.
+    pub(super) fn hold_in_journal(&mut self, held: Option<LogIndex>) -> Option<LogIndex> {
+        self.checkpoints.hold(held);
+        held.filter(|_| self.checkpoints.saved().is_none())
+    }
+
+    /// Takes a checkpoint if enough has changed, or for any reason that would demand a snapshot.
+    fn save_if_due(
+        &mut self,
+        now: Instant,
+        raft: &Consensus,
+        execution: &Execution,
+        bodies: &Bodies,
+        out: &mut Outbox,
+    ) {
+        let (log, index) = (raft.log(), execution.dispatched());
+        let unsaved = self.checkpoints.index() + 1..=index;
+        let changed = log.settings().version_since * u64::from(!mutated!(NoSnapshotAtChange));
+        let damaged = self.journal_damaged * u64::from(!mutated!(DamagedJournalStays));
+        // A start would otherwise read all pairs of a received snapshot again.
+        let is_needed =
+            [self.wanted.unwrap_or(0), self.newest(), changed, damaged].iter().any(|at| unsaved.contains(at));
+        if self.journal_damaged > self.compacted && self.journal_damaged <= self.checkpoints.index() {
+            self.checkpoints.release_journal();
+        }
+        if self.checkpoints.is_due(is_needed)
+            && !unsaved.is_empty()
+            && may_freeze(log, execution)
+            && let Some(term) = log.term_at(index)
+        {
+            self.checkpoints.begin(index, term);
+            let meta = meta_at(now, (index, term), raft, bodies).emit();
+            out.apply(Work::Checkpoint(SnapshotWanted { index, term, meta }));
+        }
+    }
+
+    /// Exports the checkpoint if another node or an operator wants a snapshot that it contains. That
+    /// needs neither the applier nor the log.
+    pub(super) fn export_if_wanted(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
+        let wanted = self.wanted.filter(|wanted| *wanted > self.newest());
+        if let Some(saved) = wanted.and_then(|wanted| self.exportable(now, wanted, execution))
+            && self.taking.is_none()
+            && self.kept.len() < KEPT_MAX
+        {
+            (self.taking, self.progress) = (Some((saved.index, saved.term)), (true, 0));
+            out.archive(ArchiveWork::Export);
+        }
+    }
+
+    /// The checkpoint, if it reaches the index `min` and this node may export it now.
+    fn exportable(&self, now: Instant, min: LogIndex, execution: &Execution) -> Option<SnapshotInfo> {
+        let is_paused = self.retry_at.is_some_and(|at| now < at && at < Instant::FAR_FUTURE);
+        execution.trusted(self.checkpoints.saved().into_iter()).find(|saved| saved.index >= min && !is_paused)
+    }
+
+    /// Handles the report that a checkpoint is safe, with the `growth` of the tables that it contains.
+    pub(super) fn handle_saved(
+        &mut self,
+        now: Instant,
+        (info, growth): (SnapshotInfo, u64),
+        execution: &Execution,
+        out: &mut Outbox,
+    ) {
+        out.counters_mut().checkpoints_saved += 1;
+        self.checkpoints.handle_saved(info, growth);
+        self.remove_unused(now, execution, out);
+    }
+
+    /// Handles the report that a checkpoint was not written. Without an `error` it was outdated.
+    pub(super) fn handle_not_saved(&mut self, now: Instant, error: Option<&StorageError>, out: &mut Outbox) {
+        if let Some(error) = error {
+            tracing::warn!(
+                node = %self.config.me.node(), reason = error.detail(),
+                "no checkpoint of the tables was written. Nothing is lost, and the node tries again. It stops executing \
+                 if too many changes wait in memory"
+            );
+            out.counters_mut().checkpoints_failed += 1;
+        }
+        self.checkpoints.handle_not_saved(error.map(|_| now + self.config.limits.snapshots.retry_after));
     }
 }
 
@@ -458,11 +594,13 @@ impl Snapshots {
         let Some(info) = kept.or_else(|| self.find_damaged(fetch)) else {
             // A halted or diverged node takes no snapshot, so the other node must not wait for one.
             let is_sound = execution.halted().is_none() && execution.divergence().diverged_at().is_none();
-            let soon = id == 0 && is_sound && self.can_take_soon(min, raft);
+            let soon = id == 0
+                && (is_sound && self.can_take_soon(min, raft) || self.exportable(now, min, execution).is_some());
+            let written = self.taking.map_or(0, |_| self.progress.1);
             if soon {
                 self.wanted = self.wanted.max(Some(min));
             }
-            out.send(from.node(), raft.term(), &Message::SnapshotMissing(SnapshotMissing { id, min, soon }));
+            out.send(from.node(), raft.term(), &Message::SnapshotMissing(SnapshotMissing { id, written, soon }));
             return;
         };
         for number in (first..info.chunks()).take(count as usize) {
@@ -530,7 +668,7 @@ impl Snapshots {
         self.reads = self.reads.saturating_sub(1);
         match to {
             Reader::Peer(to) => {
-                let missing = SnapshotMissing { id, min: 0, soon: false };
+                let missing = SnapshotMissing { id, written: 0, soon: false };
                 out.send(to, raft.term(), &Message::SnapshotMissing(missing));
             }
             Reader::Operator { from, rid, key, nonce } => {
@@ -547,8 +685,21 @@ impl Snapshots {
     /// Whether this node is taking a snapshot of at least this index, or can do so at once.
     fn can_take_soon(&self, min: LogIndex, raft: &Consensus) -> bool {
         let is_taking = self.taking.is_some_and(|(index, _)| index >= min);
-        is_taking || self.retry_at.is_none() && raft.commit() >= min
+        is_taking || self.retry_at.is_none() && !self.checkpoints.has_failed() && raft.commit() >= min
     }
+}
+
+/// Whether this node may save the state after the entries that the applier was given.
+fn may_freeze(log: &Log, execution: &Execution) -> bool {
+    let index = execution.dispatched();
+    let is_sound = execution.halted().is_none() && execution.divergence().diverged_at().is_none();
+    // A node that has not seen the decision to skip an entry may have executed the entry.
+    let knows_skips = log.settings().skipped.is_empty() || log.settings_since() <= index;
+    // A snapshot removes the entries from which the previous program could restore the state.
+    let is_verified = execution.is_verified() || mutated!(UnverifiedSnapshot);
+    // The metadata needs the entries around the index, which a replay may not have in memory.
+    let is_in_memory = index + 1 >= log.first();
+    is_in_memory && is_sound && is_verified && knows_skips && !log.precedes_version(index)
 }
 
 /// Whether a snapshot is the one that a request names, or new enough for a request with id 0.
@@ -656,7 +807,10 @@ mod tests {
         for (min, soon) in [(2, true), (3, false)] {
             let mut parts = executed(2);
             fetch(&mut parts, min, 1);
-            assert_eq!(parts.sent(), [(To::Member(3), Message::SnapshotMissing(SnapshotMissing { id: 0, min, soon }))]);
+            assert_eq!(
+                parts.sent(),
+                [(To::Member(3), Message::SnapshotMissing(SnapshotMissing { id: 0, written: 0, soon }))]
+            );
             assert_eq!(begins(&mut parts, START), soon);
         }
     }

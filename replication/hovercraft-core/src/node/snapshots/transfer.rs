@@ -30,7 +30,8 @@ const PROBE: usize = 2;
 const ATTEMPTS_MAX: u32 = 4;
 
 /// Maximum number of questions to a source that says it is taking a snapshot: about seven seconds.
-/// Then another source is asked, because the disk of this one may hang.
+/// Then another source is asked, because the disk of this one may hang. The count begins again
+/// whenever the source reports progress.
 const SOONS_MAX: u32 = 32;
 
 /// Upper bound on the number of questions to a source that is taking a snapshot. That number begins
@@ -216,7 +217,7 @@ impl Transfer {
             out.counters_mut().peer_messages_ignored_unexpected += 1;
             return;
         }
-        if !missing.soon || !receiver.waits_for_source(now) {
+        if !missing.soon || !receiver.waits_for_source(now, missing.written) {
             self.change_source(now, !missing.soon, out);
         }
         self.advance(now, raft, execution, out);
@@ -441,6 +442,8 @@ struct Receiver {
     attempts: u32,
     /// Number of times that the current source has said that it is taking a snapshot.
     soons: u32,
+    /// Highest number of bytes that the current source has reported of that snapshot.
+    written: u64,
     /// Maximum of `soons` in this round.
     soons_max: u32,
     /// Number of sources in this round that have reached `soons_max`.
@@ -472,6 +475,7 @@ impl Receiver {
             is_missing: false,
             attempts: 0,
             soons: 0,
+            written: 0,
             soons_max: SOONS_MAX,
             slow: 0,
             wait: rtt.timeout(),
@@ -522,7 +526,11 @@ impl Receiver {
 
     /// Notes that the source is taking a snapshot. Returns whether to wait for it, or else to ask
     /// another source.
-    fn waits_for_source(&mut self, now: Instant) -> bool {
+    fn waits_for_source(&mut self, now: Instant, written: u64) -> bool {
+        if written > self.written {
+            // The questions stay as rare as they have become.
+            (self.written, self.soons) = (written, self.soons.min(SOONS_MAX / 4));
+        }
         if self.soons >= self.soons_max {
             self.slow += 1;
             return false;
@@ -555,7 +563,7 @@ impl Receiver {
     /// snapshot. Then the transfer must begin anew with another snapshot.
     fn next_source(&mut self, now: Instant, is_missing: bool) -> bool {
         self.at = (self.at + 1) % self.sources.len().max(1);
-        (self.vain, self.attempts, self.soons) = (self.vain + 1, 0, 0);
+        (self.vain, self.attempts, self.soons, self.written) = (self.vain + 1, 0, 0, 0);
         self.is_missing |= is_missing;
         if let Some(chunks) = &mut self.chunks {
             let asked = chunks.window.change_source(chunks.max);
@@ -669,10 +677,17 @@ mod tests {
     }
 
     #[test]
+    fn a_source_keeps_its_turn_for_as_long_as_its_snapshot_grows() {
+        let mut receiver = Receiver::new(Instant::ZERO, 1, [2, 3].map(member).to_vec());
+        let left_at = (0..).find(|question| !receiver.waits_for_source(Instant::ZERO, (question / 10).min(100)));
+        assert_eq!(left_at, Some(1000 + u64::from(SOONS_MAX - SOONS_MAX / 4)));
+    }
+
+    #[test]
     fn a_source_that_takes_a_snapshot_is_asked_32_times_and_then_left() {
         let sources = [2, 3].map(member);
         let mut receiver = Receiver::new(Instant::ZERO, 1, sources.to_vec());
-        let questions = |receiver: &mut Receiver| (0..).find(|_| !receiver.waits_for_source(Instant::ZERO));
+        let questions = |receiver: &mut Receiver| (0..).find(|_| !receiver.waits_for_source(Instant::ZERO, 0));
         assert_eq!(questions(&mut receiver), Some(SOONS_MAX));
         assert!(!receiver.next_source(Instant::ZERO, false));
         assert_eq!(receiver.source(), Some(sources[1]));

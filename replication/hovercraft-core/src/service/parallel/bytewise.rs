@@ -91,6 +91,10 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
         );
     }
 
+    fn prefetch(&self, request: &Bytes) {
+        self.for_present(M::needs(request), |state| state.prefetch(request));
+    }
+
     fn timer(&mut self, partition: u64, context: &mut Context<'_>) {
         self.fire(partition, context, M::timer, M::timer_across);
     }

@@ -131,6 +131,11 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
+    /// Calls `each` for the partitions of a request that no write has borrowed.
+    fn for_present(&self, needs: Needs, each: impl Fn(&S)) {
+        needs.of_request(Kind::COUNT).iter().filter_map(|number| self.parts.state(number)).for_each(each);
+    }
+
     /// Calls `callback` for each partition that wants to learn that a session has begun (`end` is
     /// `None`) or ended.
     fn notify<E>(

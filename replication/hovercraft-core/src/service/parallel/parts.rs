@@ -104,6 +104,11 @@ impl<S> Parts<S> {
         self.partitions.iter().map(|place| place.as_ref().expect(PRESENT))
     }
 
+    /// The state of a partition; `None` while a write has borrowed it.
+    pub(super) fn state(&self, number: u64) -> Option<&S> {
+        self.partitions[self.position(number)].as_ref().map(|partition| &*partition.state)
+    }
+
     pub(super) fn partition(&self, number: u64) -> &Partition<S> {
         self.partitions[self.position(number)].as_ref().expect(PRESENT)
     }

@@ -120,6 +120,10 @@ impl<S: ParallelService> Service for Parallel<S> {
         self.read((S::needs(&request), request), |state, request| state.query(request, context), across)
     }
 
+    fn prefetch(&self, request: &S::Request) {
+        self.for_present(S::needs(request), |state| state.prefetch(request));
+    }
+
     fn timer(&mut self, partition: u64, context: &mut Context<'_, S::Event>) {
         self.fire(partition, context, S::timer, S::timer_across);
     }

@@ -4,6 +4,9 @@
 //! variants at their end, and structs of a state further fields with defaults. Fields and variants
 //! are matched by name. The names of types do not matter, and a newtype equals its contents.
 //!
+//! The pairs of a table stay in the layout in which they were written, so they follow the rules of
+//! messages.
+//!
 //! A client chooses the schema in its introduction, so the work here is bounded for any input.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -155,8 +158,16 @@ pub(in crate::service) fn compare(old: &Schema, new: &Schema, rules: Rules) -> R
         .iter()
         .filter_map(|shape| if let Shape::Newtype(name, _) = shape { Some(name.as_str()) } else { None });
     let newtypes = newtypes.collect();
-    let mut walk =
-        Walk { old, new, rules, newtypes, pairs: Vec::new(), known: BTreeMap::new(), mapping: Mapping::default() };
+    let mut walk = Walk {
+        old,
+        new,
+        rules,
+        newtypes,
+        pairs: Vec::new(),
+        known: BTreeMap::new(),
+        is_in_table: false,
+        mapping: Mapping::default(),
+    };
     walk.step_of(Schema::ROOT, Schema::ROOT, None);
     let mut parts_seen = 0;
     while let Some(&pair) = walk.pairs.get(walk.mapping.steps.len()) {
@@ -192,6 +203,7 @@ struct Pair<'a> {
     old: ShapeId,
     new: ShapeId,
     within: Option<(&'a str, &'a Names)>,
+    is_in_table: bool,
 }
 
 /// A comparison in progress.
@@ -203,20 +215,22 @@ struct Walk<'a> {
     newtypes: BTreeSet<&'a str>,
     /// The pair of each step, including those that are still to be compared.
     pairs: Vec<Pair<'a>>,
-    known: BTreeMap<(ShapeId, ShapeId), usize>,
+    known: BTreeMap<(ShapeId, ShapeId, bool), usize>,
+    /// Whether the parts that are being compared belong to the pairs of a table.
+    is_in_table: bool,
     mapping: Mapping,
 }
 
 impl<'a> Walk<'a> {
     /// Returns the index of the step for two shapes, and queues them if they are new.
     fn step_of(&mut self, old: ShapeId, new: ShapeId, within: Option<(&'a str, &'a Names)>) -> usize {
-        *self.known.entry((old, new)).or_insert_with(|| {
-            self.pairs.push(Pair { old, new, within });
+        *self.known.entry((old, new, self.is_in_table)).or_insert_with(|| {
+            self.pairs.push(Pair { old, new, within, is_in_table: self.is_in_table });
             self.pairs.len() - 1
         })
     }
 
-    fn parts(&mut self, Pair { old, new, within }: Pair<'a>) -> Result<Vec<Part>, String> {
+    fn parts(&mut self, Pair { old, new, within, is_in_table }: Pair<'a>) -> Result<Vec<Part>, String> {
         let changed = |old, new| {
             let place = within.map_or(String::new(), |(name, part)| format!("in `{name}::{part}`, "));
             Err(format!("{place}`{}` has become `{}`", self.old.text(old), self.new.text(new)))
@@ -229,10 +243,15 @@ impl<'a> Walk<'a> {
         {
             return changed(old, new);
         }
+        let are_tables =
+            [newtypes(self.old, old), newtypes(self.new, new)].map(|mut all| all.any(|(_, of)| of.is_table()));
+        let wrapped = (old, new);
+        self.is_in_table = is_in_table || are_tables[1];
         let (old, new) = (unwrapped(self.old, old), unwrapped(self.new, new));
         let (was, is) = (self.old.shape(old), self.new.shape(new));
         match (was, is) {
             (Shape::Unknown, _) | (_, Shape::Unknown) => return Ok(Vec::new()),
+            _ if are_tables[0] != are_tables[1] => return changed(wrapped.0, wrapped.1),
             (Shape::Struct(_, was), Shape::Struct(name, is)) => return self.fields(name, was, is),
             (Shape::Primitive(Primitive::Unit), Shape::Struct(name, is)) => return self.fields(name, &[], is),
             (Shape::Enum(_, was), Shape::Enum(name, is)) => return self.variants(name, was, is),
@@ -265,6 +284,12 @@ impl<'a> Walk<'a> {
             let old = was.next_if(|(_, kept_at)| *kept_at == at);
             let step = old.map(|(old, _)| self.step_of(old.shape, *shape, Some((name, names))));
             if step.is_none() {
+                if self.is_in_table {
+                    return Err(format!(
+                        "the field `{name}::{names}` is new, and the stored pairs of a table cannot get new fields; \
+                         append a variant to an enum, or convert the pairs with a `MigratingTable`"
+                    ));
+                }
                 if self.rules != Rules::State {
                     return Err(format!(
                         "the field `{name}::{names}` is new, and requests, replies and events cannot get new fields; \
@@ -316,7 +341,12 @@ fn gone(kind: &str, name: &str, names: &Names) -> String {
 
 /// The shape inside all newtypes. A client may send a cycle of them, which is left as it is.
 fn unwrapped(schema: &Schema, id: ShapeId) -> ShapeId {
+    newtypes(schema, id).last().map_or(id, |(inner, _)| inner)
+}
+
+/// Iterates over a shape, and then over the contents of each newtype.
+fn newtypes(schema: &Schema, id: ShapeId) -> impl Iterator<Item = (ShapeId, &Shape)> {
     const NEWTYPES_MAX: usize = 64;
     let inner = |id: &ShapeId| if let Shape::Newtype(_, inner) = schema.shape(*id) { Some(*inner) } else { None };
-    std::iter::successors(Some(id), inner).take(NEWTYPES_MAX).last().unwrap_or(id)
+    std::iter::successors(Some(id), inner).take(NEWTYPES_MAX).map(|id| (id, schema.shape(id)))
 }

@@ -171,6 +171,11 @@ impl Schema {
         if id == UNIT { &Shape::Primitive(Primitive::Unit) } else { &self.shapes[id] }
     }
 
+    /// Whether the type contains a [table](crate::table).
+    pub fn has_tables(&self) -> bool {
+        self.shapes.iter().any(Shape::is_table)
+    }
+
     /// Names the types that have a part that could not be examined, so that changes of that part go
     /// unnoticed.
     ///
@@ -208,6 +213,7 @@ impl Schema {
             Shape::Map(key, value) => format!("Map<{}, {}>", part(key), part(value)),
             Shape::Tuple(items) if items.len() > 8 => format!("[{}; {}]", part(&items[0]), items.len()),
             Shape::Tuple(items) => format!("({})", items.iter().map(part).collect::<Vec<_>>().join(", ")),
+            table @ Shape::Newtype(_, map) if table.is_table() => part(map).replacen("Map", "Table", 1),
             Shape::Newtype(name, _) | Shape::Struct(name, _) | Shape::Enum(name, _) => name.clone(),
         }
     }
@@ -226,7 +232,7 @@ impl fmt::Display for Schema {
                 Some((id, _)) => format!("{}({})", variant.names, self.text(id)),
             };
             let (kind, name, parts): (_, _, Vec<_>) = match shape {
-                Shape::Newtype(name, inner) => {
+                Shape::Newtype(name, inner) if !shape.is_table() => {
                     write!(f, "\n  struct {name}({})", self.text(*inner))?;
                     continue;
                 }
@@ -241,6 +247,10 @@ impl fmt::Display for Schema {
 }
 
 impl Shape {
+    fn is_table(&self) -> bool {
+        matches!(self, Self::Newtype(name, _) if name == crate::table::TYPE_NAME)
+    }
+
     /// Iterates over the shapes that this one contains directly.
     fn parts(&self) -> Box<dyn Iterator<Item = ShapeId> + '_> {
         match self {

@@ -7,6 +7,8 @@
 //! A durable node reads its journal on a second thread, because execution and followers wait for
 //! these reads, and taking a snapshot may last minutes.
 //!
+//! It writes the checkpoints of its tables on a third thread, for the same reason.
+//!
 //! Only taking a snapshot has a low priority. On a busy machine such a thread may wait for seconds,
 //! and a node that receives a snapshot would fall behind again meanwhile.
 
@@ -15,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 
+use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use hovercraft_core::applier::{Applier, Frozen, RestoreError};
 use hovercraft_core::id::NodeId;
@@ -28,10 +31,13 @@ use r2p2_udp::Waker;
 use crate::metrics::{ArchiveCounters, ArchiveGauges, of_part};
 use crate::node::NodeError;
 use crate::node::failure::Failure;
-use crate::storage::DiskJournal;
+use crate::storage::{DiskJournal, Tables};
 
 /// Niceness of the thread that takes a snapshot; see `nice(2)`.
 const NICE: libc::c_int = 10;
+
+/// Number of bytes of a snapshot after which the node core learns of the progress.
+const REPORT_EVERY: u64 = 4 << 20;
 
 /// The network thread's side of the archive thread.
 pub(super) struct ArchiveThread {
@@ -42,6 +48,8 @@ pub(super) struct ArchiveThread {
     thread: Option<JoinHandle<()>>,
     /// The thread that reads the journal, and its jobs.
     reader: Option<(JoinHandle<()>, Sender<Job>)>,
+    /// The thread that writes checkpoints.
+    saver: Option<JoinHandle<()>>,
 }
 
 /// A sender of jobs to the archive thread. The network thread and the thread that executes requests
@@ -49,6 +57,8 @@ pub(super) struct ArchiveThread {
 #[derive(Clone)]
 pub(super) struct ArchiveHandle {
     jobs: Sender<Job>,
+    checkpoints: Sender<Job>,
+    tables: Option<Tables>,
     to_network: Sender<ArchiveEvent>,
     waker: Waker,
     shared: Arc<Shared>,
@@ -57,6 +67,7 @@ pub(super) struct ArchiveHandle {
 enum Job {
     Work(ArchiveWork),
     Take(SnapshotWanted, Box<Frozen>),
+    Save(SnapshotWanted, Box<Frozen>),
     /// Opens a snapshot and passes it to a function that reads it.
     Open(SnapshotInfo, Box<dyn FnOnce(Opened) + Send>),
     /// Ends the thread.
@@ -80,19 +91,23 @@ struct Shared {
 impl ArchiveThread {
     pub(super) fn spawn(
         archive: Box<dyn Archive>,
-        journal: Option<DiskJournal>,
+        durable: Option<(DiskJournal, Tables)>,
         waker: Waker,
         node: NodeId,
     ) -> io::Result<Self> {
         let (jobs, to_do) = unbounded();
         let (to_network, events) = unbounded();
-        let handle = ArchiveHandle { jobs, to_network, waker, shared: Arc::new(Shared::default()) };
+        let ((journal, tables), (checkpoints, to_save)) = (durable.unzip(), unbounded());
+        let handle =
+            ArchiveHandle { jobs, checkpoints, tables, to_network, waker, shared: Arc::new(Shared::default()) };
         let thread = handle.spawn(format!("{node}-archive"), archive, MemoryJournal::default(), to_do)?;
-        let mut spawned = Self { handle, events, node, thread: Some(thread), reader: None };
+        let mut spawned = Self { handle, events, node, thread: Some(thread), reader: None, saver: None };
         if let Some(journal) = journal {
             let (jobs, to_do) = unbounded();
             let (name, no_archive) = (format!("{node}-reader"), Box::new(MemoryArchive::new()));
             spawned.reader = Some((spawned.handle.spawn(name, no_archive, journal, to_do)?, jobs));
+            let (name, no_archive) = (format!("{node}-checkpoint"), Box::new(MemoryArchive::new()));
+            spawned.saver = Some(spawned.handle.spawn(name, no_archive, MemoryJournal::default(), to_save)?);
         }
         Ok(spawned)
     }
@@ -117,6 +132,7 @@ impl ArchiveThread {
     /// # Errors
     /// The archive thread has failed.
     pub(super) fn next_event(&mut self) -> Result<Option<ArchiveEvent>, StorageError> {
+        self.handle.check_tables()?;
         self.handle.shared.failure.check("archive")?;
         Ok(self.events.try_recv().ok())
     }
@@ -124,10 +140,13 @@ impl ArchiveThread {
     /// Cancels the current job and all waiting ones, and waits for the thread.
     pub(super) fn finish(&mut self) -> Result<(), NodeError> {
         self.handle.shared.stop.store(true, Ordering::Relaxed);
+        self.handle.tables.iter().for_each(Tables::interrupt);
         self.handle.push(Job::End);
+        self.handle.push_to(&self.handle.checkpoints, Job::End);
         // The reader ends when its channel is closed.
         let reader = self.reader.take().map(|(thread, _)| thread);
-        let joined = [self.thread.take(), reader].map(|thread| thread.is_none_or(|thread| thread.join().is_ok()));
+        let joined = [self.thread.take(), reader, self.saver.take()]
+            .map(|thread| thread.is_none_or(|thread| thread.join().is_ok()));
         if joined.contains(&false) { Err(NodeError::Panicked { node: self.node, thread: "archive" }) } else { Ok(()) }
     }
 
@@ -142,7 +161,8 @@ impl ArchiveThread {
             snapshot_chunks_refused: value(&shared.refused),
         };
         let gauges = ArchiveGauges { jobs_waiting: value(&shared.pushed).saturating_sub(value(&shared.done)) };
-        of_part("archive", counters.iter().chain(gauges.iter())).collect()
+        let tables = self.handle.tables.as_ref().map(Tables::counters).unwrap_or_default();
+        of_part("archive", counters.iter().chain(gauges.iter())).chain(of_part("tables", tables.iter())).collect()
     }
 }
 
@@ -158,6 +178,16 @@ impl ArchiveHandle {
     /// Stores a snapshot of the frozen state.
     pub(super) fn take(&self, wanted: SnapshotWanted, frozen: Frozen) {
         self.push(Job::Take(wanted, Box::new(frozen)));
+    }
+
+    /// Stores a checkpoint of the frozen state.
+    pub(super) fn save(&self, wanted: SnapshotWanted, frozen: Frozen) {
+        self.push_to(&self.checkpoints, Job::Save(wanted, Box::new(frozen)));
+    }
+
+    /// Checks that no read of a table has failed. Otherwise no further answer may leave the node.
+    pub(super) fn check_tables(&self) -> Result<(), StorageError> {
+        self.tables.as_ref().map_or(Ok(()), |tables| tables.store().check())
     }
 
     /// Opens a snapshot. The channel stays empty if the archive fails or the node stops; the
@@ -187,8 +217,8 @@ impl ArchiveHandle {
     /// Restores an applier from a snapshot and reports that to the node core. Returns false if the
     /// node stops meanwhile; the applier must not be used any more.
     pub(super) fn restore(&self, opened: Opened, applier: &mut Applier) -> Result<bool, RestoreError> {
-        let mut state = Interrupted { inner: opened.state, shared: &self.shared };
-        let restored = applier.restore(&mut state);
+        let mut state = Interrupted { inner: opened.state, handle: self, len: 0 };
+        let restored = if opened.info.is_checkpoint() { applier.resume() } else { applier.restore(&mut state) };
         if self.is_stopping() {
             return Ok(false);
         }
@@ -242,11 +272,23 @@ fn run_jobs(
         if handle.is_stopping() {
             break;
         }
+        let store = handle.tables.as_ref().map(|tables| &**tables.store());
+        let durable = || store.expect("only a durable node has checkpoints");
+        let mut take = |wanted, view: Box<dyn SnapshotView>| {
+            let view = Interruptible { view, handle: handle.clone() };
+            with_low_priority(|| keep(&mut *archive, &wanted, Box::new(view))).map(Some)
+        };
         let event = match job {
-            Job::Work(work) => carry_out(&mut *archive, journal, work),
-            Job::Take(wanted, frozen) => {
-                let view = Interruptible { view: frozen, shared: Arc::clone(&handle.shared) };
-                with_low_priority(|| keep(&mut *archive, &wanted, Box::new(view))).map(Some)
+            Job::Work(ArchiveWork::Export) => {
+                durable().export().and_then(|(wanted, view)| take(wanted, Box::new(view)))
+            }
+            Job::Take(wanted, frozen) => take(wanted, frozen),
+            Job::Work(work) => carry_out(&mut *archive, (journal, store), work),
+            Job::Save(wanted, frozen) => durable().save(&wanted, *frozen).map(Some),
+            // The applier reads a checkpoint from its store.
+            Job::Open(info, give) if info.is_checkpoint() => {
+                give(Opened { info, meta: Bytes::new(), state: Box::new(io::empty()) });
+                Ok(None)
             }
             Job::Open(info, give) => {
                 let missing = || StorageError::Damaged(format!("the snapshot of entry {} is missing", info.index));
@@ -307,24 +349,26 @@ fn lower_priority() {
 /// A view of the state whose writing is cancelled when the node stops.
 struct Interruptible {
     view: Box<dyn SnapshotView>,
-    shared: Arc<Shared>,
+    handle: ArchiveHandle,
 }
 
 impl SnapshotView for Interruptible {
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
-        self.view.write(&mut Interrupted { inner: to, shared: &self.shared })
+        self.view.write(&mut Interrupted { inner: to, handle: &self.handle, len: 0 })
     }
 }
 
-/// A reader or writer that fails once the node stops.
+/// A reader or writer that fails once the node stops. A writer reports its progress.
 struct Interrupted<'a, T> {
     inner: T,
-    shared: &'a Shared,
+    handle: &'a ArchiveHandle,
+    /// Number of bytes written.
+    len: u64,
 }
 
 impl<T> Interrupted<'_, T> {
     fn check(&self) -> io::Result<()> {
-        if self.shared.stop.load(Ordering::Relaxed) { Err(io::Error::other("the node is stopping")) } else { Ok(()) }
+        if self.handle.is_stopping() { Err(io::Error::other("the node is stopping")) } else { Ok(()) }
     }
 }
 
@@ -338,7 +382,12 @@ impl<T: Read> Read for Interrupted<'_, T> {
 impl<T: Write> Write for Interrupted<'_, T> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.check()?;
-        self.inner.write(bytes)
+        let (before, written) = (self.len, self.inner.write(bytes)?);
+        self.len += written as u64;
+        if before / REPORT_EVERY < self.len / REPORT_EVERY {
+            self.handle.report(ArchiveEvent::Taking(self.len));
+        }
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -350,7 +399,6 @@ impl<T: Write> Write for Interrupted<'_, T> {
 mod tests {
     use std::net::{Ipv4Addr, UdpSocket};
 
-    use bytes::Bytes;
     use r2p2_udp::{Clock, SocketOptions, UdpDatapath};
 
     use super::*;

@@ -74,7 +74,7 @@ impl Group {
     pub(super) fn start(
         config: &ClusterConfig,
         startup: Startup,
-        (stored, archive, mut journal): crate::node::startup::Data,
+        (stored, archive, mut durable): crate::node::startup::Data,
         (mut service, versions, stamp): (Box<dyn Machine>, Arc<Versions>, Option<Stamp>),
         publisher: Publisher,
         endpoint: &mut Endpoint,
@@ -105,8 +105,8 @@ impl Group {
         (node_config.settings.cluster, applier_config.settings.cluster) = (cluster, cluster);
         applier_config.settings.service = Arc::new(node_config.service.own().with_version(0));
         let resignation = node_config.timing.election_min();
-        let records: &mut dyn Journal = match &mut journal {
-            Some(journal) => journal,
+        let records: &mut dyn Journal = match &mut durable {
+            Some((journal, _)) => journal,
             None => &mut MemoryJournal::default(),
         };
         let mut node = Node::restart(clock.now(), node_config, service.classifier(), stored, records)?;
@@ -115,15 +115,22 @@ impl Group {
         }
         node.set_host_name(config.names.host_of(id));
 
-        let archive = ArchiveThread::spawn(archive, journal, endpoint.waker(), id).map_err(StartError::Thread)?;
+        let store = durable.as_ref().map(|(_, tables)| Arc::clone(tables.store()));
+        let archive = ArchiveThread::spawn(archive, durable, endpoint.waker(), id).map_err(StartError::Thread)?;
         let record = markers.map(|markers| MembershipRecord::spawn(markers, id));
         let record = record.transpose().map_err(StartError::Thread)?;
         let directory = (config.durability != Durability::Memory).then(|| config.node_dir(id)).transpose()?;
         // Without a group, there is no leader that could decide to skip an entry.
         let on_panic = (id, if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt });
         let recorder = Recorder::new(id, clock, config.telemetry.slow_operation_ms);
-        let (applier, waker) = (Applier::new(service, applier_config), endpoint.waker());
+        let (mut applier, waker) = (Applier::new(service, applier_config), endpoint.waker());
+        let reads_disk = store.as_ref().is_some_and(|store| store.checkpoint().is_some() || applier.has_tables());
+        if let Some(store) = store {
+            applier = applier.with_store(store);
+        }
         let has_apply_thread = match config.threads {
+            // A slow read must not delay heartbeats.
+            _ if reads_disk => true,
             Threads::Auto => cores >= 4,
             Threads::One => false,
             Threads::Two => true,

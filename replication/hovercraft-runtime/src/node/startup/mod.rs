@@ -25,7 +25,7 @@ pub use restore::{RestoreNodeError, check_restore, restore};
 use super::error::StartError;
 use crate::config::{ClusterConfig, NodeEntry};
 use crate::storage::archive::FileArchive;
-use crate::storage::{DiskJournal, DiskStorage};
+use crate::storage::{DiskJournal, DiskStorage, Tables};
 
 /// Checks the configuration for the start of `node`, and returns its entry.
 pub(super) fn own_entry(config: &ClusterConfig, node: NodeId) -> Result<NodeEntry, StartError> {
@@ -34,14 +34,14 @@ pub(super) fn own_entry(config: &ClusterConfig, node: NodeId) -> Result<NodeEntr
     Ok(*config.entry(node).ok_or_else(|| config.no_such_node(node))?)
 }
 
-/// Adds the newest intact snapshot of a node to the contents of its journal.
-fn with_snapshot(mut stored: Stored, archive: &mut FileArchive) -> Result<Stored, StartError> {
-    load_newest(archive, &mut stored)?;
+/// Adds the newest intact snapshot or checkpoint of a node to the contents of its journal.
+fn with_snapshot(mut stored: Stored, archive: &mut FileArchive, tables: &Tables) -> Result<Stored, StartError> {
+    load_newest(archive, tables.store(), &mut stored)?;
     Ok(stored)
 }
 
-/// What a node has stored, the archive of its snapshots, and the reader of its journal.
-pub(super) type Data = (Stored, Box<dyn Archive>, Option<DiskJournal>);
+/// What a node has stored, the archive of its snapshots, the reader of its journal, and its tables.
+pub(super) type Data = (Stored, Box<dyn Archive>, Option<(DiskJournal, Tables)>);
 
 /// Completes the `loaded` journal of a node with its snapshots, and returns the store too. Without
 /// a journal, the data is empty, and the archive is in memory.
@@ -53,10 +53,11 @@ pub(super) fn load(
     let Some((journal, stored)) = loaded else {
         return Ok(((Stored::default(), Box::new(MemoryArchive::new()), None), None));
     };
-    let mut archive =
-        FileArchive::open(journal.files(), &config.node_dir(node)?.join(restore::SNAPSHOTS), journal.safety())?;
-    let stored = with_snapshot(stored, &mut archive)?;
+    let path = config.node_dir(node)?.join(restore::SNAPSHOTS);
+    let mut archive = FileArchive::open(journal.files(), &path, journal.safety())?;
+    let tables = Tables::open(&path, journal.identity().boot_id)?;
+    let stored = with_snapshot(stored, &mut archive, &tables)?;
     let snapshot = stored.snapshot.as_ref().map_or(0, |(info, _)| info.index);
     tracing::info!(%node, entries = stored.log.last() - stored.log.base().0, snapshot, "loaded the stored log");
-    Ok(((stored, Box::new(archive), Some(journal.journal())), Some(journal)))
+    Ok(((stored, Box::new(archive), Some((journal.journal(), tables))), Some(journal)))
 }

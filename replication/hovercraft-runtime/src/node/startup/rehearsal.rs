@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use hovercraft_core::applier::Applier;
+use hovercraft_core::applier::{Applier, RestoreError};
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::{Node, service_of_snapshot};
@@ -24,7 +24,7 @@ use crate::metrics::MetricsListener;
 use crate::node::StartError;
 use crate::node::process::{guards, open_sockets};
 use crate::storage::archive::FileArchive;
-use crate::storage::{DiskStorage, data_in, files};
+use crate::storage::{DiskStorage, Tables, data_in, files};
 use crate::trusted;
 
 /// A new copy of a service, which only tries to load a state.
@@ -45,6 +45,8 @@ pub struct StoredState {
     /// The node's snapshots, if it is durable. The node continues from the one with the highest
     /// index.
     snapshots: Option<FileArchive>,
+    /// The node's tables, if it continues from their checkpoint instead.
+    tables: Option<Tables>,
     /// The versions of the service in that snapshot and in the log behind it, the oldest first.
     stored: Vec<Arc<Descriptor>>,
     /// The service that the running cluster has in force, if a node has named it.
@@ -58,7 +60,7 @@ impl StoredState {
     /// If the backup cannot be read.
     pub fn of_backup(mut backup: FileArchive) -> Result<Self, StorageError> {
         let stored = Vec::from_iter(open_newest(&mut backup)?.and_then(|opened| service_of_snapshot(&opened.meta)));
-        Ok(Self { snapshots: Some(backup), stored, running: None })
+        Ok(Self { snapshots: Some(backup), stored, ..Self::default() })
     }
 
     /// The state of a node without data that joins a cluster with the service `in_force`.
@@ -74,13 +76,24 @@ impl StoredState {
             return Ok(Self::default());
         };
         let mut snapshots = FileArchive::inspect(&files(), &path.join(SNAPSHOTS))?;
-        let stored = with_snapshot(stored, &mut snapshots)?;
+        let tables = match Tables::inspect(&path.join(SNAPSHOTS), identity.boot_id) {
+            // The node runs, so the cluster names the version in force.
+            Err(StorageError::InUse(_)) => return Ok(Self::default()),
+            tables => tables?,
+        };
+        let stored = with_snapshot(stored, &mut snapshots, &tables)?;
+        let tables = stored.snapshot.as_ref().is_some_and(|(info, _)| info.is_checkpoint()).then_some(tables);
         let is_intact = stored.damaged_snapshots.is_empty();
         let membership = identity.membership.unwrap_or_else(|| config.first_membership());
         let node_config = config.node_config(identity.member, identity.boot_id, membership);
         // The core only restores its log. It gets no request, so it classifies none.
         let core = Node::restart(Clock::new().now(), node_config, |_, _| Class::Write, stored, &mut journal)?;
-        Ok(Self { snapshots: is_intact.then_some(snapshots), stored: core.consensus().log().services(), running: None })
+        Ok(Self {
+            snapshots: is_intact.then_some(snapshots),
+            tables,
+            stored: core.consensus().log().services(),
+            running: None,
+        })
     }
 
     /// The latest version of the service; `None` if neither data nor a running cluster names one.
@@ -105,9 +118,9 @@ impl StoredState {
         let own = Arc::clone(versions.own());
         self.running.iter().try_for_each(|running| versions.check(running)).map_err(|misfit| misfit.to_string())?;
         DataMisfit::find(&versions, &self.stored).map_err(|misfit| misfit.to_string())?;
-        if let Some(mut opened) = self.open().map_err(|error| error.to_string())? {
-            let mut applier = Applier::new(service, config.applier_config(node));
-            applier.restore(&mut opened.state).map_err(|error| error.to_string())?;
+        if let Some(source) = self.open().map_err(|error| error.to_string())? {
+            let mut applier = source.applier(Applier::new(service, config.applier_config(node)));
+            source.restore(&mut applier).map_err(|error| error.to_string())?;
             let failed = |error| format!("the change of the state to version {} fails: {error}", own.version());
             applier.try_upgrade(&own).map_err(failed)?;
         }
@@ -124,13 +137,40 @@ impl StoredState {
         versions: &Versions,
     ) -> Result<Box<dyn Machine>, StartError> {
         DataMisfit::find(versions, &self.stored)?;
-        let Some(mut opened) = self.open()? else { return Ok(service) };
+        let Some(source) = self.open()? else { return Ok(service) };
         tracing::info!(%node, "the program has changed; trying to load the snapshot before the start");
-        Applier::new(service, config.applier_config(node)).try_snapshot(&mut opened.state).map_err(StartError::Restore)
+        let applier = source.applier(Applier::new(service, config.applier_config(node)));
+        applier.try_snapshot(|applier| source.restore(applier)).map_err(StartError::Restore)
     }
 
-    fn open(&mut self) -> Result<Option<Opened>, StorageError> {
-        self.snapshots.as_mut().map_or(Ok(None), open_newest)
+    fn open(&mut self) -> Result<Option<Source>, StorageError> {
+        match self.tables.clone() {
+            Some(tables) => Ok(Some(Source::Checkpoint(tables))),
+            None => Ok(self.snapshots.as_mut().map_or(Ok(None), open_newest)?.map(Source::Snapshot)),
+        }
+    }
+}
+
+/// The origin of the state for a trial.
+enum Source {
+    Snapshot(Opened),
+    Checkpoint(Tables),
+}
+
+impl Source {
+    /// Prepares a new applier for [`Self::restore`]. The tables of a snapshot may exceed the memory.
+    fn applier(&self, applier: Applier) -> Applier {
+        match self {
+            Self::Snapshot(_) => applier.without_pairs(),
+            Self::Checkpoint(tables) => applier.with_store(Arc::clone(tables.store())),
+        }
+    }
+
+    fn restore(self, applier: &mut Applier) -> Result<(), RestoreError> {
+        match self {
+            Self::Snapshot(mut opened) => applier.restore(&mut opened.state),
+            Self::Checkpoint(_) => applier.resume(),
+        }
     }
 }
 

@@ -188,13 +188,13 @@ fn a_full_disk_is_reported_as_an_event() {
     let mut source = MemoryArchive::new();
     let info = source.put(3, 1, b"", Box::new(state(10))).unwrap();
     directory.0.set_trap(Some((Trap::NoSpace, 0)));
-    let begun = carry_out(&mut archive, &mut MemoryJournal::default(), ArchiveWork::Begin(info));
+    let begun = carry_out(&mut archive, (&mut MemoryJournal::default(), None), ArchiveWork::Begin(info));
     assert_eq!(begun, Ok(Some(ArchiveEvent::NotReceived(info))));
     archive.begin(info).unwrap();
     directory.0.set_trap(Some((Trap::NoSpace, 0)));
     let received = carry_out(
         &mut archive,
-        &mut MemoryJournal::default(),
+        (&mut MemoryJournal::default(), None),
         ArchiveWork::Receive(source.read(info.id, 0).unwrap().unwrap()),
     );
     assert_eq!((received, archive.receiving()), (Ok(Some(ArchiveEvent::NotReceived(info))), None));

@@ -203,7 +203,8 @@ fn damage_in_the_memory_archive_is_detected() {
 fn work_is_carried_out_and_answered_with_events() {
     let (mut source, mut archive) = (MemoryArchive::new(), MemoryArchive::new());
     let info = source.put(7, 3, b"meta", Box::new(state(CHUNK_LEN))).unwrap();
-    let work = |archive: &mut MemoryArchive, work| carry_out(archive, &mut MemoryJournal::default(), work).unwrap();
+    let work =
+        |archive: &mut MemoryArchive, work| carry_out(archive, (&mut MemoryJournal::default(), None), work).unwrap();
     let to = NodeId(2);
     assert_eq!(work(&mut archive, ArchiveWork::Begin(info)), None);
     for number in 0..info.chunks() {

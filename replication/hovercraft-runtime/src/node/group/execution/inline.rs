@@ -6,6 +6,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, TryRecvError};
 use hovercraft_core::applier::{Agenda, Applier, Halt, RestoreError, Route, StateDigest, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
+use hovercraft_core::node::StopReason;
 use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
@@ -127,8 +128,9 @@ impl Execution for Inline {
             let Some((work, timeline)) = self.workers.accept(applier, route, job) else { continue };
             let timeline = timeline.filter(|_| applier.halted().is_none());
             match work {
-                Work::Snapshot(_) if applier.halted().is_some() => {}
+                Work::Snapshot(_) | Work::Checkpoint(_) if applier.halted().is_some() => {}
                 Work::Snapshot(wanted) => self.archive.take(wanted, applier.freeze()),
+                Work::Checkpoint(wanted) => self.archive.save(wanted, applier.freeze()),
                 Work::Install(info) => {
                     let placeholder = Slot::Restoring(crossbeam_channel::never());
                     if let Slot::Ready(applier) = std::mem::replace(&mut self.applier, placeholder) {
@@ -152,7 +154,10 @@ impl Execution for Inline {
             self.agenda = applier.agenda();
             self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
         }
-        Ok(())
+        self.archive.check_tables().map_err(|error| {
+            answers.clear();
+            StopReason::from(error).into()
+        })
     }
 
     fn answered(&mut self, now: Instant) {

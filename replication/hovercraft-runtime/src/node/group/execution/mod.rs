@@ -110,6 +110,10 @@ pub(super) enum OnPanic {
 impl OnPanic {
     /// Reports a panic. Returns an error if the node must stop.
     pub(super) fn handle(self, panic: ApplyPanic) -> Result<(), NodeError> {
+        if panic.is_failed_read() {
+            // The next check of the tables stops the node with the cause.
+            return Ok(());
+        }
         if self == Self::Stop {
             return Err(panic.into());
         }

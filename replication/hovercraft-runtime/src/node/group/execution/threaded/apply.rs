@@ -7,6 +7,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded, select_biased};
 use hovercraft_core::applier::{Agenda, Applier, Route, StateDigest, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
+use hovercraft_core::node::StopReason;
 use hovercraft_core::service::{AgreedClock, UnixTime};
 use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
@@ -76,6 +77,7 @@ pub(super) struct SharedAgenda {
     has_messages: AtomicBool,
     has_timers: AtomicBool,
     token_surplus: AtomicU64,
+    table_growth: AtomicU64,
 }
 
 impl Default for SharedAgenda {
@@ -87,6 +89,7 @@ impl Default for SharedAgenda {
             has_messages: AtomicBool::new(false),
             has_timers: AtomicBool::new(false),
             token_surplus: AtomicU64::new(0),
+            table_growth: AtomicU64::new(0),
         }
     }
 }
@@ -94,12 +97,13 @@ impl Default for SharedAgenda {
 impl SharedAgenda {
     fn publish(
         &self,
-        Agenda { due, clock: AgreedClock { zero, floor }, has_messages, has_timers, token_surplus }: Agenda,
+        Agenda { due, clock: AgreedClock { zero, floor }, has_messages, has_timers, token_surplus, table_growth }: Agenda,
     ) {
         self.due.store(due.as_nanos(), Ordering::Relaxed);
         self.clock[0].store(zero.as_nanos(), Ordering::Relaxed);
         self.clock[1].store(floor.as_nanos(), Ordering::Relaxed);
         self.token_surplus.store(token_surplus, Ordering::Relaxed);
+        self.table_growth.store(table_growth, Ordering::Relaxed);
         self.has_timers.store(has_timers, Ordering::Relaxed);
         self.has_messages.store(has_messages, Ordering::Release);
     }
@@ -115,6 +119,7 @@ impl SharedAgenda {
             has_messages,
             has_timers: self.has_timers.load(Ordering::Relaxed),
             token_surplus: self.token_surplus.load(Ordering::Relaxed),
+            table_growth: self.table_growth.load(Ordering::Relaxed),
         }
     }
 }
@@ -225,6 +230,7 @@ impl ApplyThread {
 
     /// Executes or schedules all work of a batch. Returns false if the node stops.
     fn execute_batch(&mut self, batch: &mut Vec<Job>) -> Result<bool, NodeError> {
+        self.applier.prefetch(batch.iter().map(|(work, _)| work));
         let mut upcoming = batch.drain(..);
         while upcoming.len() > 0 {
             if self.shared.stop.load(Ordering::Relaxed) {
@@ -283,8 +289,9 @@ impl ApplyThread {
         let timeline = timeline.filter(|_| self.applier.halted().is_none());
         self.is_unflushed = true;
         match work {
-            Work::Snapshot(_) if self.applier.halted().is_some() => {}
+            Work::Snapshot(_) | Work::Checkpoint(_) if self.applier.halted().is_some() => {}
             Work::Snapshot(wanted) => self.archive.take(wanted, self.applier.freeze()),
+            Work::Checkpoint(wanted) => self.archive.save(wanted, self.applier.freeze()),
             Work::Install(info) => {
                 // The channel stays empty if the archive has failed, which it reports itself, or if
                 // the node stops.
@@ -316,6 +323,7 @@ impl ApplyThread {
             return Ok(());
         }
         self.is_unflushed = false;
+        self.archive.check_tables().map_err(StopReason::from)?;
         let batch = &mut self.batch;
         self.applier.flush(&mut |to, packet| batch.push(REQUESTS, to, packet));
         if !self.batch.is_empty() {

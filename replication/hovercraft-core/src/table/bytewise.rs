@@ -1,0 +1,228 @@
+//! Tables of bytes: [`ByteTable`].
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::ops::{Bound, RangeBounds};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::layers::Layers;
+use super::{Scan, scope};
+
+/// Number of pairs that an iterator reads first. Most ranges are short, or are not read to the end.
+const PAGE_MIN: usize = 4;
+/// Maximum number of pairs that an iterator reads at a time.
+const PAGE_MAX: usize = 256;
+
+/// Number of layers from which on there is no [view](ByteTable::read_view).
+const VIEW_DEPTH_MAX: usize = 4;
+
+/// A [`Table`](super::Table) whose keys and values are bytes, and whose keys sort byte by byte.
+///
+/// A [`StateMachine`](crate::StateMachine) passes its tables to [`encode`](crate::service::encode)
+/// within its `snapshot` or `view`, and gets them from [`decode`](crate::service::decode) within its
+/// `restore`. In these calls of a node a table takes a few bytes, and the node keeps the pairs.
+#[derive(Default)]
+pub struct ByteTable(Arc<RwLock<Layers>>);
+
+/// Refers to a table without keeping it in memory.
+pub(super) struct WeakTable(Weak<RwLock<Layers>>);
+
+impl ByteTable {
+    /// Creates an empty table.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Returns the value of a key.
+    pub fn get(&self, key: &[u8]) -> Option<Bytes> {
+        self.read().get(key)
+    }
+
+    /// Sets the value of a key, and returns the old one.
+    pub fn put(&mut self, key: &[u8], value: &[u8]) -> Option<Bytes> {
+        self.write().change(key, Some(Bytes::copy_from_slice(value)))
+    }
+
+    /// Deletes the value of a key, and returns it.
+    pub fn delete(&mut self, key: &[u8]) -> Option<Bytes> {
+        self.write().change(key, None)
+    }
+
+    /// Iterates over the pairs in a range of keys, such as `&b"a"[..]..&b"b"[..]`. A range that ends
+    /// before its start is empty.
+    pub fn range<'k>(&self, keys: impl RangeBounds<&'k [u8]>) -> Pairs<'_> {
+        self.between(keys.start_bound().map(|key| key.to_vec()), keys.end_bound().map(|key| key.to_vec()))
+    }
+
+    /// Iterates over the pairs whose keys begin with `prefix`.
+    pub fn with_prefix(&self, prefix: &[u8]) -> Pairs<'_> {
+        let raised = prefix.iter().rposition(|byte| *byte < u8::MAX);
+        let end = raised.map_or(Bound::Unbounded, |at| Bound::Excluded([&prefix[..at], &[prefix[at] + 1]].concat()));
+        self.between(Bound::Included(prefix.to_vec()), end)
+    }
+
+    /// Iterates over all pairs.
+    pub fn iter(&self) -> Pairs<'_> {
+        self.range(..)
+    }
+
+    /// Number of pairs.
+    pub fn len(&self) -> u64 {
+        self.read().totals().len
+    }
+
+    /// Whether there is no pair.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Length of all keys and values in bytes. It is equal on all replicas, so it can enforce a quota.
+    pub fn size(&self) -> u64 {
+        self.read().totals().bytes
+    }
+
+    /// Hash of all pairs, for a [`state_hash`](crate::StateMachine::state_hash). It takes constant
+    /// time.
+    pub fn state_hash(&self) -> u64 {
+        self.read().totals().hash
+    }
+
+    /// Asks another thread to read a key from the disk; see [`Table::prefetch`](super::Table::prefetch).
+    pub fn prefetch(&self, key: &[u8]) {
+        self.read().prefetch(key);
+    }
+
+    /// Returns a copy for a long read; see [`Table::read_view`](super::Table::read_view).
+    pub fn read_view(&self) -> Option<Self> {
+        let is_cheap = self.read().depth() < VIEW_DEPTH_MAX;
+        is_cheap.then(|| self.clone())
+    }
+
+    pub(super) fn between(&self, start: Bound<Vec<u8>>, end: Bound<Vec<u8>>) -> Pairs<'_> {
+        Pairs {
+            table: self,
+            unread: Some((start, end)),
+            front: VecDeque::new(),
+            back: VecDeque::new(),
+            count: PAGE_MIN,
+        }
+    }
+
+    pub(super) fn of(layers: Layers) -> Self {
+        Self(Arc::new(RwLock::new(layers)))
+    }
+
+    /// Returns another handle of this same table.
+    pub(super) fn alias(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+
+    pub(super) fn downgrade(&self) -> WeakTable {
+        WeakTable(Arc::downgrade(&self.0))
+    }
+
+    /// Only a failed read unwinds with the lock, and the node then stops. So poison means nothing.
+    pub(super) fn read(&self) -> RwLockReadGuard<'_, Layers> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn write(&self) -> RwLockWriteGuard<'_, Layers> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl WeakTable {
+    pub(super) fn upgrade(&self) -> Option<ByteTable> {
+        self.0.upgrade().map(ByteTable)
+    }
+}
+
+/// A clone shares memory and the file with the original, so it takes constant time. If it becomes a
+/// part of the state, the next checkpoint writes all its pairs.
+impl Clone for ByteTable {
+    fn clone(&self) -> Self {
+        Self::of(self.read().copy())
+    }
+}
+
+impl PartialEq for ByteTable {
+    fn eq(&self, other: &Self) -> bool {
+        self.len() == other.len() && self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for ByteTable {}
+
+impl fmt::Debug for ByteTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ByteTable").field("len", &self.len()).finish_non_exhaustive()
+    }
+}
+
+impl Serialize for ByteTable {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        scope::serialize(self, |(key, value)| (key.to_vec(), value.to_vec()), serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for ByteTable {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        scope::deserialize(|table, key: Vec<u8>, value: Vec<u8>| _ = table.put(&key, &value), deserializer)
+    }
+}
+
+/// Iterator over pairs of a [`ByteTable`] in the order of their keys, from either end.
+#[derive(Debug)]
+pub struct Pairs<'a> {
+    table: &'a ByteTable,
+    /// The keys between `front` and `back`; `None` if there are none.
+    unread: Option<(Bound<Vec<u8>>, Bound<Vec<u8>>)>,
+    front: VecDeque<(Bytes, Bytes)>,
+    /// In descending order.
+    back: VecDeque<(Bytes, Bytes)>,
+    /// Number of pairs for the next page.
+    count: usize,
+}
+
+impl Pairs<'_> {
+    fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, Bytes)> {
+        let (near, far) =
+            if is_reversed { (&mut self.back, &mut self.front) } else { (&mut self.front, &mut self.back) };
+        while near.is_empty()
+            && let Some((start, end)) = self.unread.take().filter(|(start, end)| has_keys(start, end))
+        {
+            let keys = (start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice));
+            let page = self.table.read().page(Scan { keys, is_reversed }, self.count);
+            let rest = page.until.map(Bound::Excluded);
+            self.unread = rest.map(|rest| if is_reversed { (start, rest) } else { (rest, end) });
+            (*near, self.count) = (page.pairs.into(), (self.count * 2).min(PAGE_MAX));
+        }
+        near.pop_front().or_else(|| far.pop_back())
+    }
+}
+
+/// Whether a range may contain a key. Ordered maps panic on some of the others.
+fn has_keys(start: &Bound<Vec<u8>>, end: &Bound<Vec<u8>>) -> bool {
+    match (start, end) {
+        (Bound::Included(start), Bound::Included(end)) => start <= end,
+        (Bound::Included(start) | Bound::Excluded(start), Bound::Included(end) | Bound::Excluded(end)) => start < end,
+        _ => true,
+    }
+}
+
+impl Iterator for Pairs<'_> {
+    type Item = (Bytes, Bytes);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.next_from(false)
+    }
+}
+
+impl DoubleEndedIterator for Pairs<'_> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.next_from(true)
+    }
+}

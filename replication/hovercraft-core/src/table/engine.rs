@@ -1,0 +1,143 @@
+//! The needs of tables on a storage engine. The runtime has one engine, and the simulator another.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::storage::StorageError;
+
+/// Number of a table in one file. Other nodes have other numbers for the same table.
+pub type TableId = u64;
+
+/// The numbered files of an [`Engine`] in one directory.
+pub trait EngineFiles: Debug + Send + Sync {
+    /// Returns the numbers of all files, in any order.
+    fn list(&self) -> Result<Vec<u64>, StorageError>;
+
+    /// Opens a file, or creates an empty one whose name survives a power loss.
+    fn open(&self, number: u64) -> Result<Arc<dyn Engine>, StorageError>;
+
+    /// Removes a file. An engine that has it open can still read it.
+    fn remove(&self, number: u64) -> Result<(), StorageError>;
+
+    /// Gives a damaged file a name that [`list`](Self::list) leaves out, and returns its path.
+    fn set_aside(&self, number: u64) -> Result<String, StorageError>;
+}
+
+/// Ordered maps from bytes to bytes in one file. A map that was never written is empty.
+pub trait Engine: Debug + Send + Sync {
+    /// Returns the contents after the last commit. Later commits do not change the result.
+    fn version(&self) -> Arc<dyn Version>;
+
+    /// Makes all changes of `write` or none, and syncs them.
+    ///
+    /// # Errors
+    /// After [`StorageError::Full`] nothing has changed, and the call may be repeated.
+    fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<(), StorageError>;
+
+    /// Whether recent reads have waited for the disk, so that reading ahead is worth its cost.
+    fn is_cold(&self) -> bool {
+        false
+    }
+
+    /// Begins to bring a pair into the cache, or does nothing. It never waits.
+    fn prefetch(&self, table: TableId, key: &[u8]) {
+        let _ = (table, key);
+    }
+}
+
+/// The contents of an [`Engine`] after one commit. A read returns what was written, or an error.
+pub trait Version: Send + Sync {
+    /// Returns the value of a key.
+    fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
+
+    /// Passes the pairs of a range to `each` in order, until that returns false.
+    fn scan(
+        &self,
+        table: TableId,
+        scan: Scan<'_>,
+        each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), StorageError>;
+}
+
+/// The changes of one [commit](Engine::commit).
+pub trait Batch {
+    /// Sets the values of keys, and deletes the keys without a value.
+    fn write(
+        &mut self,
+        table: TableId,
+        changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
+    ) -> Result<(), StorageError>;
+
+    /// Deletes all pairs of a table.
+    fn clear(&mut self, table: TableId) -> Result<(), StorageError>;
+}
+
+/// A range of keys, and the direction in which it is read. The start is never behind the end.
+#[derive(Clone, Copy, Debug)]
+pub struct Scan<'a> {
+    /// The lower and the upper bound.
+    pub keys: (Bound<&'a [u8]>, Bound<&'a [u8]>),
+    /// Whether the highest key comes first.
+    pub is_reversed: bool,
+}
+
+impl<'a> Scan<'a> {
+    /// All keys behind `key`, or all keys, in ascending order.
+    pub(super) fn after(key: Option<&'a [u8]>) -> Self {
+        Self { keys: (key.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded), is_reversed: false }
+    }
+
+    /// Iterates over `pairs`, which are in ascending order, in the direction of this scan.
+    pub fn direct<I: DoubleEndedIterator>(self, mut pairs: I) -> impl Iterator<Item = I::Item> + use<I> {
+        let is_reversed = self.is_reversed;
+        std::iter::from_fn(move || if is_reversed { pairs.next_back() } else { pairs.next() })
+    }
+}
+
+/// Contents in memory, on which a simulated engine builds. It is also the model of the real one.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct MemoryVersion(BTreeMap<TableId, Arc<BTreeMap<Bytes, Bytes>>>);
+
+impl Version for MemoryVersion {
+    fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        Ok(self.0.get(&table).and_then(|pairs| pairs.get(key)).cloned())
+    }
+
+    fn scan(
+        &self,
+        table: TableId,
+        scan: Scan<'_>,
+        each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), StorageError> {
+        if let Some(pairs) = self.0.get(&table) {
+            scan.direct(pairs.range::<[u8], _>(scan.keys)).all(|(key, value)| each(key, value));
+        }
+        Ok(())
+    }
+}
+
+impl Batch for MemoryVersion {
+    fn write(
+        &mut self,
+        table: TableId,
+        changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
+    ) -> Result<(), StorageError> {
+        let pairs = Arc::make_mut(self.0.entry(table).or_default());
+        for (key, value) in changes {
+            match value {
+                Some(value) => pairs.insert(key.into(), value),
+                None => pairs.remove(&key[..]),
+            };
+        }
+        Ok(())
+    }
+
+    fn clear(&mut self, table: TableId) -> Result<(), StorageError> {
+        self.0.remove(&table);
+        Ok(())
+    }
+}

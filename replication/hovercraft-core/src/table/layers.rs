@@ -1,0 +1,238 @@
+//! The contents of one table: [`Layers`] of changes in memory, on top of a file or of nothing.
+//!
+//! A copy of the table shares its layers, and a shared layer never changes. So the next write begins
+//! a new one. When the copy is gone, each write merges a few changes downwards. A checkpoint takes a
+//! copy too, and afterwards replaces the shared layers by the file.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::hash::Hasher;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+
+use super::file::Base;
+use super::key::Key;
+use super::{Scan, scope};
+
+/// Number of earlier changes that are merged with every further change. It must exceed 1, so that
+/// the merge catches up.
+const MERGES_PER_CHANGE: usize = 4;
+
+/// Maximum number of changes in the top layer that a copy duplicates instead of sharing them. A
+/// series of overlapping copies thus adds few layers.
+const COPIED_CHANGES_MAX: usize = 128;
+
+/// Memory for a change beside its key and its value, in bytes.
+const CHANGE_OVERHEAD: usize = 128;
+
+/// Length in bytes after which a page takes no further pair from the file.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+
+/// Changes by key; `None` for a deleted key.
+type Layer = BTreeMap<Key, Option<Bytes>>;
+
+/// Sums over all pairs of a table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Totals {
+    pub(super) len: u64,
+    /// Length of all keys and values.
+    pub(super) bytes: u64,
+    pub(super) hash: u64,
+}
+
+impl Totals {
+    pub(super) fn add(&mut self, key: &[u8], value: &[u8]) {
+        self.len += 1;
+        self.bytes += (key.len() + value.len()) as u64;
+        self.hash = self.hash.wrapping_add(pair_hash(key, value));
+    }
+
+    fn remove(&mut self, key: &[u8], value: &[u8]) {
+        self.len -= 1;
+        self.bytes -= (key.len() + value.len()) as u64;
+        self.hash = self.hash.wrapping_sub(pair_hash(key, value));
+    }
+}
+
+/// Replicas compare this hash, so it must not depend on the processor or on options of the build.
+fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
+    let mut hasher = SipHasher13::new_with_keys(key.len() as u64, 0);
+    hasher.write(key);
+    hasher.write(value);
+    hasher.finish()
+}
+
+/// The pairs at one end of a range.
+pub(super) struct Page {
+    /// In the direction of the scan.
+    pub(super) pairs: Vec<(Bytes, Bytes)>,
+    /// The last key that the page covers; `None` if it covers the whole range.
+    pub(super) until: Option<Vec<u8>>,
+}
+
+/// See the [module](self).
+#[derive(Default)]
+pub(super) struct Layers {
+    /// The newest one comes last.
+    layers: Vec<Arc<Layer>>,
+    base: Option<Base>,
+    totals: Totals,
+}
+
+impl Layers {
+    /// A table that is completely in a file.
+    pub(super) fn stored(base: Base, totals: Totals) -> Self {
+        Self { layers: Vec::new(), base: Some(base), totals }
+    }
+
+    pub(super) fn totals(&self) -> Totals {
+        self.totals
+    }
+
+    pub(super) fn base(&self) -> Option<&Base> {
+        self.base.as_ref()
+    }
+
+    /// Number of layers that a read may have to search.
+    pub(super) fn depth(&self) -> usize {
+        self.layers.len()
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Option<Bytes> {
+        let skipped = if mutated!(FrozenChangesSkipped) { self.layers.len().saturating_sub(1) } else { 0 };
+        find(&self.layers[skipped..], self.base.as_ref(), &Key::new(key), key)
+    }
+
+    pub(super) fn prefetch(&self, bytes: &[u8]) {
+        let key = Key::new(bytes);
+        if let Some(base) = self.base.as_ref().filter(|_| self.layers.iter().all(|layer| !layer.contains_key(&key))) {
+            base.prefetch(bytes);
+        }
+    }
+
+    /// Sets or deletes the value of a key, and returns the old one.
+    pub(super) fn change(&mut self, bytes: &[u8], value: Option<Bytes>) -> Option<Bytes> {
+        let (key, at) = (Key::new(bytes), self.writable());
+        let (lower, own) = self.layers.split_at_mut(at);
+        let (layer, upper) = own.split_first_mut().expect("there is a writable layer");
+        let above = upper.iter_mut().filter_map(|layer| unshared(layer).remove(&key)).reduce(|_, newer| newer);
+        let is_bottom = lower.is_empty() && self.base.is_none();
+        let value_len = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
+        if let Some(value) = &value {
+            self.totals.add(bytes, value);
+        }
+        let here = match unshared(layer).entry(key) {
+            Entry::Occupied(entry) if is_bottom && value.is_none() => entry.remove(),
+            Entry::Occupied(mut entry) => {
+                scope::count_growth(value_len(&value).saturating_sub(value_len(entry.get())));
+                entry.insert(value)
+            }
+            Entry::Vacant(entry) => {
+                let below = find(lower, self.base.as_ref(), entry.key(), bytes);
+                if value.is_some() || below.is_some() {
+                    scope::count_growth(bytes.len() + value_len(&value) + CHANGE_OVERHEAD);
+                    entry.insert(value);
+                }
+                below
+            }
+        };
+        above.unwrap_or(here).inspect(|old| self.totals.remove(bytes, old))
+    }
+
+    /// Returns the position of the lowest layer from which on none is shared, and merges a few
+    /// changes into that layer.
+    fn writable(&mut self) -> usize {
+        let at = self.layers.iter().rposition(|layer| Arc::strong_count(layer) > 1).map_or(0, |shared| shared + 1);
+        let is_bottom = at == 0 && self.base.is_none();
+        match &mut self.layers[at..] {
+            [] => self.layers.push(Arc::default()),
+            [_] => {}
+            [layer, next, ..] => {
+                let (layer, next) = (unshared(layer), unshared(next));
+                for (key, value) in std::iter::from_fn(|| next.pop_first()).take(MERGES_PER_CHANGE) {
+                    _ = if is_bottom && value.is_none() { layer.remove(&key) } else { layer.insert(key, value) };
+                }
+                if next.is_empty() {
+                    self.layers.remove(at + 1);
+                }
+            }
+        }
+        at
+    }
+
+    /// Returns the first pairs of a range, from at most `count` changes of each layer.
+    pub(super) fn page(&self, scan: Scan<'_>, count: usize) -> Page {
+        // Each source is cut off somewhere. The merged pairs are complete up to the first such key.
+        let (mut merged, mut cuts) = (Layer::new(), Vec::new());
+        if let Some(base) = &self.base {
+            let mut bytes = 0;
+            base.scan(scan, &mut |key, value| {
+                bytes += key.len() + value.len();
+                merged.insert(Key::new(key), Some(Bytes::copy_from_slice(value)));
+                let has_room = merged.len() < count && bytes < PAGE_BYTES_MAX;
+                cuts.extend((!has_room).then(|| Key::new(key)));
+                has_room
+            });
+        }
+        for layer in &self.layers {
+            let changes = layer.range((scan.keys.0.map(Key::new), scan.keys.1.map(Key::new)));
+            for (taken, (key, value)) in (1..=count).zip(scan.direct(changes)) {
+                if value.is_some() || !mutated!(DeletedKeyInRange) {
+                    merged.insert(key.clone(), value.clone());
+                }
+                cuts.extend((taken == count).then(|| key.clone()));
+            }
+        }
+        let until = if scan.is_reversed { cuts.into_iter().max() } else { cuts.into_iter().min() };
+        let is_covered =
+            |key: &Key| until.as_ref().is_none_or(|until| if scan.is_reversed { key >= until } else { key <= until });
+        let covered = scan.direct(merged.into_iter()).take_while(|(key, _)| is_covered(key));
+        let pairs = covered.filter_map(|(key, value)| Some((key.to_vec().into(), value?))).collect();
+        Page { pairs, until: until.as_ref().map(Key::to_vec) }
+    }
+
+    /// Returns a copy that later changes and checkpoints do not affect.
+    pub(super) fn copy(&self) -> Self {
+        let mut copy = self.share();
+        if let Some(top) = copy.layers.last_mut().filter(|top| top.len() <= COPIED_CHANGES_MAX) {
+            *top = Arc::new(Layer::clone(top));
+        }
+        copy
+    }
+
+    /// Like [`copy`](Self::copy), but shares all layers, so that [`settle`](Self::settle) finds them.
+    pub(super) fn share(&self) -> Self {
+        Self { layers: self.layers.clone(), base: self.base.as_ref().map(Base::pin), totals: self.totals }
+    }
+
+    /// Keeps the present contents of the file, because a checkpoint is about to remove them.
+    pub(super) fn pin(&mut self) {
+        self.base = self.base.as_ref().map(Base::pin);
+    }
+
+    /// The changes of each layer in the order of their keys, the oldest layer first.
+    pub(super) fn changes(&self) -> impl Iterator<Item = impl Iterator<Item = (Vec<u8>, Option<Bytes>)>> {
+        self.layers.iter().map(|layer| layer.iter().map(|(key, value)| (key.to_vec(), value.clone())))
+    }
+
+    /// Drops the layers that `saved` shares, because `base` now has the contents of `saved`.
+    pub(super) fn settle(&mut self, saved: &Self, base: Base) {
+        let is_saved = |layer: &Arc<Layer>| saved.layers.iter().any(|shared| Arc::ptr_eq(shared, layer));
+        self.layers.retain(|layer| !is_saved(layer) && !mutated!(LaterChangesDropped));
+        self.base = Some(base);
+    }
+}
+
+fn find(layers: &[Arc<Layer>], base: Option<&Base>, key: &Key, bytes: &[u8]) -> Option<Bytes> {
+    match layers.iter().rev().find_map(|layer| layer.get(key)) {
+        Some(change) => change.clone(),
+        None => base?.get(bytes),
+    }
+}
+
+fn unshared(layer: &mut Arc<Layer>) -> &mut Layer {
+    Arc::get_mut(layer).expect("only the table itself can share a layer that no copy has")
+}

@@ -1,0 +1,120 @@
+//! The part of a checkpoint beside the pairs of its tables: [`Record`], in table 0 of the file.
+//!
+//! The record names the pieces of a snapshot without tables: sessions, replies, timers, messages,
+//! idempotency keys and the other fields of the service. Each piece is stored under its hash, so a
+//! checkpoint writes only the pieces that have changed. The contents decide where a piece ends, as
+//! in FastCDC (USENIX ATC 2016). An insertion therefore changes only the pieces around it.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use siphasher::sip128::SipHasher13;
+
+use super::layers::Totals;
+use super::{Batch, TableId, Version};
+use crate::id::{LogIndex, Term};
+use crate::service::{decode, encode};
+use crate::snapshot::{SnapshotInfo, SnapshotWanted};
+use crate::storage::StorageError;
+
+/// The table of the record and its pieces.
+pub(super) const TABLE: TableId = 0;
+/// Key of the record. The keys of pieces are longer.
+const KEY: &[u8] = b"checkpoint";
+/// Version of the format. It is the first field of a record.
+const FORMAT: u16 = 1;
+
+/// Bounds on the length of a piece in bytes. The average is about 12 KiB.
+const PIECE_LEN: std::ops::Range<usize> = 4 << 10..48 << 10;
+/// Number of bits of the rolling hash that are zero where a piece ends.
+const BOUNDARY_BITS: u32 = 13;
+
+/// See the [module](self).
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Record {
+    format: u16,
+    /// Boot id of the journal that continues this checkpoint.
+    owner: u64,
+    index: LogIndex,
+    term: Term,
+    meta: Vec<u8>,
+    /// The tables, in the order in which the service serializes them.
+    tables: Vec<(TableId, Totals)>,
+    pieces: Vec<[u8; 16]>,
+}
+
+impl Record {
+    /// Adds a checkpoint with this `state` to a batch. It replaces the `previous` one of that file.
+    pub(super) fn write(
+        batch: &mut dyn Batch,
+        previous: Option<&Self>,
+        (owner, wanted): (u64, &SnapshotWanted),
+        tables: Vec<(TableId, Totals)>,
+        state: &Bytes,
+    ) -> Result<Self, StorageError> {
+        let pieces: Vec<_> =
+            cut(state.clone()).map(|piece| (SipHasher13::new().hash(&piece).as_bytes(), piece)).collect();
+        let (index, term, meta) = (wanted.index, wanted.term, wanted.meta.to_vec());
+        let record =
+            Self { format: FORMAT, owner, index, term, meta, tables, pieces: pieces.iter().map(|of| of.0).collect() };
+        let stored = BTreeSet::from_iter(previous.iter().flat_map(|previous| &previous.pieces));
+        let needed = BTreeSet::from_iter(&record.pieces);
+        let gone = stored.difference(&needed).map(|hash| (hash.to_vec(), None));
+        let new = pieces.iter().filter(|(hash, _)| !stored.contains(hash));
+        let new = new.map(|(hash, piece)| (hash.to_vec(), Some(piece.clone())));
+        batch.write(TABLE, &mut gone.chain(new).chain([(KEY.to_vec(), Some(encode(&record)))]))?;
+        Ok(record)
+    }
+
+    /// Reads the record of a file; `None` if the file has no checkpoint.
+    pub(super) fn read(version: &dyn Version, owner: u64) -> Result<Option<Self>, StorageError> {
+        let Some(bytes) = version.get(TABLE, KEY)? else { return Ok(None) };
+        if let Ok((found, _)) = postcard::take_from_bytes::<u16>(&bytes)
+            && found != FORMAT
+        {
+            return Err(StorageError::Version { found, known: FORMAT });
+        }
+        let record: Self = decode(&bytes).map_err(StorageError::Damaged)?;
+        if record.owner != owner {
+            return Err(StorageError::Damaged("it belongs to the journal of another node".to_owned()));
+        }
+        Ok(Some(record))
+    }
+
+    /// Reads the snapshot without tables from the `version` that has this record.
+    pub(super) fn state(&self, version: &dyn Version) -> Result<Vec<u8>, StorageError> {
+        let (mut state, missing) = (Vec::new(), || StorageError::Damaged("a part of its checkpoint is missing".into()));
+        for hash in &self.pieces {
+            state.extend_from_slice(&version.get(TABLE, hash)?.ok_or_else(missing)?);
+        }
+        Ok(state)
+    }
+
+    /// Identifies the checkpoint to the node core. The length is that of the pairs.
+    pub(super) fn info(&self) -> SnapshotInfo {
+        let len = self.tables.iter().map(|(_, totals)| totals.bytes).sum();
+        SnapshotInfo { id: 0, index: self.index, term: self.term, len }
+    }
+
+    pub(super) fn wanted(&self) -> SnapshotWanted {
+        SnapshotWanted { index: self.index, term: self.term, meta: self.meta.clone().into() }
+    }
+
+    pub(super) fn tables(&self) -> &[(TableId, Totals)] {
+        &self.tables
+    }
+}
+
+/// Cuts bytes into pieces, whose ends depend only on the 64 bytes before them.
+pub(super) fn cut(mut rest: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || {
+        let (mut hash, len_max) = (0_u64, rest.len().min(PIECE_LEN.end));
+        let end = (PIECE_LEN.start - 64..len_max).find(|at| {
+            let spread = (u64::from(rest[*at]) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            hash = (hash << 1).wrapping_add((spread ^ spread >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9));
+            *at >= PIECE_LEN.start && hash.leading_zeros() >= BOUNDARY_BITS
+        });
+        (len_max > 0).then(|| rest.split_to(end.unwrap_or(len_max)))
+    })
+}
