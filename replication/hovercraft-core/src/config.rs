@@ -267,7 +267,7 @@ impl SnapshotLimits {
     /// The defaults give 16 MiB and 62 500 entries.
     const CHECKPOINT_RATIOS: (usize, u64) = (32, 128);
 
-    /// These limits, with the growth after which a checkpoint of tables is due (protocol.md §7.17).
+    /// These limits, with the growth after which a checkpoint of tables is due (protocol.md §7.18).
     pub(crate) fn for_checkpoints(self) -> Self {
         let (bytes, entries) = Self::CHECKPOINT_RATIOS;
         Self {

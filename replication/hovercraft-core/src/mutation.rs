@@ -388,16 +388,16 @@ mutations! {
     CompactedBeforeSafe "compacted-before-safe" "§7.4"
         "A node compacts its journal before the snapshot is synced";
     JournalKeptInMemory "journal-kept-in-memory" "§7.4" "A restarted node keeps its whole journal in memory";
-    TablesCommittedApart "tables-committed-apart" "§7.17" "A checkpoint commits the tables before the sessions and timers";
-    TablesNameUnsynced "tables-name-unsynced" "§7.17" "A node does not sync the name of a new file of tables";
-    CheckpointUnsynced "checkpoint-unsynced" "§7.17" "A node compacts its journal before the checkpoint is safe";
-    OldCheckpointOverwrites "old-checkpoint-overwrites" "§7.17" "A checkpoint of the old state replaces received tables";
-    CheckpointOvertaken "checkpoint-overtaken" "§7.17" "A halted node restores its state while a checkpoint is written";
-    DeletedKeyInRange "deleted-key-in-range" "§7.17" "A range finds a key in the file that is deleted in memory";
-    FrozenChangesSkipped "frozen-changes-skipped" "§7.17" "A read skips the changes that a checkpoint is writing";
-    LaterChangesDropped "later-changes-dropped" "§7.17" "A checkpoint also drops the changes that came after it";
-    CopyReadsLaterTables "copy-reads-later-tables" "§7.17" "The copy of a table sees later checkpoints";
-    FailedReadIsMissing "failed-read-is-missing" "§7.17" "A failed read of a table looks like a missing key";
+    TablesCommittedApart "tables-committed-apart" "§7.18" "A checkpoint commits the tables before the sessions and timers";
+    TablesNameUnsynced "tables-name-unsynced" "§7.18" "A node does not sync the name of a new file of tables";
+    CheckpointUnsynced "checkpoint-unsynced" "§7.18" "A node compacts its journal before the checkpoint is safe";
+    OldCheckpointOverwrites "old-checkpoint-overwrites" "§7.18" "A checkpoint of the old state replaces received tables";
+    CheckpointOvertaken "checkpoint-overtaken" "§7.18" "A halted node restores its state while a checkpoint is written";
+    DeletedKeyInRange "deleted-key-in-range" "§7.18" "A range finds a key in the file that is deleted in memory";
+    FrozenChangesSkipped "frozen-changes-skipped" "§7.18" "A read skips the changes that a checkpoint is writing";
+    LaterChangesDropped "later-changes-dropped" "§7.18" "A checkpoint also drops the changes that came after it";
+    CopyReadsLaterTables "copy-reads-later-tables" "§7.18" "The copy of a table sees later checkpoints";
+    FailedReadIsMissing "failed-read-is-missing" "§7.18" "A failed read of a table looks like a missing key";
     NeverScrubbed "never-scrubbed" "§7.5" "A node does not search its disk for damage";
     DamagedSnapshotStays "damaged-snapshot-stays" "§7.5" "A node takes no snapshot in place of a damaged one";
     DamagedJournalStays "damaged-journal-stays" "§7.5" "A node takes no snapshot in place of a damaged journal";

@@ -143,7 +143,8 @@ pub(super) fn unfinished(options: &Options, world: &World, workload: &Workload, 
         }
         // Without that snapshot, a restart needs a program that can execute the previous version.
         let changed_at = node.consensus().log().settings().version_since;
-        let has_snapshot = changed_at == 0 || node.snapshots().any(|info| info.index >= changed_at);
+        let mut saved = node.snapshots().map(|info| info.index).chain(world.host(id).volume().checkpoint());
+        let has_snapshot = changed_at == 0 || saved.any(|index| index >= changed_at);
         if options.disk.is_some() && !has_snapshot && !injector.affected().contains(&id) {
             return Some(format!("{:?} has taken no snapshot since the version has changed", node.me()));
         }

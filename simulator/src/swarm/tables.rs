@@ -1,4 +1,4 @@
-//! The runs whose service has a table (protocol.md §7.17): their options, and what the service does
+//! The runs whose service has a table (protocol.md §7.18): their options, and what the service does
 //! with the table.
 //!
 //! The reference for each durable replica is a copy with its table in memory

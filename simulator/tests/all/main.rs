@@ -27,5 +27,6 @@ mod snapshots;
 mod swarm;
 #[expect(clippy::disallowed_methods, reason = "the environment selects the seeds")]
 mod sweep;
+mod tables;
 mod upgrade_from;
 mod upgrades;

@@ -93,7 +93,7 @@ fn kill_all_nodes_repeatedly(change: impl FnOnce(&mut ClusterConfig)) -> Nodes {
 }
 
 #[test]
-fn a_running_node_replaces_damaged_files_and_starts_again() {
+fn a_running_node_replaces_a_damaged_journal_and_starts_again() {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
     (config.fan_out, config.durability) = (FanOut::Unicast, Durability::Os);
     config.client.operation_timeout_ms = 600_000;
@@ -113,15 +113,7 @@ fn a_running_node_replaces_damaged_files_and_starts_again() {
     flip(&segment);
     until("the damaged segment is gone", || cluster.counter(1, "node.journal_damaged") > 0 && !segment.exists());
 
-    let files = std::fs::read_dir(data.join("snapshots")).expect("the directory exists");
-    let paths = files.map(|file| file.expect("the directory can be read").path());
-    let snapshot = paths.filter(|path| path.extension().is_some_and(|end| end == "snapshot")).max();
-    let snapshot = snapshot.expect("a snapshot has replaced the segment");
-    flip(&snapshot);
-    let damaged = std::fs::read(&snapshot).ok();
-    until("the damaged snapshot is gone", || {
-        cluster.counter(1, "node.snapshots_damaged") > 0 && std::fs::read(&snapshot).ok() != damaged
-    });
+    assert!(cluster.counter(1, "node.checkpoints_saved") > 0, "a checkpoint has replaced the segment");
 
     // A majority needs node 1.
     cluster.kill_all();

@@ -104,42 +104,32 @@ fn full_disks_stop_nodes_and_nothing_is_lost() {
 }
 
 #[test]
-fn a_node_without_room_for_a_snapshot_goes_on() {
-    let cluster = Cluster::new(|config| {
-        // At most 200 entries.
-        config.limits.snapshot_bytes = 16_000;
-    });
+fn a_node_without_room_for_its_tables_votes_and_continues_when_there_is_room() {
+    let cluster = Cluster::new(|config| config.limits.snapshot_bytes = 320_000);
     let Some(mut cluster) = cluster else { return };
     until("all nodes answer", || (1..=3).all(|id| cluster.nodes.applied(id).is_some()));
-    // The snapshots of node 3 are on a separate disk that is smaller than a snapshot.
+    // The tables of node 3 are on a disk of their own, so its journal still has room.
     cluster.nodes.stop(3);
-    cluster.disks.mount(&cluster.disk(3).join("node-3/snapshots"), 16 << 10);
+    let disk = cluster.disk(3).join("node-3/snapshots");
+    cluster.disks.mount(&disk, DISK);
     cluster.start(3);
-    let config = cluster.nodes.path();
-    let value = "x".repeat(20_000);
-    let set = [
-        "kv".as_ref(),
-        "--timeout=30".as_ref(),
-        "--config".as_ref(),
-        config.as_os_str(),
-        "set".as_ref(),
-        "large".as_ref(),
-        value.as_ref(),
-    ];
-    run(set).good();
-    // A snapshot from before this value would fit.
-    until("node 3 has the large value", || cluster.nodes.counter(3, "applier.writes_applied") > 0);
     let load = Load::pipelined(&cluster.nodes.config.client_options(), 3, 1);
-    until("node 3 has no room for a snapshot", || cluster.nodes.counter(3, "node.snapshots_out_of_space") > 0);
-    // The long entry may cause a snapshot before it is applied, and that one fits.
-    let taken = cluster.nodes.counter(3, "node.snapshots_taken");
-    until("the other nodes have taken snapshots", || {
-        (1..=2).all(|id| cluster.nodes.counter(id, "node.snapshots_taken") > 1)
+    until("node 3 has a checkpoint", || cluster.nodes.counter(3, "node.checkpoints_saved") > 0);
+    cluster.disks.fill(&disk);
+    let (config, value) = (cluster.nodes.path(), "x".repeat(50_000));
+    let mut keys = 0..;
+    until("node 3 waits for room, and executes nothing more", || {
+        let key = keys.next().unwrap_or_default().to_string();
+        run(["kv", "--timeout=60", "--config", &config.to_string_lossy(), "set", &key, &value]).good();
+        ["tables.waits_for_room", "node.waits_for_checkpoints"].iter().all(|name| cluster.nodes.counter(3, name) > 0)
     });
-    assert!(cluster.nodes.log(3).contains("no room for a snapshot"), "{}", cluster.nodes.log(3));
+    assert!(cluster.nodes.log(3).contains("no room for the tables"), "{}", cluster.nodes.log(3));
     // Node 3 is still a full member: without it there would be no majority now.
     cluster.nodes.stop(1);
     load.answered(100);
+    let (saved, applied) = (cluster.nodes.counter(3, "node.checkpoints_saved"), cluster.nodes.applied(2));
+    cluster.disks.make_room(&disk);
+    until("node 3 has caught up", || cluster.nodes.applied(3) >= applied);
+    assert!(cluster.nodes.counter(3, "node.checkpoints_saved") > saved);
     load.finish();
-    assert_eq!(cluster.nodes.counter(3, "node.snapshots_taken"), taken);
 }

@@ -31,6 +31,7 @@ mod shape;
 mod sim;
 mod strangers;
 mod surroundings;
+mod tables;
 mod upgrades;
 mod watches;
 mod wire;

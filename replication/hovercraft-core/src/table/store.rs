@@ -31,9 +31,10 @@ pub struct Store {
     directory: Arc<Directory>,
     /// Boot id of the node's journal.
     owner: u64,
-    /// No thread holds this lock while it commits.
+    /// No thread holds this lock while it waits for the disk.
     state: Mutex<State>,
-    /// Held during a commit, so that a reader gets a record together with its contents.
+    /// Held during a commit, so that a reader gets a record together with its contents. The applier's
+    /// state is not replaced meanwhile.
     committing: Mutex<()>,
 }
 
@@ -132,14 +133,12 @@ impl Store {
     ) -> Result<Option<SnapshotInfo>, StorageError> {
         self.check()?;
         let _committing = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut state = self.state();
-        if state.generation != generation && !mutated!(OldCheckpointOverwrites) {
+        if self.generation() != generation && !mutated!(OldCheckpointOverwrites) {
             return Ok(None);
         }
-        let file = match state.live.clone() {
-            Some(file) => file,
-            None => self.create_file(&mut state)?,
-        };
+        let live = self.state().live.clone();
+        let file = live.map_or_else(|| self.create_file(), Ok)?;
+        let state = self.state();
         let previous = state.saved.clone().filter(|(of, _)| Arc::ptr_eq(of, &file)).map(|(_, record)| record);
 
         // A table that the file does not have yet is written completely.
@@ -177,9 +176,7 @@ impl Store {
             image.origin.write().settle(&image.copy.read(), Base::new(&file, *id));
         }
         let mut state = self.state();
-        if state.generation == generation {
-            state.tables = places.iter().map(|(image, id, _)| (*id, image.origin.downgrade())).collect();
-        }
+        state.tables = places.iter().map(|(image, id, _)| (*id, image.origin.downgrade())).collect();
         state.saved = Some((Arc::clone(&file), Arc::clone(&record)));
         drop(state);
         self.remove_all_but(Some(file.number()))?;
@@ -274,11 +271,8 @@ impl Store {
     /// Creates the file for the tables of a snapshot that replaces the applier's state.
     pub(super) fn begin_file(&self) -> Result<Arc<TableFile>, StorageError> {
         let _committing = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut state = self.state();
-        state.generation += 1;
-        // Files without a checkpoint would otherwise pile up while the node fails to catch up.
-        self.remove_all_but(state.saved.as_ref().map(|(file, _)| file.number()))?;
-        self.create_file(&mut state)
+        self.state().generation += 1;
+        self.create_file()
     }
 
     /// Notes the tables of the applier's new state.
@@ -301,9 +295,16 @@ impl Store {
         Ok((record, tables, rest))
     }
 
-    fn create_file(&self, state: &mut State) -> Result<Arc<TableFile>, StorageError> {
+    /// Creates the file for the next checkpoint. The caller holds the lock for commits.
+    fn create_file(&self) -> Result<Arc<TableFile>, StorageError> {
+        let mut state = self.state();
         state.last_number += 1;
-        let file = TableFile::open(&self.directory, state.last_number)?;
+        let (number, saved) = (state.last_number, state.saved.as_ref().map(|(file, _)| file.number()));
+        drop(state);
+        // Files without a checkpoint would otherwise pile up while the node fails to catch up.
+        self.remove_all_but(saved)?;
+        let file = TableFile::open(&self.directory, number)?;
+        let mut state = self.state();
         (state.live, state.tables) = (Some(Arc::clone(&file)), BTreeMap::new());
         Ok(file)
     }

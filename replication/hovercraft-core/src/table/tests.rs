@@ -1,1 +1,385 @@
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
+use bytes::Bytes;
+use proptest::prelude::*;
+use serde::{Deserialize, Serialize};
+
+use super::*;
+use crate::NodeId;
+use crate::applier::failure::catch;
+use crate::applier::{Applier, ApplierConfig, Frozen};
+use crate::service::schema::{Rules, Schema, compare};
+use crate::service::{Class, Context, Effects, IntoStateMachine, QueryContext, Service, SnapshotView, Typed};
+use crate::snapshot::{ArchiveEvent, SnapshotWanted};
+use crate::storage::StorageError;
+
+type Map = BTreeMap<Vec<u8>, Vec<u8>>;
+type Failed = Result<(), StorageError>;
+
+/// Files in memory.
+#[derive(Clone, Debug, Default)]
+struct Disk(Arc<Mutex<BTreeMap<u64, Arc<MemoryEngine>>>>);
+
+#[derive(Debug, Default)]
+struct MemoryEngine {
+    contents: Mutex<MemoryVersion>,
+    is_full: AtomicBool,
+    is_damaged: AtomicBool,
+    written: AtomicUsize,
+}
+
+struct Unreadable;
+
+struct Counted<'a>(MemoryVersion, &'a AtomicUsize);
+
+impl EngineFiles for Disk {
+    fn list(&self) -> Result<Vec<u64>, StorageError> {
+        Ok(self.0.lock().unwrap().keys().copied().collect())
+    }
+
+    fn open(&self, number: u64) -> Result<Arc<dyn Engine>, StorageError> {
+        Ok(self.0.lock().unwrap().entry(number).or_default().clone())
+    }
+
+    fn remove(&self, number: u64) -> Failed {
+        self.0.lock().unwrap().remove(&number);
+        Ok(())
+    }
+
+    fn set_aside(&self, number: u64) -> Result<String, StorageError> {
+        self.remove(number).map(|()| "elsewhere".to_owned())
+    }
+}
+
+impl Engine for MemoryEngine {
+    fn version(&self) -> Arc<dyn Version> {
+        let contents = self.contents.lock().unwrap().clone();
+        if self.is_damaged.load(Ordering::Relaxed) { Arc::new(Unreadable) } else { Arc::new(contents) }
+    }
+
+    fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Failed) -> Failed {
+        let mut batch = Counted(self.contents.lock().unwrap().clone(), &self.written);
+        write(&mut batch)?;
+        if self.is_full.load(Ordering::Relaxed) {
+            return Err(StorageError::Full("no room".to_owned()));
+        }
+        *self.contents.lock().unwrap() = batch.0;
+        Ok(())
+    }
+}
+
+impl Version for Unreadable {
+    fn get(&self, _: TableId, _: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        Err(StorageError::Io("a sector is bad".to_owned()))
+    }
+
+    fn scan(&self, table: TableId, _: Scan<'_>, _: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Failed {
+        self.get(table, &[]).map(drop)
+    }
+}
+
+impl Batch for Counted<'_> {
+    fn write(&mut self, table: TableId, changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>) -> Failed {
+        let count = |value: &Option<Bytes>| self.1.fetch_add(value.as_ref().map_or(0, Bytes::len), Ordering::Relaxed);
+        self.0.write(table, &mut changes.inspect(|(_, value)| _ = count(value)))
+    }
+
+    fn clear(&mut self, table: TableId) -> Failed {
+        self.0.clear(table)
+    }
+}
+
+/// A service that only has a table, which the tests change through a second handle.
+#[derive(Default, Serialize, Deserialize)]
+struct Holder {
+    field: Vec<u64>,
+    table: ByteTable,
+}
+
+impl Service for Holder {
+    type Request = ();
+    type Reply = ();
+    type Event = ();
+
+    fn classify((): &()) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, (): (), _: &mut Context<'_>) {}
+
+    fn query(&self, (): (), _: &QueryContext) {}
+}
+
+/// The parts of a durable node that concern tables.
+struct Replica {
+    applier: Applier,
+    store: Arc<Store>,
+}
+
+impl Replica {
+    fn start(disk: &Disk, holder: Holder) -> Self {
+        let store = Store::open(Box::new(disk.clone()), 7).unwrap();
+        let applier = Applier::new(holder.into_state_machine(), ApplierConfig::new(NodeId(1)));
+        let mut applier = applier.with_store(Arc::clone(&store));
+        if store.checkpoint().is_some() {
+            applier.resume().unwrap();
+        }
+        Self { applier, store }
+    }
+
+    fn table(&self) -> ByteTable {
+        self.applier.service().downcast::<Typed<Holder>>().0.table.alias()
+    }
+
+    fn save(&self, frozen: Frozen) -> ArchiveEvent {
+        self.store.save(&SnapshotWanted { index: 0, term: 1, meta: Bytes::new() }, frozen).unwrap()
+    }
+
+    fn checkpoint(&self) {
+        assert!(matches!(self.save(self.applier.freeze()), ArchiveEvent::Saved { .. }));
+    }
+}
+
+impl Disk {
+    fn engine(&self) -> Arc<MemoryEngine> {
+        self.0.lock().unwrap().values().last().unwrap().clone()
+    }
+}
+
+fn bytes_of(view: impl SnapshotView) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    Box::new(view).write(&mut bytes).unwrap();
+    bytes
+}
+
+fn map_of(pairs: impl Iterator<Item = (Bytes, Bytes)>) -> Vec<(Vec<u8>, Vec<u8>)> {
+    pairs.map(|(key, value)| (key.into(), value.into())).collect()
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Put(Vec<u8>, Vec<u8>),
+    /// Enough changes that a copy shares their layer.
+    PutMany(u8),
+    Delete(Vec<u8>),
+    /// Each flag says from which end the next pair is taken.
+    Range(Bound<Vec<u8>>, Bound<Vec<u8>>, Vec<bool>),
+    Copy,
+    DropCopy,
+    Freeze,
+    Save {
+        is_full: bool,
+    },
+    Restart,
+    Install,
+}
+
+fn any_step() -> impl Strategy<Value = Step> {
+    let end = || prop::collection::vec(prop::sample::select(&[0, 1, 255][..]), 0..3);
+    let key = || (prop::sample::select(&[0, 15][..]), end()).prop_map(|(len, end)| [vec![1; len], end].concat());
+    let bound =
+        || prop_oneof![Just(Bound::Unbounded), key().prop_map(Bound::Included), key().prop_map(Bound::Excluded)];
+    prop_oneof![
+        8 => (key(), end()).prop_map(|(key, value)| Step::Put(key, value)),
+        1 => any::<u8>().prop_map(Step::PutMany),
+        6 => key().prop_map(Step::Delete),
+        4 => (bound(), bound(), prop::collection::vec(any::<bool>(), 0..40)).prop_map(|(a, b, ends)| Step::Range(a, b, ends)),
+        2 => prop::sample::select(vec![Step::Copy, Step::DropCopy]),
+        2 => Just(Step::Freeze),
+        2 => prop::bool::weighted(0.2).prop_map(|is_full| Step::Save { is_full }),
+        1 => prop::sample::select(vec![Step::Restart, Step::Install]),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn a_table_behaves_like_a_map_whenever_it_is_copied_saved_or_restored(steps in prop::collection::vec(any_step(), 0..120)) {
+        let disk = Disk::default();
+        let mut replica = Replica::start(&disk, Holder::default());
+        let (mut map, mut saved, mut copies) = (Map::new(), Map::new(), Vec::new());
+        let mut frozen: Option<(Frozen, Map, Vec<u8>)> = None;
+        for step in steps {
+            let mut table = replica.table();
+            match step {
+                Step::Put(key, value) => {
+                    prop_assert_eq!(table.put(&key, &value).map(Vec::from), map.insert(key, value));
+                }
+                Step::PutMany(value) => (0..130).for_each(|key| {
+                    table.put(&[1, key], &[value]);
+                    map.insert(vec![1, key], vec![value]);
+                }),
+                Step::Delete(key) => {
+                    prop_assert_eq!(table.get(&key).map(Vec::from), map.get(&key).cloned());
+                    prop_assert_eq!(table.delete(&key).map(Vec::from), map.remove(&key));
+                }
+                Step::Range(start, end, ends) => {
+                    let range = (start.clone(), end.clone());
+                    let mut expected = map.clone().into_iter().filter(|(key, _)| std::ops::RangeBounds::contains(&range, key));
+                    let mut found = table.between(start, end).map(|(key, value)| (key.into(), value.into()));
+                    for is_back in ends {
+                        prop_assert_eq!(
+                            if is_back { found.next_back() } else { found.next() },
+                            if is_back { expected.next_back() } else { expected.next() }
+                        );
+                    }
+                }
+                Step::Copy => copies.push((table.clone(), map.clone())),
+                Step::DropCopy => _ = copies.pop(),
+                Step::Freeze => _ = frozen.get_or_insert((replica.applier.freeze(), map.clone(), replica.applier.snapshot())),
+                Step::Save { is_full } => {
+                    let Some((frozen, state, snapshot)) = frozen.take() else { continue };
+                    disk.0.lock().unwrap().values().for_each(|engine| engine.is_full.store(is_full, Ordering::Relaxed));
+                    if let ArchiveEvent::Saved { .. } = replica.save(frozen) {
+                        saved = state;
+                        prop_assert_eq!(bytes_of(replica.store.export().unwrap().1), snapshot);
+                        prop_assert_eq!(disk.list().unwrap().len(), 1);
+                    }
+                }
+                Step::Restart => (replica, map, frozen, copies) = (Replica::start(&disk, Holder::default()), saved.clone(), None, Vec::new()),
+                Step::Install => {
+                    map.insert(vec![9], vec![map.len() as u8]);
+                    let mut other = Holder::default();
+                    map.iter().for_each(|(key, value)| _ = other.table.put(key, value));
+                    let snapshot = Applier::new(other.into_state_machine(), ApplierConfig::new(NodeId(2))).snapshot();
+                    replica.applier.restore(&mut &snapshot[..]).unwrap();
+                }
+            }
+            for (table, map) in copies.iter().map(|(table, map)| (table, map)).chain([(&replica.table(), &map)]) {
+                prop_assert_eq!(map_of(table.iter()), Vec::from_iter(map.clone()));
+                let size = map.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
+                prop_assert_eq!((table.len(), table.size()), (map.len() as u64, size));
+            }
+        }
+    }
+
+    #[test]
+    fn typed_keys_sort_as_their_values_do(keys: Vec<(i16, String, Option<u64>, Vec<i8>, bool, i128)>) {
+        let table = Table::from_iter(keys.iter().map(|key| (key.clone(), ())));
+        prop_assert!(table.iter().eq(BTreeMap::from_iter(keys.into_iter().map(|key| (key, ())))));
+    }
+
+    #[test]
+    fn no_snapshot_makes_a_restore_panic(at: prop::sample::Index, byte: u8) {
+        let mut replica = Replica::start(&Disk::default(), Holder::default());
+        (0..5).for_each(|key| _ = replica.table().put(&[key], b"value"));
+        let mut snapshot = replica.applier.snapshot();
+        snapshot[at.index(90)] = byte;
+        _ = replica.applier.restore(&mut &snapshot[..]);
+    }
+}
+
+#[test]
+fn structs_and_enums_are_keys_and_a_prefix_selects_the_first_part() {
+    #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+    enum Id {
+        Number(i32),
+        Place { city: String, code: [u8; 2] },
+    }
+    let ids = [Id::Number(-1), Id::Number(256), Id::Place { city: "a".to_owned(), code: [0, 1] }];
+    let keys = ["", "a", "a\0", "ab"].iter().flat_map(|name| ids.iter().map(|id| (name.to_string(), id.clone())));
+    let table: Table<(String, Id), u8> = keys.rev().map(|key| (key, 0)).collect();
+    assert_eq!(Vec::from_iter(table.with_prefix("a").map(|((_, id), _)| id)), ids);
+}
+
+#[test]
+fn a_checkpoint_writes_only_what_has_changed() {
+    let (disk, field) = (Disk::default(), Vec::from_iter((0..200_000).map(|n| n * n)));
+    let replica = Replica::start(&disk, Holder { field: field.clone(), ..Holder::default() });
+    (0..1000_u32).for_each(|key| _ = replica.table().put(&key.to_be_bytes(), &[1; 1000]));
+    replica.checkpoint();
+    assert!(disk.engine().written.swap(0, Ordering::Relaxed) > 2_000_000);
+    replica.table().put(b"one", &[2; 1000]);
+    replica.checkpoint();
+    assert!(disk.engine().written.load(Ordering::Relaxed) < 4000);
+
+    // An insertion moves all later bytes.
+    let pieces = |field: &[u64]| Vec::from_iter(record::cut(crate::service::encode(&field)));
+    let (before, after) = (pieces(&field), pieces(&[&field[..1000], &[7], &field[1000..]].concat()));
+    assert!(before.len() > 50 && after.iter().filter(|piece| !before.contains(piece)).count() <= 2);
+}
+
+#[test]
+fn a_failed_read_reaches_no_service_and_ends_all_checkpoints() {
+    let disk = Disk::default();
+    let replica = Replica::start(&disk, Holder::default());
+    replica.table().put(b"key", b"value");
+    replica.checkpoint();
+    let frozen = replica.applier.freeze();
+    disk.engine().is_damaged.store(true, Ordering::Relaxed);
+    assert_eq!(catch(|| replica.table().get(b"key")), Err(UNREADABLE.to_owned()));
+    assert_eq!(catch(|| replica.table().iter().count()), Err(UNREADABLE.to_owned()));
+    let error = replica.store.check().unwrap_err();
+    assert!(matches!(&error, StorageError::Damaged(what) if what.ends_with("a sector is bad; it is now elsewhere")));
+    assert_eq!(replica.store.save(&SnapshotWanted { index: 1, term: 1, meta: Bytes::new() }, frozen), Err(error));
+    assert_eq!(Replica::start(&disk, Holder::default()).store.checkpoint(), None);
+}
+
+#[test]
+fn a_scrub_finds_damage_that_no_request_reads() {
+    let disk = Disk::default();
+    let replica = Replica::start(&disk, Holder::default());
+    replica.checkpoint();
+    assert_eq!(replica.store.scrub(), Ok(()));
+    disk.engine().is_damaged.store(true, Ordering::Relaxed);
+    assert!(replica.store.scrub().is_err() && replica.store.check().is_err());
+}
+
+#[test]
+fn the_file_of_another_journal_is_not_used() {
+    let disk = Disk::default();
+    Replica::start(&disk, Holder::default()).checkpoint();
+    let has_checkpoint = |owner| Store::open(Box::new(disk.clone()), owner).unwrap().checkpoint().is_some();
+    assert_eq!([7, 8].map(has_checkpoint), [true, false]);
+}
+
+#[test]
+fn stored_pairs_get_new_variants_but_no_new_fields() {
+    #[derive(Serialize, Deserialize)]
+    struct Row {
+        a: u8,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct LongerRow {
+        a: u8,
+        #[serde(default)]
+        b: u8,
+    }
+    #[derive(Serialize, Deserialize)]
+    enum One {
+        A,
+    }
+    #[derive(Serialize, Deserialize)]
+    enum Two {
+        A,
+        B,
+    }
+    fn difference<Old: crate::service::Message, New: crate::service::Message>() -> Option<String> {
+        compare(&Schema::of::<Old>().unwrap(), &Schema::of::<New>().unwrap(), Rules::State).err()
+    }
+    assert_eq!(difference::<Table<One, One>, Table<Two, Two>>(), None);
+    assert_eq!(difference::<(Row, Table<u8, u8>), (LongerRow, Table<u8, u8>)>(), None);
+    let new_field = difference::<(Row, Table<u8, Row>), (LongerRow, Table<u8, LongerRow>)>();
+    assert!(new_field.unwrap().contains("`MigratingTable`"));
+    assert_eq!(difference::<Table<u8, u8>, Table<u16, u8>>().unwrap(), "`u8` has become `u16`");
+    assert_eq!(difference::<BTreeMap<u8, u8>, Table<u8, u8>>().unwrap(), "`Map<u8, u8>` has become `Table<u8, u8>`");
+}
+
+#[test]
+fn a_migration_takes_steps_and_shows_the_new_type_throughout() {
+    let mut table = MigratingTable::<u32, u8, u64>::new((0..1000).map(|key| (key, 1)).collect());
+    let (mut effects, mut at) = (Effects::default(), QueryContext::at(1));
+    table.put(&999, &5);
+    assert_eq!(table.delete(&500), Some(1));
+    for remaining in [742, 486, 230, 0] {
+        // The second call stands for a write, which finds the timer pending.
+        (0..2).for_each(|_| table.migrate(&mut Context::<()>::new(at, &mut effects), 3));
+        assert_eq!((table.remaining(), table.len(), table.get(&999)), (remaining, 999, Some(5)));
+        assert!(table.range(..999).eq((0..999).filter(|key| *key != 500).map(|key| (key, 1))));
+        at = at.with_time(effects.timers.next().unwrap_or_default());
+        assert_eq!(effects.timers.take_due(at.now()), (remaining > 0).then_some(3));
+    }
+    assert_eq!(table.into_table().len(), 999);
+}

@@ -1,5 +1,5 @@
 //! Decides when a node with tables takes a checkpoint, and how much of its journal it keeps
-//! (protocol.md §7.17).
+//! (protocol.md §7.18).
 //!
 //! A checkpoint costs only as much as has changed, so it is due far more often than a snapshot, and a
 //! restart executes few entries again. But a follower that misses entries would have to fetch all

@@ -18,7 +18,7 @@ const PARTS_MAX: usize = 1 << 16;
 
 /// The kind of value that two schemas describe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::service) enum Rules {
+pub(crate) enum Rules {
     /// A request or a reply. Its receiver does not know the sender's layout, so it cannot get
     /// further fields.
     Message,
@@ -31,7 +31,7 @@ pub(in crate::service) enum Rules {
 
 /// The differences between two schemas that agree on all that they have in common.
 #[derive(Clone, Debug, Default)]
-pub(in crate::service) struct Mapping {
+pub(crate) struct Mapping {
     /// One step for each pair of shapes, beginning with the roots.
     steps: Vec<Step>,
     /// The first field or variant that only the new schema has.
@@ -61,7 +61,7 @@ struct Part {
 
 /// The treatment of a variant that the older schema lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::service) enum NewVariants {
+pub(crate) enum NewVariants {
     /// A value with such a variant is an error.
     Refused,
     /// The variant keeps its new layout. Only this program can read the result.
@@ -146,7 +146,7 @@ impl<'a> Cursor<'a> {
 ///
 /// # Errors
 /// A sentence that names the first difference that changes the meaning of a value.
-pub(in crate::service) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mapping, String> {
+pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mapping, String> {
     let has_none = |schema: &Schema| *schema.shape(Schema::ROOT) == Shape::Primitive(Primitive::Unit);
     if rules == Rules::Event && has_none(old) != has_none(new) {
         // No bytes are both an event and `()`, so neither side can misread the other.

@@ -27,7 +27,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Message;
-pub(super) use compare::{Mapping, NewVariants, Rules, compare};
+pub(crate) use compare::{Mapping, NewVariants, Rules, compare};
 pub(super) use read::{decode_older, is_older};
 pub(super) use write::encode_older;
 

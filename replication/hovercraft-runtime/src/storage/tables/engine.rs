@@ -8,6 +8,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::thread;
 use std::time::Duration;
@@ -45,8 +46,8 @@ pub(super) struct Redb {
     readers: OnceLock<Sender<(Arc<Contents>, TableId, Vec<u8>)>>,
 }
 
-/// The database, until its last reader has ended.
-struct Open(Option<Database>);
+/// The database, until its last reader has ended, and the flag that tells its pages so.
+struct Open(Option<Database>, Arc<AtomicBool>);
 
 /// The contents after one commit.
 struct Contents {
@@ -62,10 +63,12 @@ impl Redb {
         let file = File::options().read(true).write(!is_read_only).create(!is_read_only).mode(0o600).open(path);
         let file = file.map_err(|error| io_error(&error))?;
         lock(&file, path, is_read_only)?;
-        let pages = CheckedPages::new(file, activity, is_read_only);
+        let is_open = Arc::default();
+        let pages = CheckedPages::new(file, activity, is_read_only, &is_open);
         let mut builder = Database::builder();
         builder.set_cache_size(CACHE_BYTES).create_with_file_format_v3(true);
-        let database = Arc::new(Open(Some(guarded(|| Ok(builder.create_with_backend(pages)?))?)));
+        let database = Arc::new(Open(Some(guarded(|| Ok(builder.create_with_backend(pages)?))?), is_open));
+        database.1.store(true, Ordering::Relaxed);
         let newest = RwLock::new(guarded(|| Contents::newest(&database))?);
         Ok(Self { newest, database, activity: Arc::clone(activity), readers: OnceLock::new() })
     }
@@ -132,6 +135,7 @@ impl Open {
 impl Drop for Open {
     /// redb writes when it closes a file, which may be a damaged one.
     fn drop(&mut self) {
+        self.1.store(false, Ordering::Relaxed);
         _ = catch_unwind(AssertUnwindSafe(|| drop(self.0.take())));
     }
 }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -42,15 +42,23 @@ pub(super) struct CheckedPages {
     file: File,
     activity: Arc<Activity>,
     unsynced: AtomicU64,
+    /// Set except while redb opens or closes the file. A full disk is an error then.
+    is_open: Arc<AtomicBool>,
     /// The pages that redb has written, by number, if the file must not change. It writes a few even
     /// when it is only opened and closed.
     withheld: Option<Mutex<BTreeMap<u64, Vec<u8>>>>,
 }
 
 impl CheckedPages {
-    pub(super) fn new(file: File, activity: &Arc<Activity>, is_read_only: bool) -> Self {
+    pub(super) fn new(file: File, activity: &Arc<Activity>, is_read_only: bool, is_open: &Arc<AtomicBool>) -> Self {
         let withheld = is_read_only.then(Mutex::default);
-        Self { file, activity: Arc::clone(activity), unsynced: AtomicU64::new(0), withheld }
+        Self {
+            file,
+            activity: Arc::clone(activity),
+            unsynced: AtomicU64::new(0),
+            is_open: Arc::clone(is_open),
+            withheld,
+        }
     }
 
     /// Fills `to` with the pages from `first` on, which belong to one group.
@@ -75,7 +83,8 @@ impl CheckedPages {
         let mut has_warned = false;
         loop {
             match self.file.write_all_at(bytes, at) {
-                Err(error) if is_full(&error) && !self.activity.is_interrupted() => {}
+                Err(error)
+                    if is_full(&error) && self.is_open.load(Ordering::Relaxed) && !self.activity.is_interrupted() => {}
                 written => return written,
             }
             if !std::mem::replace(&mut has_warned, true) {

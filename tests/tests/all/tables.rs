@@ -1,0 +1,93 @@
+//! The tables of `kv` on real disks (docs/tables.md).
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use system_tests::load::Load;
+use system_tests::nodes::Nodes;
+use system_tests::{Finished, run, until};
+
+/// Starts three nodes that take a checkpoint after about 100 entries, and a load with exact counters.
+fn start() -> (Nodes, Load) {
+    let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
+    (config.fan_out, config.durability) = (FanOut::Unicast, Durability::Os);
+    (config.limits.snapshot_bytes, config.client.operation_timeout_ms) = (320_000, 600_000);
+    let mut cluster = Nodes::new(config);
+    (1..=3).for_each(|id| cluster.start(id));
+    let load = Load::pipelined(&cluster.config.client_options(), 3, 4);
+    (cluster, load)
+}
+
+fn kv(cluster: &Nodes, arguments: &[&str]) -> Finished {
+    run([&["kv", "--timeout=60", "--config", &cluster.path().to_string_lossy()], arguments].concat())
+}
+
+/// The files of a node with this extension.
+fn files(cluster: &Nodes, id: u16, extension: &str) -> Vec<PathBuf> {
+    let all =
+        fs::read_dir(cluster.directory().join(format!("data/node-{id}/snapshots"))).expect("the node has started");
+    let paths = all.map(|file| file.expect("the directory can be read").path());
+    paths.filter(|path| path.extension().is_some_and(|end| end == extension)).collect()
+}
+
+/// Waits until the journal of node 1 no longer has the entries that it has now.
+fn outlast_journal(cluster: &Nodes) {
+    let saved = cluster.counter(1, "node.checkpoints_saved");
+    until("node 1 has written checkpoints", || cluster.counter(1, "node.checkpoints_saved") > saved + 12);
+}
+
+#[test]
+fn a_restart_needs_no_snapshot_and_a_damaged_page_is_replaced_by_a_peer() {
+    let (mut cluster, load) = start();
+    let value = "precious ".repeat(2000);
+    kv(&cluster, &["set", "cold", &value]).good();
+    outlast_journal(&cluster);
+    cluster.stop(1);
+    assert_eq!(files(&cluster, 1, "snapshot"), [] as [PathBuf; 0]);
+
+    // No request reads this value, so only a scrub can find the damage.
+    let path = files(&cluster, 1, "tables").pop().expect("the node has a checkpoint");
+    let (bytes, file) = (fs::read(&path).expect("it exists"), fs::File::options().write(true).open(&path));
+    for (at, _) in bytes.windows(8).enumerate().filter(|(_, word)| word == b"precious") {
+        file.as_ref().expect("it exists").write_all_at(b"P", at as u64).expect("it can be written");
+    }
+    cluster.start(1);
+    until("node 1 has new tables", || !path.exists() && cluster.counter(1, "node.checkpoints_saved") > 0);
+    assert!(cluster.log(1).contains("does not match its checksum"), "{}", cluster.log(1));
+
+    // A majority needs node 1, and its state must be equal to that of node 2.
+    cluster.kill_all();
+    (1..=2).for_each(|id| cluster.start(id));
+    load.answered(200);
+    load.finish();
+    assert_eq!(kv(&cluster, &["get", "cold"]).good(), value.trim());
+    assert!((1..=2).all(|id| cluster.counter(id, "node.states_diverged") == 0));
+}
+
+#[test]
+fn a_node_whose_file_was_deleted_fetches_the_tables_under_load() {
+    let (mut cluster, load) = start();
+    outlast_journal(&cluster);
+    cluster.stop(1);
+    files(&cluster, 1, "tables").iter().for_each(|path| fs::remove_file(path).expect("it exists"));
+    cluster.start(1);
+    until("node 1 has new tables", || cluster.counter(1, "node.checkpoints_saved") > 0);
+    assert!(cluster.counter(1, "node.snapshots_received") > 0);
+    cluster.stop(2);
+    load.answered(200);
+    load.finish();
+}
+
+#[test]
+fn the_quota_refuses_growth_and_survives_a_restart() {
+    let (mut cluster, load) = start();
+    load.finish();
+    kv(&cluster, &["set", "key", "value"]).good();
+    assert!(kv(&cluster, &["quota", "0"]).good().ends_with(" of 0 bytes"));
+    cluster.kill_all();
+    (1..=3).for_each(|id| cluster.start(id));
+    assert!(kv(&cluster, &["set", "key", "longer value"]).bad(1).contains("kv quota"));
+    kv(&cluster, &["del", "key"]).good();
+}
