@@ -42,12 +42,19 @@ impl Expiries {
         }
     }
 
-    /// Removes and returns a key that has expired. If there is none, it sets the timer for the next.
+    /// Whether the deadline of a key has passed, although its timer has not reached the key yet.
+    #[inline]
+    pub(super) fn is_overdue(&self, key: &[u8], now: Instant) -> bool {
+        let has_passed = |deadline: Bytes| deadline[..] <= now.as_nanos().to_be_bytes()[..];
+        !self.deadlines.is_empty() && self.earliest <= now.as_nanos() && self.deadlines.get(key).is_some_and(has_passed)
+    }
+
+    /// Removes and returns a key that has expired, if there is one. Sets the timer for the next.
     pub(super) fn take_due(&mut self, context: &mut Context<'_>) -> Option<Bytes> {
         let (first, _) = self.queue.range(&self.earliest.to_be_bytes()[..]..).next()?;
         self.earliest = u64::from_be_bytes(*first.first_chunk()?);
+        self.set_timer(context);
         if self.earliest > context.now().as_nanos() {
-            self.set_timer(context);
             return None;
         }
         let key = first.slice(size_of::<u64>()..);

@@ -14,7 +14,7 @@ use hovercraft_core::service::{
     Bytewise, Needs, Parallel, ParallelMachine, Parts, Reply, StateMachine, decode, encode, partition_of,
 };
 use hovercraft_core::table::ByteTable;
-use hovercraft_core::{Class, ClientId, Context, QueryContext, SessionEnd};
+use hovercraft_core::{Class, ClientId, Context, Instant, QueryContext, SessionEnd};
 use serde::{Deserialize, Serialize};
 
 pub use codec::{Change, CodecError, KEY_MAX, PAGE_MAX, Page, Request, Response, VALUE_MAX};
@@ -26,6 +26,11 @@ pub type Kv = Parallel<Partition, Bytewise>;
 
 /// The [quota](Request::Quota) of a new store, in bytes.
 pub const QUOTA_DEFAULT: u64 = 8 << 30;
+
+/// Maximum number of values that a partition deletes within one log entry. Checkpoints happen only
+/// between entries, so millions of equal deadlines would fill the memory. Requests treat the other
+/// expired values as deleted.
+const EXPIRED_PER_TIMER_MAX: usize = 256;
 
 /// One partition of the store. A key's hash decides to which partition it belongs. Each partition
 /// knows all watches.
@@ -136,6 +141,11 @@ impl Partition {
         }
     }
 
+    /// Iterates over the pairs from `start` on that have not expired.
+    fn pairs_from(&self, start: &[u8], now: Instant) -> impl Iterator<Item = (Bytes, Bytes)> {
+        self.pairs.range(start..).filter(move |(key, _)| !self.expiries.is_overdue(key, now))
+    }
+
     /// Number of bytes that count against the quota.
     fn size(&self) -> u64 {
         self.pairs.size() + self.expiries.size()
@@ -187,8 +197,8 @@ impl ParallelMachine for Partition {
     fn query_across(parts: &Parts<Self>, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         let response = match Request::decode(request) {
             Ok(Request::Scan { start, end, limit }) => {
-                let tables = parts.iter().map(|partition| &partition.pairs);
-                scan::scan(tables, &start, end.as_ref(), limit, reply.remaining())
+                let ranges = parts.iter().map(|partition| partition.pairs_from(&start, context.now()));
+                scan::scan(ranges, end.as_ref(), limit, reply.remaining())
             }
             Ok(Request::Quota { bytes: None }) => usage(parts),
             _ => return parts[0].query(context, request, reply),
@@ -204,6 +214,10 @@ impl StateMachine for Partition {
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        if let Some(key) = Request::key_in(request).filter(|key| self.expiries.is_overdue(key, context.now())) {
+            self.expiries.remove(key, context);
+            self.del(&request.slice_ref(key), Change::Expired, context);
+        }
         let response = match Request::decode(request) {
             Ok(request) => self.change(request, context).unwrap_or_else(Response::Error),
             Err(error) => return refuse(&error, reply),
@@ -211,8 +225,9 @@ impl StateMachine for Partition {
         response.write(|bytes| reply.write(bytes));
     }
 
-    fn query(&self, _: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         let response = match Request::decode(request) {
+            Ok(Request::Get { key }) if self.expiries.is_overdue(&key, context.now()) => Response::Value(None),
             Ok(Request::Get { key }) => Response::Value(self.pairs.get(&key)),
             Ok(_) => Response::Error("a write was ordered as a read".to_owned()),
             Err(error) => return refuse(&error, reply),
@@ -229,7 +244,8 @@ impl StateMachine for Partition {
 
     /// Deletes the values that have expired.
     fn timer(&mut self, _: u64, context: &mut Context<'_>) {
-        while let Some(key) = self.expiries.take_due(context) {
+        for _ in 0..EXPIRED_PER_TIMER_MAX {
+            let Some(key) = self.expiries.take_due(context) else { return };
             self.del(&key, Change::Expired, context);
         }
     }

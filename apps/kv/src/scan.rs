@@ -5,14 +5,12 @@ use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 
 use bytes::Bytes;
-use hovercraft_core::table::ByteTable;
 
 use super::codec::{PAGE_MAX, Page, Response};
 
-/// Returns the first page of `start..end`, of at most `room` bytes.
-pub(super) fn scan<'a>(
-    tables: impl Iterator<Item = &'a ByteTable>,
-    start: &Bytes,
+/// Returns the first page of the pairs in all `ranges` before `end`, of at most `room` bytes.
+pub(super) fn scan(
+    ranges: impl Iterator<Item = impl Iterator<Item = (Bytes, Bytes)>>,
     end: Option<&Bytes>,
     limit: u64,
     room: usize,
@@ -22,7 +20,7 @@ pub(super) fn scan<'a>(
     }
     let mut page = Page::default();
     let mut len = Page::EMPTY_LEN;
-    let mut pairs = merged(tables, start).take_while(|(key, _)| end.is_none_or(|end| key < end)).peekable();
+    let mut pairs = merged(ranges).take_while(|(key, _)| end.is_none_or(|end| key < end)).peekable();
     while let Some((key, value)) = pairs.next() {
         let pair_len = Page::pair_len(&key, &value);
         // If the next pair does not fit, its key must still fit as `next`.
@@ -44,12 +42,11 @@ pub(super) fn scan<'a>(
     Response::Page(page)
 }
 
-/// The pairs of all tables from `start` on, in key order.
-pub(super) fn merged<'a>(
-    tables: impl Iterator<Item = &'a ByteTable>,
-    start: &[u8],
+/// The pairs of all ranges, in key order.
+pub(super) fn merged(
+    ranges: impl Iterator<Item = impl Iterator<Item = (Bytes, Bytes)>>,
 ) -> impl Iterator<Item = (Bytes, Bytes)> {
-    let mut ranges: Vec<_> = tables.map(|table| table.range(start..)).collect();
+    let mut ranges: Vec<_> = ranges.collect();
     let heads = ranges.iter_mut().enumerate().filter_map(|(number, range)| Some(Reverse((range.next()?, number))));
     let mut heads: BinaryHeap<_> = heads.collect();
     std::iter::from_fn(move || {

@@ -258,6 +258,25 @@ fn values_expire_at_their_own_times_with_one_timer_for_each_partition() {
 }
 
 #[test]
+fn many_equal_deadlines_take_several_entries_but_no_request_sees_an_expired_value() {
+    let (mut group, count) = (Group::default(), 2 * Partition::PARTITIONS * EXPIRED_PER_TIMER_MAX);
+    (0..count).for_each(|n| _ = group.ask(set_for(&n.to_string(), "7", 1)));
+    group.sleep(Duration::from_secs(1));
+    let left = pairs(&group.kv);
+    assert_eq!(left.len(), count / 2);
+    let read = |request: Request| {
+        let mut reply = Reply::new(1000);
+        group.kv.query(&CONTEXT.with_time(group.now), &request.encode(), &mut reply);
+        Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).unwrap()
+    };
+    assert_eq!(read(Request::Get { key: left[0].0.clone() }), Response::Value(None));
+    assert_eq!(read(Request::Scan { start: Bytes::new(), end: None, limit: 1 }), Response::Page(Page::default()));
+    assert_eq!(group.ask(Request::Incr { key: left[0].0.clone(), delta: 1 }), Response::Number(1));
+    (0..3).for_each(|_| _ = group.sleep(Duration::from_nanos(1)));
+    assert_eq!((pairs(&group.kv).len(), group.effects.timers.len()), (1, 0));
+}
+
+#[test]
 fn beyond_the_quota_only_writes_that_add_bytes_are_refused() {
     let mut kv = Kv::default();
     let is_refused = |response| matches!(response, Response::Error(why) if why.contains("quota of 80 bytes"));
@@ -459,5 +478,5 @@ fn set_for(key: &str, value: &str, seconds: u64) -> Request {
 }
 
 fn pairs(kv: &Kv) -> Vec<(Bytes, Bytes)> {
-    scan::merged(kv.iter().map(|partition| &partition.pairs), &[]).collect()
+    scan::merged(kv.iter().map(|partition| partition.pairs.iter())).collect()
 }

@@ -35,13 +35,17 @@ pub(super) struct Args {
     /// Node to read from [default: the leader].
     #[arg(long, value_name = "NODE", value_parser = parse_node)]
     from: Option<NodeId>,
+    /// Continue an interrupted backup in this directory, if the node still has its snapshot. The
+    /// backup then has the state from when it was begun.
+    #[arg(long)]
+    resume: bool,
     #[command(flatten)]
     options: Options,
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let mut archive = FileArchive::open_backups(&files(), &args.directory).map_err(Failure::new)?;
+    let mut archive = FileArchive::open_backups(&files(), &args.directory, args.resume).map_err(Failure::new)?;
     let earlier = archive.list();
     let shows = std::io::stderr().is_terminal();
     let mut shown = 0;

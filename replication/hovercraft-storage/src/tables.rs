@@ -13,7 +13,7 @@ use crate::file_system::Files;
 
 /// End of the name of a file of tables. A number precedes it.
 pub const SUFFIX: &str = ".tables";
-/// Name of the last file that a running node could not read. No program reads it again.
+/// Name of a file that a running node could not read. It stays until a new file needs its room.
 pub const DAMAGED: &str = "damaged-tables";
 
 /// Opens the file of an engine, or creates it.
@@ -24,6 +24,7 @@ pub struct TableFiles {
     files: Files,
     directory: PathBuf,
     open: Box<Open>,
+    is_read_only: bool,
 }
 
 impl TableFiles {
@@ -33,7 +34,24 @@ impl TableFiles {
         directory: &Path,
         open: impl Fn(&Path) -> Result<Arc<dyn Engine>, StorageError> + Send + Sync + 'static,
     ) -> Box<Self> {
-        Box::new(Self { files: Arc::clone(files), directory: directory.to_owned(), open: Box::new(open) })
+        Box::new(Self {
+            files: Arc::clone(files),
+            directory: directory.to_owned(),
+            open: Box::new(open),
+            is_read_only: false,
+        })
+    }
+
+    /// Sets whether no name may change, because the files are only inspected.
+    #[must_use]
+    pub fn with_read_only(mut self: Box<Self>, is_read_only: bool) -> Box<Self> {
+        self.is_read_only = is_read_only;
+        self
+    }
+
+    fn remove_file(&self, path: &Path) -> Result<(), StorageError> {
+        let removed = self.files.remove(path);
+        removed.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(io_error(&error)) })
     }
 
     fn path(&self, number: u64) -> PathBuf {
@@ -49,6 +67,9 @@ impl EngineFiles for TableFiles {
 
     /// A killed process may have created the file without syncing the directory, so every call syncs.
     fn open(&self, number: u64) -> Result<Arc<dyn Engine>, StorageError> {
+        if self.files.kind(&self.path(number)).is_none() && self.files.kind(&self.directory.join(DAMAGED)).is_some() {
+            self.remove_file(&self.directory.join(DAMAGED))?;
+        }
         let engine = (self.open)(&self.path(number))?;
         if !mutated!(TablesNameUnsynced) {
             self.files.sync_directory(&self.directory)?;
@@ -57,11 +78,13 @@ impl EngineFiles for TableFiles {
     }
 
     fn remove(&self, number: u64) -> Result<(), StorageError> {
-        let removed = self.files.remove(&self.path(number));
-        removed.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(io_error(&error)) })
+        self.remove_file(&self.path(number))
     }
 
     fn set_aside(&self, number: u64) -> Result<String, StorageError> {
+        if self.is_read_only {
+            return Err(io_error(&ErrorKind::ReadOnlyFilesystem.into()));
+        }
         let path = self.directory.join(DAMAGED);
         self.files.rename(&self.path(number), &path).map_err(|error| io_error(&error))?;
         Ok(path.display().to_string())

@@ -4,7 +4,7 @@
 //! as they get when the process dies earlier. Without a disk the snapshots are in memory.
 //!
 //! A real node writes checkpoints on another thread. So here they overtake an export, which has
-//! taken its checkpoint when it began.
+//! taken its checkpoint when it began. They also let other jobs pass.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use hovercraft_core::snapshot::{
 use hovercraft_core::storage::{Journal, StorageError};
 use hovercraft_core::table::{Export, Store};
 use hovercraft_core::{LogIndex, Term};
-use rand::SeedableRng;
+use rand::{Rng, SeedableRng};
 use rand::rngs::SmallRng;
 
 use super::disk::DiskConfig;
@@ -112,6 +112,10 @@ impl Archive {
             && let Ok((wanted, export)) = store.export()
         {
             *job = Job::Export(wanted, Box::new(export));
+        }
+        if self.work.len() > 1 && matches!(self.work[0], Job::Save(..)) && self.rng.random_ratio(7, 8) {
+            self.work.rotate_left(1);
+            return self.begin();
         }
         self.work.front().map(|job| match job {
             Job::Work(ArchiveWork::ScrubTables) => whole / 16,

@@ -453,6 +453,10 @@ impl Drive {
         let mut check = || {
             let (stored, mut journal) = self.inspect(&copy).map_err(|error| error.detail())?;
             self.acknowledged.check(&stored, &mut journal)?;
+            let (base, _) = stored.log.base();
+            if base > 0 && !self.was_damaged && snapshots.iter().chain(&checkpoint).all(|info| info.index < base) {
+                return Err(format!("neither the journal, nor a snapshot, nor a checkpoint has entry {base}"));
+            }
             checkpoint.iter().try_for_each(|info| self.find_checkpoint(&copy, info))?;
             snapshots.iter().try_for_each(|info| scrub(&copy, info))
         };

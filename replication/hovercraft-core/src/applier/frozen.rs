@@ -99,9 +99,22 @@ impl Frozen {
     }
 
     /// Returns the tables, and the snapshot without them.
-    pub(crate) fn into_parts(mut self) -> io::Result<(Vec<Image>, Vec<u8>)> {
-        let (tables, mut rest) = (std::mem::take(&mut self.tables), Vec::new());
-        Box::new(self).write(&mut rest).map(|()| (tables, rest))
+    pub(crate) fn into_parts(self) -> io::Result<(Vec<Image>, Vec<u8>)> {
+        let mut rest = Vec::new();
+        self.write_without_tables(&mut rest).map(|tables| (tables, rest))
+    }
+
+    /// Writes the three parts, and returns the tables. A panic of the service becomes an error.
+    fn write_without_tables(self, to: &mut dyn Write) -> io::Result<Vec<Image>> {
+        self.head.write(to)?;
+        let mut blocks = BlockWriter::new(to);
+        let write = || catch(|| self.service.write(&mut blocks));
+        let (written, late) = if self.tables.is_empty() { (write(), Vec::new()) } else { scope::collect(write) };
+        written.unwrap_or_else(|panic| Err(io::Error::other(format!("the service panicked: {panic}"))))?;
+        if !late.is_empty() {
+            return Err(io::Error::other("it encodes some tables after `view` has returned; encode all within `view`"));
+        }
+        blocks.finish().map(|()| self.tables)
     }
 
     /// Index of the last entry that the state contains.
@@ -114,11 +127,7 @@ impl SnapshotView for Frozen {
     /// Writes the whole snapshot. A panic of the service becomes an error.
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
         write_tables(&self.tables, to)?;
-        self.head.write(to)?;
-        let mut blocks = BlockWriter::new(to);
-        let written = catch(|| self.service.write(&mut blocks));
-        written.unwrap_or_else(|panic| Err(io::Error::other(format!("the service panicked: {panic}"))))?;
-        blocks.finish()
+        self.write_without_tables(to).map(drop)
     }
 }
 

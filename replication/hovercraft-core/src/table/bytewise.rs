@@ -27,6 +27,9 @@ const VIEW_DEPTH_MAX: usize = 4;
 #[derive(Default)]
 pub struct ByteTable(Arc<RwLock<Layers>>);
 
+/// The start or the end of a range of keys.
+type End = Bound<Vec<u8>>;
+
 /// Refers to a table without keeping it in memory.
 pub(super) struct WeakTable(Weak<RwLock<Layers>>);
 
@@ -101,7 +104,7 @@ impl ByteTable {
         is_cheap.then(|| self.clone())
     }
 
-    pub(super) fn between(&self, start: Bound<Vec<u8>>, end: Bound<Vec<u8>>) -> Pairs<'_> {
+    pub(super) fn between(&self, start: End, end: End) -> Pairs<'_> {
         Pairs {
             table: self,
             unread: Some((start, end)),
@@ -179,7 +182,7 @@ impl<'de> Deserialize<'de> for ByteTable {
 pub struct Pairs<'a> {
     table: &'a ByteTable,
     /// The keys between `front` and `back`; `None` if there are none.
-    unread: Option<(Bound<Vec<u8>>, Bound<Vec<u8>>)>,
+    unread: Option<(End, End)>,
     front: VecDeque<(Bytes, Bytes)>,
     /// In descending order.
     back: VecDeque<(Bytes, Bytes)>,
@@ -205,7 +208,7 @@ impl Pairs<'_> {
 }
 
 /// Whether a range may contain a key. Ordered maps panic on some of the others.
-fn has_keys(start: &Bound<Vec<u8>>, end: &Bound<Vec<u8>>) -> bool {
+fn has_keys(start: &End, end: &End) -> bool {
     match (start, end) {
         (Bound::Included(start), Bound::Included(end)) => start <= end,
         (Bound::Included(start) | Bound::Excluded(start), Bound::Included(end) | Bound::Excluded(end)) => start < end,

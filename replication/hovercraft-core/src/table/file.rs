@@ -53,12 +53,14 @@ impl TableFile {
         self.last_id.fetch_max(id, Ordering::Relaxed);
     }
 
-    /// Records a failed read, and returns the error with which the node stops. The file is set
-    /// aside, because the next start would otherwise open it and fail in the same way.
+    /// Records a failed read, and returns the error with which the node stops. A damaged file
+    /// is set aside, because the next start would otherwise open it and fail in the same way.
     #[cold]
     pub(super) fn fail(&self, error: &StorageError) -> StorageError {
         let describe = || {
-            let mut what = format!("{UNREADABLE}: {}", error.detail());
+            // An engine may refuse reads after a failed write, although its last commit is intact.
+            let StorageError::Damaged(what) = error else { return error.clone() };
+            let mut what = format!("{UNREADABLE}: {what}");
             if let Ok(path) = self.directory.files.set_aside(self.number) {
                 what += &format!("; it is now {path}");
             }
@@ -84,9 +86,14 @@ impl Base {
         Self { file: Arc::clone(file), id, pinned: None }
     }
 
+    /// The table `id` in a `version` of `file`.
+    pub(super) fn pinned(file: &Arc<TableFile>, id: TableId, version: &Arc<dyn Version>) -> Self {
+        Self { pinned: Some(Arc::clone(version)).filter(|_| !mutated!(CopyReadsLaterTables)), ..Self::new(file, id) }
+    }
+
     /// Returns the present contents, which later checkpoints do not change.
     pub(super) fn pin(&self) -> Self {
-        Self { pinned: Some(self.version()).filter(|_| !mutated!(CopyReadsLaterTables)), ..self.clone() }
+        Self::pinned(&self.file, self.id, &self.version())
     }
 
     /// The id of the table, if the checkpoints in `file` keep it up to date.

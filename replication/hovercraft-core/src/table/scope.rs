@@ -47,8 +47,10 @@ pub(crate) fn collect<R>(write: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
 }
 
 /// Runs `read`, which deserializes what [`collect`] has written together with these `tables`.
+/// Without any, a view has written its tables later, as maps.
 pub(crate) fn provide<R>(tables: Vec<ByteTable>, read: impl FnOnce() -> R) -> R {
-    let _outer = Outer(SCOPE.replace(Scope::Providing(tables.into_iter().map(Some).collect())));
+    let scope = if tables.is_empty() { Scope::None } else { Scope::Providing(tables.into_iter().map(Some).collect()) };
+    let _outer = Outer(SCOPE.replace(scope));
     read()
 }
 

@@ -12,7 +12,7 @@ use super::file::{Base, Directory, TableFile};
 use super::layers::Layers;
 use super::record::{self, Record};
 use super::stream::Image;
-use super::{Batch, ByteTable, EngineFiles, Scan, TableId};
+use super::{Batch, ByteTable, EngineFiles, Scan, TableId, Version};
 use crate::applier::failure::catch;
 use crate::applier::{Frozen, frozen};
 use crate::service::SnapshotView;
@@ -33,15 +33,30 @@ pub struct Store {
     owner: u64,
     /// No thread holds this lock while it waits for the disk.
     state: Mutex<State>,
-    /// Held during a commit, so that a reader gets a record together with its contents. The applier's
-    /// state is not replaced meanwhile.
+    /// Held during a commit, so that the applier's state is not replaced meanwhile.
     committing: Mutex<()>,
+}
+
+/// A checkpoint, and the contents of its file at that commit.
+struct Saved {
+    file: Arc<TableFile>,
+    record: Record,
+    version: Arc<dyn Version>,
+}
+
+impl Saved {
+    /// Returns the tables, each with the `base` for its id, and the snapshot without them.
+    fn read(&self, base: impl Fn(TableId) -> Base) -> Result<(Vec<ByteTable>, Vec<u8>), StorageError> {
+        let rest = self.record.state(&*self.version).map_err(|error| self.file.fail(&error))?;
+        let table = |&(id, totals): &(TableId, _)| ByteTable::of(Layers::stored(base(id), totals));
+        Ok((self.record.tables().iter().map(table).collect(), rest))
+    }
 }
 
 #[derive(Default)]
 struct State {
-    /// The newest checkpoint, and its file.
-    saved: Option<(Arc<TableFile>, Arc<Record>)>,
+    /// The newest checkpoint.
+    saved: Option<Arc<Saved>>,
     /// The file for the next checkpoint, unless that must create one.
     live: Option<Arc<TableFile>>,
     /// The tables in `live`, each with its object in the service.
@@ -59,7 +74,7 @@ impl Store {
     /// reads no pair of a table, and removes no file. The next checkpoint removes all other files.
     ///
     /// # Errors
-    /// The files cannot be listed, are in use, or have the format of another version. A damaged file
+    /// The files cannot be opened, are in use, or have the format of another version. A damaged file
     /// is logged and left out.
     pub fn open(files: Box<dyn EngineFiles>, owner: u64) -> Result<Arc<Self>, StorageError> {
         let mut numbers = files.list()?;
@@ -71,13 +86,14 @@ impl Store {
                 let file = TableFile::open(&directory, number)?;
                 let version = file.engine().version();
                 let Some(record) = Record::read(&*version, owner)? else { return Ok(None) };
-                record.state(&*version).map(|_| Some((file, Arc::new(record))))
+                record.tables().iter().for_each(|(id, _)| file.reserve(*id));
+                record.state(&*version).map(|_| Some(Arc::new(Saved { file, record, version })))
             };
-            let index = |saved: &Option<(_, Arc<Record>)>| saved.as_ref().map(|(_, record)| record.info().index);
+            let index = |saved: &Option<Arc<Saved>>| saved.as_ref().map(|saved| saved.record.info().index);
             match load() {
                 Ok(found) if index(&found) >= index(&state.saved) => state.saved = found,
                 Ok(_) => {}
-                Err(error @ (StorageError::Damaged(_) | StorageError::Io(_))) => {
+                Err(error @ StorageError::Damaged(_)) => {
                     tracing::warn!(number, reason = error.detail(), "a file of the tables cannot be read");
                 }
                 Err(error) => return Err(error),
@@ -88,7 +104,7 @@ impl Store {
 
     /// The newest checkpoint, with the metadata of the node core.
     pub fn checkpoint(&self) -> Option<(SnapshotInfo, Bytes)> {
-        self.state().saved.as_ref().map(|(_, record)| (record.info(), record.wanted().meta))
+        self.state().saved.as_ref().map(|saved| (saved.record.info(), saved.record.wanted().meta))
     }
 
     /// Checks that no read has failed. A driver calls it before it sends the applier's answers or
@@ -139,7 +155,7 @@ impl Store {
         let live = self.state().live.clone();
         let file = live.map_or_else(|| self.create_file(), Ok)?;
         let state = self.state();
-        let previous = state.saved.clone().filter(|(of, _)| Arc::ptr_eq(of, &file)).map(|(_, record)| record);
+        let previous = state.saved.clone().filter(|saved| Arc::ptr_eq(&saved.file, &file));
 
         // A table that the file does not have yet is written completely.
         let mut unused = BTreeSet::from_iter(state.tables.keys().copied());
@@ -165,22 +181,29 @@ impl Store {
                 if !is_apart {
                     write_tables(batch)?;
                 }
-                record = Some(Record::write(batch, previous.as_deref(), (self.owner, wanted), totals.clone(), rest)?);
+                record = Some(Record::write(
+                    batch,
+                    previous.as_ref().map(|saved| &saved.record),
+                    (self.owner, wanted),
+                    totals.clone(),
+                    rest,
+                )?);
                 Ok(())
             })
         });
         committed.map_err(|error| if matches!(error, StorageError::Damaged(_)) { file.fail(&error) } else { error })?;
-        let record = Arc::new(record.expect("a commit has run its function"));
+        let record = record.expect("a commit has run its function");
+        let (info, number) = (record.info(), file.number());
 
         for (image, id, _) in &places {
             image.origin.write().settle(&image.copy.read(), Base::new(&file, *id));
         }
         let mut state = self.state();
         state.tables = places.iter().map(|(image, id, _)| (*id, image.origin.downgrade())).collect();
-        state.saved = Some((Arc::clone(&file), Arc::clone(&record)));
+        state.saved = Some(Arc::new(Saved { version: file.engine().version(), file, record }));
         drop(state);
-        self.remove_all_but(Some(file.number()))?;
-        Ok(Some(record.info()))
+        self.remove_all_but(Some(number))?;
+        Ok(Some(info))
     }
 
     fn write_table(
@@ -215,9 +238,9 @@ impl Store {
     /// # Panics
     /// If there is no checkpoint.
     pub fn export(&self) -> Result<(SnapshotWanted, Export), StorageError> {
-        let _committing = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
-        let (record, tables, rest) = self.read_checkpoint()?;
-        Ok((record.wanted(), Export { tables: tables.into_iter().map(Image::of).collect(), rest }))
+        let saved = self.saved()?;
+        let (tables, rest) = saved.read(|id| Base::pinned(&saved.file, id, &saved.version))?;
+        Ok((saved.record.wanted(), Export { tables: tables.into_iter().map(Image::of).collect(), rest }))
     }
 
     /// Reads the next 256 KiB of the newest checkpoint, and begins again after the last one.
@@ -226,12 +249,12 @@ impl Store {
     /// As for [`check`](Self::check).
     pub fn scrub(&self) -> Result<(), StorageError> {
         let state = self.state();
-        let (Some((file, record)), (from, after)) = (state.saved.clone(), state.scrubbed.clone()) else {
+        let (Some(saved), (from, after)) = (state.saved.clone(), state.scrubbed.clone()) else {
             return Ok(());
         };
         drop(state);
-        let ids = BTreeSet::from_iter(record.tables().iter().map(|(id, _)| *id).chain([record::TABLE]));
-        let (version, mut bytes, mut next) = (file.engine().version(), 0, (record::TABLE, None));
+        let ids = BTreeSet::from_iter(saved.record.tables().iter().map(|(id, _)| *id).chain([record::TABLE]));
+        let (mut bytes, mut next) = (0, (record::TABLE, None));
         for &id in ids.range(from..) {
             let mut each = |key: &[u8], value: &[u8]| {
                 bytes += key.len() + value.len() + 1;
@@ -241,7 +264,7 @@ impl Store {
                 bytes < SCRUB_STEP_BYTES
             };
             let scan = Scan::after(after.as_deref().filter(|_| id == from));
-            version.scan(id, scan, &mut each).map_err(|error| file.fail(&error))?;
+            saved.version.scan(id, scan, &mut each).map_err(|error| saved.file.fail(&error))?;
             if next.1.is_some() {
                 break;
             }
@@ -259,10 +282,11 @@ impl Store {
     /// without them.
     pub(crate) fn resume(&self) -> Result<(Vec<ByteTable>, Vec<u8>), StorageError> {
         let _committing = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
-        let (_, tables, rest) = self.read_checkpoint()?;
+        let saved = self.saved()?;
+        let (tables, rest) = saved.read(|id| Base::new(&saved.file, id))?;
         let mut state = self.state();
         state.generation += 1;
-        state.live = state.saved.as_ref().map(|(file, _)| Arc::clone(file));
+        state.live = Some(Arc::clone(&saved.file));
         drop(state);
         self.adopt(&tables);
         Ok((tables, rest))
@@ -283,23 +307,15 @@ impl Store {
         state.tables = tables.iter().filter_map(place).collect();
     }
 
-    fn read_checkpoint(&self) -> Result<(Arc<Record>, Vec<ByteTable>, Vec<u8>), StorageError> {
-        self.check()?;
-        let (file, record) = self.state().saved.clone().expect("the node core knows of a checkpoint");
-        let rest = record.state(&*file.engine().version()).map_err(|error| file.fail(&error))?;
-        let table = |&(id, totals): &(TableId, _)| {
-            file.reserve(id);
-            ByteTable::of(Layers::stored(Base::new(&file, id), totals))
-        };
-        let tables = record.tables().iter().map(table).collect();
-        Ok((record, tables, rest))
+    fn saved(&self) -> Result<Arc<Saved>, StorageError> {
+        self.check().map(|()| self.state().saved.clone().expect("the node core knows of a checkpoint"))
     }
 
     /// Creates the file for the next checkpoint. The caller holds the lock for commits.
     fn create_file(&self) -> Result<Arc<TableFile>, StorageError> {
         let mut state = self.state();
         state.last_number += 1;
-        let (number, saved) = (state.last_number, state.saved.as_ref().map(|(file, _)| file.number()));
+        let (number, saved) = (state.last_number, state.saved.as_ref().map(|saved| saved.file.number()));
         drop(state);
         // Files without a checkpoint would otherwise pile up while the node fails to catch up.
         self.remove_all_but(saved)?;

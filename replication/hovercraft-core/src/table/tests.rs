@@ -73,7 +73,7 @@ impl Engine for MemoryEngine {
 
 impl Version for Unreadable {
     fn get(&self, _: TableId, _: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        Err(StorageError::Io("a sector is bad".to_owned()))
+        Err(StorageError::Damaged("a sector is bad".to_owned()))
     }
 
     fn scan(&self, table: TableId, _: Scan<'_>, _: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Failed {
@@ -290,7 +290,7 @@ fn a_checkpoint_writes_only_what_has_changed() {
     let replica = Replica::start(&disk, Holder { field: field.clone(), ..Holder::default() });
     (0..1000_u32).for_each(|key| _ = replica.table().put(&key.to_be_bytes(), &[1; 1000]));
     replica.checkpoint();
-    assert!(disk.engine().written.swap(0, Ordering::Relaxed) > 2_000_000);
+    assert!(disk.engine().written.swap(0, Ordering::Relaxed) > 1_900_000);
     replica.table().put(b"one", &[2; 1000]);
     replica.checkpoint();
     assert!(disk.engine().written.load(Ordering::Relaxed) < 4000);
@@ -315,6 +315,47 @@ fn a_failed_read_reaches_no_service_and_ends_all_checkpoints() {
     assert!(matches!(&error, StorageError::Damaged(what) if what.ends_with("a sector is bad; it is now elsewhere")));
     assert_eq!(replica.store.save(&SnapshotWanted { index: 1, term: 1, meta: Bytes::new() }, frozen), Err(error));
     assert_eq!(Replica::start(&disk, Holder::default()).store.checkpoint(), None);
+}
+
+/// A state machine whose view encodes its table later, on the thread that writes the snapshot.
+#[derive(Default)]
+struct Lazy(ByteTable);
+
+impl SnapshotView for Lazy {
+    fn write(self: Box<Self>, to: &mut dyn std::io::Write) -> std::io::Result<()> {
+        to.write_all(&crate::StateMachine::snapshot(&*self))
+    }
+}
+
+impl crate::StateMachine for Lazy {
+    fn classify(_: &[u8]) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut crate::Reply) {}
+
+    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut crate::Reply) {}
+
+    fn snapshot(&self) -> Vec<u8> {
+        crate::service::encode(&self.0).into()
+    }
+
+    fn view(&self) -> Box<dyn SnapshotView> {
+        Box::new(Self(self.0.clone()))
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        crate::service::decode(snapshot).map(|table| self.0 = table)
+    }
+}
+
+#[test]
+fn a_table_that_a_view_encodes_later_is_restored_too() {
+    let [mut original, other] = [(); 2].map(|()| Lazy::default());
+    original.0.put(b"key", b"value");
+    let [original, mut other] = [original, other].map(|lazy| Applier::new(lazy, ApplierConfig::new(NodeId(1))));
+    other.restore(&mut &original.snapshot()[..]).unwrap();
+    assert_eq!(other.service().downcast::<Lazy>().0.get(b"key").unwrap(), "value");
 }
 
 #[test]

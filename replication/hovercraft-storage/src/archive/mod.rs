@@ -44,6 +44,8 @@ pub struct FileArchive {
     /// The snapshot that was read last, with its open file.
     reading: Option<(SnapshotInfo, Box<dyn File>)>,
     receiving: Option<Receiving>,
+    /// Whether a partly received snapshot stays on the disk, so that another process can continue it.
+    keeps_part: bool,
 }
 
 #[derive(Debug)]
@@ -62,12 +64,17 @@ impl FileArchive {
     /// [`StorageError::Version`] if a newer version has written a snapshot, otherwise the error from
     /// the operating system.
     pub fn open(files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
+        Self::open_without(&[TAKING, RECEIVING], files, path, safety)
+    }
+
+    /// Opens an archive, and removes the `unfinished` files.
+    fn open_without(unfinished: &[&str], files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
         create_directory(files, path, safety)?;
         files.check_trusted(path)?;
         let (mut kept, mut damaged) = (Vec::new(), Vec::new());
         for name in files.list(path).map_err(|error| io_error(&error))? {
             let file = path.join(&name);
-            if name == TAKING || name == RECEIVING {
+            if unfinished.contains(&&*name) {
                 files.remove(&file).map_err(|error| io_error(&error))?;
             } else if name.ends_with(SUFFIX) && !is_of_volume(&name) {
                 match identify_named(files, &file) {
@@ -91,10 +98,27 @@ impl FileArchive {
     /// Opens a directory of backups, or creates one. The files in it belong to the operator, so those
     /// that [`open`](Self::open) leaves out stay.
     ///
+    /// If it `resumes`, the archive continues to receive the snapshot of an interrupted process.
+    ///
     /// # Errors
     /// As for [`open`](Self::open).
-    pub fn open_backups(files: &Files, path: &Path) -> Result<Self, StorageError> {
-        Ok(Self { damaged: Vec::new(), ..Self::open(files, path, Safety::Synced)? })
+    pub fn open_backups(files: &Files, path: &Path, resumes: bool) -> Result<Self, StorageError> {
+        let unfinished: &[&str] = if resumes { &[TAKING] } else { &[TAKING, RECEIVING] };
+        let archive = Self::open_without(unfinished, files, path, Safety::Synced)?;
+        Ok(Self { damaged: Vec::new(), receiving: archive.find_part(), keeps_part: true, ..archive })
+    }
+
+    /// Finds the intact chunks of a partly received snapshot; `None` if there is no such file.
+    fn find_part(&self) -> Option<Receiving> {
+        let path = self.path.join(RECEIVING);
+        let info = identify(&self.files, &path).ok()?;
+        let (file, mut reception) = (self.files.open(&path, Access::Write).ok()?, Reception::new(info));
+        for chunk in (0..info.chunks()).filter_map(|number| read_chunk(&*file, &info, number).ok()) {
+            if reception.judge(&chunk) == Received::New {
+                reception.insert(chunk.number);
+            }
+        }
+        Some(Receiving { reception, file, unsynced: 0 })
     }
 
     /// Opens the snapshot in the file `path`, or all in the directory `path`, for reading. Changes
@@ -123,6 +147,7 @@ impl FileArchive {
             damaged: Vec::new(),
             reading: None,
             receiving: None,
+            keeps_part: false,
         }
     }
 
@@ -244,8 +269,7 @@ impl FileArchive {
             return Ok(Sealed::Another);
         }
         let info = receiving.reception.info();
-        let end = HEADER_LEN as u64 + info.len + 8 * info.chunks();
-        receiving.file.write_all_at(&trailer(&info), end).map_err(|error| io_error(&error))?;
+        write_trailer(&*receiving.file, &info).map_err(|error| io_error(&error))?;
         self.keep(&self.path.join(RECEIVING), &*receiving.file, info)?;
         Ok(Sealed::Whole(info))
     }
@@ -256,6 +280,11 @@ impl FileArchive {
             _ => Ok(()),
         }
     }
+}
+
+fn write_trailer(file: &dyn File, info: &SnapshotInfo) -> io::Result<()> {
+    let end = info.len.saturating_add(HEADER_LEN as u64 + 8 * info.chunks());
+    file.write_all_at(&trailer(info), end)
 }
 
 /// Identifies the snapshot in a file, which must have the name of that snapshot.
@@ -335,7 +364,9 @@ impl Archive for FileArchive {
         }
         self.abandon()?;
         let file = self.create(RECEIVING)?;
-        if let Err(error) = file.write_all_at(&header(info.index, info.term), 0) {
+        let begun = file.write_all_at(&header(info.index, info.term), 0);
+        // The trailer tells a later process which snapshot this is.
+        if let Err(error) = begun.and_then(|()| if self.keeps_part { write_trailer(&*file, &info) } else { Ok(()) }) {
             _ = self.discard(RECEIVING);
             return Err(io_error(&error));
         }
@@ -376,10 +407,10 @@ impl Archive for FileArchive {
     }
 
     fn abandon(&mut self) -> Result<(), StorageError> {
-        if self.receiving.is_some() {
+        if self.receiving.is_some() && !self.keeps_part {
             self.discard(RECEIVING)?;
-            self.receiving = None;
         }
+        self.receiving = None;
         Ok(())
     }
 

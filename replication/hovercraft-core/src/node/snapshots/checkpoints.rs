@@ -146,7 +146,7 @@ impl Checkpoints {
         let is_saving = self.saving.is_some();
         let waits =
             (is_saving || self.retry_at.is_some() && !is_halted) && (is_halted || self.has_unsaved(UNSAVED_MAX));
-        if std::mem::replace(&mut self.is_waiting, waits) < waits {
+        if !std::mem::replace(&mut self.is_waiting, waits) && waits {
             out.counters_mut().waits_for_checkpoints += 1;
         }
         !waits
@@ -182,5 +182,58 @@ impl Checkpoints {
     /// Whether the journal has grown by `times` the limit since its total was `earlier`.
     fn has_grown(&self, earlier: Growth, times: usize) -> bool {
         self.written.0.since(earlier).reaches(&self.limits, times)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::Parts;
+
+    /// Limits that make a checkpoint due after 10 entries, or 100 bytes of changes.
+    fn checkpoints() -> Checkpoints {
+        let mut config = NodeConfig::clone(&Parts::new(|_| ()).config);
+        (config.durable, config.limits.snapshots) = (true, config.limits.snapshots.with_checkpoints_after(100, 10));
+        Checkpoints::new(&config, None, Growth::default())
+    }
+
+    /// Takes the checkpoint after 10 further entries, and returns the index of the compaction.
+    fn save(of: &mut Checkpoints) -> Option<LogIndex> {
+        of.written.0.entries += 9;
+        assert!(!of.is_due(false));
+        of.written.0.entries += 1;
+        assert!(of.is_due(false));
+        of.begin(of.written.0.entries, 1);
+        of.handle_saved(of.saving.unwrap(), 0);
+        of.compaction(LogIndex::MAX).map(|info| info.index)
+    }
+
+    #[test]
+    fn the_journal_outlasts_checkpoints_and_a_transfer() {
+        let mut of = checkpoints();
+        assert!((0..JOURNAL_KEPT).all(|_| save(&mut of).is_none()));
+        assert_eq!(save(&mut of), Some(10));
+        of.hold(Some(15));
+        assert!((JOURNAL_KEPT..COVERED_MAX).all(|_| save(&mut of).is_none()));
+        assert_eq!(save(&mut of), Some(20), "the hold has a limit");
+        of.hold(None);
+        assert_eq!(save(&mut of), Some(of.index() - 80));
+    }
+
+    #[test]
+    fn execution_waits_only_while_too_many_changes_wait_for_the_disk() {
+        let (mut of, mut parts) = (checkpoints(), Parts::new(|_| ()));
+        let mut permits = |of: &mut Checkpoints, growth| {
+            of.set_growth(growth);
+            of.permits_execution(false, &mut parts.out)
+        };
+        of.begin(1, 1);
+        assert_eq!([399, 400].map(|growth| permits(&mut of, growth)), [true, false]);
+        of.handle_not_saved(Some(Instant::ZERO));
+        assert!(!permits(&mut of, 400) && !of.is_due(true));
+        of.tick(Instant::ZERO);
+        of.begin(2, 1);
+        of.handle_saved(of.saving.unwrap(), 400);
+        assert!(permits(&mut of, 0));
     }
 }

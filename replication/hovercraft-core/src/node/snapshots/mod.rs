@@ -63,6 +63,10 @@ const KEPT_MAX: usize = 4;
 /// a new one would remove.
 const GROWTH_WHILE_READ: usize = 4;
 
+/// Factor by which the newest export is kept longer than other unused snapshots. It may have taken
+/// minutes, and an interrupted transfer or backup needs it again.
+const EXPORT_KEPT: u32 = 10;
+
 /// The snapshots in a node's archive, and the one that it is taking.
 #[derive(Debug)]
 pub(super) struct Snapshots {
@@ -262,13 +266,16 @@ impl Snapshots {
     /// The index below which snapshots can be removed; `None` if there are none.
     fn removable(&self, now: Instant, is_installing: bool) -> Option<LogIndex> {
         let (newest, limits, durable) = (self.newest(), &self.config.limits.snapshots, self.config.durable);
-        let in_use =
-            |kept: &&Kept| now.since(kept.used) < limits.keep_after_use && (kept.is_read || kept.is_export || !durable);
+        let times = |kept: &Kept| if kept.is_export && kept.info.index == newest { EXPORT_KEPT } else { 1 };
+        let in_use = |kept: &&Kept| {
+            now.since(kept.used) < limits.keep_after_use * times(kept) && (kept.is_read || kept.is_export || !durable)
+        };
         let oldest_used = self.kept.iter().find(in_use).map(|kept| kept.info.index);
         // The journal must know of a received snapshot before the checkpoint takes its place.
         let is_replaced =
             |kept: &Kept| kept.is_export || kept.info.index <= self.checkpoints.index().min(self.compacted);
-        let needed = durable && !self.kept.iter().all(is_replaced) || self.taking.is_some() || is_installing;
+        let needed =
+            durable && !self.kept.iter().all(is_replaced) || self.taking.is_some() && !self.progress.0 || is_installing;
         let before = match oldest_used {
             Some(index) => index,
             None if needed => newest,

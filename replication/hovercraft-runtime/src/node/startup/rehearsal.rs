@@ -76,11 +76,7 @@ impl StoredState {
             return Ok(Self::default());
         };
         let mut snapshots = FileArchive::inspect(&files(), &path.join(SNAPSHOTS))?;
-        let tables = match Tables::inspect(&path.join(SNAPSHOTS), identity.boot_id) {
-            // The node runs, so the cluster names the version in force.
-            Err(StorageError::InUse(_)) => return Ok(Self::default()),
-            tables => tables?,
-        };
+        let tables = Tables::inspect(&path.join(SNAPSHOTS), identity.boot_id)?;
         let stored = with_snapshot(stored, &mut snapshots, &tables)?;
         let tables = stored.snapshot.as_ref().is_some_and(|(info, _)| info.is_checkpoint()).then_some(tables);
         let is_intact = stored.damaged_snapshots.is_empty();

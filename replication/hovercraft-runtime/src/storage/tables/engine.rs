@@ -8,7 +8,6 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::thread;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use hovercraft_core::table::{Batch, Engine, Scan, TableId, Version};
 use redb::{Database, ReadOnlyTable, ReadTransaction, TableDefinition, TableError, WriteTransaction};
 
 use super::Activity;
-use super::pages::CheckedPages;
+use super::pages::{CheckedPages, Condition};
 
 /// Size of redb's cache in bytes. The system's page cache is the larger one behind it, and takes
 /// whatever memory is free.
@@ -37,24 +36,26 @@ const LOCK_ATTEMPTS_MAX: u32 = 500;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 type Pairs = ReadOnlyTable<&'static [u8], &'static [u8]>;
+/// A key to read ahead, with its table.
+type Prefetch = (Arc<Contents>, TableId, Vec<u8>);
 
 /// An open file of redb.
 pub(super) struct Redb {
     newest: RwLock<Arc<Contents>>,
     database: Arc<Open>,
     activity: Arc<Activity>,
-    readers: OnceLock<Sender<(Arc<Contents>, TableId, Vec<u8>)>>,
+    readers: OnceLock<Sender<Prefetch>>,
 }
 
-/// The database, until its last reader has ended, and the flag that tells its pages so.
-struct Open(Option<Database>, Arc<AtomicBool>);
+/// The database, until its last reader has ended.
+struct Open(Option<Database>, Arc<Condition>);
 
 /// The contents after one commit.
 struct Contents {
     /// The tables that were read so far; `None` for one that was never written.
     tables: RwLock<BTreeMap<TableId, Option<Arc<Pairs>>>>,
     transaction: ReadTransaction,
-    _database: Arc<Open>,
+    database: Arc<Open>,
 }
 
 impl Redb {
@@ -63,13 +64,14 @@ impl Redb {
         let file = File::options().read(true).write(!is_read_only).create(!is_read_only).mode(0o600).open(path);
         let file = file.map_err(|error| io_error(&error))?;
         lock(&file, path, is_read_only)?;
-        let is_open = Arc::default();
-        let pages = CheckedPages::new(file, activity, is_read_only, &is_open);
+        let condition = Arc::default();
+        let pages = CheckedPages::new(file, activity, is_read_only, &condition);
         let mut builder = Database::builder();
         builder.set_cache_size(CACHE_BYTES).create_with_file_format_v3(true);
-        let database = Arc::new(Open(Some(guarded(|| Ok(builder.create_with_backend(pages)?))?), is_open));
-        database.1.store(true, Ordering::Relaxed);
-        let newest = RwLock::new(guarded(|| Contents::newest(&database))?);
+        let database =
+            Arc::new(Open(Some(guarded(&condition, || Ok(builder.create_with_backend(pages)?))?), condition));
+        database.1.set_open(true);
+        let newest = RwLock::new(guarded(&database.1, || Contents::newest(&database))?);
         Ok(Self { newest, database, activity: Arc::clone(activity), readers: OnceLock::new() })
     }
 
@@ -88,13 +90,13 @@ impl Engine for Redb {
             let mut transaction = self.database.get().begin_write()?;
             // Otherwise the first start after a crash would read the whole file.
             transaction.set_quick_repair(true);
-            let mut changes = Changes(transaction);
+            let mut changes = Changes(transaction, &self.database.1);
             write(&mut changes).map_err(Failure)?;
             changes.0.commit()?;
             Contents::newest(&self.database)
         };
         // The pages wait while the disk is full. So that error comes from a sync, and redb cannot go on.
-        let newest = guarded(&mut commit).map_err(|error| match error {
+        let newest = guarded(&self.database.1, &mut commit).map_err(|error| match error {
             StorageError::Full(what) => StorageError::Io(what),
             error => error,
         })?;
@@ -108,7 +110,7 @@ impl Engine for Redb {
 
     fn prefetch(&self, table: TableId, key: &[u8]) {
         let readers = self.readers.get_or_init(|| {
-            let (readers, keys) = bounded::<(Arc<Contents>, TableId, Vec<u8>)>(PREFETCHES_MAX);
+            let (readers, keys) = bounded::<Prefetch>(PREFETCHES_MAX);
             for keys in std::iter::repeat_n(keys, READERS) {
                 // The read that needs the key reports an error, and does the work of a missing thread.
                 let read = move || keys.iter().for_each(|(contents, table, key)| _ = contents.get(table, &key));
@@ -135,7 +137,7 @@ impl Open {
 impl Drop for Open {
     /// redb writes when it closes a file, which may be a damaged one.
     fn drop(&mut self) {
-        self.1.store(false, Ordering::Relaxed);
+        self.1.set_open(false);
         _ = catch_unwind(AssertUnwindSafe(|| drop(self.0.take())));
     }
 }
@@ -143,7 +145,7 @@ impl Drop for Open {
 impl Contents {
     fn newest(database: &Arc<Open>) -> Result<Arc<Self>, Failure> {
         let transaction = database.get().begin_read()?;
-        Ok(Arc::new(Self { tables: RwLock::default(), transaction, _database: Arc::clone(database) }))
+        Ok(Arc::new(Self { tables: RwLock::default(), transaction, database: Arc::clone(database) }))
     }
 
     fn table(&self, id: TableId) -> Result<Option<Arc<Pairs>>, Failure> {
@@ -161,7 +163,7 @@ impl Contents {
 
 impl Version for Contents {
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        guarded(|| {
+        guarded(&self.database.1, || {
             let Some(table) = self.table(table)? else { return Ok(None) };
             Ok(table.get(key)?.map(|value| Bytes::copy_from_slice(value.value())))
         })
@@ -173,7 +175,7 @@ impl Version for Contents {
         scan: Scan<'_>,
         each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StorageError> {
-        guarded(|| {
+        guarded(&self.database.1, || {
             let Some(table) = self.table(table)? else { return Ok(()) };
             for pair in scan.direct(table.range::<&[u8]>(scan.keys)?) {
                 let (key, value) = pair?;
@@ -186,15 +188,15 @@ impl Version for Contents {
     }
 }
 
-struct Changes(WriteTransaction);
+struct Changes<'a>(WriteTransaction, &'a Condition);
 
-impl Batch for Changes {
+impl Batch for Changes<'_> {
     fn write(
         &mut self,
         table: TableId,
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError> {
-        guarded(|| {
+        guarded(self.1, || {
             let mut table = self.0.open_table(definition(&table.to_string()))?;
             for (key, value) in changes {
                 match value {
@@ -207,7 +209,7 @@ impl Batch for Changes {
     }
 
     fn clear(&mut self, table: TableId) -> Result<(), StorageError> {
-        guarded(|| Ok(self.0.delete_table(definition(&table.to_string())).map(drop)?))
+        guarded(self.1, || Ok(self.0.delete_table(definition(&table.to_string())).map(drop)?))
     }
 }
 
@@ -238,7 +240,7 @@ struct Failure(StorageError);
 impl<E: Into<redb::Error>> From<E> for Failure {
     fn from(error: E) -> Self {
         Self(match error.into() {
-            redb::Error::Io(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) => {
+            redb::Error::Io(error) if error.kind() == ErrorKind::InvalidData => {
                 StorageError::Damaged(error.to_string())
             }
             redb::Error::Io(error) => io_error(&error),
@@ -249,7 +251,9 @@ impl<E: Into<redb::Error>> From<E> for Failure {
 }
 
 /// Calls redb, which panics on some pages that it cannot parse.
-fn guarded<T>(call: impl FnOnce() -> Result<T, Failure>) -> Result<T, StorageError> {
+fn guarded<T>(condition: &Condition, call: impl FnOnce() -> Result<T, Failure>) -> Result<T, StorageError> {
     let result = catch_unwind(AssertUnwindSafe(call));
-    result.map_err(|_| StorageError::Damaged("the engine has panicked".to_owned()))?.map_err(|Failure(error)| error)
+    result
+        .map_err(|_| StorageError::Damaged("the engine has panicked".to_owned()))?
+        .map_err(|Failure(error)| condition.damage().cloned().map_or(error, StorageError::Damaged))
 }

@@ -48,7 +48,7 @@ impl Tables {
         let own = Arc::clone(&activity);
         let files =
             TableFiles::new(&files(), directory, move |path| Ok(Arc::new(Redb::open(path, &own, is_read_only)?)));
-        Ok(Self { store: Store::open(files, owner)?, activity })
+        Ok(Self { store: Store::open(files.with_read_only(is_read_only), owner)?, activity })
     }
 
     pub(crate) fn store(&self) -> &Arc<Store> {

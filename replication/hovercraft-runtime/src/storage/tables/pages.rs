@@ -17,7 +17,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -36,27 +36,46 @@ const SYNC_EVERY: u64 = 2 << 20;
 /// Pause between two attempts to write to a full disk.
 const FULL_PAUSE: Duration = Duration::from_millis(200);
 
+/// The facts about a file that its engine and its pages share.
+#[derive(Debug, Default)]
+pub(super) struct Condition {
+    is_open: AtomicBool,
+    damage: OnceLock<String>,
+}
+
+impl Condition {
+    /// Sets whether redb has the file open. While it opens or closes it, a full disk is an error.
+    pub(super) fn set_open(&self, is_open: bool) {
+        self.is_open.store(is_open, Ordering::Relaxed);
+    }
+
+    /// The first failed read. redb reports all later calls alike, also after a failed write, which
+    /// leaves the file intact.
+    pub(super) fn damage(&self) -> Option<&String> {
+        self.damage.get()
+    }
+}
+
 /// See the [module](self).
 #[derive(Debug)]
 pub(super) struct CheckedPages {
     file: File,
     activity: Arc<Activity>,
     unsynced: AtomicU64,
-    /// Set except while redb opens or closes the file. A full disk is an error then.
-    is_open: Arc<AtomicBool>,
+    condition: Arc<Condition>,
     /// The pages that redb has written, by number, if the file must not change. It writes a few even
     /// when it is only opened and closed.
     withheld: Option<Mutex<BTreeMap<u64, Vec<u8>>>>,
 }
 
 impl CheckedPages {
-    pub(super) fn new(file: File, activity: &Arc<Activity>, is_read_only: bool, is_open: &Arc<AtomicBool>) -> Self {
+    pub(super) fn new(file: File, activity: &Arc<Activity>, is_read_only: bool, condition: &Arc<Condition>) -> Self {
         let withheld = is_read_only.then(Mutex::default);
         Self {
             file,
             activity: Arc::clone(activity),
             unsynced: AtomicU64::new(0),
-            is_open: Arc::clone(is_open),
+            condition: Arc::clone(condition),
             withheld,
         }
     }
@@ -68,6 +87,10 @@ impl CheckedPages {
         self.file.read_exact_at(&mut sums, place_of_sum(first))?;
         let mut pages = (first..).zip(to.chunks(PAGE)).zip(sums.chunks(SUM_LEN));
         pages.try_for_each(|((number, page), stated)| check(number, page, stated))
+    }
+
+    fn note_damage(&self, error: &io::Error) {
+        self.condition.damage.get_or_init(|| error.to_string());
     }
 
     fn read_header(&self) -> io::Result<Vec<u8>> {
@@ -84,7 +107,9 @@ impl CheckedPages {
         loop {
             match self.file.write_all_at(bytes, at) {
                 Err(error)
-                    if is_full(&error) && self.is_open.load(Ordering::Relaxed) && !self.activity.is_interrupted() => {}
+                    if is_full(&error)
+                        && self.condition.is_open.load(Ordering::Relaxed)
+                        && !self.activity.is_interrupted() => {}
                 written => return written,
             }
             if !std::mem::replace(&mut has_warned, true) {
@@ -108,27 +133,37 @@ impl redb::StorageBackend for CheckedPages {
         let withheld = self.withheld.as_ref().map(|pages| pages.lock().unwrap_or_else(PoisonError::into_inner));
         let withheld = |number| withheld.as_ref()?.get(&number);
         if offset == 0 {
-            let mut header = withheld(0).cloned().map_or_else(|| self.read_header(), Ok)?;
+            let mut header = withheld(0)
+                .cloned()
+                .map_or_else(|| self.read_header(), Ok)
+                .inspect_err(|error| self.note_damage(error))?;
             header.resize(len, 0);
             return Ok(header);
         }
         let mut bytes = vec![0; len];
         let longest = if self.withheld.is_some() { 1 } else { GROUP };
-        self.activity.time_read(|| {
-            runs(offset, len, longest)?.try_for_each(|(first, run)| match withheld(first) {
-                Some(page) => {
-                    bytes[run].copy_from_slice(page);
-                    Ok(())
-                }
-                None => self.read_run(first, &mut bytes[run]),
+        self.activity
+            .time_read(|| {
+                runs(offset, len, longest)?.try_for_each(|(first, run)| match withheld(first) {
+                    Some(page) => {
+                        bytes[run].copy_from_slice(page);
+                        Ok(())
+                    }
+                    None => self.read_run(first, &mut bytes[run]),
+                })
             })
-        })?;
+            .inspect_err(|error| self.note_damage(error))?;
         Ok(bytes)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let pages = len.div_ceil(PAGE as u64);
-        if self.withheld.is_some() { Ok(()) } else { self.file.set_len((pages + pages.div_ceil(GROUP)) * PAGE as u64) }
+        if self.withheld.is_some() {
+            return Ok(());
+        }
+        self.file.set_len((pages + pages.div_ceil(GROUP)) * PAGE as u64)?;
+        // redb refuses a file that is shorter than its header says, and writes that before its sync.
+        self.file.sync_data()
     }
 
     fn sync_data(&self, _: bool) -> io::Result<()> {

@@ -17,6 +17,28 @@ fn read_all(directory: &TestArchive) -> Result<Vec<(LogIndex, Vec<u8>)>, Storage
 }
 
 #[test]
+fn an_interrupted_backup_continues_only_if_that_is_wanted() {
+    let mut source = MemoryArchive::new();
+    let info = source.put(7, 3, b"meta", Box::new(state(2 * CHUNK_LEN))).unwrap();
+    let mut chunk = |number| source.read(info.id, number).unwrap().unwrap();
+    let files = crate::simulated::SimulatedDisk::new(1).files();
+    let open = |resumes| FileArchive::open_backups(&files, Path::new("/backup"), resumes).unwrap();
+    let mut interrupted = open(true);
+    interrupted.begin(info).unwrap();
+    interrupted.receive(&chunk(1)).unwrap();
+    interrupted.abandon().unwrap();
+
+    let mut resumed = open(true);
+    assert_eq!((resumed.receiving(), resumed.missing(0), resumed.missing(1)), (Some(info), Some(0), Some(2)));
+    for number in [0, 2] {
+        resumed.receive(&chunk(number)).unwrap();
+    }
+    assert_eq!(resumed.seal(), Ok(Sealed::Whole(info)));
+    resumed.begin(info).unwrap();
+    assert_eq!(open(false).receiving(), None);
+}
+
+#[test]
 fn every_flipped_bit_is_detected() {
     let directory = TestArchive::new();
     // The state has two chunks, and the second one is shorter.
@@ -54,7 +76,7 @@ fn a_new_backup_removes_no_file_of_the_operator() {
     let others = ["before-upgrade.snapshot", "download.part"].map(|name| file.with_file_name(name));
     files.rename(&file, &others[0]).unwrap();
     files.open(&others[1], Access::Replace).unwrap();
-    FileArchive::open_backups(&files, parent(&file)).unwrap().put(9, 3, b"meta", Box::new(state(1))).unwrap();
+    FileArchive::open_backups(&files, parent(&file), false).unwrap().put(9, 3, b"meta", Box::new(state(1))).unwrap();
     assert_eq!(others.map(|path| files.kind(&path)), [Some(Kind::File); 2]);
 }
 
