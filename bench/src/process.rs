@@ -42,8 +42,20 @@ pub fn own_thread_time() -> Duration {
 /// # Errors
 /// If the process does not exist.
 pub fn memory(pid: u32) -> io::Result<u64> {
+    status_bytes(pid, "VmRSS:")
+}
+
+/// Resident memory of a process that no file backs, in bytes.
+///
+/// # Errors
+/// If the process does not exist.
+pub fn anonymous_memory(pid: u32) -> io::Result<u64> {
+    status_bytes(pid, "RssAnon:")
+}
+
+fn status_bytes(pid: u32, name: &str) -> io::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let kib = field(&status, "VmRSS:").ok_or_else(|| io::Error::other("/proc/<pid>/status has no VmRSS line"))?;
+    let kib = field(&status, name).ok_or_else(|| io::Error::other(format!("/proc/{pid}/status has no line {name}")))?;
     Ok(kib << 10)
 }
 

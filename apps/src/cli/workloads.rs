@@ -1,6 +1,7 @@
 //! Workloads of `hovercraft bench`.
 
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
@@ -12,6 +13,12 @@ use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
 use crate::{kv, synthetic};
+
+/// Lifetime of a value of the workload `kv-expiring`.
+const TTL: Duration = Duration::from_secs(5);
+/// Number of the first record of `kv-expiring`. Its keys are behind those of the other workloads, whose
+/// records must not expire.
+const FIRST_EXPIRING: u64 = 900_000_000_000;
 
 /// Requests that define their own computing time and reply size.
 pub(super) struct SyntheticLoad;
@@ -68,6 +75,8 @@ pub(super) struct KvLoad {
 enum KvMix {
     /// Sets and gets, in the share that the options say.
     Own(Popularity),
+    /// Sets of values that expire, and gets, with uniform keys.
+    Expiring,
     Ycsb(Ycsb),
 }
 
@@ -87,6 +96,11 @@ impl KvLoad {
                 about: "The same with skewed popularity of the records (Zipf, 0.99)",
                 mix: KvMix::Own(zipf),
             },
+            Self {
+                name: "kv-expiring",
+                about: "Like kv, but the store starts empty and values expire after 5 s",
+                mix: KvMix::Expiring,
+            },
             ycsb("ycsb-a", "YCSB A: 50 % reads, 50 % updates", Ycsb::A),
             ycsb("ycsb-b", "YCSB B: 95 % reads, 5 % updates", Ycsb::B),
             ycsb("ycsb-c", "YCSB C: reads only", Ycsb::C),
@@ -103,7 +117,7 @@ impl KvLoad {
     fn value_len(&self, options: &WorkloadOptions) -> usize {
         match self.mix {
             KvMix::Ycsb(_) => options.value_size.unwrap_or(1000),
-            KvMix::Own(_) => options.value_len(),
+            KvMix::Own(_) | KvMix::Expiring => options.value_len(),
         }
     }
 }
@@ -129,24 +143,27 @@ impl Workload for KvLoad {
     }
 
     fn requests(&self, options: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
+        let own = Mix { read: options.reads, update: 1.0 - options.reads, ..Mix::default() };
         let (mix, popularity) = match self.mix {
             KvMix::Ycsb(ycsb) => (ycsb.mix(), ycsb.popularity()),
-            KvMix::Own(popularity) => {
-                (Mix { read: options.reads, update: 1.0 - options.reads, ..Mix::default() }, popularity)
-            }
+            KvMix::Own(popularity) => (own, popularity),
+            KvMix::Expiring => (own, Popularity::Uniform),
         };
         let operations = Operations::new(mix, popularity, options.records, part.seed, part.number, part.parts);
-        Box::new(Kv { operations, value_len: self.value_len(options) })
+        Box::new(Kv { operations, value_len: self.value_len(options), expires: matches!(self.mix, KvMix::Expiring) })
     }
 
     fn fill(&self, options: &WorkloadOptions, part: Part) -> Option<Box<dyn Requests>> {
+        if matches!(self.mix, KvMix::Expiring) {
+            return None;
+        }
         Some(Box::new(Fill { next: part.number, step: part.parts, value_len: self.value_len(options) }))
     }
 
     fn describe(&self, options: &WorkloadOptions) -> String {
         let reads = match self.mix {
             KvMix::Ycsb(_) => String::new(),
-            KvMix::Own(_) => format!(", {:.0} % reads", options.reads * 100.0),
+            KvMix::Own(_) | KvMix::Expiring => format!(", {:.0} % reads", options.reads * 100.0),
         };
         format!("{}, {} records of {} B{reads}", self.name, options.records, self.value_len(options))
     }
@@ -197,11 +214,13 @@ fn units_per_us() -> f64 {
 struct Kv {
     operations: Operations,
     value_len: usize,
+    expires: bool,
 }
 
 impl Requests for Kv {
     fn draw(&mut self) -> Request {
-        let get = |record| (Kind::Read, kv::Request::Get { key: key(record) }.encode());
+        let first = if self.expires { FIRST_EXPIRING } else { 0 };
+        let get = |record| (Kind::Read, kv::Request::Get { key: key(first + record) }.encode());
         let (kind, body) = match self.operations.draw() {
             Operation::Read(record) => get(record),
             Operation::Write(record) => self.set(record),
@@ -221,7 +240,12 @@ impl Kv {
     fn set(&mut self, record: u64) -> (Kind, Bytes) {
         let mut value = vec![0; self.value_len];
         self.operations.rng().fill_bytes(&mut value);
-        (Kind::Write, kv::Request::Set { key: key(record), value: value.into() }.encode())
+        let set = if self.expires {
+            kv::Request::SetFor { key: key(FIRST_EXPIRING + record), value: value.into(), ttl: TTL }
+        } else {
+            kv::Request::Set { key: key(record), value: value.into() }
+        };
+        (Kind::Write, set.encode())
     }
 }
 

@@ -14,6 +14,8 @@ use super::servers::{self, at, exchange, free_ports, wait_until};
 
 /// Number of members.
 pub(super) const MEMBERS: usize = 3;
+/// Maximum size of a member's file in bytes. The default of 2 GiB is too small for `bench state`.
+const QUOTA: u64 = 16 << 30;
 
 /// Heartbeat interval and election timeout of etcd, in milliseconds.
 #[derive(Clone, Copy, Debug)]
@@ -108,6 +110,7 @@ impl<'a> Etcd<'a> {
             .args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers])
             .args(["--heartbeat-interval", &self.timers.heartbeat.to_string()])
             .args(["--election-timeout", &self.timers.election.to_string()])
+            .args(["--quota-backend-bytes", &QUOTA.to_string()])
             .args(["--initial-cluster", &all.join(","), "--initial-cluster-state", "new", "--data-dir"])
             .arg(&directory);
         servers::spawn(command, &directory, self.placement)
@@ -118,6 +121,8 @@ impl<'a> Etcd<'a> {
 #[derive(Debug)]
 pub(super) struct Puts {
     number: u64,
+    /// Distance between the keys of two consecutive requests.
+    step: u64,
     records: u64,
     value: String,
 }
@@ -126,13 +131,19 @@ impl Puts {
     /// Puts to `records` keys, with values of about `value_len` bytes.
     pub(super) fn new(records: u64, value_len: usize) -> Self {
         // "eHh4" is "xxx" in Base64.
-        Self { number: 0, records, value: "eHh4".repeat(value_len.div_ceil(3)) }
+        Self { number: 0, step: 1, records, value: "eHh4".repeat(value_len.div_ceil(3)) }
+    }
+
+    /// Spreads consecutive puts evenly over all keys.
+    pub(super) fn scattered(self) -> Self {
+        // A prime step reaches every key.
+        Self { step: 2_654_435_761, ..self }
     }
 }
 
 impl RequestProtocol for Puts {
     fn request(&mut self, to: &mut Vec<u8>) {
-        self.number += 1;
+        self.number += self.step;
         // Twelve digits are valid Base64 too.
         let body = format!("{{\"key\":\"{:012}\",\"value\":\"{}\"}}", self.number % self.records, self.value);
         post("/v3/kv/put", &body, to);

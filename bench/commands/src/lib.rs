@@ -2,6 +2,7 @@
 //! `measure` decides whether a result is statistically valid; the modules here are the commands
 //! around it.
 
+mod cgroups;
 mod compare;
 mod curve;
 mod etcd;
@@ -16,6 +17,7 @@ mod scale;
 mod servers;
 mod soak;
 mod spread;
+mod state;
 mod system;
 mod trial;
 pub mod workload;
@@ -54,6 +56,7 @@ enum Command {
     Failover(failover::Args),
     Floor(floor::Args),
     Soak(soak::Args),
+    State(state::Args),
 }
 
 /// Returns the command `bench` for these workloads.
@@ -85,6 +88,7 @@ fn run(args: &Args) -> Result<ExitCode, Failure> {
         Command::Failover(args) => failover::run(args),
         Command::Floor(args) => floor::run(args),
         Command::Soak(args) => soak::run(args),
+        Command::State(args) => state::run(args),
     }
 }
 

@@ -45,6 +45,11 @@ impl ProgressBar {
         self.change(|state| state.position = position);
     }
 
+    /// Shows this completed share, from 0 to 1.
+    pub(crate) fn set_share(&self, share: f64) {
+        self.set_position((share * STEPS as f64) as u64);
+    }
+
     pub(crate) fn inc(&self) {
         self.change(|state| state.position += 1);
     }
@@ -90,7 +95,7 @@ pub(crate) struct Watch<'a> {
 
 impl Observer for Watch<'_> {
     fn progress(&mut self, share: f64, answered: u64) {
-        self.bar.set_position((share * STEPS as f64) as u64);
+        self.bar.set_share(share);
         self.bar.set_message(format!("{} operations", grouped(answered)));
     }
 

@@ -143,6 +143,11 @@ impl System {
         self.cluster.is_some()
     }
 
+    /// The cluster, if this program has started it.
+    pub(crate) const fn cluster_mut(&mut self) -> Option<&mut LocalCluster> {
+        self.cluster.as_mut()
+    }
+
     /// Fails if a process that this program has started for the system has ended.
     pub(crate) fn expect_all_alive(&mut self) -> Result<(), Failure> {
         self.cluster.as_mut().map_or(Ok(()), |cluster| cluster.expect_all_alive("under load"))

@@ -20,6 +20,8 @@ use super::system::{Costs, System, Usage};
 
 /// Time without any reply after which a system counts as dead. It is longer than an election.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
+/// Upper bound on the duration of a load that ends for another reason than time.
+pub(super) const ENDLESS: Duration = Duration::from_secs(86_400);
 
 /// Parameters of all runs on one system.
 pub(crate) struct Bench<'a> {
@@ -74,7 +76,7 @@ impl Bench<'_> {
         let options = Options {
             // No time limit: the number of records ends this run.
             warm_up: Duration::ZERO,
-            duration: Duration::from_secs(3600),
+            duration: ENDLESS,
             operations_max: Some(self.load.operations.records),
             repeats_unsent: true,
             silence_max: Some(SILENCE_MAX),

@@ -333,7 +333,8 @@ fn watch<T>(
             observer.ends(answered());
         } else {
             let share = now.since(shared.start).as_secs_f64() / end.since(shared.start).as_secs_f64().max(1e-9);
-            observer.progress(share.min(1.0), answered());
+            let done = shared.options.operations_max.map_or(0.0, |max| answered() as f64 / max.max(1) as f64);
+            observer.progress(share.max(done).min(1.0), answered());
         }
         if observer.give_up() && !shared.stop.swap(true, Ordering::Relaxed) {
             results.push(Err(GeneratorError::GivenUp));

@@ -36,7 +36,7 @@ fn limited_nodes_are_compared_with_one_server_and_nothing_is_left() {
     // Another run on this machine may have cgroups, but its program is alive.
     let cgroups = fs::read_dir(orphan.parent().expect("a cgroup is in a directory")).expect("root may read it");
     for name in cgroups.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()) {
-        let creator = name.strip_prefix("hovercraft-scale-").and_then(|rest| rest.split('-').next());
+        let creator = name.strip_prefix("hovercraft-bench-").and_then(|rest| rest.split('-').next());
         assert!(creator.is_none_or(|pid| Path::new("/proc").join(pid).exists()), "the cgroup {name} is left");
     }
 }
@@ -44,7 +44,7 @@ fn limited_nodes_are_compared_with_one_server_and_nothing_is_left() {
 /// Creates a cgroup with the cpu controller, like one that a killed `bench scale` has left.
 fn orphan() -> Result<PathBuf, &'static str> {
     for (root, quota) in [("/sys/fs/cgroup/cpu", "cpu.cfs_quota_us"), ("/sys/fs/cgroup", "cpu.max")] {
-        let path = Path::new(root).join(format!("hovercraft-scale-{}-{}", u32::MAX, std::process::id()));
+        let path = Path::new(root).join(format!("hovercraft-bench-{}-{}", u32::MAX, std::process::id()));
         if fs::create_dir(&path).is_ok() && path.join(quota).exists() {
             return Ok(path);
         }

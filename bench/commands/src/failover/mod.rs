@@ -2,7 +2,7 @@
 //! fails.
 
 mod distribution;
-mod group;
+pub(crate) mod group;
 mod increments;
 mod kind;
 mod peers;

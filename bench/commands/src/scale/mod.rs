@@ -1,12 +1,12 @@
 //! `hovercraft bench scale`: measures what further nodes gain over one unreplicated server.
 //!
 //! The command line describes one [`Experiment`]. It starts each of its systems on a [`testbed`],
-//! which consists of a [`network`] and of [`cgroups`]. The [`meter`] finds how busy each resource
-//! was, [`limit`] decides which of them limited the rate, and [`gains`] summarizes the rounds.
+//! which consists of a [`network`] and of [`cgroups`](crate::cgroups). The [`meter`] finds how busy
+//! each resource was, [`limit`] decides which of them limited the rate, and [`gains`] summarizes the
+//! rounds.
 //!
 //! [`standard`] and [`paper`] run several experiments, each with a [`preset`] load.
 
-mod cgroups;
 mod estimate;
 mod experiment;
 mod gains;

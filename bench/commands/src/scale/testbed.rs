@@ -12,11 +12,11 @@ use measure::generator::GeneratorError;
 use measure::load::Pace;
 use r2p2::Address;
 
-use super::cgroups::{Cgroup, Controller};
 use super::gains::Measurement;
 use super::meter::Meter;
 use super::network::{self, Network};
 use super::resources::Resources;
+use crate::cgroups::{Cgroup, Controller, Resource};
 use crate::placement::PlacementArgs;
 use crate::progress::ProgressBar;
 use crate::servers::installed;
@@ -71,10 +71,10 @@ impl Testbed {
         let mut testbed = Self { system, cgroups: Vec::new(), network, resources, pids };
         bench.fill(&testbed.system, bar)?;
         if let Some(percent) = resources.cpu_percent {
-            let controller = Controller::find()?;
+            let controller = Controller::find(Resource::Cpu)?;
             controller.remove_orphans();
             for &pid in &testbed.pids {
-                testbed.cgroups.push(controller.limit(pid, percent)?);
+                testbed.cgroups.push(controller.limit_cpu(pid, percent)?);
             }
         }
         Ok(testbed)
