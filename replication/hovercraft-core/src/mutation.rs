@@ -391,7 +391,6 @@ mutations! {
     TablesCommittedApart "tables-committed-apart" "§7.18" "A checkpoint commits the tables before the sessions and timers";
     TablesNameUnsynced "tables-name-unsynced" "§7.18" "A node does not sync the name of a new file of tables";
     CheckpointUnsynced "checkpoint-unsynced" "§7.18" "A node compacts its journal before the checkpoint is safe";
-    OldCheckpointOverwrites "old-checkpoint-overwrites" "§7.18" "A checkpoint of the old state replaces received tables";
     CheckpointOvertaken "checkpoint-overtaken" "§7.18" "A halted node restores its state while a checkpoint is written";
     DeletedKeyInRange "deleted-key-in-range" "§7.18" "A range finds a key in the file that is deleted in memory";
     FrozenChangesSkipped "frozen-changes-skipped" "§7.18" "A read skips the changes that a checkpoint is writing";

@@ -17,8 +17,8 @@ use hovercraft_core::snapshot::{
 use hovercraft_core::storage::{Journal, StorageError};
 use hovercraft_core::table::{Export, Store};
 use hovercraft_core::{LogIndex, Term};
-use rand::{Rng, SeedableRng};
 use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 
 use super::disk::DiskConfig;
 

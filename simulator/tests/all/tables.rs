@@ -16,7 +16,7 @@ type Request = (u8, Option<u8>);
 
 /// Implements a version of the service, whose field `accounts` has values of this type.
 macro_rules! bank {
-    ($name:ident, $version:literal, $balance:ty, $($more:item)*) => {
+    ($name:ident, $version:literal, $balance:ty, $($more:item),*) => {
         impl Service for $name {
             type Request = Request;
             type Reply = u64;
@@ -27,7 +27,7 @@ macro_rules! bank {
                 if amount.is_some() { Class::Write } else { Class::Read }
             }
 
-            fn apply(&mut self, request: Request, context: &mut Context) -> u64 {
+            fn apply(&mut self, request: Request, context: &mut Context<'_>) -> u64 {
                 self.timer(0, context);
                 let balance = self.query(request, context) + u64::from(request.1.unwrap_or(0));
                 self.accounts.put(&account(request), &(balance as $balance));
@@ -74,7 +74,7 @@ bank!(
     Extended,
     2,
     u32,
-    fn timer(&mut self, _: u64, context: &mut Context) {
+    fn timer(&mut self, _: u64, context: &mut Context<'_>) {
         self.calls.put(&(context.index() % 16), &());
     }
 );
@@ -82,7 +82,7 @@ bank!(
     Migrated,
     2,
     u64,
-    fn timer(&mut self, id: u64, context: &mut Context) {
+    fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         self.accounts.migrate(context, id);
     },
     fn migration() -> Option<Migration<Self>> {

@@ -149,7 +149,7 @@ impl Store {
     ) -> Result<Option<SnapshotInfo>, StorageError> {
         self.check()?;
         let _committing = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.generation() != generation && !mutated!(OldCheckpointOverwrites) {
+        if self.generation() != generation {
             return Ok(None);
         }
         let live = self.state().live.clone();
@@ -165,7 +165,7 @@ impl Store {
             places.into_iter().map(|(image, id)| (image, id.unwrap_or_else(|| file.new_id()), id.is_none())).collect();
         // The service may keep a table outside of its state.
         let kept = unused.iter().filter_map(|id| state.tables[id].upgrade());
-        kept.filter(|_| !mutated!(OldCheckpointOverwrites)).for_each(|table| table.write().pin());
+        kept.for_each(|table| table.write().pin());
         drop(state);
 
         let totals: Vec<_> = places.iter().map(|(image, id, _)| (*id, image.copy.read().totals())).collect();

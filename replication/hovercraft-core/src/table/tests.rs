@@ -359,6 +359,17 @@ fn a_table_that_a_view_encodes_later_is_restored_too() {
 }
 
 #[test]
+fn a_checkpoint_of_a_replaced_state_is_dropped() {
+    let [mut replica, source] = [(); 2].map(|()| Replica::start(&Disk::default(), Holder::default()));
+    replica.table().put(b"key", b"old");
+    source.table().put(b"key", b"received");
+    let frozen = replica.applier.freeze();
+    replica.applier.restore(&mut &source.applier.snapshot()[..]).unwrap();
+    assert_eq!((replica.save(frozen), replica.store.checkpoint()), (ArchiveEvent::NotSaved(None), None));
+    assert_eq!(replica.table().get(b"key").unwrap(), "received");
+}
+
+#[test]
 fn a_scrub_finds_damage_that_no_request_reads() {
     let disk = Disk::default();
     let replica = Replica::start(&disk, Holder::default());
