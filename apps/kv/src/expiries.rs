@@ -15,8 +15,8 @@ pub(super) struct Expiries {
     deadlines: ByteTable,
     /// The same pairs as keys without a value, with the deadline in front.
     queue: ByteTable,
-    /// No deadline is earlier than this one. A search from the beginning of the queue would pass all
-    /// keys that were deleted since the last checkpoint.
+    /// No deadline is earlier than this one. A search from the beginning of the queue would pass
+    /// all keys that were deleted since the last checkpoint.
     earliest: u64,
 }
 

@@ -39,8 +39,8 @@ pub struct Partition {
     pairs: ByteTable,
     expiries: Expiries,
     watches: Watches,
-    /// The quota of the whole store in bytes. Each partition enforces an equal share, so that a write
-    /// needs no other partition.
+    /// The quota of the whole store in bytes. Each partition enforces an equal share, so that a
+    /// write needs no other partition.
     quota: u64,
 }
 

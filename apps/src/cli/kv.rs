@@ -125,8 +125,8 @@ enum KvCommand {
     },
     /// Print how many bytes the store has, and its quota; with an argument, set the quota first.
     ///
-    /// Beyond the quota, writes that add bytes are refused. It applies in 8 equal shares, by the hash
-    /// of the key. The disk of each node needs about three times as much.
+    /// Beyond the quota, writes that add bytes are refused. It applies in 8 equal shares, by the
+    /// hash of the key. The disk of each node needs about three times as much.
     Quota {
         /// The new quota in mebibytes [default of a new store: 8192].
         #[arg(value_name = "MIB")]

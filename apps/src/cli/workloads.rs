@@ -16,8 +16,8 @@ use crate::{kv, synthetic};
 
 /// Lifetime of a value of the workload `kv-expiring`.
 const TTL: Duration = Duration::from_secs(5);
-/// Number of the first record of `kv-expiring`. Its keys are behind those of the other workloads, whose
-/// records must not expire.
+/// Number of the first record of `kv-expiring`. Its keys are behind those of the other workloads,
+/// whose records must not expire.
 const FIRST_EXPIRING: u64 = 900_000_000_000;
 
 /// Requests that define their own computing time and reply size.

@@ -48,7 +48,8 @@ impl Controller {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let mut found =
             Self::among(&mounts, resource).ok_or_else(|| resource.unusable("no hierarchy of cgroups is mounted"))?;
-        // Version 1 permits cgroups inside that of this program, so its memory limit stays in force.
+        // Version 1 permits cgroups inside that of this program, so its memory limit stays in
+        // force.
         if (resource, found.version) == (Resource::Memory, Version::One) {
             let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
             let own = own.lines().find_map(|line| Some(found.root.join(line.split_once(":memory:/")?.1)));
@@ -87,8 +88,8 @@ impl Controller {
         self.create(pid, self.version.settings(percent))
     }
 
-    /// Limits the memory of the process `pid`, including its page cache, to `bytes`. With `None` the
-    /// cgroup only counts the memory.
+    /// Limits the memory of the process `pid`, including its page cache, to `bytes`. With `None`
+    /// the cgroup only counts the memory.
     pub(super) fn limit_memory(&self, pid: u32, bytes: Option<u64>) -> Result<Cgroup, Failure> {
         let (limit, swap) = match self.version {
             Version::One => ("memory.limit_in_bytes", "memory.swappiness"),

@@ -1,5 +1,5 @@
-//! `hovercraft bench state`: restarts, writes, disk space and memory with a state that is larger than
-//! the memory of a node. docs/measuring.md defines the figures.
+//! `hovercraft bench state`: restarts, writes, disk space and memory with a state that is larger
+//! than the memory of a node. docs/measuring.md defines the figures.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -214,8 +214,8 @@ impl Run<'_> {
         Ok(trial.rate)
     }
 
-    /// Kills and restarts the nodes in turn. Returns the median times until a node votes and until it
-    /// answers, in ms.
+    /// Kills and restarts the nodes in turn. Returns the median times until a node votes and until
+    /// it answers, in ms.
     fn restarts(&mut self, system: &mut System, name: &str, records: u64, rate: f64) -> Result<[f64; 2], Failure> {
         let mut times = [Vec::new(), Vec::new()];
         let (_, load) = self.under_load(system, records, rate, |cluster| {
@@ -299,8 +299,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Calls `work` under an open loop of uniform writes. Returns the writes that have ended, and the
-    /// rate of the answered ones with a note.
+    /// Calls `work` under an open loop of uniform writes. Returns the writes that have ended, and
+    /// the rate of the answered ones with a note.
     fn under_load(
         &self,
         system: &mut System,
@@ -438,8 +438,8 @@ impl Run<'_> {
         median(times)
     }
 
-    /// Prints a figure and keeps it for the JSON document. `goal` is its highest acceptable value, and
-    /// NaN stands for a figure that could not be measured.
+    /// Prints a figure and keeps it for the JSON document. `goal` is its highest acceptable value,
+    /// and NaN stands for a figure that could not be measured.
     fn figure(&mut self, name: &str, value: f64, unit: &str, goal: Option<f64>, note: &str) {
         let is_met = goal.filter(|_| !value.is_nan()).map(|goal| value <= goal);
         let verdict = is_met.map_or("unknown", |is_met| if is_met { "ok" } else { "MISSED" });

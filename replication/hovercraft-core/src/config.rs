@@ -263,8 +263,8 @@ pub struct SnapshotLimits {
 }
 
 impl SnapshotLimits {
-    /// Ratios between the limits for a snapshot and those for a checkpoint, in bytes and in entries.
-    /// The defaults give 16 MiB and 62 500 entries.
+    /// Ratios between the limits for a snapshot and those for a checkpoint, in bytes and in
+    /// entries. The defaults give 16 MiB and 62 500 entries.
     const CHECKPOINT_RATIOS: (usize, u64) = (32, 128);
 
     /// These limits, with the growth after which a checkpoint of tables is due (protocol.md §7.18).

@@ -65,7 +65,8 @@ impl EngineFiles for TableFiles {
         Ok(names.iter().filter_map(|name| name.strip_suffix(SUFFIX)?.parse().ok()).collect())
     }
 
-    /// A killed process may have created the file without syncing the directory, so every call syncs.
+    /// A killed process may have created the file without syncing the directory, so every call
+    /// syncs.
     fn open(&self, number: u64) -> Result<Arc<dyn Engine>, StorageError> {
         if self.files.kind(&self.path(number)).is_none() && self.files.kind(&self.directory.join(DAMAGED)).is_some() {
             self.remove_file(&self.directory.join(DAMAGED))?;

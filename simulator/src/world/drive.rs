@@ -255,7 +255,8 @@ impl Drive {
         self.was_damaged = true;
     }
 
-    /// Makes all flipped bits right again, and returns the file of tables that a node has set aside.
+    /// Makes all flipped bits right again, and returns the file of tables that a node has set
+    /// aside.
     fn undo_damage(&self) {
         self.disk.undo_flips(None);
         let (files, directory) = (self.disk.files(), Path::new(DATA).join(SNAPSHOTS));
@@ -440,9 +441,9 @@ impl Drive {
         self.audit_in == 0
     }
 
-    /// Checks that the safe batches, the `snapshots` and the `checkpoint` would survive a power loss now.
-    /// With durability `os`, they must survive the end of the process. Also checks that a scrub would
-    /// find a flipped bit in the newest snapshot.
+    /// Checks that the safe batches, the `snapshots` and the `checkpoint` would survive a power
+    /// loss now. With durability `os`, they must survive the end of the process. Also checks that a
+    /// scrub would find a flipped bit in the newest snapshot.
     ///
     /// # Errors
     /// A description of what would be lost.

@@ -114,7 +114,7 @@ fn a_new_table_appears_in_a_rolling_upgrade() {
 
 #[test]
 fn a_table_migrates_in_steps_while_nodes_crash() {
-    let is_whole = |bank: &Migrated| bank.accounts.len() == ACCOUNTS.into();
+    let is_whole = |bank: &Migrated| bank.accounts.len() == u64::from(ACCOUNTS);
     let new = || Migrated { accounts: MigratingTable::new(accounts()) };
     assert_clean(check(new).invariant(is_whole).upgrade_from(first));
 }

@@ -9,7 +9,8 @@ use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 use system_tests::{Finished, run, until};
 
-/// Starts three nodes that take a checkpoint after about 100 entries, and a load with exact counters.
+/// Starts three nodes that take a checkpoint after about 100 entries, and a load with exact
+/// counters.
 fn start() -> (Nodes, Load) {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
     (config.fan_out, config.durability) = (FanOut::Unicast, Durability::Os);

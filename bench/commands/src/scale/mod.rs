@@ -2,8 +2,8 @@
 //!
 //! The command line describes one [`Experiment`]. It starts each of its systems on a [`testbed`],
 //! which consists of a [`network`] and of [`cgroups`](crate::cgroups). The [`meter`] finds how busy
-//! each resource was, [`limit`] decides which of them limited the rate, and [`gains`] summarizes the
-//! rounds.
+//! each resource was, [`limit`] decides which of them limited the rate, and [`gains`] summarizes
+//! the rounds.
 //!
 //! [`standard`] and [`paper`] run several experiments, each with a [`preset`] load.
 

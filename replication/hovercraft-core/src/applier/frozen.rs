@@ -249,8 +249,8 @@ pub(super) fn read_tables(from: &mut dyn Read, to: &Destination) -> Result<(Vec<
     }
 }
 
-/// Replaces the state of `service` by these `tables` and the last part of a snapshot, which must end
-/// with `from`.
+/// Replaces the state of `service` by these `tables` and the last part of a snapshot, which must
+/// end with `from`.
 pub(super) fn read_service(
     (tables, from): (Vec<ByteTable>, &mut dyn Read),
     service: &mut dyn Machine,

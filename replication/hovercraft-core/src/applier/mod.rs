@@ -666,8 +666,8 @@ impl Applier {
         self.restore_with(tables, (version, from))
     }
 
-    /// Replaces all replicated state by that of the newest checkpoint in the store. It reads no pair
-    /// of a table.
+    /// Replaces all replicated state by that of the newest checkpoint in the store. It reads no
+    /// pair of a table.
     ///
     /// # Errors
     /// As for [`restore`](Self::restore).

@@ -86,8 +86,8 @@ pub struct Agenda {
     pub has_timers: bool,
     /// By how much bundles have raised the tokens above those that follow from the log's indices.
     pub token_surplus: u64,
-    /// Bytes of changes that the tables of the service have put into memory since this node started.
-    /// It is 0 for a service without tables.
+    /// Bytes of changes that the tables of the service have put into memory since this node
+    /// started. It is 0 for a service without tables.
     pub table_growth: u64,
 }
 

@@ -1,8 +1,8 @@
 //! Finds damage on the disk before the data is needed (protocol.md §7.5).
 //!
 //! A *pass* reads everything that a restart would read: the newest snapshot or the tables, then the
-//! journal. It takes one small step at a time, so it leaves the disk to the writes. While a node runs,
-//! a new snapshot replaces a damaged one or a damaged journal. Damaged tables stop the node.
+//! journal. It takes one small step at a time, so it leaves the disk to the writes. While a node
+//! runs, a new snapshot replaces a damaged one or a damaged journal. Damaged tables stop the node.
 
 use std::sync::Arc;
 

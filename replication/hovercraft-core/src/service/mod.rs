@@ -229,9 +229,10 @@ pub trait StateMachine: Send + 'static {
     /// the service continues.
     ///
     /// The default calls [`snapshot`](Self::snapshot), and no request is executed until that
-    /// returns. That suits a service whose large parts are [tables](crate::table::ByteTable). One with
-    /// another large state should override this method and [`restore_from`](Self::restore_from):
-    /// return a view that shares memory with the service, and copy only what changes meanwhile.
+    /// returns. That suits a service whose large parts are [tables](crate::table::ByteTable). One
+    /// with another large state should override this method and
+    /// [`restore_from`](Self::restore_from): return a view that shares memory with the service, and
+    /// copy only what changes meanwhile.
     fn view(&self) -> Box<dyn SnapshotView> {
         Box::new(self.snapshot())
     }

@@ -80,8 +80,8 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// [`Table::prefetch`](crate::table::Table::prefetch). Other threads then read them from the disk
     /// while earlier requests are executed.
     ///
-    /// A node calls this only while its reads wait for the disk, and on a state before the request's
-    /// turn. So it must have no other effect.
+    /// A node calls this only while its reads wait for the disk, and on a state before the
+    /// request's turn. So it must have no other effect.
     fn prefetch(&self, request: &Self::Request) {
         let _ = request;
     }

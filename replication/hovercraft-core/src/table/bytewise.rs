@@ -22,8 +22,8 @@ const VIEW_DEPTH_MAX: usize = 4;
 /// A [`Table`](super::Table) whose keys and values are bytes, and whose keys sort byte by byte.
 ///
 /// A [`StateMachine`](crate::StateMachine) passes its tables to [`encode`](crate::service::encode)
-/// within its `snapshot` or `view`, and gets them from [`decode`](crate::service::decode) within its
-/// `restore`. In these calls of a node a table takes a few bytes, and the node keeps the pairs.
+/// within its `snapshot` or `view`, and gets them from [`decode`](crate::service::decode) within
+/// its `restore`. In these calls of a node a table takes a few bytes, and the node keeps the pairs.
 #[derive(Default)]
 pub struct ByteTable(Arc<RwLock<Layers>>);
 
@@ -54,8 +54,8 @@ impl ByteTable {
         self.write().change(key, None)
     }
 
-    /// Iterates over the pairs in a range of keys, such as `&b"a"[..]..&b"b"[..]`. A range that ends
-    /// before its start is empty.
+    /// Iterates over the pairs in a range of keys, such as `&b"a"[..]..&b"b"[..]`. A range that
+    /// ends before its start is empty.
     pub fn range<'k>(&self, keys: impl RangeBounds<&'k [u8]>) -> Pairs<'_> {
         self.between(keys.start_bound().map(|key| key.to_vec()), keys.end_bound().map(|key| key.to_vec()))
     }
@@ -82,7 +82,8 @@ impl ByteTable {
         self.len() == 0
     }
 
-    /// Length of all keys and values in bytes. It is equal on all replicas, so it can enforce a quota.
+    /// Length of all keys and values in bytes. It is equal on all replicas, so it can enforce a
+    /// quota.
     pub fn size(&self) -> u64 {
         self.read().totals().bytes
     }
@@ -93,7 +94,8 @@ impl ByteTable {
         self.read().totals().hash
     }
 
-    /// Asks another thread to read a key from the disk; see [`Table::prefetch`](super::Table::prefetch).
+    /// Asks another thread to read a key from the disk; see
+    /// [`Table::prefetch`](super::Table::prefetch).
     pub fn prefetch(&self, key: &[u8]) {
         self.read().prefetch(key);
     }

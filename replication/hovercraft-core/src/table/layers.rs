@@ -1,8 +1,8 @@
 //! The contents of one table: [`Layers`] of changes in memory, on top of a file or of nothing.
 //!
-//! A copy of the table shares its layers, and a shared layer never changes. So the next write begins
-//! a new one. When the copy is gone, each write merges a few changes downwards. A checkpoint takes a
-//! copy too, and afterwards replaces the shared layers by the file.
+//! A copy of the table shares its layers, and a shared layer never changes. So the next write
+//! begins a new one. When the copy is gone, each write merges a few changes downwards. A checkpoint
+//! takes a copy too, and afterwards replaces the shared layers by the file.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -203,7 +203,8 @@ impl Layers {
         copy
     }
 
-    /// Like [`copy`](Self::copy), but shares all layers, so that [`settle`](Self::settle) finds them.
+    /// Like [`copy`](Self::copy), but shares all layers, so that [`settle`](Self::settle) finds
+    /// them.
     pub(super) fn share(&self) -> Self {
         Self { layers: self.layers.clone(), base: self.base.as_ref().map(Base::pin), totals: self.totals }
     }

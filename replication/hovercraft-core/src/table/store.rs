@@ -25,8 +25,8 @@ const COPIED_PAIRS_MAX: usize = 256;
 
 /// The tables of a durable node on its disk. See the [module](super) for the contract.
 ///
-/// All threads of a node share it. It creates its first file with the first checkpoint, so a service
-/// without tables has none.
+/// All threads of a node share it. It creates its first file with the first checkpoint, so a
+/// service without tables has none.
 pub struct Store {
     directory: Arc<Directory>,
     /// Boot id of the node's journal.
@@ -74,8 +74,8 @@ impl Store {
     /// reads no pair of a table, and removes no file. The next checkpoint removes all other files.
     ///
     /// # Errors
-    /// The files cannot be opened, are in use, or have the format of another version. A damaged file
-    /// is logged and left out.
+    /// The files cannot be opened, are in use, or have the format of another version. A damaged
+    /// file is logged and left out.
     pub fn open(files: Box<dyn EngineFiles>, owner: u64) -> Result<Arc<Self>, StorageError> {
         let mut numbers = files.list()?;
         numbers.sort_unstable();

@@ -12,9 +12,9 @@ use crate::service::{Message, decode, encode};
 
 /// An ordered map in the state of a service, which may be larger than memory (docs/tables.md).
 ///
-/// Make it a field of your [`Service`](crate::Service). A node with a data directory keeps the pairs
-/// on its disk, and saves them together with the other fields, the sessions and the timers. Other
-/// nodes, tests and the simulator keep them in memory. The results are the same.
+/// Make it a field of your [`Service`](crate::Service). A node with a data directory keeps the
+/// pairs on its disk, and saves them together with the other fields, the sessions and the timers.
+/// Other nodes, tests and the simulator keep them in memory. The results are the same.
 ///
 /// Keys sort as `#[derive(Ord)]` would sort them. They may be numbers, strings, lists, options,
 /// tuples, structs and enums, but no maps.
@@ -85,8 +85,8 @@ impl<K: Message, V: Message> Table<K, V> {
         self.pairs.is_empty()
     }
 
-    /// Length of all encoded keys and values in bytes. It is equal on all replicas, so it can enforce
-    /// a quota.
+    /// Length of all encoded keys and values in bytes. It is equal on all replicas, so it can
+    /// enforce a quota.
     pub fn size(&self) -> u64 {
         self.pairs.size()
     }
@@ -97,13 +97,14 @@ impl<K: Message, V: Message> Table<K, V> {
     }
 
     /// Asks another thread to read a key from the disk, so that a later call finds it in memory. It
-    /// returns at once, and changes no result. Call it in [`Service::prefetch`](crate::Service::prefetch).
+    /// returns at once, and changes no result. Call it in
+    /// [`Service::prefetch`](crate::Service::prefetch).
     pub fn prefetch<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) {
         self.pairs.prefetch(&encode_key(key));
     }
 
-    /// Returns a copy for a [long read](crate::service::ParallelService::read_view) in constant time.
-    /// It returns `None` while earlier copies have slowed the table down.
+    /// Returns a copy for a [long read](crate::service::ParallelService::read_view) in constant
+    /// time. It returns `None` while earlier copies have slowed the table down.
     pub fn read_view(&self) -> Option<Self> {
         self.pairs.read_view().map(Self::of)
     }

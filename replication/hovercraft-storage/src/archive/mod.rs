@@ -44,7 +44,8 @@ pub struct FileArchive {
     /// The snapshot that was read last, with its open file.
     reading: Option<(SnapshotInfo, Box<dyn File>)>,
     receiving: Option<Receiving>,
-    /// Whether a partly received snapshot stays on the disk, so that another process can continue it.
+    /// Whether a partly received snapshot stays on the disk, so that another process can continue
+    /// it.
     keeps_part: bool,
 }
 

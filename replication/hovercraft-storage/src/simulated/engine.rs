@@ -1,4 +1,5 @@
-//! An [`Engine`] for tables on a simulated disk. It meets the same crashes and faults as the journal.
+//! An [`Engine`] for tables on a simulated disk. It meets the same crashes and faults as the
+//! journal.
 //!
 //! Like a copy-on-write tree, it appends and syncs the changes of a commit, and then syncs a header
 //! that names them. The header has the length and the checksum of all changes. It lies within one

@@ -179,9 +179,11 @@ r2p2::counters! {
     snapshots_failed,
     /// Checkpoints of the tables written.
     checkpoints_saved,
-    /// Checkpoints not written, because the disk was full or the service could not write its fields.
+    /// Checkpoints not written, because the disk was full or the service could not write its
+    /// fields.
     checkpoints_failed,
-    /// Times that execution waited for a checkpoint, because the tables had too many changes in memory.
+    /// Times that execution waited for a checkpoint, because the tables had too many changes in
+    /// memory.
     waits_for_checkpoints,
     /// Snapshots in the archive that could not be read. The node replaces each by a new one.
     snapshots_damaged,

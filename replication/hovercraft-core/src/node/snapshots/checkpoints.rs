@@ -1,8 +1,8 @@
 //! Decides when a node with tables takes a checkpoint, and how much of its journal it keeps
 //! (protocol.md §7.18).
 //!
-//! A checkpoint costs only as much as has changed, so it is due far more often than a snapshot, and a
-//! restart executes few entries again. But a follower that misses entries would have to fetch all
+//! A checkpoint costs only as much as has changed, so it is due far more often than a snapshot, and
+//! a restart executes few entries again. But a follower that misses entries would have to fetch all
 //! tables. So the journal keeps entries for some time after a checkpoint has covered them.
 //!
 //! All limits are shares of those for snapshots, so an operator has one key for them.
@@ -41,8 +41,8 @@ pub(super) struct Checkpoints {
     growth: (u64, u64),
     /// Growth of the journal: in total, and when the last checkpoint began.
     written: (Growth, Growth),
-    /// The checkpoints up to which the journal has not been compacted, the oldest first. Each has the
-    /// journal's total growth at its time, or `None` if its entries need not be kept.
+    /// The checkpoints up to which the journal has not been compacted, the oldest first. Each has
+    /// the journal's total growth at its time, or `None` if its entries need not be kept.
     covered: VecDeque<(SnapshotInfo, Option<Growth>)>,
     /// A follower that receives a snapshot needs the entries behind this index.
     held: Option<LogIndex>,
@@ -60,7 +60,8 @@ impl Checkpoints {
             retry_at: None,
             growth: (0, 0),
             written: (written, Growth::default()),
-            // The restored log begins behind the checkpoint, so no follower can get earlier entries.
+            // The restored log begins behind the checkpoint, so no follower can get earlier
+            // entries.
             covered: saved.map(|info| (info, None)).into_iter().collect(),
             held: None,
             is_waiting: false,

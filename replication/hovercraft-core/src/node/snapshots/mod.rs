@@ -183,8 +183,8 @@ impl Snapshots {
         self.kept.iter().map(|kept| kept.info)
     }
 
-    /// The snapshots and the checkpoint from which the applier can continue, by index. The checkpoint
-    /// takes the place of all snapshots up to its index.
+    /// The snapshots and the checkpoint from which the applier can continue, by index. The
+    /// checkpoint takes the place of all snapshots up to its index.
     pub(super) fn restorable(&self) -> impl Iterator<Item = SnapshotInfo> {
         let saved = self.checkpoints.saved();
         saved.into_iter().chain(self.kept().filter(move |info| saved.is_none_or(|saved| info.index > saved.index)))
@@ -434,8 +434,8 @@ impl Snapshots {
         self.checkpoints.permits_execution(execution.halted().is_some(), out)
     }
 
-    /// Keeps the journal behind `held` for a follower that receives a snapshot. Returns `held` if the
-    /// log in memory must keep these entries instead.
+    /// Keeps the journal behind `held` for a follower that receives a snapshot. Returns `held` if
+    /// the log in memory must keep these entries instead.
     pub(super) fn hold_in_journal(&mut self, held: Option<LogIndex>) -> Option<LogIndex> {
         self.checkpoints.hold(held);
         held.filter(|_| self.checkpoints.saved().is_none())
@@ -471,8 +471,8 @@ impl Snapshots {
         }
     }
 
-    /// Exports the checkpoint if another node or an operator wants a snapshot that it contains. That
-    /// needs neither the applier nor the log.
+    /// Exports the checkpoint if another node or an operator wants a snapshot that it contains.
+    /// That needs neither the applier nor the log.
     pub(super) fn export_if_wanted(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         let wanted = self.wanted.filter(|wanted| *wanted > self.newest());
         if let Some(saved) = wanted.and_then(|wanted| self.exportable(now, wanted, execution))
@@ -490,7 +490,8 @@ impl Snapshots {
         execution.trusted(self.checkpoints.saved().into_iter()).find(|saved| saved.index >= min && !is_paused)
     }
 
-    /// Handles the report that a checkpoint is safe, with the `growth` of the tables that it contains.
+    /// Handles the report that a checkpoint is safe, with the `growth` of the tables that it
+    /// contains.
     pub(super) fn handle_saved(
         &mut self,
         now: Instant,

@@ -154,7 +154,8 @@ enum Source {
 }
 
 impl Source {
-    /// Prepares a new applier for [`Self::restore`]. The tables of a snapshot may exceed the memory.
+    /// Prepares a new applier for [`Self::restore`]. The tables of a snapshot may exceed the
+    /// memory.
     fn applier(&self, applier: Applier) -> Applier {
         match self {
             Self::Snapshot(_) => applier.without_pairs(),

@@ -30,8 +30,8 @@ const READERS: usize = 8;
 /// Maximum number of keys that wait for these threads. Further ones are not read ahead.
 const PREFETCHES_MAX: usize = 1024;
 
-/// Number of attempts to lock the file, and the pause between them. A worker of a node that has just
-/// stopped may still have it open.
+/// Number of attempts to lock the file, and the pause between them. A worker of a node that has
+/// just stopped may still have it open.
 const LOCK_ATTEMPTS_MAX: u32 = 500;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
@@ -95,7 +95,8 @@ impl Engine for Redb {
             changes.0.commit()?;
             Contents::newest(&self.database)
         };
-        // The pages wait while the disk is full. So that error comes from a sync, and redb cannot go on.
+        // The pages wait while the disk is full. So that error comes from a sync, and redb cannot
+        // go on.
         let newest = guarded(&self.database.1, &mut commit).map_err(|error| match error {
             StorageError::Full(what) => StorageError::Io(what),
             error => error,
@@ -112,7 +113,8 @@ impl Engine for Redb {
         let readers = self.readers.get_or_init(|| {
             let (readers, keys) = bounded::<Prefetch>(PREFETCHES_MAX);
             for keys in std::iter::repeat_n(keys, READERS) {
-                // The read that needs the key reports an error, and does the work of a missing thread.
+                // The read that needs the key reports an error, and does the work of a missing
+                // thread.
                 let read = move || keys.iter().for_each(|(contents, table, key)| _ = contents.get(table, &key));
                 _ = thread::Builder::new().name("prefetch".to_owned()).spawn(read);
             }
@@ -217,7 +219,8 @@ fn definition(name: &str) -> TableDefinition<'_, &'static [u8], &'static [u8]> {
     TableDefinition::new(name)
 }
 
-/// Locks the file until it is closed. A trial of a program must not read the pages of a running node.
+/// Locks the file until it is closed. A trial of a program must not read the pages of a running
+/// node.
 fn lock(file: &File, path: &Path, is_read_only: bool) -> Result<(), StorageError> {
     let (mode, attempts) = if is_read_only { (libc::LOCK_SH, 1) } else { (libc::LOCK_EX, LOCK_ATTEMPTS_MAX) };
     for _ in 0..attempts {

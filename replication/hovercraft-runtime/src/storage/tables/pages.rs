@@ -1,7 +1,7 @@
 //! The file below redb, with a checksum for each page: [`CheckedPages`].
 //!
-//! redb checks its own checksums only in a repair. In ordinary reads a flipped bit changes a value or
-//! hides a key, and this replica would answer differently from the others.
+//! redb checks its own checksums only in a repair. In ordinary reads a flipped bit changes a value
+//! or hides a key, and this replica would answer differently from the others.
 //!
 //! | place in the file | contents |
 //! |---|---|
@@ -30,8 +30,8 @@ const GROUP: u64 = (PAGE / SUM_LEN) as u64;
 /// Length of the sector that has redb's header at its beginning, and a checksum at its end.
 const HEADER_LEN: usize = 512;
 
-/// Number of bytes after which a commit syncs its pages so far. The journal's syncs on the same disk
-/// would otherwise wait for a whole checkpoint.
+/// Number of bytes after which a commit syncs its pages so far. The journal's syncs on the same
+/// disk would otherwise wait for a whole checkpoint.
 const SYNC_EVERY: u64 = 2 << 20;
 /// Pause between two attempts to write to a full disk.
 const FULL_PAUSE: Duration = Duration::from_millis(200);
@@ -63,8 +63,8 @@ pub(super) struct CheckedPages {
     activity: Arc<Activity>,
     unsynced: AtomicU64,
     condition: Arc<Condition>,
-    /// The pages that redb has written, by number, if the file must not change. It writes a few even
-    /// when it is only opened and closed.
+    /// The pages that redb has written, by number, if the file must not change. It writes a few
+    /// even when it is only opened and closed.
     withheld: Option<Mutex<BTreeMap<u64, Vec<u8>>>>,
 }
 
@@ -162,7 +162,8 @@ impl redb::StorageBackend for CheckedPages {
             return Ok(());
         }
         self.file.set_len((pages + pages.div_ceil(GROUP)) * PAGE as u64)?;
-        // redb refuses a file that is shorter than its header says, and writes that before its sync.
+        // redb refuses a file that is shorter than its header says, and writes that before its
+        // sync.
         self.file.sync_data()
     }
 
