@@ -30,6 +30,11 @@ fn of_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Findi
     if let Err(error) = AnyApp::first_to_load(catalog().apps_named(app), &config, node, &mut state) {
         findings.push(Critical.of("service", format!("{node} cannot start: {error}")));
     }
+    if let Some(what) = state.lost_data() {
+        let finding =
+            Warning.of("disk", format!("{node} cannot read {what}, and would not vote until it has fetched that"));
+        findings.push(finding.todo("Make sure that a member with intact data runs, or restore a backup."));
+    }
     // A node starts without this port, but the others then notice its end only by its silence.
     let watched = config.entry(node).map(|entry| entry.local(entry.peers));
     if let Some((at, error)) = watched.and_then(|at| Some((at, TcpListener::bind(at).err()?))) {

@@ -78,7 +78,11 @@ pub enum AdminCommand {
         undo: bool,
     },
     /// Take a snapshot of the present state.
-    Snapshot,
+    Snapshot {
+        /// A snapshot of this index is enough, so a repeated command causes no second one. With 0
+        /// it must have all entries that the node has executed.
+        enough: u64,
+    },
     /// Confirm that the clock of the receiving node is right, although it has jumped. For a short
     /// time that node, as a leader, lets the agreed time of day follow the clocks in any direction.
     AcceptTime,
@@ -120,7 +124,7 @@ impl AdminCommand {
             Self::Release { .. } => "upgrade release",
             Self::Skip { .. } => "skip",
             Self::Revoke { .. } => "revoke",
-            Self::Snapshot => "snapshot",
+            Self::Snapshot { .. } => "snapshot",
             Self::AcceptTime => "accept-time",
             Self::AcceptState { .. } => "accept-state",
             Self::Snapshots => "snapshots",
@@ -153,7 +157,7 @@ impl AdminCommand {
             }
             Self::Skip { index, position } => Arguments::Skip(SkipMessage { index, position: position.into() }),
             Self::Revoke { key, undo } => Arguments::Revoke(RevokeMessage { key, undo }),
-            Self::Snapshot => Arguments::Snapshot(NoArguments {}),
+            Self::Snapshot { enough } => Arguments::Snapshot(SnapshotMessage { enough }),
             Self::AcceptTime => Arguments::AcceptTime(NoArguments {}),
             Self::AcceptState { node } => Arguments::AcceptState(NodeMessage { node: node.0.into() }),
             Self::Chunk { id, number } => Arguments::Chunk(ChunkMessage { id, number }),
@@ -207,7 +211,7 @@ impl AdminCommand {
                 Self::Skip { index, position: position.try_into().map_err(|_| InvalidCommand::Malformed)? }
             }
             Arguments::Revoke(RevokeMessage { key, undo }) => Self::Revoke { key, undo },
-            Arguments::Snapshot(NoArguments {}) => Self::Snapshot,
+            Arguments::Snapshot(SnapshotMessage { enough }) => Self::Snapshot { enough },
             Arguments::AcceptTime(NoArguments {}) => Self::AcceptTime,
             Arguments::AcceptState(node) => Self::AcceptState { node: node_id(node.node)? },
             Arguments::Chunk(ChunkMessage { id, number }) => Self::Chunk { id, number },
@@ -292,7 +296,7 @@ enum Arguments {
     #[prost(message, tag = "5")]
     Transfer(NodeMessage),
     #[prost(message, tag = "6")]
-    Snapshot(NoArguments),
+    Snapshot(SnapshotMessage),
     #[prost(message, tag = "7")]
     Recover(NodeMessage),
     #[prost(message, tag = "8")]
@@ -358,6 +362,12 @@ struct ChunkMessage {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
+struct SnapshotMessage {
+    #[prost(uint64, tag = "1")]
+    enough: u64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
 struct NoArguments {}
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -414,7 +424,7 @@ mod tests {
             AdminCommand::Remove { node: NodeId(255) },
             AdminCommand::Transfer { to: Some(NodeId(3)) },
             AdminCommand::Transfer { to: None },
-            AdminCommand::Snapshot,
+            AdminCommand::Snapshot { enough: 7 },
             AdminCommand::AcceptTime,
             AdminCommand::AcceptState { node: NodeId(2) },
             AdminCommand::Recover { node: NodeId(4) },
@@ -448,7 +458,7 @@ mod tests {
     fn the_encoding_of_version_one_does_not_change() {
         let transfer = AdminCommand::Transfer { to: Some(NodeId(3)) };
         assert_eq!(transfer.encode(), b"\x08\x01\x12\x08transfer\x2a\x02\x08\x03"[..]);
-        assert_eq!(AdminCommand::Snapshot.encode(), b"\x08\x01\x12\x08snapshot\x32\x00"[..]);
+        assert_eq!(AdminCommand::Snapshot { enough: 0 }.encode(), b"\x08\x01\x12\x08snapshot\x32\x00"[..]);
         assert_eq!(AdminCommand::Remove { node: NodeId(2) }.encode(), b"\x08\x01\x12\x06remove\x22\x02\x08\x02"[..]);
     }
 

@@ -121,8 +121,8 @@ pub(super) enum Change {
     AcceptTime,
     /// The node lets the state of its leader end a dispute between the replicas.
     AcceptState,
-    /// The node takes a snapshot, unless the last one has everything.
-    Snapshot,
+    /// The node takes a snapshot, unless the last one has everything, or reaches this index.
+    Snapshot(Option<LogIndex>),
 }
 
 /// The parts of a node on which changes depend, at one time.
@@ -184,17 +184,17 @@ impl Changes<'_> {
             | AdminCommand::Chunk { .. } => {
                 return refused(RefusalReason::InvalidCommand, "this request is a query, not a command");
             }
-            AdminCommand::Snapshot if self.config.mode == Mode::Unreplicated => {
+            AdminCommand::Snapshot { .. } if self.config.mode == Mode::Unreplicated => {
                 return refused(RefusalReason::Unsupported, "an unreplicated node takes no snapshots");
             }
-            AdminCommand::Snapshot if self.execution.divergence().diverged_at().is_some() => {
+            AdminCommand::Snapshot { .. } if self.execution.divergence().diverged_at().is_some() => {
                 return refused(RefusalReason::Busy, "the state of this replica has diverged; try again");
             }
-            AdminCommand::Snapshot if self.execution.halted().is_some() => {
+            AdminCommand::Snapshot { .. } if self.execution.halted().is_some() => {
                 let why = "the service has panicked on this node, which takes no snapshot since then; read its log";
                 return refused(RefusalReason::Conflict, why);
             }
-            AdminCommand::Snapshot => Ok(Change::Snapshot),
+            AdminCommand::Snapshot { enough } => Ok(Change::Snapshot(Some(enough).filter(|index| *index > 0))),
         };
         decided.map_err(|error| self.reply(Err(error)))
     }

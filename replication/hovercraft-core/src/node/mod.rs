@@ -1599,8 +1599,18 @@ impl Node {
 
     /// Takes a snapshot as soon as possible. Returns false if it would contain nothing new.
     pub fn take_snapshot(&mut self) -> bool {
-        let is_new =
-            !self.is_unreplicated() && self.repair.is_none() && self.snapshots.want(self.execution.dispatched());
+        self.want_snapshot(None)
+    }
+
+    /// Names the data that this node could not read at its start, until it has fetched that from
+    /// other members.
+    pub fn lost_data(&self) -> Option<String> {
+        self.repair.as_ref()?.lost_data()
+    }
+
+    fn want_snapshot(&mut self, enough: Option<LogIndex>) -> bool {
+        let index = self.execution.dispatched().min(enough.unwrap_or(LogIndex::MAX));
+        let is_new = !self.is_unreplicated() && self.repair.is_none() && self.snapshots.want(index);
         self.is_unsettled |= is_new;
         is_new
     }
@@ -1657,7 +1667,7 @@ impl Node {
             Change::Recover(record) => self.continue_alone(now, record),
             Change::AcceptTime => self.accept_time(now),
             Change::AcceptState => self.accept_state_of_leader(),
-            Change::Snapshot => _ = self.take_snapshot(),
+            Change::Snapshot(enough) => _ = self.want_snapshot(enough),
         }
         Ok(None)
     }

@@ -863,7 +863,8 @@ impl<T: Transport> Operator<T> {
             results.retain(|node, result| !is_open(result) || membership.awaited.contains(node));
             for (id, member) in membership.members.iter().filter(|(id, _)| node.is_none_or(|node| id.node() == node)) {
                 if results.get(&id.node()).is_none_or(is_open) {
-                    let result = self.command_to(member.addresses.requests, &AdminCommand::Snapshot, PATIENCE).await;
+                    let command = AdminCommand::Snapshot { enough: 0 };
+                    let result = self.command_to(member.addresses.requests, &command, PATIENCE).await;
                     results.insert(id.node(), result.map(|_| ()));
                 }
             }
@@ -972,7 +973,7 @@ impl<T: Transport> Operator<T> {
             if asked_at.is_none_or(|at| self.now().since(at) >= SILENCE_MAX) {
                 let status = self.status(address, SILENCE_MAX).await?;
                 if status.applied >= wanted || status.halted.is_some() {
-                    self.command_to(address, &AdminCommand::Snapshot, SILENCE_MAX).await?;
+                    self.command_to(address, &AdminCommand::Snapshot { enough: wanted }, SILENCE_MAX).await?;
                     asked_at = Some(self.now());
                 } else if (status.term, &status.role) != (chosen.term, &chosen.role) {
                     return Err(BackupError::NotTaken(address));

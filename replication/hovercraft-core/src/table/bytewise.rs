@@ -193,7 +193,14 @@ pub struct Pairs<'a> {
 }
 
 impl Pairs<'_> {
-    fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, Bytes)> {
+    /// The key that [`Self::next_from`] returns next.
+    pub(super) fn peek_from(&mut self, is_reversed: bool) -> Option<Bytes> {
+        let (key, value) = self.next_from(is_reversed)?;
+        if is_reversed { &mut self.back } else { &mut self.front }.push_front((key.clone(), value));
+        Some(key)
+    }
+
+    pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, Bytes)> {
         let (near, far) =
             if is_reversed { (&mut self.back, &mut self.front) } else { (&mut self.front, &mut self.back) };
         while near.is_empty()

@@ -1,13 +1,14 @@
 //! A table whose values change their type step by step: [`MigratingTable`].
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Table;
 use super::typed::{decode_pair, decode_value, encode_key};
+use super::{ByteTable, Pairs, Table};
 use crate::service::{Context, Message, encode};
 
 /// Maximum number of pairs in one step.
@@ -105,15 +106,19 @@ impl<K: Message, Old: Message, New: Message + From<Old>> MigratingTable<K, Old, 
         self.new.delete(key).or_else(|| self.old.delete(key).map(New::from))
     }
 
-    /// Iterates over the pairs in a range of keys, in ascending order.
-    pub fn range(&self, keys: impl RangeBounds<K>) -> impl Iterator<Item = (K, New)> {
+    /// Iterates over the pairs in a range of keys, in their order.
+    pub fn range(&self, keys: impl RangeBounds<K>) -> impl DoubleEndedIterator<Item = (K, New)> {
         let (start, end) = (keys.start_bound().map(encode_key), keys.end_bound().map(encode_key));
-        let mut old = self.old.bytes().between(start.clone(), end.clone()).peekable();
-        let mut new = self.new.bytes().between(start, end).peekable();
-        std::iter::from_fn(move || match old.next_if(|(key, _)| new.peek().is_none_or(|(other, _)| key < other)) {
-            Some(pair) => Some(decode_pair::<K, Old>(pair)).map(|(key, value)| (key, value.into())),
-            None => new.next().map(decode_pair),
-        })
+        self.merge(|table| table.between(start.clone(), end.clone()))
+    }
+
+    /// Iterates over all pairs, in the order of their keys.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (K, New)> {
+        self.range(..)
+    }
+
+    fn merge<'a>(&'a self, select: impl Fn(&'a ByteTable) -> Pairs<'a>) -> Merged<'a, K, Old, New> {
+        Merged { old: select(self.old.bytes()), new: select(self.new.bytes()), types: PhantomData }
     }
 
     /// Number of pairs.
@@ -133,6 +138,20 @@ impl<K: Message, Old: Message, New: Message + From<Old>> MigratingTable<K, Old, 
     }
 }
 
+impl<A: Message, B: Message, Old: Message, New: Message + From<Old>> MigratingTable<(A, B), Old, New> {
+    /// Iterates over the pairs whose keys begin with `first`.
+    pub fn with_prefix<Q>(
+        &self,
+        first: &Q,
+    ) -> impl DoubleEndedIterator<Item = ((A, B), New)> + use<'_, A, B, Old, New, Q>
+    where
+        Q: ToOwned<Owned = A> + Serialize + ?Sized,
+    {
+        let prefix = encode_key(first);
+        self.merge(|table| table.with_prefix(&prefix))
+    }
+}
+
 impl<K, Old, New> Default for MigratingTable<K, Old, New> {
     fn default() -> Self {
         Self { old: Table::default(), new: Table::default(), last: None }
@@ -148,5 +167,37 @@ impl<K, Old, New> Clone for MigratingTable<K, Old, New> {
 impl<K, Old, New> fmt::Debug for MigratingTable<K, Old, New> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MigratingTable").field("old", self.old.bytes()).field("new", self.new.bytes()).finish()
+    }
+}
+
+/// Iterator over the pairs of both tables of a [`MigratingTable`].
+struct Merged<'a, K, Old, New> {
+    old: Pairs<'a>,
+    new: Pairs<'a>,
+    types: PhantomData<fn(Old) -> (K, New)>,
+}
+
+impl<K: Message, Old: Message, New: Message + From<Old>> Merged<'_, K, Old, New> {
+    fn next_from(&mut self, is_reversed: bool) -> Option<(K, New)> {
+        let (old, new) = (self.old.peek_from(is_reversed), self.new.peek_from(is_reversed));
+        if old.is_some_and(|old| new.is_none_or(|new| (old < new) != is_reversed)) {
+            self.old.next_from(is_reversed).map(decode_pair::<K, Old>).map(|(key, value)| (key, value.into()))
+        } else {
+            self.new.next_from(is_reversed).map(decode_pair)
+        }
+    }
+}
+
+impl<K: Message, Old: Message, New: Message + From<Old>> Iterator for Merged<'_, K, Old, New> {
+    type Item = (K, New);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.next_from(false)
+    }
+}
+
+impl<K: Message, Old: Message, New: Message + From<Old>> DoubleEndedIterator for Merged<'_, K, Old, New> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.next_from(true)
     }
 }

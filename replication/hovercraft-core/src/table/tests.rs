@@ -27,11 +27,12 @@ struct Disk(Arc<Mutex<BTreeMap<u64, Arc<MemoryEngine>>>>);
 struct MemoryEngine {
     contents: Mutex<MemoryVersion>,
     is_full: AtomicBool,
-    is_damaged: AtomicBool,
+    is_damaged: Arc<AtomicBool>,
     written: AtomicUsize,
 }
 
-struct Unreadable;
+/// Contents whose reads fail while the flag is set.
+struct Fallible(MemoryVersion, Arc<AtomicBool>);
 
 struct Counted<'a>(MemoryVersion, &'a AtomicUsize);
 
@@ -56,8 +57,7 @@ impl EngineFiles for Disk {
 
 impl Engine for MemoryEngine {
     fn version(&self) -> Arc<dyn Version> {
-        let contents = self.contents.lock().unwrap().clone();
-        if self.is_damaged.load(Ordering::Relaxed) { Arc::new(Unreadable) } else { Arc::new(contents) }
+        Arc::new(Fallible(self.contents.lock().unwrap().clone(), Arc::clone(&self.is_damaged)))
     }
 
     fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Failed) -> Failed {
@@ -71,13 +71,20 @@ impl Engine for MemoryEngine {
     }
 }
 
-impl Version for Unreadable {
-    fn get(&self, _: TableId, _: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        Err(StorageError::Damaged("a sector is bad".to_owned()))
+impl Fallible {
+    fn contents(&self) -> Result<&MemoryVersion, StorageError> {
+        let is_damaged = self.1.load(Ordering::Relaxed);
+        if is_damaged { Err(StorageError::Damaged("a sector is bad".to_owned())) } else { Ok(&self.0) }
+    }
+}
+
+impl Version for Fallible {
+    fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.contents()?.get(table, key)
     }
 
-    fn scan(&self, table: TableId, _: Scan<'_>, _: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Failed {
-        self.get(table, &[]).map(drop)
+    fn scan(&self, table: TableId, scan: Scan<'_>, each: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Failed {
+        self.contents()?.scan(table, scan, each)
     }
 }
 
@@ -291,9 +298,12 @@ fn a_checkpoint_writes_only_what_has_changed() {
     (0..1000_u32).for_each(|key| _ = replica.table().put(&key.to_be_bytes(), &[1; 1000]));
     replica.checkpoint();
     assert!(disk.engine().written.swap(0, Ordering::Relaxed) > 1_900_000);
+    replica.checkpoint();
+    assert!(disk.engine().written.swap(0, Ordering::Relaxed) < 3000);
+    // The piece with the hash of the state changes too.
     replica.table().put(b"one", &[2; 1000]);
     replica.checkpoint();
-    assert!(disk.engine().written.load(Ordering::Relaxed) < 4000);
+    assert!(disk.engine().written.load(Ordering::Relaxed) < 4000 + (48 << 10));
 
     // An insertion moves all later bytes.
     let pieces = |field: &[u64]| Vec::from_iter(record::cut(crate::service::encode(&field)));
@@ -430,6 +440,12 @@ fn a_migration_takes_steps_and_shows_the_new_type_throughout() {
         (0..2).for_each(|_| table.migrate(&mut Context::<()>::new(at, &mut effects), 3));
         assert_eq!((table.remaining(), table.len(), table.get(&999)), (remaining, 999, Some(5)));
         assert!(table.range(..999).eq((0..999).filter(|key| *key != 500).map(|key| (key, 1))));
+        let (mut pairs, mut expected) = (table.range(200..800), (200..800).filter(|key| *key != 500));
+        for step in 0..600 {
+            let (found, key) =
+                if step % 3 == 0 { (pairs.next(), expected.next()) } else { (pairs.next_back(), expected.next_back()) };
+            assert_eq!(found, key.map(|key| (key, 1)));
+        }
         at = at.with_time(effects.timers.next().unwrap_or_default());
         assert_eq!(effects.timers.take_due(at.now()), (remaining > 0).then_some(3));
     }

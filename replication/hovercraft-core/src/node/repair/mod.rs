@@ -84,7 +84,7 @@ impl Repair {
         tracing::warn!(
             node = %config.me.node(),
             "{what} cannot be read from the disk. The node asks the other members for it, and does not vote until \
-             then. Check its disk"
+             then. Unless you have deleted or replaced a file, check its disk"
         );
         match restoration.needed() {
             // Those are counted when they are replaced.
@@ -113,6 +113,11 @@ impl Repair {
     /// The contents of the storage, with the terms of all entries that it had.
     pub(super) fn stored(&self) -> &Stored {
         self.restoration.stored()
+    }
+
+    /// Names the data that the repair needs next.
+    pub(super) fn lost_data(&self) -> Option<String> {
+        self.restoration.needed().map(describe)
     }
 
     /// Index of the entry at which the repair stands.
@@ -297,7 +302,7 @@ impl Repair {
 /// Names a missing part of the storage for the operator.
 fn describe(needed: Needed) -> String {
     match needed {
-        Needed::Snapshot(index, _) => format!("the snapshot of the entries up to {index}"),
+        Needed::Snapshot(index, _) => format!("the snapshot or file of tables with the entries up to {index}"),
         Needed::Entry(index, term) => format!("entry {index} of term {term}"),
     }
 }

@@ -51,6 +51,7 @@ pub struct StoredState {
     stored: Vec<Arc<Descriptor>>,
     /// The service that the running cluster has in force, if a node has named it.
     running: Option<Arc<Descriptor>>,
+    lost_data: Option<String>,
 }
 
 impl StoredState {
@@ -89,7 +90,13 @@ impl StoredState {
             tables,
             stored: core.consensus().log().services(),
             running: None,
+            lost_data: core.lost_data(),
         })
+    }
+
+    /// Names data that cannot be read, so that the node would have to fetch it from other members.
+    pub fn lost_data(&self) -> Option<&str> {
+        self.lost_data.as_deref()
     }
 
     /// The latest version of the service; `None` if neither data nor a running cluster names one.

@@ -22,7 +22,10 @@ pub enum RestoreNodeError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The backup has no snapshot.
-    #[error("the backup contains no snapshot; check that it is a directory written by `hovercraft cluster backup`")]
+    #[error(
+        "the backup contains no snapshot; check that it is a directory written by `hovercraft cluster backup`, and \
+         complete an interrupted one with `--resume`"
+    )]
     Empty,
     /// The archive has several snapshots, which may be of different histories.
     #[error("the archive contains several backups; choose one with `backups::latest`")]

@@ -257,6 +257,10 @@ impl<E: Into<redb::Error>> From<E> for Failure {
 fn guarded<T>(condition: &Condition, call: impl FnOnce() -> Result<T, Failure>) -> Result<T, StorageError> {
     let result = catch_unwind(AssertUnwindSafe(call));
     result
-        .map_err(|_| StorageError::Damaged("the engine has panicked".to_owned()))?
+        .map_err(|_| {
+            StorageError::Damaged(
+                "the engine has panicked on its contents; the file is too short or damaged".to_owned(),
+            )
+        })?
         .map_err(|Failure(error)| condition.damage().cloned().map_or(error, StorageError::Damaged))
 }
