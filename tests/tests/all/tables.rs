@@ -55,7 +55,8 @@ fn a_restart_needs_no_snapshot_and_a_damaged_page_is_replaced_by_a_peer() {
         file.as_ref().expect("it exists").write_all_at(b"P", at as u64).expect("it can be written");
     }
     cluster.start(1);
-    until("node 1 has new tables", || !path.exists() && cluster.counter(1, "node.checkpoints_saved") > 0);
+    let counters = ["node.snapshots_received", "node.checkpoints_saved"];
+    until("node 1 has new tables", || counters.iter().all(|name| cluster.counter(1, name) > 0));
     assert!(cluster.log(1).contains("does not match its checksum"), "{}", cluster.log(1));
 
     // A majority needs node 1, and its state must be equal to that of node 2.
@@ -73,6 +74,9 @@ fn a_node_whose_file_was_deleted_fetches_the_tables_under_load() {
     outlast_journal(&cluster);
     cluster.stop(1);
     files(&cluster, 1, "tables").iter().for_each(|path| fs::remove_file(path).expect("it exists"));
+    let config = cluster.path().to_string_lossy().into_owned();
+    let findings = run(["doctor", "--before-start", "--id", "1", "--config", &config]).stdout;
+    assert!(findings.contains("n1 cannot read the snapshot or file of tables"), "{findings}");
     cluster.start(1);
     until("node 1 has new tables", || cluster.counter(1, "node.checkpoints_saved") > 0);
     assert!(cluster.counter(1, "node.snapshots_received") > 0);
