@@ -64,7 +64,7 @@ fn a_restart_needs_no_snapshot_and_a_damaged_page_is_replaced_by_a_peer() {
     (1..=2).for_each(|id| cluster.start(id));
     load.answered(200);
     load.finish();
-    assert_eq!(kv(&cluster, &["get", "cold"]).good(), value.trim());
+    assert_eq!(kv(&cluster, &["get", "cold"]).good(), value);
     assert!((1..=2).all(|id| cluster.counter(id, "node.states_diverged") == 0));
 }
 
