@@ -122,7 +122,7 @@ pub(super) enum Change {
     /// The node lets the state of its leader end a dispute between the replicas.
     AcceptState,
     /// The node takes a snapshot, unless the last one has everything, or reaches this index.
-    Snapshot(Option<LogIndex>),
+    Snapshot(LogIndex),
 }
 
 /// The parts of a node on which changes depend, at one time.
@@ -194,7 +194,8 @@ impl Changes<'_> {
                 let why = "the service has panicked on this node, which takes no snapshot since then; read its log";
                 return refused(RefusalReason::Conflict, why);
             }
-            AdminCommand::Snapshot { enough } => Ok(Change::Snapshot(Some(enough).filter(|index| *index > 0))),
+            AdminCommand::Snapshot { enough: 0 } => Ok(Change::Snapshot(LogIndex::MAX)),
+            AdminCommand::Snapshot { enough } => Ok(Change::Snapshot(enough)),
         };
         decided.map_err(|error| self.reply(Err(error)))
     }

@@ -1599,7 +1599,7 @@ impl Node {
 
     /// Takes a snapshot as soon as possible. Returns false if it would contain nothing new.
     pub fn take_snapshot(&mut self) -> bool {
-        self.want_snapshot(None)
+        self.want_snapshot(LogIndex::MAX)
     }
 
     /// Names the data that this node could not read at its start, until it has fetched that from
@@ -1608,8 +1608,8 @@ impl Node {
         self.repair.as_ref()?.lost_data()
     }
 
-    fn want_snapshot(&mut self, enough: Option<LogIndex>) -> bool {
-        let index = self.execution.dispatched().min(enough.unwrap_or(LogIndex::MAX));
+    fn want_snapshot(&mut self, enough: LogIndex) -> bool {
+        let index = self.execution.dispatched().min(enough);
         let is_new = !self.is_unreplicated() && self.repair.is_none() && self.snapshots.want(index);
         self.is_unsettled |= is_new;
         is_new

@@ -89,8 +89,26 @@ impl CheckedPages {
         pages.try_for_each(|((number, page), stated)| check(number, page, stated))
     }
 
-    fn note_damage(&self, error: &io::Error) {
-        self.condition.damage.get_or_init(|| error.to_string());
+    fn read_checked(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        let withheld = self.withheld.as_ref().map(|pages| pages.lock().unwrap_or_else(PoisonError::into_inner));
+        let withheld = |number| withheld.as_ref()?.get(&number);
+        if offset == 0 {
+            let mut header = withheld(0).cloned().map_or_else(|| self.read_header(), Ok)?;
+            header.resize(len, 0);
+            return Ok(header);
+        }
+        let mut bytes = vec![0; len];
+        let longest = if self.withheld.is_some() { 1 } else { GROUP };
+        self.activity.time_read(|| {
+            runs(offset, len, longest)?.try_for_each(|(first, run)| match withheld(first) {
+                Some(page) => {
+                    bytes[run].copy_from_slice(page);
+                    Ok(())
+                }
+                None => self.read_run(first, &mut bytes[run]),
+            })
+        })?;
+        Ok(bytes)
     }
 
     fn read_header(&self) -> io::Result<Vec<u8>> {
@@ -130,30 +148,7 @@ impl redb::StorageBackend for CheckedPages {
     }
 
     fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        let withheld = self.withheld.as_ref().map(|pages| pages.lock().unwrap_or_else(PoisonError::into_inner));
-        let withheld = |number| withheld.as_ref()?.get(&number);
-        if offset == 0 {
-            let mut header = withheld(0)
-                .cloned()
-                .map_or_else(|| self.read_header(), Ok)
-                .inspect_err(|error| self.note_damage(error))?;
-            header.resize(len, 0);
-            return Ok(header);
-        }
-        let mut bytes = vec![0; len];
-        let longest = if self.withheld.is_some() { 1 } else { GROUP };
-        self.activity
-            .time_read(|| {
-                runs(offset, len, longest)?.try_for_each(|(first, run)| match withheld(first) {
-                    Some(page) => {
-                        bytes[run].copy_from_slice(page);
-                        Ok(())
-                    }
-                    None => self.read_run(first, &mut bytes[run]),
-                })
-            })
-            .inspect_err(|error| self.note_damage(error))?;
-        Ok(bytes)
+        self.read_checked(offset, len).inspect_err(|error| _ = self.condition.damage.get_or_init(|| error.to_string()))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
