@@ -28,7 +28,8 @@ pub fn is_of_record(node: NodeId, operation: &Committed, record: &LogRecord) -> 
             let session = whole.session.map(|first| Session { seq: first.seq + u64::from(item.offset), ..first });
             let own = &entry.request;
             (own.rid, own.session, &body[..]) == (item.rid, session, &record.body[item.body])
-                && (own.client, own.key, own.only_reads) == (whole.client, whole.key, whole.only_reads)
+                && (own.client, own.key) == (whole.client, whole.key)
+                && (own.only_reads, own.operates) == (whole.only_reads, whole.operates)
                 && matches!(whole.bundling, Bundling::Bundle { reads, .. } if entry.read_only == (reads >> part.position & 1 == 1))
                 && (entry.replier, entry.time) == (record.entry.replier, record.entry.time)
         }

@@ -10,7 +10,7 @@ use thiserror::Error;
 use super::Committed;
 use crate::id::LogIndex;
 use crate::log::settings::Skip;
-use crate::service::Misfit;
+use crate::service::{LOCAL_FAILURE, Misfit};
 use crate::session::SnapshotError;
 use crate::storage::StorageError;
 use crate::table::UNREADABLE;
@@ -36,6 +36,9 @@ pub struct ApplyPanic {
 impl fmt::Display for ApplyPanic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { index, identity, client, body_start, message, is_upgrade } = self;
+        if self.is_local() {
+            return f.write_str(message);
+        }
         if *is_upgrade {
             return write!(
                 f,
@@ -90,6 +93,12 @@ impl ApplyPanic {
     /// error of [`Store::check`](crate::table::Store::check).
     pub fn is_failed_read(&self) -> bool {
         self.message.starts_with(UNREADABLE)
+    }
+
+    /// Whether the service has called [`stop_node`](crate::service::stop_node), so that the other
+    /// replicas are not affected.
+    pub fn is_local(&self) -> bool {
+        self.message.starts_with(LOCAL_FAILURE)
     }
 
     pub(super) fn new(Committed { index, entry, body, .. }: &Committed, Panic { cause, message }: Panic) -> Self {

@@ -81,6 +81,8 @@ pub struct RequestHead {
     /// Whether that key lacks the right to write. The entry states it, because only the version in
     /// force at the entry decides whether the request is a write.
     pub only_reads: bool,
+    /// Whether that key has the right of operators, on which a service may depend.
+    pub operates: bool,
     /// Whether the request is a bundle, or was in one.
     pub bundling: Bundling,
 }
@@ -114,6 +116,7 @@ impl RequestHead {
         body_len: 0,
         key: 0,
         only_reads: false,
+        operates: false,
         bundling: Bundling::Alone,
     };
 
@@ -124,8 +127,9 @@ impl RequestHead {
         let session = extensions.session;
         let nonce = extensions.entry_index.filter(|_| session.is_none()).unwrap_or(0);
         let (key, only_reads) = extensions.key.map_or((0, false), |key| (key.number, !key.may(ClientKey::WRITE)));
+        let operates = extensions.key.is_some_and(|key| key.may(ClientKey::OPERATE));
         let bundling = extensions.bundle.map_or(Bundling::Alone, |count| Bundling::Bundle { count, reads: 0 });
-        Self { client, rid, session, nonce, key, only_reads, bundling, ..Self::NONE }
+        Self { client, rid, session, nonce, key, only_reads, operates, bundling, ..Self::NONE }
     }
 
     /// Returns the number of operations in the request.
@@ -329,6 +333,9 @@ const MARK_SHIFT: u8 = 2;
 /// The bit of the encoded body length that says [`RequestHead::only_reads`]. No body is so long.
 const ONLY_READS_BIT: u32 = 1 << 31;
 
+/// The bit of the encoded body length that says [`RequestHead::operates`].
+const OPERATES_BIT: u32 = 1 << 29;
+
 /// The bit of the encoded body length that says [`Bundling::Bundle`]. Nodes take no bundle of 64 KiB, so its
 /// length needs only the two low bytes. The third one has the number of its operations.
 ///
@@ -348,7 +355,7 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
     bytes[..2].copy_from_slice(&head.rid.to_be_bytes());
     bytes[2..4].copy_from_slice(&head.client.port().to_be_bytes());
     bytes[4..20].copy_from_slice(&head.client.ipv6().octets());
-    let rights = if head.only_reads { ONLY_READS_BIT } else { 0 };
+    let rights = if head.only_reads { ONLY_READS_BIT } else { 0 } | if head.operates { OPERATES_BIT } else { 0 };
     let (bundle, unacked) = match head.bundling {
         Bundling::Bundle { count, reads } => {
             let distance = session.seq.wrapping_sub(session.first_unacked) as u32;
@@ -372,7 +379,7 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
     let u64_at = |at: usize| u64::from(u32_at(at)) << 32 | u64::from(u32_at(at + 4));
 
     let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
-    let (body_len, bundling, first_unacked) = match u32_at(20) & !ONLY_READS_BIT {
+    let (body_len, bundling, first_unacked) = match u32_at(20) & !(ONLY_READS_BIT | OPERATES_BIT) {
         len if len & BUNDLE_BIT == 0 => (len, Bundling::Alone, u64_at(44)),
         _ => {
             let bundling = Bundling::Bundle { count: bytes[21].clamp(2, BUNDLE_MAX), reads: u32_at(44) };
@@ -386,6 +393,7 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
         body_len,
         bundling,
         only_reads: u32_at(20) & ONLY_READS_BIT != 0,
+        operates: u32_at(20) & OPERATES_BIT != 0,
         session,
         nonce: if has_session { 0 } else { u64_at(36) },
         identity: Digest(u128::from(u64_at(52)) << 64 | u128::from(u64_at(60))),
@@ -415,6 +423,7 @@ mod tests {
                 body_len: 24,
                 key: 0x0102_0304,
                 only_reads: false,
+                operates: false,
             },
             time: Instant::from_nanos(0x0102_0304_0506_0708),
         }
@@ -497,7 +506,14 @@ mod tests {
         for distance in [0, u32::MAX.into()] {
             let session = Some(Session { client: 3, seq: 1 << 40, first_unacked: (1 << 40) - distance });
             let bundling = Bundling::Bundle { count: BUNDLE_MAX, reads: 0x8000_0005 };
-            let head = RequestHead { session, bundling, body_len: 1400, only_reads: true, ..RequestHead::NONE };
+            let head = RequestHead {
+                session,
+                bundling,
+                body_len: 1400,
+                only_reads: true,
+                operates: true,
+                ..RequestHead::NONE
+            };
             assert_eq!(parse_head(&head_bytes(&head), true), head);
         }
     }

@@ -147,7 +147,7 @@ prop_compose! {
     fn any_head()(
         ip in any::<u32>(), port in any::<u16>(), rid in any::<u16>(), identity in any::<u128>(),
         session in prop::option::of((any::<u64>(), any::<u64>(), any::<u64>())), key in any::<u32>(),
-        nonce in any::<u64>(), only_reads in any::<bool>(),
+        nonce in any::<u64>(), (only_reads, operates) in any::<(bool, bool)>(),
     ) -> RequestHead {
         RequestHead {
 bundling: crate::log::entry::Bundling::Alone,
@@ -159,6 +159,7 @@ bundling: crate::log::entry::Bundling::Alone,
             body_len: 0,
             key,
             only_reads,
+            operates,
         }
     }
 }

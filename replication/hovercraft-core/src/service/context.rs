@@ -34,11 +34,13 @@ pub(crate) struct Caller {
     pub(crate) client: Option<ClientId>,
     /// Number of the client key that the sender has proved, or 0 without one.
     pub(crate) key: u32,
+    /// Whether the sender has the right of operators.
+    pub(crate) is_operator: bool,
 }
 
 impl Caller {
     /// The caller of timers and callbacks, which no client has sent.
-    pub(crate) const NONE: Self = Self { client: None, key: 0 };
+    pub(crate) const NONE: Self = Self { client: None, key: 0, is_operator: false };
 }
 
 /// Everything that a read may know beside the state and the request.
@@ -171,6 +173,12 @@ impl QueryContext {
     /// such a caller anything that needs an owner, such as a lock.
     pub const fn client(&self) -> Option<ClientId> {
         self.caller.client
+    }
+
+    /// Whether the request came with a key that may operate the cluster: the cluster's own, or one
+    /// from `hovercraft key client --operate`. In a cluster without keys, every session may.
+    pub const fn is_operator(&self) -> bool {
+        self.caller.is_operator
     }
 }
 

@@ -211,7 +211,7 @@ mod tests {
 
     /// The context of a request with this client key.
     fn by(key: u32, now: Instant) -> QueryContext {
-        QueryContext { caller: Caller { client: None, key }, ..QueryContext::at(1).with_time(now) }
+        QueryContext { caller: Caller { key, ..Caller::NONE }, ..QueryContext::at(1).with_time(now) }
     }
 
     fn reply(bytes: &[u8]) -> Reply {

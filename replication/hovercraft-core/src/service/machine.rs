@@ -111,7 +111,7 @@ impl<M: StateMachine> Machine for Adapter<M> {
     }
 
     fn versions(&self, name: &str) -> Result<Versions, String> {
-        M::versions(name)
+        Ok(M::versions(name)?.with_engine(&self.0.engine()))
     }
 
     fn follow(&mut self, in_force: &Descriptor) {

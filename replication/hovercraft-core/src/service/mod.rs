@@ -272,6 +272,15 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
+    /// Names another program that executes the requests, with the part of its version that decides
+    /// its behaviour, such as `Redis 7.0`. The default is empty.
+    ///
+    /// The log records the value of the first leader. A node with another value does not start,
+    /// join or restore a backup, and its error names both.
+    fn engine(&self) -> String {
+        String::new()
+    }
+
     /// Describes the versions that this program has. Only a wrapper around another machine
     /// overrides this method, to pass the call on.
     ///
@@ -287,6 +296,18 @@ pub trait StateMachine: Send + 'static {
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         None
     }
+}
+
+/// First words of the message with which [`stop_node`] unwinds.
+pub(crate) const LOCAL_FAILURE: &str = "the service cannot continue on this node";
+
+/// Ends this node from within a write, a timer or a session callback, and reports `reason`.
+///
+/// Use it for a failure that only this node has, such as a child process that does not start. The
+/// other nodes continue, and a restarted node executes the entry again. A panic would instead tell
+/// the operator to skip the entry.
+pub fn stop_node(reason: &str) -> ! {
+    std::panic::resume_unwind(Box::new(format!("{LOCAL_FAILURE}: {reason}")))
 }
 
 /// The state of a service at one moment, returned by [`StateMachine::view`].

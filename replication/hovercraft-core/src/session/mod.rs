@@ -523,7 +523,9 @@ impl SessionTable {
     #[inline]
     pub(crate) fn caller(&self, request: &RequestHead) -> Caller {
         let client = request.session.map(|session| session.client).filter(|client| !self.is_anonymous(*client));
-        Caller { client: client.map(ClientId), key: request.key }
+        // Only a cluster without keys gives a session to a client that has none.
+        let is_operator = request.operates || (request.key == 0 && request.session.is_some());
+        Caller { client: client.map(ClientId), key: request.key, is_operator }
     }
 
     /// Whether a read without an entry may be executed. Such a read bypasses `admit`, so its

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Introduction;
 use crate::service::schema::{Rules, Schema, Shape, Variant, compare};
-use crate::service::{Service, decode, encode};
+use crate::service::{Service, encode};
 use crate::session::mix_bytes;
 
 /// Maximum length of an encoded [`Descriptor`] or [`Introduction`] in bytes. A field or a variant
@@ -30,6 +30,10 @@ pub struct Descriptor {
     /// Version of the previous service in the program's migration; 0 without one.
     migrates_from: u32,
     schemas: Option<Schemas>,
+    /// See [`StateMachine::engine`](crate::StateMachine::engine). It follows the encoding of the
+    /// other fields, so it adds nothing to the descriptors of services without one.
+    #[serde(skip)]
+    engine: String,
 }
 
 /// The schemas of a [`Service`].
@@ -65,6 +69,14 @@ impl Descriptor {
 
     pub(in crate::service) fn with_partitions(self, partitions: usize) -> Self {
         Self { partitions, ..self }
+    }
+
+    pub(super) fn with_engine(&self, engine: &str) -> Self {
+        Self { engine: engine.to_owned(), ..self.clone() }
+    }
+
+    pub(super) fn engine(&self) -> &str {
+        &self.engine
     }
 
     /// The name of the service.
@@ -129,12 +141,14 @@ impl Descriptor {
 
     /// Encodes the descriptor with postcard. Equal descriptors give equal bytes.
     pub fn emit(&self) -> Bytes {
-        encode(self)
+        [&encode(self), self.engine.as_bytes()].concat().into()
     }
 
     /// Decodes a descriptor. Any bytes are safe.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        (bytes.len() <= DESCRIPTOR_LEN_MAX).then(|| decode(bytes).ok()).flatten()
+        let (descriptor, engine) =
+            postcard::take_from_bytes(Some(bytes).filter(|it| it.len() <= DESCRIPTOR_LEN_MAX)?).ok()?;
+        Some(Self { engine: str::from_utf8(engine).ok()?.to_owned(), ..descriptor })
     }
 }
 
@@ -142,6 +156,9 @@ impl Descriptor {
 impl fmt::Display for Descriptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "service {}, version {}", self.name, self.version)?;
+        if !self.engine.is_empty() {
+            write!(f, ", on {}", self.engine)?;
+        }
         if self.partitions > 0 {
             write!(f, ", {} partitions", self.partitions)?;
         }

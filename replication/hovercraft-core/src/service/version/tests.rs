@@ -281,3 +281,12 @@ proptest! {
         let _ = Introduction::parse(&of_client).map(|damaged| damaged.fit(&descriptor));
     }
 }
+
+#[test]
+fn a_node_with_another_engine_does_not_fit_and_the_error_names_both() {
+    let on = |engine| Versions::bytewise("redis", 1).with_engine(engine);
+    let in_force = Descriptor::parse(&on("Redis 7.0").own().emit()).unwrap();
+    assert_eq!(on("Redis 7.0").check(&in_force), Ok(()));
+    let error = on("Redis 8.8").check(&in_force).unwrap_err().to_string();
+    assert!(error.contains("Redis 7.0") && error.contains("Redis 8.8"), "{error}");
+}

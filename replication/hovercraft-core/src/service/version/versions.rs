@@ -31,6 +31,17 @@ pub enum Misfit {
         /// Name of the service in force.
         theirs: String,
     },
+    /// The [engines](crate::StateMachine::engine) differ.
+    #[error(
+        "the cluster executes its requests with `{theirs}`, but this node has `{ours}`. Replicas with different \
+         versions could diverge. Install the cluster's version on this machine"
+    )]
+    OtherEngine {
+        /// The engine of this node.
+        ours: String,
+        /// The engine in force.
+        theirs: String,
+    },
     /// The version in force is higher than that of the program.
     #[error(
         "the cluster executes version {needed} of the service, but this program has only version {has}. Start the same \
@@ -146,6 +157,10 @@ impl Versions {
         Self { contained: previous.cloned().chain([Arc::new(self.own().with_version(version))]).collect() }
     }
 
+    pub(in crate::service) fn with_engine(&self, engine: &str) -> Self {
+        Self { contained: self.contained.iter().map(|version| Arc::new(version.with_engine(engine))).collect() }
+    }
+
     /// The program's own version.
     pub fn own(&self) -> &Arc<Descriptor> {
         self.contained.last().expect("a program has its own version")
@@ -172,6 +187,10 @@ impl Versions {
                 ours: self.own().name().to_owned(),
                 theirs: in_force.name().to_owned(),
             });
+        }
+        if in_force.engine() != self.own().engine() {
+            let [ours, theirs] = [self.own().engine(), in_force.engine()].map(str::to_owned);
+            return Err(Misfit::OtherEngine { ours, theirs });
         }
         let ours = self.contained.iter().find(|ours| ours.version() >= version);
         let ours = ours.ok_or(Misfit::TooOld { has: self.version(), needed: version })?;

@@ -114,7 +114,7 @@ impl OnPanic {
             // The next check of the tables stops the node with the cause.
             return Ok(());
         }
-        if self == Self::Stop {
+        if self == Self::Stop || panic.is_local() {
             return Err(panic.into());
         }
         tracing::error!("{panic}");
