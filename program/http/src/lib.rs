@@ -33,9 +33,7 @@ mod session;
 mod sessions;
 mod sites;
 mod state;
-mod tls;
 mod tokens;
-mod trusted_file;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::service::KEY_OF_SESSION;
 use hovercraft_runtime::client::Kind;
+use hovercraft_tls::Certified;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -21,7 +22,6 @@ use crate::openapi;
 use crate::problem::Problem;
 use crate::session::{Lifetime, Session};
 use crate::state::State;
-use crate::tls::Certified;
 
 /// Expiry time of a session whose caller has chosen none, and of the session of a stream.
 const EXPIRY_DEFAULT: Duration = Duration::from_secs(10);

@@ -12,6 +12,7 @@ use hovercraft_runtime::client::ClientOptions;
 use hovercraft_runtime::keys::KeySource;
 use hovercraft_runtime::local_user::is_own_connection;
 use hovercraft_runtime::open_files;
+use hovercraft_tls::Tls;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -20,13 +21,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::{Notify, watch};
+use tokio_rustls::TlsAcceptor;
 
 use crate::caller::Caller;
 use crate::limits::Limits;
 use crate::routes::{Peer, answer};
 use crate::sites::Sites;
 use crate::state::State;
-use crate::tls::Tls;
 use crate::tokens::Tokens;
 
 /// Time in which a client must send the header of its next request. Then the connection is closed.
@@ -85,7 +86,7 @@ impl Server {
         }
         let limits = Limits::within(open_files::raise_limit(), access.tokens.is_some())?;
         let tokens = access.tokens.map(|path| Tokens::load(&path, limits.keys)).transpose()?;
-        let tls = access.tls.map(|(chain, key)| Tls::load(&chain, &key)).transpose()?;
+        let tls = access.tls.map(|(chain, key)| Tls::load(&chain, &key, &["http/1.1"])).transpose()?;
         let runtime = Runtime::new().map_err(|error| error.to_string())?;
         let _context = runtime.enter();
         let state = Arc::new(State::new(app, options, access.sites, tokens, limits));
@@ -149,7 +150,9 @@ async fn serve(
     stream.set_nodelay(true)?;
     SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_PATIENCE))?;
     let transport: Box<dyn Transport> = match &peer.tls {
-        Some(tls) => Box::new(tokio::time::timeout(HANDSHAKE_PATIENCE, tls.acceptor().accept(stream)).await??),
+        Some(tls) => {
+            Box::new(tokio::time::timeout(HANDSHAKE_PATIENCE, TlsAcceptor::from(tls.config()).accept(stream)).await??)
+        }
         None => Box::new(stream),
     };
     let service = service_fn(|request| async { Ok::<_, Infallible>(answer(state, peer, request).await) });

@@ -3,12 +3,12 @@
 
 use std::net::IpAddr;
 
+use hovercraft_tls::Certified;
 use hyper::header::{HOST, HeaderValue, ORIGIN};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
 
 use crate::problem::Problem;
-use crate::tls::Certified;
 
 /// The names of the server, and the web pages that may use it.
 #[derive(Clone, Debug, Default)]

@@ -12,7 +12,6 @@ use hyper::{HeaderMap, StatusCode};
 use crate::caller::Caller;
 use crate::problem::Problem;
 use crate::secret::Fingerprint;
-use crate::trusted_file;
 
 /// Minimum length of a token. Nothing slows down a stranger's guesses, so it has to be long.
 const TOKEN_LEN_MIN: usize = 16;
@@ -84,7 +83,8 @@ impl Tokens {
 
 fn read(path: &Path, keys_max: usize) -> Result<Table, String> {
     let directory = path.parent().unwrap_or(Path::new(""));
-    parse(&trusted_file::read(path, true)?, directory, keys_max).map_err(|why| format!("{}: {why}", path.display()))
+    parse(&hovercraft_runtime::trusted::read_credentials(path, true)?, directory, keys_max)
+        .map_err(|why| format!("{}: {why}", path.display()))
 }
 
 /// Parses lines of a token and a key file. No error quotes a line, because it has a secret.

@@ -1,22 +1,21 @@
-//! The certificate of the server.
+//! The certificate of a TLS server, for `hovercraft http` and the front end of Redis.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use hovercraft_runtime::file_watch::FileWatch;
+use hovercraft_runtime::trusted;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::ParsedCertificate;
-use tokio_rustls::TlsAcceptor;
-
-use crate::trusted_file;
 
 /// The files of a certificate and its private key. They are read again when one of them changes.
 #[derive(Debug)]
-pub(crate) struct Tls {
+pub struct Tls {
     chain: FileWatch,
     key: FileWatch,
+    protocols: &'static [&'static str],
     /// Whether the last attempt to read the files has failed. The cause may lie outside them, as
     /// with the permissions of their directory, so the server tries again.
     is_outdated: bool,
@@ -25,25 +24,29 @@ pub(crate) struct Tls {
 
 /// A certificate with its private key.
 #[derive(Debug)]
-pub(crate) struct Certified {
+pub struct Certified {
     config: Arc<ServerConfig>,
     certificate: CertificateDer<'static>,
 }
 
 impl Tls {
-    pub(crate) fn load(chain: &Path, key: &Path) -> Result<Self, String> {
+    /// Reads the two PEM files. `protocols` are the names that the server offers by ALPN.
+    ///
+    /// # Errors
+    /// A file cannot be read, has unsafe permissions, or does not fit the other.
+    pub fn load(chain: &Path, key: &Path, protocols: &'static [&'static str]) -> Result<Self, String> {
         let (chain, key) = (FileWatch::new(chain), FileWatch::new(key));
-        let present = Arc::new(Certified::read(chain.path(), key.path())?);
-        Ok(Self { chain, key, present, is_outdated: false })
+        let present = Arc::new(Certified::read(chain.path(), key.path(), protocols)?);
+        Ok(Self { chain, key, protocols, present, is_outdated: false })
     }
 
     /// The certificate for a new connection. The two files are never replaced at the same moment,
     /// so the old certificate stays in use until they fit together again.
-    pub(crate) fn present(&mut self) -> Arc<Certified> {
+    pub fn present(&mut self) -> Arc<Certified> {
         // Not `||`: each watch must take note of its own change.
         let has_changed = self.chain.has_changed() | self.key.has_changed();
         if has_changed || self.is_outdated {
-            let read = Certified::read(self.chain.path(), self.key.path());
+            let read = Certified::read(self.chain.path(), self.key.path(), self.protocols);
             self.is_outdated = read.is_err();
             match read {
                 Ok(new) => {
@@ -59,8 +62,8 @@ impl Tls {
 }
 
 impl Certified {
-    fn read(chain_path: &Path, key_path: &Path) -> Result<Self, String> {
-        let (chain, key) = (trusted_file::read(chain_path, false)?, trusted_file::read(key_path, true)?);
+    fn read(chain_path: &Path, key_path: &Path, protocols: &[&str]) -> Result<Self, String> {
+        let (chain, key) = (trusted::read_credentials(chain_path, false)?, trusted::read_credentials(key_path, true)?);
         let (chain_path, key_path) = (chain_path.display(), key_path.display());
         let chain: Vec<_> = CertificateDer::pem_slice_iter(chain.as_bytes())
             .collect::<Result<_, _>>()
@@ -75,16 +78,17 @@ impl Certified {
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
             .map_err(|error| format!("cannot use {chain_path} with {key_path}: {error}"))?;
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        config.alpn_protocols = protocols.iter().map(|&name| name.into()).collect();
         Ok(Self { config: Arc::new(config), certificate })
     }
 
-    pub(crate) fn acceptor(&self) -> TlsAcceptor {
-        Arc::clone(&self.config).into()
+    /// The configuration for a connection with this certificate.
+    pub fn config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.config)
     }
 
     /// Whether the certificate is valid for this host name or IP address.
-    pub(crate) fn names(&self, host: &str) -> bool {
+    pub fn names(&self, host: &str) -> bool {
         let both = ParsedCertificate::try_from(&self.certificate).ok().zip(ServerName::try_from(host).ok());
         both.is_some_and(|(certificate, name)| rustls::client::verify_server_name(&certificate, &name).is_ok())
     }

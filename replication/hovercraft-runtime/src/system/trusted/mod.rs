@@ -207,6 +207,25 @@ pub fn read_to_string(path: &Path) -> io::Result<String> {
     io::read_to_string(open(path)?)
 }
 
+/// Reads a trusted file of tokens, passwords, certificates or a private key. With `has_secrets`, no
+/// other user may be able to read it either.
+///
+/// # Errors
+/// A sentence that names the file.
+pub fn read_credentials(path: &Path, has_secrets: bool) -> Result<String, String> {
+    let unreadable = |error: io::Error| format!("cannot read {}: {error}", path.display());
+    let file = open(path).map_err(unreadable)?;
+    let metadata = file.metadata().map_err(unreadable)?;
+    if has_secrets && !is_secret(&metadata) {
+        return Err(format!(
+            "other users can access {} (mode {:03o}); run `chmod 600` on it, and replace its secrets if they may have read it",
+            path.display(),
+            metadata.mode() & 0o777
+        ));
+    }
+    io::read_to_string(file).map_err(unreadable)
+}
+
 /// Creates or overwrites a file at a trusted path, and never follows the link of another user.
 ///
 /// # Errors
