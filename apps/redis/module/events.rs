@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 use crate::api::{self, Context, Handle, ServerEvent, Value};
 use crate::event::{CHANNEL, Event, PATTERN, PUBLISHED_MAX, SHARD};
-use crate::{clock, random, write};
+use crate::{clock, counts, random, write};
 
 /// A batch whose seed lacks these bits has a digest.
 const SAMPLE_MASK: u64 = 15;
@@ -22,6 +22,7 @@ const KEYSPACE: c_int = 1;
 const KEYEVENT: c_int = 1 << 1;
 const CHANGES: c_int = 0b1111_1100 | 1 << 10;
 const EXPIRED: c_int = 1 << 8;
+const MISS: c_int = 1 << 11;
 const NEW: c_int = 1 << 14;
 
 const EVENT_FLUSH: u64 = 2;
@@ -52,7 +53,7 @@ thread_local! {
 
 pub(crate) fn subscribe(context: Context) -> Result<(), &'static str> {
     MATCHES.ok_or("its matching of patterns")?;
-    context.on_keys(CHANGES | NEW, on_key);
+    context.on_keys(CHANGES | MISS | NEW, on_key);
     context.on_event(EVENT_FLUSH, on_flush)?;
     context.on_event(EVENT_SWAP, on_swap)
 }
@@ -85,6 +86,7 @@ pub(crate) fn leave(context: Context) -> Vec<u8> {
         // Other versions of the server may execute a command differently.
         Event::Digest(&[&api::version()[..2], digest.bytes()].concat()).emit(&mut events);
     }
+    counts::take(&mut events);
     if HAS_SCRIPT_WRITTEN.get() {
         Event::ScriptWrote.emit(&mut events);
     }
@@ -115,7 +117,10 @@ fn record(event: Event<'_>) {
 
 extern "C" fn on_key(context: Context, class: c_int, name: *const c_char, key: Handle) -> c_int {
     clock::refund_reading();
-    if !is_writing() {
+    if class == MISS {
+        counts::note_miss();
+    }
+    if class == MISS || !is_writing() {
         return 0;
     }
     // SAFETY: the server passes a C string and a string, which live until this function returns.
@@ -206,7 +211,7 @@ pub(crate) fn describe(name: &str, arguments: &[&[u8]]) -> Option<Value> {
     })
 }
 
-fn matches(pattern: &[u8], text: &[u8]) -> bool {
+pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let terminated = [pattern, b"\0"].concat();
     // SAFETY: the function reads both strings, and at most the zero behind the pattern.
     MATCHES.is_some_and(|matches| unsafe {

@@ -11,13 +11,16 @@
 //! | `hc.expired KEY` | publishes the notification that a key has expired |
 //! | `hc.refuse` | returns the error for a write whose reply is too long |
 //! | `hc.deny` | returns the error for a command that scripts must not call |
+//! | `hc.forbid` | returns the error for a command that only operators may use |
 //! | `hc.save DIRECTORY` | forks a process that writes an RDB file |
 //!
 //! The time travels in the stream of commands. So it never changes during a command, and entries
 //! with different times still share a batch. All state belongs to the server's main thread.
 
+mod addresses;
 mod api;
 mod clock;
+mod counts;
 #[path = "../src/event.rs"]
 mod event;
 mod events;
@@ -46,17 +49,20 @@ extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
         (c"hc.listeners", c"deny-script"),
         (c"hc.expired", c"deny-script"),
         (c"hc.refuse", c"deny-script"),
+        (c"hc.forbid", c"deny-script"),
         (c"hc.save", c"deny-script"),
         // These precede a command that the module executes. The server checks scripts by their
         // flags.
         (c"hc.read", c"readonly"),
         (c"hc.deny", c"readonly"),
         (c"hc.write", c"write"),
+        (c"hc.grow", c"write deny-oom"),
         (c"hc.publish", c"may-replicate"),
     ];
     let loaded = context.load().and_then(|()| random::check()).and_then(|()| {
         context.register(&commands, on_command, on_filter)?;
         events::subscribe(context)?;
+        addresses::hide()?;
         process::watch_node(context)
     });
     clock::take_over();
@@ -82,6 +88,7 @@ extern "C" fn on_filter(filter: Filter) {
     if !spec.kind.is_read() && clock::may_be_in_script() {
         events::note_write();
     }
+    counts::note_command(spec, filter.len());
     if clock::count_command(spec) {
         random::seed_lua();
     }
@@ -90,7 +97,8 @@ extern "C" fn on_filter(filter: Filter) {
         (name, Kind::Read) if name.starts_with("pubsub") => "hc.read",
         (_, Kind::Refused(_)) => "hc.read",
         _ if !events::is_writing() => return,
-        ("spop" | "sort", _) => "hc.write",
+        ("spop", _) => "hc.write",
+        ("sort", _) => "hc.grow",
         (_, Kind::Unordered | Kind::Process) => "hc.read",
         _ => return,
     });
@@ -129,6 +137,7 @@ fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
         [b"hc.listeners", &[topic], name, count] => events::set_listeners(topic, name, parse(count)?),
         [b"hc.expired", key] => events::notify_expired(context, key),
         [b"hc.refuse"] => return Some(Value::error(write::TOO_LONG)),
+        [b"hc.forbid"] => return Some(Value::error(write::DEBUG_DENIED)),
         [b"hc.deny", ..] => return Some(Value::error("ERR This Redis command is not allowed from script")),
         [b"hc.save", directory] => {
             let saved = process::save(context, str::from_utf8(directory).ok()?);

@@ -7,22 +7,24 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use crate::api::{self, Context, Value, parse};
-use crate::events::{ALIAS, SCRATCH};
+use crate::events::{self, ALIAS, SCRATCH};
 use crate::random;
 use crate::table::is_keyword;
 
 /// A reply, or the message of an error.
 type Reply<T = Value> = Result<T, Vec<u8>>;
 
-/// Number of members above which `SPOP` does not sort the set.
+/// Number of members above which `SPOP` does not sort the set, and a scan takes several steps.
 const SORTED_MAX: i64 = 128;
 
 type Hash = unsafe extern "C" fn(*const u8, usize) -> u64;
 
-/// The hash function of sets, in the versions whose `SSCAN` is known to follow its reversed bits.
+/// The hash function of tables, in the versions whose scans are known to follow its reversed bits.
 static HASH: LazyLock<Option<Hash>> = LazyLock::new(|| {
-    // SAFETY: this is the type of the function in version 7.
-    unsafe { api::symbol(api::ANYWHERE, c"dictGenHashFunction") }.filter(|_| api::version()[0] == 7)
+    // SAFETY: this is the type of the first function up to version 8. The second is never called.
+    let [hash, of_valkey] =
+        [c"dictGenHashFunction", c"hashtableScan"].map(|name| unsafe { api::symbol(api::ANYWHERE, name) });
+    hash.filter(|_| api::version()[0] <= 8 && of_valkey.is_none())
 });
 
 pub(crate) fn execute(context: Context, name: &str, command: &[&[u8]]) -> Reply {
@@ -62,24 +64,81 @@ fn choose(mut rows: Vec<Vec<Value>>, count: i64) -> Vec<Vec<Value>> {
     (0..count.min(rows.len() as i64)).map(|_| rows.swap_remove(random::below(rows.len()))).collect()
 }
 
-/// Returns everything in one step, which the contract of `SCAN` permits.
+/// Returns the next `COUNT` elements in the order of their positions. The cursor is the position
+/// at which the next page begins, so it means the same for every size of the table.
 fn scan(context: Context, name: &str, command: &[&[u8]]) -> Reply {
     // The server checks the arguments.
     context.call(command)?;
-    let cursor = if name == "scan" { 1 } else { 2 };
-    let mut whole = [command, &[b"count", b"100000000000000"]].concat();
-    whole[cursor] = b"0";
-    // Only `NOVALUES` and `NOSCORES` are options of one word.
-    let has_pairs = matches!(name, "hscan" | "zscan") && command.len() % 2 == 1;
-    let mut rows = rows(context.call(&whole)?.items().swap_remove(1), 1 + usize::from(has_pairs));
-    rows.dedup();
-    if name == "zscan" && has_pairs {
-        // The two encodings print a score differently.
-        for row in &mut rows {
-            row[1] = context.call(&[b"zscore", command[1], row[0].bytes()])?;
+    let (head, rest) = command.split_at(if name == "scan" { 1 } else { 2 });
+    let from = parse::<u64>(rest[0]).ok_or("ERR invalid cursor")?.reverse_bits();
+    let (mut count, mut pattern, mut kind, mut has_values) = (10, &b"*"[..], None, true);
+    let mut options = rest[1..].iter();
+    while let Some(option) = options.next() {
+        let mut value = || options.next().copied().unwrap_or_default();
+        match option {
+            _ if is_keyword(option, "count") => count = parse(value()).unwrap_or(count),
+            _ if is_keyword(option, "match") => pattern = value(),
+            _ if is_keyword(option, "type") => kind = Some(value()),
+            _ => has_values = false,
         }
     }
-    Ok(Value::Array(vec![Value::String(b"0".into()), Value::Array(rows.concat())]))
+    // Redis returns a small collection at once, and scripts rely on that.
+    let whole_max = if name != "scan" && from == 0 { SORTED_MAX as usize } else { 0 };
+    let (mut found, mut at) = (Vec::<Placed>::new(), from);
+    let (len, next) = loop {
+        let (rows, next) = step(context, head, at, count)?;
+        found.extend(rows);
+        // Lua keeps only 53 bits of a number, so a cursor has only the first 32 of a position.
+        let rounded = |at: usize| found[at].0 >> 32 << 32;
+        let end = (count..found.len()).find(|at| rounded(*at) > rounded(count - 1).max(from));
+        match end.filter(|_| found.len() > whole_max) {
+            Some(end) => break (end, rounded(end)),
+            None if next == 0 => break (found.len(), 0),
+            None => at = next,
+        }
+    };
+    found.truncate(len);
+    let mut items = Vec::new();
+    for (_, mut row) in found {
+        let element = row[0].bytes();
+        let has_kind =
+            |kind: &[u8]| context.call(&[b"type", element]).is_ok_and(|it| it.bytes().eq_ignore_ascii_case(kind));
+        if (pattern == b"*" || events::matches(pattern, element)) && kind.is_none_or(has_kind) {
+            if name == "zscan" {
+                // The two encodings print a score differently.
+                row[1] = context.call(&[b"zscore", command[1], element])?;
+            }
+            row.truncate(if has_values { 2 } else { 1 });
+            items.extend(row);
+        }
+    }
+    Ok(Value::Array(vec![Value::String(next.reverse_bits().to_string().into()), Value::Array(items)]))
+}
+
+/// An element with its value, if it has one, behind its position: its hash in reversed bits.
+type Placed = (u64, Vec<Value>);
+
+/// Makes one step of the scan that begins with `head`. Returns all elements from the position
+/// `from` up to some later one, in order, and that later position. It is 0 at the end.
+fn step(context: Context, head: &[&[u8]], from: u64, count: usize) -> Reply<(Vec<Placed>, u64)> {
+    // Without the server's hash function, only all elements together have a known order.
+    let (cursor, count) = if HASH.is_some() { (from.reverse_bits(), count.min(1 << 40)) } else { (0, 1 << 40) };
+    let [cursor, count] = [cursor.to_string(), count.to_string()];
+    let mut reply = context.call(&[head, &[cursor.as_bytes(), b"count", count.as_bytes()]].concat())?.items();
+    let next = parse::<u64>(reply[0].bytes()).unwrap_or(0).reverse_bits();
+    let position = |bytes: &[u8]| match *HASH {
+        // SAFETY: the function reads so many bytes.
+        Some(hash) => unsafe { hash(bytes.as_ptr(), bytes.len()) }.reverse_bits(),
+        None => bytes
+            .iter()
+            .fold(1, |hash: u64, byte| (hash.rotate_left(23) ^ u64::from(*byte)).wrapping_mul(0x9e37_79b9_7f4a_7c15)),
+    };
+    let width = if head[0].eq_ignore_ascii_case(b"hscan") || head[0].eq_ignore_ascii_case(b"zscan") { 2 } else { 1 };
+    let found: BTreeSet<_> = (reply.swap_remove(1).items().chunks(width))
+        .map(|row| (position(row[0].bytes()), row.to_vec()))
+        .filter(|(at, _)| (from..=next.wrapping_sub(1)).contains(at))
+        .collect();
+    Ok((found.into_iter().collect(), next))
 }
 
 fn random_members(context: Context, name: &str, command: &[&[u8]]) -> Reply {
@@ -126,8 +185,8 @@ fn pop(context: Context, command: &[&[u8]]) -> Reply {
 /// Draws members of a set.
 fn draw(context: Context, key: &[u8], count: i64) -> Reply<Vec<Value>> {
     match *HASH {
-        Some(hash) if count >= 0 && context.call(&[b"scard", key])? > Value::Integer(SORTED_MAX.max(count)) => {
-            neighbours(context, key, count as usize, hash)
+        Some(_) if count >= 0 && context.call(&[b"scard", key])? > Value::Integer(SORTED_MAX.max(count)) => {
+            neighbours(context, key, count as usize)
         }
         _ => Ok(choose(rows(context.call(&[b"smembers", key])?, 1), count).concat()),
     }
@@ -135,16 +194,11 @@ fn draw(context: Context, key: &[u8], count: i64) -> Reply<Vec<Value>> {
 
 /// Returns the members that follow a random position in the order of `SSCAN`. That order is the
 /// same for every size of the table, and the cost does not grow with the set.
-fn neighbours(context: Context, key: &[u8], count: usize, hash: Hash) -> Reply<Vec<Value>> {
+fn neighbours(context: Context, key: &[u8], count: usize) -> Reply<Vec<Value>> {
     let (mut members, mut from) = (Vec::new(), random::next());
     while members.len() < count {
-        let mut reply = context.call(&[b"sscan", key, from.reverse_bits().to_string().as_bytes()])?.items();
-        let next = parse::<u64>(reply[0].bytes()).unwrap_or(0).reverse_bits();
-        // SAFETY: the function reads so many bytes.
-        let position = |bytes: &[u8]| unsafe { hash(bytes.as_ptr(), bytes.len()) }.reverse_bits();
-        let found = reply.swap_remove(1).items().into_iter().map(|member| (position(member.bytes()), member));
-        let found: BTreeSet<_> = found.filter(|(at, _)| (from..=next.wrapping_sub(1)).contains(at)).collect();
-        members.extend(found.into_iter().map(|(_, member)| member));
+        let (found, next) = step(context, &[b"sscan", key], from, 10)?;
+        members.extend(found.into_iter().flat_map(|(_, row)| row));
         from = next;
     }
     members.truncate(count);

@@ -30,12 +30,16 @@ pub(crate) enum Event<'a> {
     ScriptWrote,
     /// Digest of a changed value.
     Digest(&'a [u8]),
+    /// The growth of a counter of `INFO` that only the server can observe. Reads have this event
+    /// too.
+    Counted(&'a [u8], u64),
 }
 
 impl<'a> Event<'a> {
     /// Appends the event: a tag, two small numbers, and two strings with their lengths.
     #[allow(dead_code, reason = "only the module writes events")]
     pub(crate) fn emit(self, to: &mut Vec<u8>) {
+        let number;
         let (head, strings): (_, [&[u8]; 2]) = match self {
             Self::Changed { db, key } => ([0, db, 0], [key, b""]),
             Self::Flushed => ([1, 0, 0], [b"", b""]),
@@ -43,6 +47,10 @@ impl<'a> Event<'a> {
             Self::Published { topic, name, message } => ([3, topic, 0], [name, message]),
             Self::ScriptWrote => ([5, 0, 0], [b"", b""]),
             Self::Digest(digest) => ([4, 0, 0], [digest, b""]),
+            Self::Counted(name, count) => {
+                number = count.to_le_bytes();
+                ([6, 0, 0], [name, &number])
+            }
         };
         to.extend_from_slice(&head);
         for string in strings {
@@ -65,6 +73,7 @@ impl<'a> Event<'a> {
                 2 => Self::Swapped(one, other),
                 3 => Self::Published { topic: one, name: first, message: second },
                 4 => Self::Digest(first),
+                6 => Self::Counted(first, u64::from_le_bytes(second.try_into().ok()?)),
                 _ => Self::ScriptWrote,
             })
         })

@@ -4,6 +4,7 @@
 //! each node, the service [`Redis`] passes them to a server process of its own. The library in
 //! `module/` runs inside that process and makes it deterministic.
 
+mod counters;
 mod event;
 mod front_end;
 mod notice;

@@ -5,6 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::counters::Counts;
+
 /// First bytes of every reply, which tell it from that of another service.
 pub(crate) const MAGIC: &[u8] = b"RN";
 
@@ -33,6 +35,32 @@ pub(crate) enum Notice {
     /// The payload is the digest of a written value. It is here because replicas compare their
     /// replies.
     Digest,
+    /// Elements have come for blocked connections. They stay in their keys until the front end
+    /// sends [`Job::Collect`](crate::request::Job::Collect).
+    Summoned,
+    /// A later process has claimed the place of this one, whose waits and subscriptions have ended.
+    Replaced,
+    /// The state of the service, for a front end that has asked or has changed a setting.
+    Status(Status),
+    /// A random number of the node that has executed the front end's own read.
+    Node(u64),
+    /// The payload names a counter of `INFO`, which the reads of this request have raised.
+    Counted(u64),
+    /// The counters of the service after a report.
+    Totals(Counts),
+}
+
+/// The replicated state on which front ends act.
+#[derive(Serialize, Deserialize, Clone, Copy, Default, Debug)]
+pub(crate) struct Status {
+    /// Log index at which the service had this state.
+    pub(crate) index: u64,
+    /// The setting `maxmemory` in bytes; 0 for no limit.
+    pub(crate) memory_max: u64,
+    /// The setting `busy-reply-threshold` in milliseconds; 0 for none.
+    pub(crate) busy_millis: u64,
+    /// Number of front ends that have ended.
+    pub(crate) departures: u64,
 }
 
 impl Notice {

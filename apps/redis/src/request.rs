@@ -12,7 +12,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::resp::{Blob, Command, Pipeline};
+use crate::counters::Report;
+use crate::resp::{Blob, Command, Pipeline, write};
 use crate::table::Kind;
 
 /// Maximum length of a request or a reply in bytes.
@@ -23,6 +24,9 @@ pub(crate) const PARTS_MAX: usize = 64;
 pub(crate) const OVERHEAD_MAX: usize = 4096;
 /// Number of databases.
 pub(crate) const DATABASES: u8 = 16;
+
+/// The id that a front end's own parts have in place of a connection's.
+pub(crate) const OWN: u64 = 0;
 
 /// Bytes of output in one reply, unless a read has no other [`Route`].
 pub(crate) const BURST_MAX: usize = 512 << 10;
@@ -38,6 +42,17 @@ pub(crate) struct Request {
     /// The first byte of the encoding, so that nodes classify a request without decoding it.
     pub(crate) is_write: bool,
     pub(crate) parts: Vec<Part>,
+    /// The sender, if a part may wait, subscribe or report.
+    pub(crate) origin: Option<Origin>,
+}
+
+/// One process of a front end.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct Origin {
+    /// Hash of its machine and its TCP address. Only one process at a time can listen there.
+    pub(crate) place: u64,
+    /// Time of its start, by the clock of that machine.
+    pub(crate) started: u64,
 }
 
 /// A piece of an encoded write with one part. The next one is sent when this one is answered.
@@ -65,6 +80,8 @@ pub(crate) struct Mode {
     pub(crate) db: u8,
     pub(crate) resp3: bool,
     pub(crate) route: Route,
+    /// Whether the part has a script, and the memory limit is reached.
+    pub(crate) is_out_of_memory: bool,
 }
 
 /// How the reply to a read travels if it exceeds [`BURST_MAX`].
@@ -93,6 +110,10 @@ pub(crate) enum Job {
     },
     /// Ends the wait and the subscriptions of the connection.
     Leave,
+    /// Answers `Notice::Summoned`: the front end is alive, and takes elements for its waiters.
+    Collect,
+    /// Adds to the counters of `INFO`.
+    Report(Box<Report>),
 }
 
 /// A key, as `WATCH` found it at a log index.
@@ -136,9 +157,31 @@ impl Job {
         }
     }
 
+    /// Whether the job tells the service something that it has to learn even after an outage.
+    pub(crate) fn is_upkeep(&self) -> bool {
+        matches!(self, Self::Leave | Self::Collect)
+    }
+
+    /// Whether a request with this job states its [`Origin`].
+    pub(crate) fn needs_origin(&self) -> bool {
+        matches!(self, Self::Report(_)) || matches!(self.commands(), [only] if comes_alone(only))
+    }
+
+    /// Replaces each command that only operators may use by one that returns an error.
+    fn deny_debugging(&mut self) {
+        let commands = match self {
+            Self::Commands(commands) => &mut commands[..],
+            Self::Transaction(commands, _) => commands,
+            _ => return,
+        };
+        for command in commands.iter_mut().filter(|command| command.is_for_debugging()) {
+            *command = Command { bytes: write::array(&[b"hc.forbid"]).into(), name: "hc.forbid", kind: Kind::Read };
+        }
+    }
+
     fn writes(&self) -> bool {
         match self {
-            Self::Unblock { .. } | Self::Leave => true,
+            Self::Unblock { .. } | Self::Leave | Self::Collect | Self::Report(_) => true,
             Self::Transaction(_, watched) if !watched.is_empty() => true,
             _ => self.commands().iter().any(Command::writes),
         }
@@ -149,6 +192,7 @@ impl Job {
         let keys = match self {
             Self::Transaction(_, watched) => watched.iter().map(|watched| watched.key.len() + 16).sum(),
             Self::Watch(keys) => keys.iter().map(|key| key.len() + 4).sum(),
+            Self::Report(report) => report.len(),
             _ => 0,
         };
         keys + self.commands().iter().map(|command| command.bytes.len() + 4).sum::<usize>()
@@ -170,7 +214,7 @@ impl Job {
 
 impl Request {
     /// Decodes and checks a request, which any client of the cluster may have written.
-    pub(crate) fn parse(bytes: &Bytes) -> Option<Self> {
+    pub(crate) fn parse(bytes: &Bytes, is_operator: bool) -> Option<Self> {
         let rest = &mut &bytes[..];
         let (is_write, count) = take::<(bool, usize)>(rest).filter(|(_, count)| *count <= PARTS_MAX)?;
         let mut parts = Vec::with_capacity(count);
@@ -179,7 +223,11 @@ impl Request {
             parts.push(Part { connection, mode, job: Job::take(rest, bytes)?, output_len: 0 });
         }
         let is_valid = |part: &Part| part.mode.db < DATABASES && part.job.is_valid() && part.writes() == is_write;
-        (rest.is_empty() && parts.iter().all(is_valid)).then_some(Self { is_write, parts })
+        let origin = take(rest).filter(|_| rest.is_empty() && parts.iter().all(is_valid))?;
+        if !is_operator {
+            parts.iter_mut().for_each(|part| part.job.deny_debugging());
+        }
+        Some(Self { is_write, parts, origin })
     }
 }
 

@@ -130,12 +130,12 @@ const ROWS: &[(Kind, &str)] = &[
         Kind::Process,
         "command config|get:-3 debug|digest debug|digest-value debug|htstats debug|htstats-key debug|object dump:2
          function|dump:2 function|list:-2 function|stats:2 info lastsave:1 latency:-2 lolwut memory:-2 module|list:2
-         object:-2 pfselftest:1 role:1 slowlog:-2 acl|help:2 client|help:2 config|help:2 debug|help:2
+         object:-2 pfselftest:1 slowlog:-2 acl|help:2 client|help:2 config|help:2 debug|help:2
          function|help:2 module|help:2 pubsub|help:2 script|help:2 xgroup|help:2 xinfo|help:2 debug|sleep:3",
     ),
     (
         Kind::Write,
-        "config|resetstat:2 debug|reload:2 del:-2 expire:-3 expireat:-3 flushall flushdb function|delete:3
+        "debug|reload:2 del:-2 expire:-3 expireat:-3 flushall flushdb function|delete:3
          function|flush:-2 getdel:2 getex:-2 hdel:-3 lmpop:-4 lpop:-2 lrem:4 ltrim:4 move:3 persist:2 pexpire:-3
          pexpireat:-3 pfcount:-2 publish:3 rename:3 renamenx:3 rpop:-2 script|flush:-2 slowlog|reset:2 smove:4
          spop:-2 spublish:3 srem:-3 swapdb:3 touch:-2 unlink:-2 xack:-4 xautoclaim:-6 xclaim:-6 xdel:-3
@@ -161,13 +161,14 @@ const ROWS: &[(Kind, &str)] = &[
     (Kind::Subscription, "psubscribe:-2 punsubscribe ssubscribe:-2 subscribe:-2 sunsubscribe unsubscribe"),
     (
         Kind::Setting,
-        "config|set:-4 debug|quicklist-packed-threshold:3 debug|set-active-expire:3 debug|set-disable-deny-scripts:3",
+        "config|resetstat:2 config|set:-4 debug|quicklist-packed-threshold:3 debug|set-active-expire:3
+         debug|set-disable-deny-scripts:3",
     ),
     (
         Kind::Connection,
         "acl|whoami:2 auth:-2 client|getname:2 client|id:2 client|info:2 client|kill:-3 client|list:-2
          client|reply:3 client|setinfo:4 client|setname:3 client|unblock:-3 discard:1 exec:1 function|kill:2 hello
-         multi:1 quit reset:1 script|kill:2 select:2 unwatch:1 wait:3 watch:-2",
+         multi:1 quit reset:1 role:1 script|kill:2 sentinel:-2 select:2 unwatch:1 wait:3 watch:-2",
     ),
     (
         Kind::Refused("the nodes replicate the data themselves, and each has all keys"),

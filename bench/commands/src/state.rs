@@ -206,7 +206,10 @@ impl Run<'_> {
         let trial = self.bench(&load).run(system, load.pace(None, Some(WINDOW)), 1, &self.bar)?;
         system.expect_all_alive()?;
         let (p99, longest) = (trial.latency.p99_us / 1e3, trial.latency.max_us / 1e3);
-        let note = format!("p99 {p99:.0} ms, longest {longest:.0} ms, {} unanswered", trial.offered - trial.answered);
+        let note = format!(
+            "p99 {p99:.0} ms, longest {longest:.0} ms; {} timed out, {} not executed, {} failed",
+            trial.timed_out, trial.refused, trial.failed
+        );
         self.figure(name, trial.rate, "/s", None, &note);
         if trial.rate == 0.0 {
             return Err(Failure::new(format!("{name}: no write was answered: {}", trial.reasons.join("; "))));

@@ -7,12 +7,13 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use mio::event::Event;
-use mio::net::TcpStream;
 use r2p2::Instant;
 
 use super::probe::Probe;
 use super::scripts::Scripts;
+use super::sentinel::{Asked, Listening, Sentinel};
 use super::stream::{Stream, Transferred};
+use super::tally::{Answered, Tally};
 use super::transaction::Transaction;
 use super::users::Users;
 use crate::request::{BURST_MAX, DATABASES, Job, Mode, Part, Route, Watched, comes_alone};
@@ -41,7 +42,10 @@ pub(super) struct Context<'a> {
     pub(super) len_max: usize,
     /// Number of nodes in the cluster.
     pub(super) nodes: usize,
+    /// Whether the operator permits `DEBUG`.
+    pub(super) allows_debugging: bool,
     pub(super) users: &'a Users,
+    pub(super) sentinel: &'a Sentinel,
     pub(super) probe: &'a Probe,
     pub(super) scripts: &'a mut Scripts,
 }
@@ -123,6 +127,11 @@ pub(super) struct Connection {
     user: Option<usize>,
     /// The user to which `RESET` returns.
     initial_user: Option<usize>,
+    /// Whether the client has given the password of the sentinel, or has asked an open one.
+    is_sentinel_client: bool,
+    listening: Listening,
+    /// The commands that [`count`](Self::count) has yet to add.
+    answered: Vec<Answered>,
     mode: Mode,
     replying: Replying,
     transaction: Transaction,
@@ -136,10 +145,10 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Creates a connection that acts as `user` until `AUTH`. With `None` it needs `AUTH` first.
-    pub(super) fn new(id: u64, socket: TcpStream, peer: SocketAddr, user: Option<usize>, now: Instant) -> Self {
+    pub(super) fn new(id: u64, stream: Stream, peer: SocketAddr, user: Option<usize>, now: Instant) -> Self {
         Self {
             id,
-            stream: Stream::new(socket),
+            stream,
             peer,
             parser: Parser::default(),
             queue: VecDeque::new(),
@@ -150,6 +159,9 @@ impl Connection {
             is_closing: false,
             user,
             initial_user: user,
+            is_sentinel_client: false,
+            listening: Listening::default(),
+            answered: Vec::new(),
             mode: Mode::default(),
             replying: Replying::On,
             transaction: Transaction::default(),
@@ -197,7 +209,7 @@ impl Connection {
 
     /// Whether only commands about subscriptions are allowed.
     fn only_listens(&self) -> bool {
-        self.is_subscribed() && !self.mode.resp3
+        (self.is_subscribed() || !self.listening.is_empty()) && !self.mode.resp3
     }
 
     /// Whether every command that was parsed has been answered.
@@ -255,11 +267,11 @@ impl Connection {
                     Ok(Step::AboutClients) => return Served::AboutClients(command),
                     Ok(Step::Reply(reply)) => self.answer(1, &reply),
                     Ok(Step::Nothing) => {}
-                    Err(error) => self.answer(1, &write::error(error)),
+                    Err(error) => self.reject(&error),
                 },
                 Some(Input::Invalid(error)) => {
                     self.transaction.fail();
-                    self.answer(1, &write::error(error));
+                    self.reject(&error);
                 }
                 Some(Input::Fatal(error)) => self.fail(&error),
                 None if has_read || !self.stream.is_readable() => return yield_if(self.stream.is_readable()),
@@ -291,6 +303,11 @@ impl Connection {
 
     fn dispatch(&mut self, command: &Command, context: &mut Context<'_>) -> Handled {
         self.last_command = (context.now, command.name);
+        if let Some(refusal) = self.refusal(command, context) {
+            // Client libraries ask the sentinels again when a connection ends.
+            self.is_closing = true;
+            return Err(refusal.into());
+        }
         if let Err(error) = self.permit(command, context) {
             // A web page can send commands in the body of a request. A monitor would wait for ever.
             self.is_closing = matches!(command.name, "post" | "host:" | "monitor");
@@ -316,7 +333,14 @@ impl Connection {
             "subscribe" if command.has(1, "__redis__:invalidate") => {
                 Err("ERR this channel needs CLIENT TRACKING, which is not supported".into())
             }
-            "config|set" => configure(command, context),
+            _ if self.is_for_sentinel(command) && command.kind == Kind::Subscription => {
+                self.is_sentinel_client = true;
+                Ok(Step::Reply(self.listening.execute(command, self.mode.resp3)))
+            }
+            _ if command.kind == Kind::Subscription && !self.listening.is_empty() => {
+                Err("ERR this connection listens to the sentinel; subscribe to other channels on another one".into())
+            }
+            "ping" if self.user.is_none() => Ok(Step::Reply(b"+PONG\r\n".into())),
             _ if command.kind == Kind::Connection => self.execute(command, context),
             _ => Ok(Step::Send(Job::Commands(self.gather(command, context)))),
         }
@@ -326,15 +350,44 @@ impl Connection {
         context.scripts.begin(self.id, &job, context.now);
         self.phase = Phase::InFlight;
         let user = self.user.expect("a connection needs `AUTH` before it sends anything");
-        Served::Send(user, Part { connection: self.id, mode: self.mode, job, output_len: self.output_len })
+        // Only its execution shows whether a script adds data.
+        let is_out_of_memory =
+            context.probe.is_out_of_memory() && job.commands().iter().any(|it| it.kind == Kind::Script);
+        let mode = Mode { is_out_of_memory, ..self.mode };
+        Served::Send(user, Part { connection: self.id, mode, job, output_len: self.output_len })
+    }
+
+    /// Whether clients of a sentinel send the command, so that it needs no user and no cluster.
+    fn is_for_sentinel(&self, command: &Command) -> bool {
+        match command.name {
+            "sentinel" | "client|setinfo" | "client|setname" => true,
+            "ping" => self.is_sentinel_client && (self.user.is_none() || self.only_listens()),
+            _ => !self.is_subscribed() && self.listening.takes(command),
+        }
+    }
+
+    fn may_ask_sentinel(&self, users: &Users) -> bool {
+        self.user.is_some() || self.is_sentinel_client || users.is_sentinel_open()
+    }
+
+    /// The error for a command that needs the cluster, while the front end does not reach it.
+    fn refusal<'a>(&self, command: &Command, context: &Context<'a>) -> Option<&'a str> {
+        let is_local = || command.kind == Kind::Connection && !matches!(command.name, "exec" | "role" | "watch");
+        context.probe.refusal().filter(|_| self.user.is_some() && !is_local() && !self.is_for_sentinel(command))
     }
 
     /// Checks whether the connection may use the command now.
-    fn permit(&self, &Command { name, kind, .. }: &Command, context: &Context<'_>) -> Result<(), String> {
-        let grows = |name, kind| kind == Kind::Grow || (kind == Kind::Script && name != "eval_ro");
+    fn permit(&self, command @ &Command { name, kind, .. }: &Command, context: &Context<'_>) -> Result<(), String> {
+        // A client may have to load the script with which it frees memory.
+        let grows = |name, kind| kind == Kind::Grow && name != "script|load";
         let mut queued = self.transaction.commands().iter();
-        if self.user.is_none() && !matches!(name, "auth" | "hello" | "quit" | "reset") {
+        if self.user.is_none()
+            && !matches!(name, "auth" | "hello" | "quit" | "reset")
+            && !(self.may_ask_sentinel(context.users) && self.is_for_sentinel(command))
+        {
             Err("NOAUTH Authentication required.".into())
+        } else if command.is_for_debugging() && !context.allows_debugging {
+            Err(write::DEBUG_DENIED.into())
         } else if self.transaction.is_open() && matches!(name, "save" | "shutdown") {
             Err("ERR Command not allowed inside a transaction".into())
         } else if let Kind::Refused(reason) = kind {
@@ -355,8 +408,9 @@ impl Connection {
 
     /// Returns the waiting commands that can share a part with the first.
     fn gather(&self, first: &Command, context: &Context<'_>) -> Pipeline {
-        let is_alone =
-            |command: &Command| comes_alone(command) || command.kind == Kind::Connection || command.name == "info";
+        let is_alone = |command: &Command| {
+            comes_alone(command) || command.kind == Kind::Connection || matches!(command.name, "info" | "config|get")
+        };
         if self.queue.len() == 1
             || is_alone(first)
             || self.replying == Replying::SkipOne
@@ -387,7 +441,7 @@ impl Connection {
             ("select", [db]) => self.mode.db = database(db)?,
             ("unwatch", _) => self.transaction = Transaction::default(),
             ("quit", _) => self.is_closing = true,
-            ("auth", [_]) if self.initial_user.is_some() => {
+            ("auth", [password]) if self.initial_user.is_some() && !context.users.is_sentinel_password(password) => {
                 return Err(
                     "ERR AUTH <password> called without any password configured for the default user. Are you \
                             sure your configuration is correct?"
@@ -429,6 +483,14 @@ impl Connection {
                 b"+RESET\r\n".into()
             }
             "hello" => self.hello(arguments, context)?,
+            "sentinel" => {
+                self.is_sentinel_client = true;
+                let (at, is_serving) = (self.stream.local_address(), context.probe.refusal().is_none());
+                context.sentinel.execute(arguments, Asked { at, resp3, is_serving, nodes: context.nodes })?
+            }
+            "role" => {
+                [&b"*3\r\n$6\r\nmaster\r\n"[..], &write::integer(context.probe.status().index), b"*0\r\n"].concat()
+            }
             "acl|whoami" => write::bulk(context.users.name(self.user).as_bytes()),
             "client|id" => write::integer(self.id),
             "client|getname" if self.labels[0].is_empty() => write::null(resp3),
@@ -445,10 +507,12 @@ impl Connection {
     fn reset(&mut self) {
         (self.user, self.mode, self.replying) = (self.initial_user, Mode::default(), Replying::On);
         (self.transaction, self.subscriptions, self.labels[0]) = Default::default();
+        (self.is_sentinel_client, self.listening) = Default::default();
     }
 
     fn authenticate(&mut self, name: &[u8], password: &[u8], users: &Users) -> Result<(), &'static str> {
         match users.authenticate(name, password) {
+            None if users.is_sentinel_password(password) => self.is_sentinel_client = true,
             None => return Err("WRONGPASS invalid username-password pair or user is disabled."),
             user if user != self.user && self.is_subscribed() => {
                 return Err("ERR unsubscribe before you change the user");
@@ -478,7 +542,9 @@ impl Connection {
                 _ => return Err(format!("ERR Syntax error in HELLO option '{}'", String::from_utf8_lossy(option))),
             };
         }
-        self.user.ok_or("NOAUTH HELLO must be called with the client already authenticated, or with AUTH")?;
+        if !self.may_ask_sentinel(context.users) {
+            return Err("NOAUTH HELLO must be called with the client already authenticated, or with AUTH".into());
+        }
         self.mode.resp3 = resp3;
         let fields = [
             ("server", write::bulk(b"redis")),
@@ -489,19 +555,46 @@ impl Connection {
             ("role", write::bulk(b"master")),
             ("modules", write::array(&[])),
         ];
-        let head = if resp3 { format!("%{}\r\n", fields.len()) } else { format!("*{}\r\n", 2 * fields.len()) };
-        Ok([head.into_bytes(), fields.map(|(name, value)| [write::bulk(name.as_bytes()), value].concat()).concat()]
-            .concat())
+        Ok(write::map(&fields, resp3))
     }
 
     /// Ends the first `count` commands of the queue with this output.
     pub(super) fn answer(&mut self, count: usize, output: &[u8]) {
-        self.queue.drain(..count.min(self.queue.len()));
+        // Most output has no error, and needs no parsing.
+        let mut rest = if count > 1 && !output.contains(&b'-') { &[] } else { output };
+        for (at, input) in self.queue.drain(..count.min(self.queue.len())).enumerate() {
+            let kind = rest.strip_prefix(b"-").and_then(|error| error.split(u8::is_ascii_whitespace).next());
+            let error = kind.map(|kind| String::from_utf8_lossy(&kind[..kind.len().min(32)]).into_owned());
+            let name = if let Input::Command(command) = input { command.name } else { "" };
+            self.answered.push(Answered { name, error, is_rejected: false });
+            if at + 1 < count && !rest.is_empty() {
+                _ = read::reply(&mut rest, &mut Vec::new(), 0);
+            }
+        }
         self.mode.route = Route::Undecided;
         match self.replying {
             Replying::On => self.stream.write(output),
             Replying::SkipOne => self.replying = Replying::On,
             Replying::Off => {}
+        }
+    }
+
+    /// Ends the first command with an error of the front end.
+    fn reject(&mut self, error: &str) {
+        self.answer(1, &write::error(error));
+        self.answered.last_mut().into_iter().for_each(|last| last.is_rejected = true);
+    }
+
+    /// Adds the commands and bytes since the last call to a tally.
+    pub(super) fn count(&mut self, tally: &mut Tally) {
+        self.answered.drain(..).for_each(|answered| tally.add_command(answered));
+        tally.add_traffic(self.stream.take_traffic());
+    }
+
+    /// Tells a client that listens to the sentinel to use this front end.
+    pub(super) fn announce(&mut self, sentinel: &Sentinel) {
+        if self.listening.wants_switch() {
+            self.publish(&sentinel.switch(self.stream.local_address()));
         }
     }
 
@@ -631,26 +724,6 @@ impl Connection {
     }
 }
 
-/// Answers a `CONFIG SET` that concerns no server, and passes any other on.
-fn configure(command: &Command, context: &mut Context<'_>) -> Handled {
-    let sets = |name| command.len() == 4 && is_keyword(command.argument(2), name);
-    if sets("busy-reply-threshold") || sets("lua-time-limit") {
-        context.scripts.set_threshold(read::number(command.argument(3)).ok_or(NOT_AN_INTEGER)?);
-        Ok(Step::ok())
-    } else if sets("appendonly") && command.has(3, "yes") {
-        // `OK` would promise a file. An error would end a whole run of Redis's tests, even with
-        // `--durable`.
-        Ok(Step::Reply(b"+IGNORED the nodes store the data; see `durability`\r\n".into()))
-    } else if context.probe.memory_max().is_some()
-        && command.has(2, "maxmemory-policy")
-        && !command.has(3, "noeviction")
-    {
-        Err("ERR 'config|set' is not supported for 'maxmemory-policy': the memory limit never evicts".into())
-    } else {
-        Ok(Step::Send(Job::Commands(Pipeline::One(command.clone()))))
-    }
-}
-
 /// Turns the arguments of `CLIENT UNBLOCK` into a job.
 fn unblock(arguments: &[&[u8]]) -> Handled {
     let with_error = match arguments[1..] {
@@ -676,6 +749,7 @@ fn label(name: &[u8]) -> Result<String, &'static str> {
 mod tests {
     use super::*;
     use crate::front_end::listener::tests::socket_pair;
+    use crate::front_end::probe::tests::round;
     use crate::front_end::users::tests::users;
 
     /// A connection with its surroundings. Input and output bypass the socket.
@@ -690,19 +764,29 @@ mod tests {
     impl Client {
         fn new(users: Users) -> Self {
             let (socket, _socket, peer) = socket_pair();
-            let connection = Connection::new(1, socket, peer, users.initial(), Instant::ZERO);
+            let connection = Connection::new(1, Stream::new(socket, None), peer, users.initial(), Instant::ZERO);
             Self { connection, users, probe: Probe::new(Some(10)), scripts: Scripts::default(), _socket }
         }
 
         fn open() -> Self {
-            Self::new(Users::read(&[]).unwrap())
+            Self::new(Users::read(&[], &[], None).unwrap())
         }
 
         /// Adds input and serves the connection. Returns the part that it sends.
         fn send(&mut self, input: &str) -> Option<Part> {
             self.connection.transferred(Transferred::Read { bytes: input.as_bytes(), is_short: true });
             let (users, probe, scripts) = (&self.users, &self.probe, &mut self.scripts);
-            let mut context = Context { now: Instant::ZERO, len_max: 1000, nodes: 3, users, probe, scripts };
+            let sentinel = &Sentinel::new("main".to_owned(), Some(("host".to_owned(), 7)));
+            let mut context = Context {
+                now: Instant::ZERO,
+                len_max: 1000,
+                nodes: 3,
+                allows_debugging: false,
+                users,
+                sentinel,
+                probe,
+                scripts,
+            };
             let served = self.connection.serve(&mut context, &mut []);
             self.connection.check();
             if let Served::Send(_, part) = served { Some(part) } else { None }
@@ -760,9 +844,22 @@ mod tests {
     #[test]
     fn the_memory_limit_refuses_only_commands_that_add_data() {
         let mut client = Client::open();
-        client.probe.answered(b"redis_version:7\r\nused_memory:11\r\n", Instant::ZERO);
+        round(&mut client.probe, Instant::ZERO, 11);
         assert_eq!(client.names("SET a 1\nDEL a\nSET a 2\n"), ["del"]);
         assert!(client.take_output().starts_with("-OOM"));
+        client.connection.complete(1, b":1\r\n");
+        assert!(client.send("EVAL x 0\n").unwrap().mode.is_out_of_memory);
+    }
+
+    #[test]
+    fn a_stranger_may_ask_the_sentinel_and_nothing_else() {
+        let mut client = Client::new(users(&["shop"]));
+        let input = "PING\nSENTINEL get-master-addr-by-name main\nPING\nROLE\nSUBSCRIBE +switch-master news\nEXEC\n\
+                     SUBSCRIBE +switch-master\nPSUBSCRIBE *\nUNSUBSCRIBE\nUNSUBSCRIBE\n";
+        assert!(client.send(input).is_none());
+        let output = client.take_output().replace("\r\n", " ").replace("NOAUTH Authentication required.", "NO");
+        assert!(output.starts_with("-NO *2 $4 host $1 7 +PONG -NO -NO -EXECABORT"), "{output}");
+        assert!(output.ends_with("+switch-master :1 -NO *3 $11 unsubscribe $14 +switch-master :0 -NO "), "{output}");
     }
 
     #[test]

@@ -10,6 +10,11 @@ use mio::{Interest, Registry, Token};
 use r2p2::Instant;
 
 use super::connection::{Connection, Context, SYNTAX, Served};
+use super::info;
+use super::probe::Probe;
+use super::stream::Stream;
+use super::tally::Tally;
+use super::tls::Certificate;
 use super::transfers::Transfers;
 use crate::request::Part;
 use crate::resp::{Command, read, write};
@@ -47,13 +52,14 @@ pub(super) struct Connections {
     transfers: Option<Transfers>,
     /// Number of accepted connections, which is also the id of the last one.
     accepted: u64,
-    rejected: u64,
-    evicted: u64,
+    tally: Tally,
+    certificate: Option<Certificate>,
 }
 
 impl Connections {
-    /// Creates room for `count_max` connections to a front end that listens on `address`.
-    pub(super) fn new(count_max: usize, address: SocketAddr) -> Self {
+    /// Creates room for `count_max` connections to a front end that listens on `address`. With a
+    /// certificate they use TLS.
+    pub(super) fn new(count_max: usize, address: SocketAddr, certificate: Option<Certificate>) -> Self {
         Self {
             by_id: BTreeMap::new(),
             ready: VecDeque::new(),
@@ -64,8 +70,8 @@ impl Connections {
             scratch: vec![0; 64 << 10],
             transfers: Transfers::new(),
             accepted: 0,
-            rejected: 0,
-            evicted: 0,
+            tally: Tally::default(),
+            certificate,
         }
     }
 
@@ -94,12 +100,14 @@ impl Connections {
         if refusal.is_none()
             && self.by_id.len() < self.count_max
             && registry.register(&mut socket, Token(id as usize), Interest::READABLE | Interest::WRITABLE).is_ok()
+            && let Ok(tls) = self.certificate.as_mut().map(Certificate::accept).transpose()
         {
             self.accepted = id;
-            let connection = Connection::new(id, socket, peer, user, now);
+            self.tally.add("total_connections_received", 1);
+            let connection = Connection::new(id, Stream::new(socket, tls), peer, user, now);
             self.by_id.insert(id, Box::new(Entry { connection, is_ready: false, memory: 0 }));
         } else {
-            self.rejected += 1;
+            self.tally.add("rejected_connections", 1);
             _ = socket.write(&write::error(refusal.unwrap_or("ERR max number of clients reached")));
         }
     }
@@ -118,6 +126,7 @@ impl Connections {
         if has_work && !std::mem::replace(&mut entry.is_ready, true) {
             self.ready.push_back(id);
         }
+        entry.connection.count(&mut self.tally);
         let memory = entry.connection.memory();
         self.memory = self.memory + memory - std::mem::replace(&mut entry.memory, memory);
         if entry.connection.has_ended() {
@@ -129,6 +138,17 @@ impl Connections {
             self.evict(id);
         }
         Some(result)
+    }
+
+    /// Changes all connections.
+    pub(super) fn change_all(&mut self, mut change: impl FnMut(&mut Connection)) {
+        let ids: Vec<_> = self.by_id.keys().copied().collect();
+        ids.into_iter().for_each(|id| _ = self.change(id, &mut change));
+    }
+
+    /// What the connections have done since the last report.
+    pub(super) fn tally(&mut self) -> &mut Tally {
+        &mut self.tally
     }
 
     /// Number of connections that are queued for [`serve_next`](Self::serve_next).
@@ -168,7 +188,7 @@ impl Connections {
     /// Passes a published message to a subscriber, or closes a subscriber that reads too slowly.
     pub(super) fn publish(&mut self, id: u64, message: &[u8]) {
         if self.change(id, |connection| connection.publish(message)) == Some(false) {
-            self.evicted += 1;
+            self.tally.add("evicted_clients", 1);
         }
     }
 
@@ -181,7 +201,7 @@ impl Connections {
 
     /// Closes a connection at once, and counts it in `evicted_clients`.
     pub(super) fn evict(&mut self, id: u64) {
-        self.evicted += 1;
+        self.tally.add("evicted_clients", 1);
         self.close(id);
     }
 
@@ -263,29 +283,28 @@ impl Connections {
         Ok(found.into_iter().map(Connection::id).filter(|id| !skips_me || *id != me.id()).collect())
     }
 
-    /// Replaces the fields that concern the front end, if `reply` answers an `INFO` of the connection
-    /// `id`. `memory_max` is the limit on the memory of the servers.
-    pub(super) fn amend_info(&self, id: u64, reply: &[u8], memory_max: Option<u64>) -> Option<Vec<u8>> {
-        let asker = &self.by_id.get(&id)?.connection;
-        asker.first_command().filter(|command| command.name == "info")?;
+    /// Replaces the values that a server does not know, if `reply` answers `INFO` or `CONFIG GET`
+    /// of the connection `id`.
+    pub(super) fn amend(&self, id: u64, reply: &[u8], probe: &Probe) -> Option<Vec<u8>> {
+        let (asker, memory_max) = (&self.by_id.get(&id)?.connection, probe.memory_max().unwrap_or(0));
+        if asker.first_command().filter(|command| matches!(command.name, "info" | "config|get"))?.name != "info" {
+            let pair = |bytes: u64| format!("$9\r\nmaxmemory\r\n${}\r\n{bytes}\r\n", bytes.to_string().len());
+            return Some(str::from_utf8(reply).ok()?.replace(&pair(0), &pair(memory_max)).into());
+        }
         let text = str::from_utf8(read::string(reply)?.0).ok()?.trim_start_matches("txt:");
-        let amend = |line: &str| {
-            let name = line.split(':').next().unwrap_or_default();
-            let value = match name {
+        let own = |name: &str| {
+            Some(match name {
                 "connected_clients" => self.by_id.len() as u64,
                 "blocked_clients" => self.iter().filter(|it| it.is_blocked()).count() as u64,
                 "maxclients" => self.count_max as u64,
-                "maxmemory" => memory_max.unwrap_or(0),
+                "maxmemory" => memory_max,
                 "mem_clients_normal" => self.memory as u64,
                 "tcp_port" => self.address.port().into(),
-                "total_connections_received" => self.accepted,
-                "rejected_connections" => self.rejected,
-                "evicted_clients" => self.evicted,
-                _ => return format!("{line}\r\n"),
-            };
-            format!("{name}:{value}\r\n")
+                "instantaneous_ops_per_sec" => probe.rate(),
+                _ => return None,
+            })
         };
-        Some(write::verbatim(&text.lines().map(amend).collect::<String>(), asker.is_resp3()))
+        Some(write::verbatim(&info::amend(text, probe.totals(), own), asker.is_resp3()))
     }
 
     /// Panics if a limit is exceeded, the sum of memory is wrong, or the queue misses a connection
@@ -318,15 +337,15 @@ mod tests {
 
     use super::*;
     use crate::front_end::listener::tests::socket_pair;
-    use crate::front_end::probe::Probe;
     use crate::front_end::scripts::Scripts;
+    use crate::front_end::sentinel::Sentinel;
     use crate::front_end::stream::Transferred;
     use crate::front_end::users::tests::users;
 
     /// Offers a connection for each of these users. Their ids begin at 1. Returns the clients too.
     fn admit(count_max: usize, users: &[Option<usize>]) -> (Connections, Vec<std::net::TcpStream>) {
         let (mut connections, poll) =
-            (Connections::new(count_max, ([127, 0, 0, 1], 6379).into()), mio::Poll::new().unwrap());
+            (Connections::new(count_max, ([127, 0, 0, 1], 6379).into(), None), mio::Poll::new().unwrap());
         let admit = |&user| {
             let (socket, client, peer) = socket_pair();
             connections.admit(socket, peer, None, user, poll.registry(), Instant::ZERO);
@@ -342,7 +361,17 @@ mod tests {
 
     fn serve_all(connections: &mut Connections) {
         let (users, probe, scripts) = (&users(&["a", "b"]), &Probe::new(None), &mut Scripts::default());
-        let mut context = Context { now: Instant::ZERO, len_max: 1000, nodes: 3, users, probe, scripts };
+        let sentinel = &Sentinel::new(String::new(), None);
+        let mut context = Context {
+            now: Instant::ZERO,
+            len_max: 1000,
+            nodes: 3,
+            allows_debugging: false,
+            users,
+            sentinel,
+            probe,
+            scripts,
+        };
         while connections.ready() > 0 {
             connections.transfer();
             connections.serve_next(&mut context);
@@ -367,7 +396,11 @@ mod tests {
         let (mut connections, clients) = admit(2, &[Some(0), None, Some(0), Some(0)]);
         assert_eq!(closed(&mut connections), [2]);
         assert_eq!(read_to_end(&clients[3]), "-ERR max number of clients reached\r\n");
-        assert_eq!((connections.accepted, connections.evicted, connections.rejected), (3, 1, 1));
+        let counts = connections.tally().take();
+        assert_eq!(
+            ["total_connections_received", "evicted_clients", "rejected_connections"].map(|it| counts.get(it)),
+            [3, 1, 1]
+        );
     }
 
     #[test]
@@ -407,7 +440,7 @@ mod tests {
         receive(&mut connections, 2, b"GET a\n");
         serve_all(&mut connections);
         let [info, value] =
-            [1, 2].map(|id| connections.amend_info(id, &write::bulk(b"x:1\r\nconnected_clients:1\r\n"), None));
+            [1, 2].map(|id| connections.amend(id, &write::bulk(b"x:1\r\nconnected_clients:1\r\n"), &Probe::new(None)));
         assert_eq!((info, value), (Some(write::bulk(b"x:1\r\nconnected_clients:2\r\n")), None));
         assert_eq!(connections.awaiting_messages(0, &[2].into()), [1]);
     }

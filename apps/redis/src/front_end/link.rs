@@ -16,11 +16,15 @@ use r2p2::Instant;
 
 use super::group_commit::{GroupCommit, Hold, Load};
 use crate::notice::{FIRST, LAST, MAGIC};
-use crate::request::{BURST_MAX, Job, Mode, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
+use crate::request::{BURST_MAX, Job, Mode, OVERHEAD_MAX, Origin, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
 use crate::resp::write;
 
 /// Time after which the nodes end the waits and subscriptions of a silent front end.
-pub(super) const SESSION_EXPIRY: Duration = Duration::from_secs(20);
+const SESSION_EXPIRY: Duration = Duration::from_secs(4);
+/// Time without any answer after which a link that reaches no leader gives its parts up.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// The id that [`Job::Collect`] has in place of a connection's.
+pub(super) const COLLECT: u64 = u64::MAX;
 /// Time after which a request without an answer has an unknown outcome. A server may be silent for
 /// so long.
 const GIVE_UP: Duration = Duration::from_secs(300);
@@ -33,7 +37,7 @@ const SHARED_LEN_MAX: usize = 32 << 10;
 /// Number of parts that are worth a read of their own. One node executes all parts of a read.
 const READ_PARTS_MIN: usize = 16;
 
-const UNKNOWN: &str =
+pub(super) const UNKNOWN: &str =
     "ERR the outcome is unknown: an answer of the cluster is missing; read the state before you repeat a write";
 
 /// The parts of a request: the id of each connection, and the number of replies that it expects.
@@ -48,7 +52,8 @@ pub(super) enum News {
     Refused { parts: Parts, reply: Vec<u8> },
     /// The parts had no effect, and are to be sent again.
     Repeat(Parts),
-    /// The service may not have learnt that these connections have ended or were reset.
+    /// The service may not have learnt that these connections have ended or were reset. [`COLLECT`]
+    /// may be among them.
     LeavesLost(Vec<u64>),
     /// The parts may or may not have been executed. Their connections end with this error.
     Unknown { parts: Parts, error: String },
@@ -74,6 +79,7 @@ struct Sent {
 pub(super) struct Link {
     /// Name of the user, for the log.
     user: String,
+    origin: Origin,
     client: PipelinedClient,
     options: ClientOptions,
     /// Parts that wait for room; at most one for each connection.
@@ -90,7 +96,12 @@ pub(super) struct Link {
 
 impl Link {
     /// Opens a session with the key in `key_file`, or else with that of `options`.
-    pub(super) fn open(user: &str, key_file: Option<&Path>, options: &ClientOptions) -> io::Result<Self> {
+    pub(super) fn open(
+        user: &str,
+        key_file: Option<&Path>,
+        options: &ClientOptions,
+        origin: Origin,
+    ) -> io::Result<Self> {
         let options = ClientOptions {
             keys: key_file.map_or_else(|| options.keys.clone(), |file| KeySource::File(file.into())),
             session_expiry: Some(SESSION_EXPIRY),
@@ -104,6 +115,7 @@ impl Link {
         };
         Ok(Self {
             user: user.to_owned(),
+            origin,
             client: PipelinedClient::connect(&options).map_err(io::Error::other)?,
             options,
             waiting: VecDeque::new(),
@@ -150,17 +162,24 @@ impl Link {
         true
     }
 
-    /// Gives up all parts if none was answered for `patience`, and no leader is within reach. Returns
-    /// the refusal of the parts that were not sent. The next [`receive`](Self::receive) ends the others.
+    /// Whether the client knows a reason why no request gets through: it reaches no leader, or its
+    /// key is refused.
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.client.obstacle() != Obstacle::NoReply
+    }
+
+    /// Gives up all parts if none was answered for [`PATIENCE`], and no leader is within reach.
+    /// Returns the refusal of the parts that were not sent. The next [`receive`](Self::receive)
+    /// ends the others.
     ///
     /// If there is a leader, its server only pauses, and parts wait for [`GIVE_UP`].
-    pub(super) fn give_up_if_lost(&mut self, now: Instant, patience: Duration) -> Option<News> {
-        let is_needed = |part: &Part| !matches!(part.job, Job::Leave);
+    pub(super) fn give_up_if_lost(&mut self, now: Instant) -> Option<News> {
+        let is_needed = |part: &Part| !part.job.is_upkeep();
         if self.in_flight.is_empty() && !self.waiting.iter().any(is_needed) {
             self.stalled_since = None;
             return None;
         }
-        if now.since(*self.stalled_since.get_or_insert(now)) < patience || self.client.obstacle() == Obstacle::NoReply {
+        if now.since(*self.stalled_since.get_or_insert(now)) < PATIENCE || !self.is_cut_off() {
             return None;
         }
         self.stalled_since = None;
@@ -183,9 +202,10 @@ impl Link {
         self.waiting.push_back(part);
     }
 
-    /// Tells the service that a connection has ended.
+    /// Tells the service that a connection has ended. With [`COLLECT`] it answers a summons.
     pub(super) fn leave(&mut self, connection: u64) {
-        self.queue(Part { connection, mode: Mode::default(), job: Job::Leave, output_len: 0 });
+        let job = if connection == COLLECT { Job::Collect } else { Job::Leave };
+        self.queue(Part { connection, mode: Mode::default(), job, output_len: 0 });
     }
 
     /// Drops the part of a connection if it has not been sent. Returns whether it has done so.
@@ -238,7 +258,7 @@ impl Link {
                 sent.parts.reserve_exact(count);
             }
             sent.is_write = is_write;
-            sent.leaves.extend(matches!(part.job, Job::Leave).then_some(part.connection));
+            sent.leaves.extend(part.job.is_upkeep().then_some(part.connection));
             sent.load += load;
             sent.output_len += part.output_len;
             sent.parts.push((part.connection, load.commands));
@@ -261,7 +281,8 @@ impl Link {
             return Ok(());
         }
         let buffer = Vec::with_capacity(sent.load.bytes + 16 * parts.len());
-        let request = postcard::to_extend(&Request { is_write: sent.is_write, parts }, buffer);
+        let origin = parts.iter().any(|part| part.job.needs_origin()).then_some(self.origin);
+        let request = postcard::to_extend(&Request { is_write: sent.is_write, parts, origin }, buffer);
         self.transmit(request.map_err(io::Error::other)?.into(), 0, sent)
     }
 
@@ -362,7 +383,7 @@ impl Link {
     /// Panics if a connection has two parts waiting, or the group commit has miscounted the load.
     pub(super) fn check(&self) {
         let mut connections = BTreeSet::new();
-        assert!(self.waiting.iter().all(|part| matches!(part.job, Job::Leave) || connections.insert(part.connection)));
+        assert!(self.waiting.iter().all(|part| part.job.is_upkeep() || connections.insert(part.connection)));
         let (mut waiting, mut in_flight) = <(Load, Load)>::default();
         self.waiting.iter().for_each(|part| waiting += load(part));
         self.in_flight.values().for_each(|sent| in_flight += sent.load);
@@ -397,7 +418,7 @@ mod tests {
         (config.insecure, config.fan_out) = (true, FanOut::Unicast);
         config.nodes[0].requests = node.local_addr().unwrap().into();
         let options = config.client_options();
-        (Link::open("default", None, &options).unwrap(), node)
+        (Link::open("default", None, &options, Origin::default()).unwrap(), node)
     }
 
     fn part(connection: u64, name: &str) -> Part {
@@ -447,7 +468,7 @@ mod tests {
         let mut config = ClusterConfig::local(1, &LocalPorts::free(1).unwrap());
         (config.insecure, config.fan_out) = (true, FanOut::Unicast);
         let _node = hovercraft_runtime::node::start(&config, config.nodes[0].node(), "mute", Mute).unwrap();
-        let mut link = Link::open("default", None, &config.client_options()).unwrap();
+        let mut link = Link::open("default", None, &config.client_options(), Origin::default()).unwrap();
         let finish = |link: &mut Link| {
             while !link.waiting.is_empty() || !link.in_flight.is_empty() {
                 link.flush(link.client.now()).unwrap();
@@ -477,8 +498,8 @@ mod tests {
         let (mut link, _node) = link();
         link.queue(part(1, "incr"));
         link.leave(2);
-        assert_eq!(link.give_up_if_lost(START, SESSION_EXPIRY), None);
-        let news = link.give_up_if_lost(START + SESSION_EXPIRY, SESSION_EXPIRY);
+        assert_eq!(link.give_up_if_lost(START), None);
+        let news = link.give_up_if_lost(START + PATIENCE);
         assert!(matches!(&news, Some(News::Refused { parts, .. }) if parts == &[(1, 1)]), "{news:?}");
         link.check();
         assert_eq!(link.without_messages(), [2].into());

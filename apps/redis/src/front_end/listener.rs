@@ -1,16 +1,18 @@
 //! [`Listener`]: the TCP port of a front end.
 
-use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
+use std::{fs, io};
 
 use hovercraft_runtime::local_user::is_own_connection;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};
+use r2p2::{DigestKey, digest_of};
 use socket2::{SockRef, TcpKeepalive};
 
-const DENIED: &str =
-    "DENIED this front end acts with the key of its user; to serve others, start it with --user or --any-user";
+use crate::request::Origin;
+
+const DENIED: &str = "DENIED this front end acts with the key of its user; to serve others, start it with --user, --password or --any-user";
 
 #[derive(Debug)]
 pub(super) struct Listener {
@@ -46,6 +48,14 @@ impl Listener {
 
     pub(super) fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Identifies this process to the service. Without `/proc`, no other process has its place.
+    pub(super) fn origin(&self) -> Origin {
+        let started = r2p2_udp::wall_time();
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| started.to_string());
+        let place = format!("{boot} {:?} {}", fs::read_link("/proc/self/ns/net").ok(), self.address);
+        Origin { place: digest_of(&DigestKey::default(), [0; 3], place.as_bytes()).0 as u64, started }
     }
 
     pub(super) fn note_readable(&mut self) {

@@ -14,16 +14,21 @@
 //! | [`Users`] | the names and passwords for `AUTH` |
 //! | [`Link`], one for each user | a session with the cluster, and the commands on their way |
 //! | [`Scripts`] | the scripts in flight |
-//! | [`Probe`] | the version and the memory use of the Redis servers |
+//! | [`Probe`] | the state of the service, which it reads through a link with the front end's own key |
+//! | [`Sentinel`] | the name and the address that clients of Redis Sentinel are told |
 
 mod connection;
 mod connections;
 mod group_commit;
+mod info;
 mod link;
 mod listener;
 mod probe;
 mod scripts;
+mod sentinel;
 mod stream;
+mod tally;
+mod tls;
 mod transaction;
 mod transfers;
 mod users;
@@ -39,22 +44,22 @@ use r2p2::Instant;
 use r2p2_udp::Clock;
 
 use crate::notice::Notice;
-use crate::request::OVERHEAD_MAX;
+use crate::request::{OVERHEAD_MAX, OWN};
 use connection::{Connection, Context};
 use connections::{CONNECTIONS_MAX, Connections};
-use link::{Link, News, SESSION_EXPIRY};
+use link::{COLLECT, Link, News, UNKNOWN};
 use listener::Listener;
-use probe::{PROBE, Probe};
+use probe::Probe;
 use scripts::Scripts;
+use sentinel::Sentinel;
 use stream::KEPT_MAX;
+use tls::Certificate;
 use transfers::SOCKETS_MAX;
 use users::Users;
 pub use users::password;
 
 /// Maximum number of connections accepted in one turn, so that a flood of them starves no client.
 const ACCEPTS_MAX: usize = 256;
-/// Time for which the first connections wait until the cluster has answered.
-const START_PATIENCE: Duration = Duration::from_secs(5);
 
 const LISTENER: Token = Token(usize::MAX);
 const LINKS: Token = Token(usize::MAX - 1);
@@ -65,11 +70,24 @@ const STOP: Token = Token(usize::MAX - 2);
 pub struct Options {
     /// TCP address for clients.
     pub listen: SocketAddr,
-    /// How to reach the cluster.
+    /// How to reach the cluster, and the key for the front end's own work.
     pub client: ClientOptions,
-    /// Names for `AUTH`, each with the key file for its requests. Without any, clients need no
-    /// password.
+    /// Names for `AUTH`, each with the key file for its requests. Without any, the user `default`
+    /// acts with the front end's own key.
     pub users: Vec<(String, PathBuf)>,
+    /// Names of users, each with a file that has its password. The others have a password that is
+    /// derived from their key, or need none if they have no key.
+    pub passwords: Vec<(String, PathBuf)>,
+    /// A file with the password for the `SENTINEL` commands. Without one, they need no `AUTH`.
+    pub sentinel_password: Option<PathBuf>,
+    /// The name by which clients of Redis Sentinel ask for the master.
+    pub master_name: String,
+    /// The host and port that those clients are told. By default, those to which they connect.
+    pub announce: Option<(String, u16)>,
+    /// The PEM files of a certificate chain and its private key. With them, clients need TLS.
+    pub tls: Option<(PathBuf, PathBuf)>,
+    /// Whether users with the right of operators may use `DEBUG`.
+    pub allows_debugging: bool,
     /// Whether only this user and root on this machine are served.
     pub is_private: bool,
     /// Bytes of a server's memory above which commands that add data are refused.
@@ -88,36 +106,43 @@ pub struct FrontEnd {
     listener: Listener,
     connections: Connections,
     users: Users,
-    /// The link of each user, at that user's position in `users`.
+    /// The link of each user, at that user's position in `users`. The last is the probe's.
     links: Vec<Link>,
     scripts: Scripts,
     probe: Probe,
+    sentinel: Sentinel,
+    allows_debugging: bool,
 }
 
 impl FrontEnd {
     /// Opens all sockets.
     ///
     /// # Errors
-    /// The address or a key file cannot be used.
+    /// The address or a file cannot be used.
     pub fn bind(options: Options) -> io::Result<Self> {
-        let (poll, clock, users) = (Poll::new()?, Clock::new(), Users::read(&options.users)?);
-        let open = |(name, key_file)| Link::open(name, key_file, &options.client);
-        let links = users.key_files().map(open).collect::<io::Result<Vec<_>>>()?;
-        links.iter().try_for_each(|link| link.register(poll.registry(), LINKS))?;
+        let users = Users::read(&options.users, &options.passwords, options.sentinel_password.as_deref())?;
+        let certificate = options.tls.map(|(chain, key)| Certificate::load(&chain, &key)).transpose()?;
+        let (poll, clock) = (Poll::new()?, Clock::new());
         let mut listener = Listener::bind(options.listen, options.is_private, CONNECTIONS_MAX)?;
         listener.register(poll.registry(), LISTENER)?;
+        let origin = listener.origin();
+        let open = |(name, key_file)| Link::open(name, key_file, &options.client, origin);
+        let links = users.key_files().chain([("the front end", None)]).map(open).collect::<io::Result<Vec<_>>>()?;
+        links.iter().try_for_each(|link| link.register(poll.registry(), LINKS))?;
         let files = hovercraft_runtime::open_files::raise_limit().saturating_sub(32 + 8 * links.len());
         Ok(Self {
             poll,
             clock,
             now: clock.now(),
             len_max: options.client.request_max.saturating_sub(OVERHEAD_MAX),
-            connections: Connections::new(files.min(CONNECTIONS_MAX), listener.address()),
+            connections: Connections::new(files.min(CONNECTIONS_MAX), listener.address(), certificate),
             listener,
             users,
             links,
             scripts: Scripts::default(),
             probe: Probe::new(options.memory_max),
+            sentinel: Sentinel::new(options.master_name, options.announce),
+            allows_debugging: options.allows_debugging,
         })
     }
 
@@ -160,7 +185,7 @@ impl FrontEnd {
             let mut has_news = links_due.is_zero();
             for event in &events {
                 match event.token() {
-                    // Blocked clients of an open session would still be given elements.
+                    // The subscriptions of an open session would last until it expires.
                     STOP => return self.links.iter_mut().try_for_each(Link::close),
                     LISTENER => self.listener.note_readable(),
                     LINKS => has_news = true,
@@ -177,19 +202,15 @@ impl FrontEnd {
     /// Passes on the answers of the cluster, accepts and serves connections, and sends their
     /// commands.
     fn turn(&mut self, has_news: bool) -> io::Result<()> {
-        self.users.follow_key_files(self.now);
+        self.users.follow_files(self.now);
         for link in 0..self.links.len() {
             if has_news {
                 self.receive(link)?;
             }
-            let patience = if self.probe.version().is_some() { SESSION_EXPIRY } else { START_PATIENCE };
-            if let Some(unsent) = self.links[link].give_up_if_lost(self.now, patience) {
+            if let Some(unsent) = self.links[link].give_up_if_lost(self.now) {
                 self.handle_news(link, unsent);
                 self.receive(link)?;
             }
-        }
-        if let Some(question) = self.probe.ask(self.now) {
-            self.links[0].queue(question);
         }
         for _ in 0..ACCEPTS_MAX {
             if self.has_to_accept() {
@@ -202,7 +223,15 @@ impl FrontEnd {
             }
             self.serve_next();
         }
+        if let Some(question) = self.probe.ask(self.now, self.connections.tally()) {
+            self.own_link().queue(question);
+        }
+        self.probe.take_released().into_iter().for_each(|(user, part)| self.links[user].queue(part));
         self.links.iter_mut().try_for_each(|link| link.flush(self.clock.now()))
+    }
+
+    fn own_link(&mut self) -> &mut Link {
+        self.links.last_mut().expect("the probe has a link")
     }
 
     fn has_to_accept(&self) -> bool {
@@ -211,7 +240,7 @@ impl FrontEnd {
 
     fn accept(&mut self) {
         let Some((socket, peer)) = self.listener.accept() else { return };
-        let refusal = self.listener.refusal(&socket, peer).or(self.probe.refusal());
+        let refusal = self.listener.refusal(&socket, peer);
         self.connections.admit(socket, peer, refusal, self.users.initial(), self.poll.registry(), self.now);
         self.release_closed();
     }
@@ -220,13 +249,19 @@ impl FrontEnd {
         let mut context = Context {
             now: self.now,
             len_max: self.len_max,
-            nodes: self.links[0].nodes(),
+            nodes: self.own_link().nodes(),
+            allows_debugging: self.allows_debugging,
+            sentinel: &self.sentinel,
             users: &self.users,
             probe: &self.probe,
             scripts: &mut self.scripts,
         };
-        if let Some((user, part)) = self.connections.serve_next(&mut context) {
-            self.links[user].queue(part);
+        match self.connections.serve_next(&mut context) {
+            Some((user, part)) if matches!(part.job.commands(), [only] if only.name == "info") => {
+                self.probe.hold(user, part)
+            }
+            Some((user, part)) => self.links[user].queue(part),
+            None => {}
         }
         self.release_closed();
     }
@@ -266,6 +301,18 @@ impl FrontEnd {
         let (id, exists) = match notice {
             Notice::Done { connection, answered } => return self.complete(connection, answered, payload),
             Notice::Digest => return,
+            Notice::Summoned => return self.links[link].leave(COLLECT),
+            Notice::Replaced => return self.handle_news(link, News::MessagesLost { error: UNKNOWN.to_owned() }),
+            Notice::Status(status) => {
+                if self.probe.note_status(status, link + 1 == self.links.len()) {
+                    self.connections.change_all(|connection| connection.announce(&self.sentinel));
+                }
+                self.scripts.set_threshold(self.probe.status().busy_millis);
+                return self.release_closed();
+            }
+            Notice::Node(node) => return self.probe.note_node(node),
+            Notice::Totals(totals) => return self.probe.note_totals(totals, self.now),
+            Notice::Counted(count) => return self.connections.tally().add(&String::from_utf8_lossy(payload), count),
             Notice::Published(ids) => {
                 ids.into_iter().for_each(|id| self.connections.publish(id, payload));
                 return self.release_closed();
@@ -290,11 +337,11 @@ impl FrontEnd {
 
     /// Ends the part in flight of a connection: `output` answers its first `answered` commands.
     fn complete(&mut self, id: u64, answered: usize, output: &[u8]) {
-        if id == PROBE {
-            return self.probe.answered(output, self.now);
+        if id == OWN {
+            return self.answer_probe(output);
         }
         self.end_script(id, output);
-        let amended = self.connections.amend_info(id, output, self.probe.memory_max());
+        let amended = self.connections.amend(id, output, &self.probe);
         let output = amended.as_deref().unwrap_or(output);
         self.change(id, |connection| {
             connection.complete(answered, output);
@@ -305,8 +352,24 @@ impl FrontEnd {
         });
     }
 
+    /// Passes a reply to the probe. If the cluster is lost, closes all connections, so that their
+    /// clients look for another front end.
+    fn answer_probe(&mut self, reply: &[u8]) {
+        let is_cut_off = self.own_link().is_cut_off();
+        if self.probe.answered(reply, is_cut_off, self.now) {
+            let error =
+                format!("{UNKNOWN} ({})", self.probe.refusal().unwrap_or_default().trim_start_matches("LOADING "));
+            self.connections
+                .change_all(|it| if it.is_waiting() || it.is_subscribed() { it.fail(&error) } else { it.close() });
+            self.release_closed();
+        }
+    }
+
     /// Closes a connection with an error, because its commands have an unknown outcome.
     fn abandon(&mut self, id: u64, error: &str) {
+        if id == OWN {
+            return self.answer_probe(error.as_bytes());
+        }
         self.end_script(id, b"");
         self.change(id, |connection| connection.fail(error));
     }

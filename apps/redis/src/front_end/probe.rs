@@ -1,70 +1,185 @@
-//! [`Probe`]: the front end's own `INFO` command to the Redis servers.
+//! [`Probe`]: the front end's own work with the cluster, and what it learns from it.
+//!
+//! The probe works in rounds. A round reads `INFO` from one server, which also brings the
+//! [`Status`] of the service, and shows whether a majority is within reach. If there is news, the
+//! round ends with a [`Report`], whose reply has the counters of the service.
+//!
+//! A client's `INFO` waits for a whole round. So its counters include all that this front end has
+//! answered before, and are never lower than those that any front end has shown.
 
 use std::time::Duration;
 
 use r2p2::Instant;
 
-use crate::request::{Job, Mode, Part};
-use crate::resp::{Command, Pipeline, read};
+use super::info;
+use super::tally::Tally;
+use crate::counters::{Counts, Report};
+use crate::notice::Status;
+use crate::request::{Job, Mode, OWN, Part};
+use crate::resp::{Command, Pipeline, read, write};
 
-/// The id that the probe has in place of a connection's.
-pub(super) const PROBE: u64 = 0;
-/// Interval at which a front end with a memory limit asks a server for its memory.
-const INTERVAL: Duration = Duration::from_millis(50);
-/// Time after a failed probe at which the next one is sent.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Time between two rounds.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Time between two rounds if there is a memory limit.
+const INTERVAL_WITH_LIMIT: Duration = Duration::from_millis(50);
+/// Least time between two reports for which no client waits.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
 
-/// Learns the version of the servers once, and compares their memory with the limit periodically.
-#[derive(Debug)]
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Idle,
+    Reading,
+    /// The reading has come, and the round may end with this report.
+    Read(Box<Report>),
+    Reporting,
+}
+
+#[derive(Debug, Default)]
 pub(super) struct Probe {
-    /// Bytes of a server's memory above which commands that add data are refused.
+    /// The operator's limit on a server's memory in bytes. A client can only set a lower one.
     memory_max: Option<u64>,
-    version: Option<String>,
-    /// The error for new connections while all attempts to learn the version have failed.
-    refusal: Option<String>,
-    is_out_of_memory: bool,
+    phase: Phase,
     due: Instant,
+    /// When the last report was sent; `None` before the first.
+    reported: Option<Instant>,
+    /// The `INFO` commands of clients, with their users: those for the next round, those for the
+    /// present one, and those whose round has ended.
+    askers: [Vec<(usize, Part)>; 3],
+    has_result: bool,
+    version: Option<String>,
+    /// The error for commands while the cluster is out of reach.
+    refusal: Option<String>,
+    used_memory: u64,
+    status: Status,
+    /// The number of the node that answers the present reading.
+    node: u64,
+    totals: Counts,
+    /// An earlier time and the number of commands then, and the commands per second since.
+    rate: (Instant, u64, u64),
 }
 
 impl Probe {
     pub(super) fn new(memory_max: Option<u64>) -> Self {
-        Self { memory_max, version: None, refusal: None, is_out_of_memory: false, due: Instant::ZERO }
+        Self { memory_max, ..Self::default() }
     }
 
-    /// When [`ask`](Self::ask) returns the next command.
+    /// When [`ask`](Self::ask) or [`take_released`](Self::take_released) has something to return.
     pub(super) fn due(&self) -> Instant {
-        self.due
-    }
-
-    /// Returns the command to send, if it is due. No other is due until it is answered.
-    pub(super) fn ask(&mut self, now: Instant) -> Option<Part> {
-        (now >= self.due).then(|| {
-            self.due = Instant::FAR_FUTURE;
-            let job = Job::Commands(Pipeline::One(Command::of(&[b"info", b"server", b"memory"])));
-            Part { connection: PROBE, mode: Mode::default(), job, output_len: 0 }
-        })
-    }
-
-    /// Takes the reply to the command of [`ask`](Self::ask), which may be an error.
-    pub(super) fn answered(&mut self, info: &[u8], now: Instant) {
-        let Some(version) = read::field(info, "redis_version") else {
-            tracing::warn!(reply = %info.trim_ascii().escape_ascii(), "no Redis server has answered; asking again");
-            self.due = now + RETRY_AFTER;
-            let why = String::from_utf8_lossy(info.trim_ascii()).replace("-ERR not executed: ", "");
-            self.refusal =
-                self.version.is_none().then(|| format!("LOADING this front end has not reached its cluster: {why}"));
-            return;
-        };
-        (self.version, self.refusal) = (Some(version.to_owned()), None);
-        if let Some(limit) = self.memory_max {
-            self.is_out_of_memory = read::field(info, "used_memory").and_then(|used| used.parse().ok()) > Some(limit);
-            self.due = now + INTERVAL;
+        match self.phase {
+            Phase::Reading | Phase::Reporting => Instant::FAR_FUTURE,
+            Phase::Idle if self.askers.iter().all(Vec::is_empty) => self.due,
+            Phase::Idle | Phase::Read(_) => Instant::ZERO,
         }
     }
 
-    /// Whether the first probe has ended, so that new connections can be served or refused.
+    /// Keeps the `INFO` of a client until a whole round has passed.
+    pub(super) fn hold(&mut self, user: usize, part: Part) {
+        self.askers[0].push((user, part));
+    }
+
+    /// Returns the parts whose round has ended, with their users.
+    pub(super) fn take_released(&mut self) -> Vec<(usize, Part)> {
+        std::mem::take(&mut self.askers[2])
+    }
+
+    /// Returns the part to send, if one is due. No other is due until it is answered.
+    pub(super) fn ask(&mut self, now: Instant, tally: &mut Tally) -> Option<Part> {
+        let job = match std::mem::take(&mut self.phase) {
+            Phase::Idle if now >= self.due || !self.askers[0].is_empty() => {
+                self.askers.swap(0, 1);
+                self.phase = Phase::Reading;
+                Job::Commands(Pipeline::One(Command::of(&[b"info", b"server", b"memory", b"stats", b"cpu"])))
+            }
+            Phase::Read(mut report) => {
+                let is_needed = self.reported.is_none() || !self.askers[1].is_empty();
+                if is_needed || self.reported.is_some_and(|at| now >= at + REPORT_EVERY) {
+                    report.counts = tally.take();
+                }
+                if !is_needed && report.counts.is_empty() {
+                    self.end_round(now);
+                    return None;
+                }
+                (self.phase, self.reported) = (Phase::Reporting, Some(now));
+                Job::Report(report)
+            }
+            phase => {
+                self.phase = phase;
+                return None;
+            }
+        };
+        Some(Part { connection: OWN, mode: Mode::default(), job, output_len: 0 })
+    }
+
+    /// Takes the reply to the part of [`ask`](Self::ask), which may be an error. `is_cut_off` tells
+    /// whether the link knows why nothing gets through. Returns whether the cluster is newly lost.
+    pub(super) fn answered(&mut self, reply: &[u8], is_cut_off: bool, now: Instant) -> bool {
+        let is_reading = matches!(self.phase, Phase::Reading);
+        if let Some(version) = read::field(reply, "redis_version").filter(|_| is_reading) {
+            if self.refusal.take().is_some() {
+                tracing::info!("this front end reaches its cluster");
+            }
+            let number = |name| read::field(reply, name).and_then(|value| value.parse().ok()).unwrap_or(0);
+            (self.version, self.used_memory) = (Some(version.to_owned()), number("used_memory"));
+            let (server, readings) = (self.node.wrapping_add(number("process_id")), info::readings(reply));
+            self.phase =
+                Phase::Read(Box::new(Report { server, index: self.status.index, readings, counts: Counts::default() }));
+            return false;
+        }
+        let why = String::from_utf8_lossy(reply.trim_ascii()).replace("-ERR not executed: ", "");
+        let is_lost = reply != write::OK && (is_cut_off || self.version.is_none());
+        let is_new = is_lost && self.refusal.is_none();
+        if is_new {
+            tracing::warn!("this front end does not reach its cluster, and refuses commands: {why}");
+        } else if !self.has_result && !is_reading && reply != write::OK {
+            tracing::warn!("the counters of INFO will lack this front end, whose own key should permit writes: {why}");
+        }
+        if is_lost {
+            self.refusal = Some(format!("LOADING this front end does not reach its cluster: {why}"));
+        }
+        self.end_round(now);
+        is_new
+    }
+
+    fn end_round(&mut self, now: Instant) {
+        let [_, present, ended] = &mut self.askers;
+        ended.append(present);
+        (self.phase, self.has_result) = (Phase::Idle, true);
+        self.due =
+            now + if self.memory_max().is_some() && self.refusal.is_none() { INTERVAL_WITH_LIMIT } else { INTERVAL };
+    }
+
+    /// Adopts the state of the service. Returns whether another front end has ended meanwhile.
+    pub(super) fn note_status(&mut self, status: Status, is_own: bool) -> bool {
+        // The reply to a client's `CONFIG SET` can overtake a reading, and the reverse. A cluster
+        // that has started again has lower indices, so the second such reading counts.
+        let is_stale = status.index < self.status.index;
+        if is_stale && is_own {
+            self.status.index = 0;
+        }
+        let has_departed = !is_stale && self.has_result && status.departures > self.status.departures;
+        if !is_stale {
+            self.status = status;
+        }
+        has_departed
+    }
+
+    pub(super) fn note_node(&mut self, node: u64) {
+        self.node = node;
+    }
+
+    pub(super) fn note_totals(&mut self, totals: Counts, now: Instant) {
+        let (commands, (then, before, _)) = (info::commands(&totals), self.rate);
+        if now >= then + REPORT_EVERY {
+            let rate = commands.saturating_sub(before) as f64 / now.since(then).as_secs_f64();
+            self.rate = (now, commands, if before > 0 { rate as u64 } else { 0 });
+        }
+        self.totals = totals;
+    }
+
+    /// Whether the first round has ended, so that new connections can be served or refused.
     pub(super) fn has_result(&self) -> bool {
-        self.version.is_some() || self.refusal.is_some()
+        self.has_result
     }
 
     /// The version of the servers, once one has answered.
@@ -72,59 +187,92 @@ impl Probe {
         self.version.as_deref()
     }
 
-    /// The error for new connections, if no server has ever answered.
+    /// The error for commands, while the cluster is out of reach.
     pub(super) fn refusal(&self) -> Option<&str> {
         self.refusal.as_deref()
     }
 
+    pub(super) fn status(&self) -> Status {
+        self.status
+    }
+
+    /// The counters of the service at the last report.
+    pub(super) fn totals(&self) -> &Counts {
+        &self.totals
+    }
+
+    /// Commands per second of the whole service, between two recent reports.
+    pub(super) fn rate(&self) -> u64 {
+        self.rate.2
+    }
+
+    /// Bytes of a server's memory above which commands that add data are refused.
     pub(super) fn memory_max(&self) -> Option<u64> {
-        self.memory_max
+        self.memory_max.into_iter().chain(Some(self.status.memory_max).filter(|bytes| *bytes > 0)).min()
     }
 
     /// Whether the server that answered last used more memory than the limit.
     pub(super) fn is_out_of_memory(&self) -> bool {
-        self.is_out_of_memory
+        self.memory_max().is_some_and(|limit| self.used_memory > limit)
     }
 
-    /// Panics if the probe refuses clients or commands without a reason.
+    /// Panics if a client's `INFO` belongs to a round although none is under way.
     pub(super) fn check(&self) {
-        assert!(self.version.is_none() || self.refusal.is_none());
-        assert!(self.memory_max.is_some() || !self.is_out_of_memory);
+        assert!(!matches!(self.phase, Phase::Idle) || self.askers[1].is_empty());
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     const START: Instant = Instant::ZERO;
     const ERROR: &[u8] = b"-ERR not executed: no node answers\r\n";
 
-    fn answer(probe: &mut Probe, now: Instant, info: &[u8]) {
-        assert!(probe.ask(now).is_some() && probe.ask(now).is_none());
-        probe.answered(info, now);
+    /// Completes a round in which a server uses so many bytes. Returns whether it had a report.
+    pub(in crate::front_end) fn round(probe: &mut Probe, now: Instant, used: u64) -> bool {
+        let tally = &mut Tally::default();
+        assert!(probe.ask(now, tally).is_some() && probe.ask(now, tally).is_none());
+        probe.answered(format!("redis_version:7\r\nused_memory:{used}\r\n").as_bytes(), false, now);
+        let has_report = probe.ask(now, tally).inspect(|_| _ = probe.answered(write::OK, false, now)).is_some();
         probe.check();
+        has_report
+    }
+
+    fn fail(probe: &mut Probe, now: Instant, is_cut_off: bool) -> bool {
+        probe.ask(now, &mut Tally::default()).unwrap();
+        probe.answered(ERROR, is_cut_off, now)
     }
 
     #[test]
-    fn clients_are_refused_until_a_server_has_answered() {
+    fn commands_are_refused_before_the_first_answer_and_without_a_majority_but_not_under_overload() {
         let mut probe = Probe::new(None);
-        assert!(!probe.has_result());
-        answer(&mut probe, START, ERROR);
-        assert_eq!(probe.refusal(), Some("LOADING this front end has not reached its cluster: no node answers"));
-        answer(&mut probe, START + RETRY_AFTER, b"redis_version:7.0.1\r\nused_memory:5\r\n");
-        assert_eq!((probe.version(), probe.refusal(), probe.due()), (Some("7.0.1"), None, Instant::FAR_FUTURE));
+        assert!(!probe.has_result() && fail(&mut probe, START, false));
+        assert_eq!(probe.refusal(), Some("LOADING this front end does not reach its cluster: no node answers"));
+        round(&mut probe, START + INTERVAL, 5);
+        assert!(!fail(&mut probe, START + 2 * INTERVAL, false) && probe.refusal().is_none());
+        assert!(fail(&mut probe, START + 3 * INTERVAL, true) && !fail(&mut probe, START + 4 * INTERVAL, true));
+        assert!(probe.refusal().is_some());
     }
 
     #[test]
-    fn memory_above_the_limit_is_noticed_and_a_later_error_refuses_no_client() {
+    fn the_lower_of_two_memory_limits_counts() {
         let mut probe = Probe::new(Some(100));
-        for (round, used, is_above) in [(0, 100, false), (1, 101, true), (2, 7, false)] {
-            let info = format!("redis_version:7\r\nused_memory:{used}\r\n");
-            answer(&mut probe, START + round * INTERVAL, info.as_bytes());
+        for (at, set, used, is_above) in [(0, 0, 100, false), (1, 500, 101, true), (2, 6, 7, true), (3, 0, 7, false)] {
+            probe.note_status(Status { memory_max: set, ..Status::default() }, true);
+            assert_eq!(round(&mut probe, START + at * INTERVAL, used), at == 0, "an idle front end reports once");
             assert_eq!(probe.is_out_of_memory(), is_above);
         }
-        answer(&mut probe, START + 3 * INTERVAL, ERROR);
-        assert_eq!(probe.refusal(), None);
+    }
+
+    #[test]
+    fn info_waits_for_a_round_that_begins_after_it() {
+        let (mut probe, tally) = (Probe::new(None), &mut Tally::default());
+        let reading = probe.ask(START, tally).unwrap();
+        probe.hold(0, reading);
+        probe.answered(ERROR, false, START);
+        assert!(probe.take_released().is_empty());
+        assert!(round(&mut probe, START, 1));
+        assert_eq!(probe.take_released().len(), 1);
     }
 }

@@ -34,8 +34,8 @@ struct Script {
 
 impl Scripts {
     /// Sets the time after which a script makes other commands fail with `BUSY`. 0 turns that off.
-    pub(super) fn set_threshold(&mut self, millis: i64) {
-        self.threshold = (millis > 0).then(|| Duration::from_millis(millis as u64));
+    pub(super) fn set_threshold(&mut self, millis: u64) {
+        self.threshold = (millis > 0).then(|| Duration::from_millis(millis));
     }
 
     /// Notes that a connection sends a job, which may contain a script.

@@ -1,11 +1,14 @@
 //! [`Stream`]: a TCP socket with its buffers.
 
 use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::SocketAddr;
 use std::os::fd::{AsRawFd as _, RawFd};
 
 use bytes::{Buf as _, BytesMut};
 use mio::event::Event;
 use mio::net::TcpStream;
+
+use super::tls::Session;
 
 /// A buffer that has never held more bytes than this is used again. Larger ones are freed when they
 /// are empty.
@@ -23,8 +26,14 @@ pub(super) enum Transferred<'a> {
 #[derive(Debug)]
 pub(super) struct Stream {
     socket: TcpStream,
+    tls: Option<Session>,
+    /// Whether the session of TLS has ended, so that no further input counts.
+    has_tls_ended: bool,
     input: BytesMut,
+    /// The bytes for the socket. With TLS they are already encrypted.
     output: BytesMut,
+    /// Bytes of input and of output since [`take_traffic`](Self::take_traffic).
+    traffic: [usize; 2],
     /// Whether `input` has exceeded [`KEPT_MAX`]. Its capacity cannot tell, because that omits the
     /// bytes that were consumed.
     is_input_large: bool,
@@ -37,9 +46,12 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    pub(super) fn new(socket: TcpStream) -> Self {
+    pub(super) fn new(socket: TcpStream, tls: Option<Session>) -> Self {
         Self {
             socket,
+            tls,
+            has_tls_ended: false,
+            traffic: [0; 2],
             input: BytesMut::new(),
             output: BytesMut::new(),
             is_input_large: false,
@@ -56,6 +68,9 @@ impl Stream {
 
     /// Reads once. Returns false at the end of the input.
     pub(super) fn fill(&mut self, scratch: &mut [u8]) -> bool {
+        if self.has_tls_ended {
+            return false;
+        }
         match self.socket.read(scratch) {
             Ok(len @ 1..) => {
                 self.transferred(Transferred::Read { bytes: &scratch[..len], is_short: len < scratch.len() })
@@ -71,7 +86,14 @@ impl Stream {
     pub(super) fn transferred(&mut self, transferred: Transferred<'_>) {
         match transferred {
             Transferred::Read { bytes, is_short } => {
-                self.input.extend_from_slice(bytes);
+                self.traffic[0] += bytes.len();
+                match &mut self.tls {
+                    Some(tls) => {
+                        self.has_tls_ended = self.has_tls_ended || !tls.open(bytes, &mut self.input, &mut self.output)
+                    }
+                    None => self.input.extend_from_slice(bytes),
+                }
+                self.has_hung_up |= self.has_tls_ended;
                 self.is_input_large |= self.input.len() > KEPT_MAX;
                 // After a short read the socket is empty, and new input causes a new event.
                 self.is_readable = !is_short || self.has_hung_up;
@@ -111,7 +133,21 @@ impl Stream {
 
     /// Appends to the output. [`flush`](Self::flush) sends it.
     pub(super) fn write(&mut self, bytes: &[u8]) {
-        self.output.extend_from_slice(bytes);
+        self.traffic[1] += bytes.len();
+        match &mut self.tls {
+            Some(tls) => tls.seal(bytes, &mut self.output),
+            None => self.output.extend_from_slice(bytes),
+        }
+    }
+
+    /// Returns the bytes of input and of output since the last call.
+    pub(super) fn take_traffic(&mut self) -> [usize; 2] {
+        std::mem::take(&mut self.traffic)
+    }
+
+    /// The address to which the client has connected.
+    pub(super) fn local_address(&self) -> SocketAddr {
+        self.socket.local_addr().unwrap_or(([0; 4], 0).into())
     }
 
     pub(super) fn discard_output(&mut self) {
@@ -150,6 +186,15 @@ impl Stream {
     }
 }
 
+impl Drop for Stream {
+    fn drop(&mut self) {
+        if let Some(tls) = self.tls.as_mut().filter(|_| self.output.is_empty()) {
+            tls.end(&mut self.output);
+            self.flush();
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -159,7 +204,7 @@ mod tests {
     fn only_small_buffers_are_kept() {
         for (len, is_kept) in [(KEPT_MAX, true), (KEPT_MAX + 1, false)] {
             let (socket, _client, _) = socket_pair();
-            let mut stream = Stream::new(socket);
+            let mut stream = Stream::new(socket, None);
             stream.transferred(Transferred::Read { bytes: &vec![0; len], is_short: true });
             stream.input_mut().clear();
             stream.shrink_input();

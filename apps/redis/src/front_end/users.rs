@@ -4,12 +4,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hovercraft_runtime::file_watch::FileWatch;
 use hovercraft_runtime::keys::{KeySource, KeyWatch};
 use hovercraft_runtime::trusted;
 use r2p2::Instant;
 use r2p2_seal::{Secret, is_equal};
 
-/// Least time between two looks at the key file of a user.
+/// Least time between two looks at the file of a password.
 const KEY_LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Returns the password for `AUTH` that belongs to a key file. It reveals nothing about the key.
@@ -23,78 +24,148 @@ pub fn password(key_file: &Path) -> io::Result<String> {
     Ok(tag[..16].iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// The password of a user, which follows the user's key file.
+/// A password, which follows the file that it comes from.
 #[derive(Debug)]
 struct Password {
     text: String,
-    file: PathBuf,
-    watch: Option<KeyWatch>,
+    source: Source,
     next_look: Instant,
 }
 
+#[derive(Debug)]
+enum Source {
+    /// The password is derived from this key file.
+    Key(PathBuf, Option<KeyWatch>),
+    /// The operator has chosen the password, which is the first line of a file.
+    Chosen(FileWatch),
+}
+
 impl Password {
-    fn read(file: &Path) -> io::Result<Self> {
+    fn of_key(file: &Path) -> io::Result<Self> {
         let watch = KeyWatch::load(&KeySource::File(file.into())).map_err(io::Error::other)?.map(|(watch, _)| watch);
-        Ok(Self { text: password(file)?, file: file.into(), watch, next_look: Instant::ZERO })
+        Ok(Self { text: password(file)?, source: Source::Key(file.into(), watch), next_look: Instant::ZERO })
+    }
+
+    fn chosen(file: &Path) -> io::Result<Self> {
+        let source = Source::Chosen(FileWatch::new(file));
+        Ok(Self { text: first_line(file)?, source, next_look: Instant::ZERO })
     }
 
     fn follow(&mut self, now: Instant) {
-        if now >= self.next_look {
-            self.next_look = now + KEY_LOOK_EVERY;
-            if self.watch.as_mut().and_then(|watch| watch.replaced(|keys| keys.client(None))).is_some()
-                && let Ok(text) = password(&self.file)
-            {
-                self.text = text;
+        if now < self.next_look {
+            return;
+        }
+        self.next_look = now + KEY_LOOK_EVERY;
+        let read = match &mut self.source {
+            Source::Key(file, watch) => {
+                watch.as_mut().and_then(|watch| watch.replaced(|keys| keys.client(None))).map(|_| password(file))
             }
+            Source::Chosen(watch) => watch.has_changed().then(|| first_line(watch.path())),
+        };
+        match read {
+            Some(Ok(text)) => self.text = text,
+            Some(Err(error)) => tracing::warn!("the old password stays in force: {error}"),
+            None => {}
         }
     }
+
+    fn matches(&self, text: &[u8]) -> bool {
+        // The tags have one length, so the time does not reveal that of the password.
+        let tag = |text| Secret::new([0; Secret::LEN]).tag(&[text]);
+        is_equal(&tag(self.text.as_bytes()), &tag(text))
+    }
+}
+
+fn first_line(file: &Path) -> io::Result<String> {
+    let text = trusted::read_credentials(file, true).map_err(io::Error::other)?;
+    let line = text.lines().next().filter(|line| !line.is_empty()).map(str::to_owned);
+    line.ok_or_else(|| io::Error::other(format!("{} is empty; write the password into its first line", file.display())))
+}
+
+#[derive(Debug)]
+struct User {
+    name: String,
+    /// `None` if the user acts with the front end's own key.
+    key_file: Option<PathBuf>,
+    password: Option<Password>,
 }
 
 /// The users of a front end. Other parts refer to a user by its position.
 ///
 /// Either each user has a password, or the only user is `default` and needs none.
 #[derive(Debug)]
-pub(super) struct Users(Vec<(String, Option<Password>)>);
+pub(super) struct Users {
+    users: Vec<User>,
+    /// The password that permits only the questions to a sentinel. Without one, anyone may ask.
+    sentinel: Option<Password>,
+}
 
 impl Users {
-    /// Derives the password of each name from its key file.
-    pub(super) fn read(users: &[(String, PathBuf)]) -> io::Result<Self> {
-        if users.is_empty() {
-            return Ok(Self(vec![("default".to_owned(), None)]));
+    /// Creates a user for each name that has a key file, a password file, or both. Without a
+    /// password file, the password is derived from the key.
+    pub(super) fn read(
+        keys: &[(String, PathBuf)],
+        passwords: &[(String, PathBuf)],
+        sentinel: Option<&Path>,
+    ) -> io::Result<Self> {
+        let mut users: Vec<User> = Vec::new();
+        for (name, _) in keys.iter().chain(passwords) {
+            let [key_file, chosen] =
+                [keys, passwords].map(|files| files.iter().find(|it| it.0 == *name).map(|it| &*it.1));
+            // A mistyped name must not give a password the rights of the front end.
+            if key_file.is_none() && (name != "default" || !keys.is_empty()) {
+                return Err(io::Error::other(format!("`{name}` has a password, but no key; add --user {name}=FILE")));
+            }
+            let password = chosen.map(Password::chosen).or_else(|| key_file.map(Password::of_key)).transpose()?;
+            if users.iter().all(|user| user.name != *name) {
+                users.push(User { name: name.clone(), key_file: key_file.map(Path::to_owned), password });
+            }
         }
-        let read = |(name, file): &(String, PathBuf)| Ok((name.clone(), Some(Password::read(file)?)));
-        users.iter().map(read).collect::<io::Result<_>>().map(Self)
+        if users.is_empty() {
+            users.push(User { name: "default".to_owned(), key_file: None, password: None });
+        }
+        Ok(Self { users, sentinel: sentinel.map(Password::chosen).transpose()? })
     }
 
     /// The name of each user, and its key file if it has one.
     pub(super) fn key_files(&self) -> impl Iterator<Item = (&str, Option<&Path>)> {
-        self.0.iter().map(|(name, password)| (name.as_str(), password.as_ref().map(|it| it.file.as_path())))
+        self.users.iter().map(|user| (user.name.as_str(), user.key_file.as_deref()))
     }
 
     /// The user of a new connection. `None` if clients need `AUTH`.
     pub(super) fn initial(&self) -> Option<usize> {
-        self.0[0].1.is_none().then_some(0)
+        self.users[0].password.is_none().then_some(0)
     }
 
     /// The name of a user; empty for a connection that has not authenticated.
     pub(super) fn name(&self, user: Option<usize>) -> &str {
-        user.map_or("", |user| &self.0[user].0)
+        user.map_or("", |user| &self.users[user].name)
     }
 
     /// Returns the user that has this name and password.
     pub(super) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<usize> {
-        let matches = |own: &Password| is_equal(own.text.as_bytes(), password);
-        self.0.iter().position(|(user, own)| user.as_bytes() == name && own.as_ref().is_none_or(matches))
+        let admits = |user: &User| user.password.as_ref().is_none_or(|own| own.matches(password));
+        self.users.iter().position(|user| user.name.as_bytes() == name && admits(user))
     }
 
-    /// Adopts the passwords of key files that were replaced.
-    pub(super) fn follow_key_files(&mut self, now: Instant) {
-        self.0.iter_mut().filter_map(|(_, password)| password.as_mut()).for_each(|password| password.follow(now));
+    /// Whether a client may ask the sentinel without any password.
+    pub(super) fn is_sentinel_open(&self) -> bool {
+        self.sentinel.is_none()
+    }
+
+    pub(super) fn is_sentinel_password(&self, password: &[u8]) -> bool {
+        self.sentinel.as_ref().is_some_and(|own| own.matches(password))
+    }
+
+    /// Adopts the passwords of files that were replaced.
+    pub(super) fn follow_files(&mut self, now: Instant) {
+        let passwords = self.users.iter_mut().map(|user| &mut user.password).chain([&mut self.sentinel]);
+        passwords.flatten().for_each(|password| password.follow(now));
     }
 
     /// Panics if a user without a password stands beside another user.
     pub(super) fn check(&self) {
-        assert!(self.0.len() == 1 || self.0.iter().all(|(_, password)| password.is_some()));
+        assert!(self.users.len() == 1 || self.users.iter().all(|user| user.password.is_some()));
     }
 }
 
@@ -104,18 +175,20 @@ pub(super) mod tests {
 
     /// Returns users whose password is their name in upper case.
     pub(in crate::front_end) fn users(names: &[&str]) -> Users {
-        let password = |name: &str| Password {
-            text: name.to_uppercase(),
-            file: name.into(),
-            watch: None,
-            next_look: Instant::ZERO,
+        let user = |&name: &&str| {
+            let password = Password {
+                text: name.to_uppercase(),
+                source: Source::Key(name.into(), None),
+                next_look: Instant::ZERO,
+            };
+            User { name: name.to_owned(), key_file: None, password: Some(password) }
         };
-        Users(names.iter().map(|&name| (name.to_owned(), Some(password(name)))).collect())
+        Users { users: names.iter().map(user).collect(), sentinel: None }
     }
 
     #[test]
     fn without_key_files_the_default_user_needs_no_password() {
-        let users = Users::read(&[]).unwrap();
+        let users = Users::read(&[], &[], None).unwrap();
         users.check();
         assert_eq!(users.name(users.initial()), "default");
         assert_eq!([&b"default"[..], b"other"].map(|name| users.authenticate(name, b"any")), [Some(0), None]);

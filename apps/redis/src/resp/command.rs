@@ -11,6 +11,10 @@ use super::parser::Parser;
 use super::{read, write};
 use crate::table::{Kind, Spec, is_keyword};
 
+/// Maximum number of random members in one reply. More fit into no reply, and would only exhaust
+/// the memory of a server.
+const DRAWS_MAX: i64 = 3_000_000;
+
 /// An encoded command whose name and number of arguments are in the table.
 #[derive(Clone, Debug)]
 pub(crate) struct Command {
@@ -46,6 +50,12 @@ impl Command {
             (_, "debug|protocol") if command.has(2, "push") => Kind::Refused("it has two replies"),
             (_, "debug|sleep") if !is_fraction(command.argument(2)) => {
                 Kind::Refused("a second or more would stop a replica")
+            }
+            (_, "srandmember" | "hrandfield" | "zrandmember")
+                if read::number(command.argument(2))
+                    .is_some_and(|count| (-i64::MAX / 2..-DRAWS_MAX).contains(&count)) =>
+            {
+                Kind::Refused("the reply would be too long; request less at a time")
             }
             _ => kind,
         };
@@ -92,6 +102,12 @@ impl Command {
     /// Whether an argument from position `from` on is this keyword.
     pub(crate) fn has(&self, from: usize, keyword: &str) -> bool {
         self.arguments().skip(from).any(|argument| is_keyword(argument, keyword))
+    }
+
+    /// Whether only operators may use the command, because it can stall a server or expose its
+    /// memory.
+    pub(crate) fn is_for_debugging(&self) -> bool {
+        self.name.starts_with("debug") || matches!(self.name, "pfdebug" | "pfselftest")
     }
 
     /// Whether the command can be a part of a transaction.

@@ -1,6 +1,6 @@
 //! [`Pipeline`]: successive commands of a connection.
 
-use std::ops::Deref;
+use std::ops::{Deref, DerefMut};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -19,6 +19,15 @@ impl Deref for Pipeline {
     fn deref(&self) -> &[Command] {
         match self {
             Self::One(command) => std::slice::from_ref(command),
+            Self::Many(commands) => commands,
+        }
+    }
+}
+
+impl DerefMut for Pipeline {
+    fn deref_mut(&mut self) -> &mut [Command] {
+        match self {
+            Self::One(command) => std::slice::from_mut(command),
             Self::Many(commands) => commands,
         }
     }

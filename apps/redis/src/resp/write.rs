@@ -3,6 +3,8 @@
 use std::fmt::Display;
 
 pub(crate) const OK: &[u8] = b"+OK\r\n";
+pub(crate) const DEBUG_DENIED: &str =
+    "ERR DEBUG command not allowed. It needs a front end with --enable-debug-command, and a key that may operate";
 pub(crate) const TOO_LONG: &str = "ERR not executed: the reply would be too long; request less at a time";
 
 pub(crate) fn error(message: impl Display) -> Vec<u8> {
@@ -33,6 +35,13 @@ pub(crate) fn null_array(resp3: bool) -> Vec<u8> {
 /// First byte of a message to a subscriber.
 pub(crate) fn push_tag(resp3: bool) -> u8 {
     if resp3 { b'>' } else { b'*' }
+}
+
+/// Encodes a map with encoded values. RESP2 has an array of names and values instead.
+pub(crate) fn map(fields: &[(&str, Vec<u8>)], resp3: bool) -> Vec<u8> {
+    let head = if resp3 { format!("%{}\r\n", fields.len()) } else { format!("*{}\r\n", 2 * fields.len()) };
+    let pairs = fields.iter().flat_map(|(name, value)| [&bulk(name.as_bytes())[..], value].concat());
+    head.bytes().chain(pairs).collect()
 }
 
 /// Encodes an array of strings, such as a command.

@@ -27,6 +27,7 @@ pub(crate) struct Batch {
     /// `None` if a transaction may have selected another database.
     db: Option<u8>,
     resp3: bool,
+    is_out_of_memory: bool,
 }
 
 impl Batch {
@@ -38,7 +39,7 @@ impl Batch {
             "*4\r\n$8\r\nhc.enter\r\n$20\r\n{micros:020}\r\n$20\r\n{seed:020}\r\n$1\r\n{}\r\n",
             u8::from(is_write)
         );
-        Self { bytes, is_write, micros, len: 1, cut: usize::MAX, db: Some(0), resp3: false }
+        Self { bytes, is_write, micros, len: 1, cut: usize::MAX, db: Some(0), resp3: false, is_out_of_memory: false }
     }
 
     /// Adds a command, and returns the position of its reply.
@@ -64,10 +65,22 @@ impl Batch {
         }
     }
 
+    /// Makes the server treat scripts as at its memory limit, or ends that. Its real use of memory
+    /// differs between replicas, so the limit is either one byte or none.
+    fn limit_memory(&mut self, is_reached: bool) {
+        if std::mem::replace(&mut self.is_out_of_memory, is_reached) != is_reached {
+            self.push(&[b"config", b"set", b"maxmemory", if is_reached { b"1" } else { b"0" }]);
+            // The first command ever beyond the limit reads the clock, which would count as work of
+            // a script on only some replicas.
+            self.push(&[b"ping"]);
+        }
+    }
+
     /// Adds commands of a client, and returns the positions of their replies.
     pub(crate) fn commands(&mut self, mode: Mode, commands: &[Command]) -> Range<usize> {
         self.select(mode.db);
         self.speak(mode.resp3);
+        self.limit_memory(mode.is_out_of_memory);
         commands.iter().for_each(|command| _ = self.push_encoded(&command.bytes));
         self.len - commands.len()..self.len
     }
@@ -83,6 +96,7 @@ impl Batch {
 
     pub(super) fn finish(mut self) -> Self {
         self.speak(false);
+        self.limit_memory(false);
         self.push_encoded(b"*1\r\n$8\r\nhc.leave\r\n");
         self
     }
@@ -113,11 +127,11 @@ impl Batch {
             return false;
         };
         self.cut = if replies.join(0..unanswered.start).len() > CROWDED { unanswered.start } else { unanswered.end };
-        // The batch still has to end in RESP2, and with `hc.leave`.
-        let resp2 = write::array(&[b"hello", b"2"]);
+        // The batch still has to end in RESP2, without a memory limit, and with `hc.leave`.
+        let resets = [write::array(&[b"hello", b"2"]), write::array(&[b"config", b"set", b"maxmemory", b"0"])];
         all[unanswered.start..self.len - 1]
             .iter_mut()
-            .filter(|it| **it != resp2)
+            .filter(|it| resets.iter().all(|reset| **it != *reset))
             .for_each(|it| *it = refusal.clone().into());
         self.bytes = all.concat();
         true

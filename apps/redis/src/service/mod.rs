@@ -9,17 +9,21 @@
 
 mod changes;
 mod expiries;
+mod front_ends;
+mod lengths;
 mod plan;
 mod reply_size;
 mod settings;
 mod state;
 mod subscriptions;
+mod summons;
 mod turn;
 mod uploads;
 mod waiters;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
@@ -36,7 +40,7 @@ use state::State;
 use turn::Turn;
 
 /// First bytes of a snapshot. The length of the [`State`], the state and an RDB file follow.
-const FORMAT: [u8; 8] = *b"redis/1\n";
+const FORMAT: [u8; 8] = *b"redis/2\n";
 
 const MALFORMED: &str = "this service takes requests only from `hovercraft redis` of the same version";
 const STARTED: &str = "`Redis::start` comes before any other call";
@@ -48,6 +52,8 @@ pub struct Redis {
     /// The plain requests whose commands the server has got, the oldest first.
     in_flight: RefCell<VecDeque<Plan>>,
     state: State,
+    /// A random number, by which front ends tell the counters of this node's server from others.
+    node: u64,
 }
 
 impl Redis {
@@ -63,6 +69,7 @@ impl Redis {
         unsafe {
             libc::mallopt(libc::M_TOP_PAD, 64 << 20)
         };
+        self.node = RandomState::new().hash_one(0);
         // With a secret seed, no client can construct keys that collide.
         let keys = config.key_source().load().map_err(|error| error.to_string())?;
         let key = keys.map(|keys| keys.digest_key()).unwrap_or_default();
@@ -97,7 +104,9 @@ impl StateMachine for Redis {
     }
 
     fn begin(&mut self, context: &QueryContext, _: Class, request: &Bytes) -> bool {
-        let Some(request) = Request::parse(request).filter(|request| self.state.is_plain(request)) else {
+        let Some(request) =
+            Request::parse(request, context.is_operator()).filter(|request| self.state.is_plain(request))
+        else {
             return false;
         };
         let plan = self.send(context, &request);
@@ -118,12 +127,13 @@ impl StateMachine for Redis {
             self.begin(context, Class::Write, request);
         }
         let plan = self.in_flight.get_mut().pop_front();
+        let is_operator = context.is_operator();
         let mut turn = self.turn(context);
         turn.reply_room = reply.remaining().saturating_sub(OVERHEAD_MAX).min(BURST_MAX);
         if let Some(plan) = plan {
             turn.complete(&plan);
-        } else if let Some(request) = Request::parse(request) {
-            turn.execute(&request.parts);
+        } else if let Some(request) = Request::parse(request, is_operator) {
+            turn.execute(&request);
         } else {
             return reply.refuse(MALFORMED);
         }
@@ -132,11 +142,12 @@ impl StateMachine for Redis {
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         let begun = self.in_flight.borrow_mut().pop_front();
-        let plan = begun.or_else(|| Request::parse(request).map(|request| self.send(context, &request)));
+        let plan = begun
+            .or_else(|| Request::parse(request, context.is_operator()).map(|request| self.send(context, &request)));
         let Some(plan) = plan else { return reply.refuse(MALFORMED) };
         let room = reply.remaining().saturating_sub(OVERHEAD_MAX);
         match self.server().borrow_mut().receive(room) {
-            Ok(replies) => plan.answer_reads(context.index(), &replies, room, reply),
+            Ok(replies) => plan.answer_reads(self.state.status(context.index()), self.node, &replies, room, reply),
             Err(error) => reply.fail(&format!("the Redis server ended twice during this read: {error}")),
         }
     }
@@ -153,7 +164,7 @@ impl StateMachine for Redis {
 
     fn session_closed(&mut self, client: ClientId, _: SessionEnd, context: &mut Context<'_>) {
         let mut turn = self.turn(context);
-        turn.leave((client, 0)..=(client, u64::MAX));
+        turn.end_session(client);
         turn.finish();
     }
 

@@ -4,11 +4,15 @@ use std::ops::Range;
 
 use hovercraft_core::service::Reply;
 
-use crate::notice::{MAGIC, Notice};
-use crate::request::{BURST_MAX, Job, OVERHEAD_MAX, Part, Route};
+use crate::event::Event;
+use crate::notice::{MAGIC, Notice, Status};
+use crate::request::{BURST_MAX, Job, OVERHEAD_MAX, OWN, Part, Route};
 use crate::resp::write;
 use crate::server::{Batch, Replies};
 use crate::table::Kind;
+
+/// Maximum number of counters in the reply to a read, so that they fit into [`OVERHEAD_MAX`].
+const COUNTED_MAX: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct Plan(pub(super) Vec<Span>);
@@ -42,10 +46,19 @@ impl Plan {
         Self(parts.iter().map(span).collect())
     }
 
-    /// Answers as many reads as fit into `room` bytes.
-    pub(super) fn answer_reads(self, index: u64, replies: &Replies, room: usize, reply: &mut Reply) {
+    /// Answers as many reads as fit into `room` bytes. The front end's own read also gets the
+    /// `status`, and the number of this `node`.
+    pub(super) fn answer_reads(self, status: Status, node: u64, replies: &Replies, room: usize, reply: &mut Reply) {
         reply.write(MAGIC);
         let mut emit = |notice: Notice, payload: &[u8]| notice.emit(payload, |bytes| reply.write(bytes));
+        if self.0.iter().any(|span| span.connection == OWN) {
+            [Notice::Status(status), Notice::Node(node)].into_iter().for_each(|notice| emit(notice, b""));
+        }
+        for event in replies.events().take(COUNTED_MAX) {
+            if let Event::Counted(name, count) = event {
+                emit(Notice::Counted(count), name);
+            }
+        }
         let mut used = 0;
         let mut take = |len: usize| {
             let fits = used == 0 || used + len <= room.min(BURST_MAX);
@@ -57,7 +70,7 @@ impl Plan {
             match positions.clone().next().map_or(Some(0), |first| replies.len_of(first)) {
                 _ if is_watch && take(positions.len()) => {
                     let exist = positions.map(|at| replies.get(at) == b":1\r\n").collect();
-                    emit(Notice::Watching(connection, index, exist), b"");
+                    emit(Notice::Watching(connection, status.index, exist), b"");
                     emit(done(1), write::OK);
                 }
                 _ if is_watch => emit(done(0), b""),

@@ -1,24 +1,27 @@
 //! The settings that clients may change. They go through the log, so all replicas have the same.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
 use crate::resp::{Blob, Command};
 use crate::server::Batch;
 
-/// Parameters that only choose encodings, notifications or diagnostics, or that tune a feature
-/// which is off. Others could make a replica evict keys, write files or open connections.
+/// Parameters of the servers that only choose encodings, notifications or diagnostics. Others
+/// would have no effect, or could make a replica evict keys, write files or open connections.
 const CHANGEABLE: &str = "
-    aof-use-rdb-preamble appendfsync hash-max-listpack-entries hash-max-listpack-value hll-sparse-max-bytes
-    latency-monitor-threshold list-compress-depth list-max-listpack-size maxmemory-policy notify-keyspace-events
-    set-max-intset-entries set-max-listpack-entries set-max-listpack-value slowlog-log-slower-than slowlog-max-len
+    hash-max-listpack-entries hash-max-listpack-value hll-sparse-max-bytes list-compress-depth list-max-listpack-size
+    notify-keyspace-events set-max-intset-entries set-max-listpack-entries set-max-listpack-value
     stream-node-max-bytes stream-node-max-entries zset-max-listpack-entries zset-max-listpack-value";
+
+/// Parameters that the front ends enforce, and that no server gets. Their values are numbers.
+const LIMITS: [&str; 2] = ["maxmemory", "busy-reply-threshold"];
 
 /// Values that parameters have anyway. Programs set them to be sure.
 const FIXED: [(&str, &str); 5] = [
     ("appendonly", "no"),
-    ("maxmemory", "0"),
+    ("maxmemory-policy", "noeviction"),
     ("min-replicas-to-write", "0"),
     ("sanitize-dump-payload", "yes"),
     ("save", ""),
@@ -34,15 +37,26 @@ impl Settings {
         if command.name != "config|set" {
             return Ok(Self([(command.name.to_owned(), command.argument(2).into())].into()));
         }
+        if command.len() % 2 == 1 {
+            return Err("ERR wrong number of arguments for 'config|set' command".into());
+        }
         let mut changes = Self::default();
         for (name, value) in command.arguments().zip(command.arguments().skip(1)).skip(2).step_by(2) {
-            let name = String::from_utf8_lossy(name).to_lowercase().replace("ziplist", "listpack");
-            if CHANGEABLE.split_whitespace().any(|known| known == name) {
-                changes.0.insert(name, value.into());
-            } else if !FIXED.iter().any(|fixed| fixed.0 == name && fixed.1.as_bytes() == value) {
+            let name = String::from_utf8_lossy(name).to_lowercase();
+            let name = name.replace("ziplist", "listpack").replace("lua-time-limit", LIMITS[1]);
+            if LIMITS.contains(&&*name) && amount(value).is_none() {
                 return Err(format!(
-                    "ERR 'config|set' is not supported for '{name:.128}': the nodes own the configuration of their servers"
+                    "ERR CONFIG SET failed (possibly related to argument '{name}') - argument must be a number"
                 ));
+            } else if CHANGEABLE.split_whitespace().chain(LIMITS).any(|known| known == name) {
+                changes.0.insert(name, value.into());
+            } else if !FIXED.iter().any(|fixed| fixed.0 == name && fixed.1.as_bytes().eq_ignore_ascii_case(value)) {
+                let reason = match &*name {
+                    "maxmemory-policy" => "the memory limit never evicts",
+                    "appendonly" | "appendfsync" | "save" => "the nodes store the data; see `durability`",
+                    _ => "the nodes own the configuration of their servers",
+                };
+                return Err(format!("ERR 'config|set' is not supported for '{name:.128}': {reason}"));
             }
         }
         Ok(changes)
@@ -52,16 +66,45 @@ impl Settings {
         self.0.extend(changes.0);
     }
 
-    pub(super) fn restore(&self, batch: &mut Batch) {
-        for (name, value) in &self.0 {
+    /// Adds the commands that give a server these settings. `CONFIG SET` is one command, so the
+    /// server takes all of its values or none.
+    pub(super) fn restore(&self, batch: &mut Batch) -> Range<usize> {
+        let (first, mut pairs) = (batch.len, Vec::new());
+        for (name, value) in self.0.iter().filter(|(name, _)| !LIMITS.contains(&name.as_str())) {
             match name.strip_prefix("debug|") {
-                Some(name) => batch.push(&[b"debug", name.as_bytes(), value]),
-                None => batch.push(&[b"config", b"set", name.as_bytes(), value]),
-            };
+                Some(name) => _ = batch.push(&[b"debug", name.as_bytes(), value]),
+                None => pairs.extend([name.as_bytes(), value]),
+            }
         }
+        if !pairs.is_empty() {
+            batch.push(&[&[&b"config"[..], b"set"], &pairs[..]].concat());
+        }
+        first..batch.len
+    }
+
+    /// The values of [`LIMITS`]; 0 for one that is not set.
+    pub(super) fn limits(&self) -> [u64; 2] {
+        LIMITS.map(|name| self.0.get(name).and_then(|value| amount(value)).unwrap_or(0))
     }
 
     pub(super) fn notifies_expiry(&self) -> bool {
         self.0.get("notify-keyspace-events").is_some_and(|classes| classes.contains(&b'x') || classes.contains(&b'A'))
     }
+}
+
+/// Parses a number that may have a unit of memory, such as `2gb`.
+fn amount(text: &[u8]) -> Option<u64> {
+    let text = str::from_utf8(text).ok()?.to_ascii_lowercase();
+    let (digits, unit) = text.split_at(text.find(|it: char| !it.is_ascii_digit()).unwrap_or(text.len()));
+    let factor = match unit {
+        "" | "b" => 1,
+        "k" => 1000,
+        "kb" => 1 << 10,
+        "m" => 1_000_000,
+        "mb" => 1 << 20,
+        "g" => 1_000_000_000,
+        "gb" => 1 << 30,
+        _ => return None,
+    };
+    digits.parse::<u64>().ok()?.checked_mul(factor)
 }

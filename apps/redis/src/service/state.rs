@@ -6,12 +6,17 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::Changes;
 use super::expiries::Expiries;
+use super::front_ends::FrontEnds;
+use super::lengths::Lengths;
 use super::reply_size;
 use super::settings::Settings;
 use super::subscriptions::Subscriptions;
+use super::summons::Summons;
 use super::uploads::Uploads;
 use super::waiters::Waiters;
-use crate::request::{Job, LEN_MAX, Part, Request, comes_alone};
+use crate::counters::Totals;
+use crate::notice::Status;
+use crate::request::{Job, Part, Request, comes_alone};
 use crate::resp::{Blob, Command};
 use crate::server::Batch;
 use crate::table::Kind;
@@ -28,8 +33,12 @@ pub(super) struct State {
     pub(super) expiries: Expiries,
     /// The scripts in the server's cache.
     pub(super) scripts: BTreeSet<Blob>,
-    /// Upper bound on the length of the arguments of all writes so far, in bytes.
-    longest: usize,
+    pub(super) lengths: Lengths,
+    pub(super) summons: Summons,
+    pub(super) front_ends: FrontEnds,
+    pub(super) totals: Totals,
+    /// Time of the first report of a front end in microseconds since 1970.
+    pub(super) began: Option<u64>,
 }
 
 impl State {
@@ -44,23 +53,15 @@ impl State {
 
     pub(super) fn is_plain(&self, request: &Request) -> bool {
         let is_plain =
-            |parts: &[Part]| !self.may_overflow(parts) && parts.iter().all(|part| self.is_plain_job(&part.job));
+            |parts: &[Part]| !self.lengths.may_overflow(parts) && parts.iter().all(|part| self.is_plain_job(&part.job));
         // With notifications, a write may set the timer for the next expiry.
         !request.is_write || (!self.settings.notifies_expiry() && is_plain(&request.parts))
     }
 
-    /// Whether the replies may be too long for one entry, even if each has only one value.
-    pub(super) fn may_overflow(&self, parts: &[Part]) -> bool {
-        let commands = parts.iter().flat_map(|part| part.job.commands());
-        let returns_values = |it: &&Command| {
-            it.kind != Kind::Grow || matches!(it.name, "lmove" | "rpoplpush" | "georadius" | "georadiusbymember")
-        };
-        commands.filter(returns_values).count() * self.longest > LEN_MAX
-    }
-
-    pub(super) fn note_lengths(&mut self, parts: &[Part]) {
-        let arguments = parts.iter().flat_map(|part| part.job.commands()).flat_map(Command::arguments);
-        self.longest = arguments.map(|argument| argument.len().next_power_of_two()).fold(self.longest, usize::max);
+    /// The part of this state on which front ends act.
+    pub(super) fn status(&self, index: u64) -> Status {
+        let [memory_max, busy_millis] = self.settings.limits();
+        Status { index, memory_max, busy_millis, departures: self.front_ends.departures() }
     }
 
     pub(super) fn is_plain_job(&self, job: &Job) -> bool {
@@ -75,8 +76,7 @@ impl State {
 
     pub(super) fn is_plain_command(&self, command: &Command) -> bool {
         let changes_scripts = command.name == "script|flush" || self.new_script(command).is_some();
-        let is_longest = command.bytes.len() > self.longest && command.arguments().any(|it| it.len() > self.longest);
-        !(comes_alone(command) || changes_scripts || is_longest || self.may_wake(command))
+        !(comes_alone(command) || changes_scripts || self.lengths.is_exceeded_by(command) || self.may_wake(command))
             && reply_size::probes(command).is_empty()
     }
 

@@ -84,6 +84,11 @@ impl Subscriptions {
         self.by_owner.get(&owner).map_or([0; 3], |own| own.each_ref().map(BTreeSet::len))
     }
 
+    /// Numbers of channels, patterns and shard channels that have subscribers.
+    pub(super) fn names(&self) -> [usize; 3] {
+        self.by_name.each_ref().map(BTreeMap::len)
+    }
+
     pub(super) fn subscribers(&self, topic: u8, name: &[u8]) -> Vec<Owner> {
         self.by_name[usize::from(topic)].get(name).into_iter().flatten().copied().collect()
     }

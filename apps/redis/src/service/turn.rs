@@ -13,9 +13,10 @@ use super::reply_size;
 use super::settings::Settings;
 use super::state::State;
 use super::waiters::{BYTES_MAX, Owner, Waiter};
+use crate::counters::Report;
 use crate::event::{Event, PUBLISHED_MAX};
 use crate::notice::{FIRST, LAST, MAGIC, Notice};
-use crate::request::{Job, LEN_MAX, Mode, Part, Watched};
+use crate::request::{Job, LEN_MAX, Mode, Origin, Part, Request, Watched};
 use crate::resp::{Command, read, write};
 use crate::server::{Batch, Replies, Server};
 use crate::table::Kind;
@@ -47,6 +48,8 @@ pub(super) struct Turn<'a> {
     batches: u64,
     /// Changed keys that have waiters.
     ready: VecDeque<Key>,
+    /// Whether the `ready` keys are only looked at again, because the turn of a front end has ended.
+    is_revisiting: bool,
     /// Keys whose time of expiry may have changed.
     expiring: BTreeSet<Key>,
 }
@@ -69,6 +72,7 @@ impl<'a> Turn<'a> {
             room: 2 * LEN_MAX,
             batches: 0,
             ready,
+            is_revisiting: false,
             expiring,
         }
     }
@@ -76,6 +80,7 @@ impl<'a> Turn<'a> {
     /// Answers the parts of the oldest batch in flight.
     pub(super) fn complete(&mut self, plan: &Plan) {
         let replies = self.receive();
+        self.count(&replies);
         for span in &plan.0 {
             let positions = replies.answered(span.replies.clone());
             let output = replies.join(positions.clone());
@@ -208,8 +213,17 @@ impl<'a> Turn<'a> {
                     self.publish(owners, message);
                 }
             }
-            Event::ScriptWrote => {}
-            Event::Digest(digest) => Notice::Digest.emit(digest, |bytes| self.response.extend_from_slice(bytes)),
+            Event::ScriptWrote | Event::Counted(..) => {}
+            Event::Digest(digest) => self.respond(&Notice::Digest, digest),
+        }
+    }
+
+    /// Adds what the server has counted during commands of clients.
+    fn count(&mut self, replies: &Replies) {
+        for event in replies.events() {
+            if let Event::Counted(name, count) = event {
+                self.state.totals.add(&String::from_utf8_lossy(name), count);
+            }
         }
     }
 
@@ -237,7 +251,11 @@ impl<'a> Turn<'a> {
             return self.post_done((self.client(), connection), answered, output);
         };
         self.reply_room = left;
-        Notice::Done { connection, answered }.emit(output, |bytes| self.response.extend_from_slice(bytes));
+        self.respond(&Notice::Done { connection, answered }, output);
+    }
+
+    fn respond(&mut self, notice: &Notice, payload: &[u8]) {
+        notice.emit(payload, |bytes| self.response.extend_from_slice(bytes));
     }
 
     fn post_done(&mut self, (client, connection): Owner, answered: usize, output: &[u8]) {
@@ -254,9 +272,13 @@ impl<'a> Turn<'a> {
 impl Turn<'_> {
     /// Executes the parts of a request that is not plain. Consecutive plain parts still share a
     /// batch.
-    pub(in crate::service) fn execute(&mut self, mut parts: &[Part]) {
-        self.state.note_lengths(parts);
-        let step_max = if self.state.may_overflow(parts) { 0 } else { usize::MAX };
+    pub(in crate::service) fn execute(&mut self, request: &Request) {
+        request.origin.into_iter().for_each(|origin| self.introduce(origin));
+        let mut parts = &request.parts[..];
+        for argument in parts.iter().flat_map(|part| part.job.commands()).flat_map(Command::arguments) {
+            self.state.lengths.note(argument.len());
+        }
+        let step_max = if self.state.lengths.may_overflow(parts) { 0 } else { usize::MAX };
         while let Some(first) = parts.first() {
             if self.is_full() && !first.job.commands().is_empty() {
                 self.done(first.connection, 0, b"");
@@ -292,6 +314,12 @@ impl Turn<'_> {
                 self.leave(owner..=owner);
                 return self.post_done(owner, 1, b"+RESET\r\n");
             }
+            (Job::Collect, _) => {
+                let keys = self.state.summons.take(owner.0);
+                self.revisit(keys);
+                Vec::new()
+            }
+            (Job::Report(report), _) => return self.report(connection, report),
             (_, [command]) if command.kind == Kind::Subscription => return self.subscribe(owner, mode, command),
             (_, [command]) if command.kind == Kind::Setting => self.configure(command),
             (_, [command]) if command.kind == Kind::Blocking => match self.block(owner, mode, command) {
@@ -316,7 +344,11 @@ impl Turn<'_> {
                 let positions = replies.answered(positions);
                 now = &now[..positions.len()];
                 let output = replies.join(positions);
+                self.count(&replies);
                 self.spend(output);
+                if step_max == 0 {
+                    self.state.lengths.note_step(output.len());
+                }
                 output.to_vec()
             }));
             self.track_scripts(now);
@@ -355,6 +387,7 @@ impl Turn<'_> {
         }
         self.load_scripts(commands);
         let (at, replies) = self.run(|batch| batch.transaction(mode, commands));
+        self.count(&replies);
         if replies.get(at).starts_with(b"*") {
             self.track_scripts(commands);
         }
@@ -388,16 +421,52 @@ impl Turn<'_> {
     }
 
     fn configure(&mut self, command: &Command) -> Vec<u8> {
+        if command.name == "config|resetstat" {
+            self.state.totals.reset(self.context.index());
+            return self.repeat(command);
+        }
         Settings::requested(command).map_or_else(write::error, |changes| {
-            let reply = self.repeat(command);
+            let (mut positions, replies) = self.run(|batch| changes.restore(batch));
+            let reply = positions.next().map_or(write::OK, |at| replies.get(at)).to_vec();
             if reply == write::OK {
                 self.state.settings.adopt(changes);
+                self.respond(&Notice::Status(self.state.status(self.context.index())), b"");
             }
             if !self.state.settings.notifies_expiry() {
                 (self.state.expiries, self.expiring) = Default::default();
             }
             reply
         })
+    }
+
+    /// Takes the report of a front end, and answers with the counters of the service.
+    fn report(&mut self, connection: u64, report: &Report) {
+        self.state.totals.take(report);
+        let mut totals = self.state.totals.counts().clone();
+        let began = *self.state.began.get_or_insert(self.state.micros);
+        totals.add("uptime_in_seconds", self.state.micros.saturating_sub(began) / 1_000_000);
+        let names = ["pubsub_channels", "pubsub_patterns", "pubsubshard_channels"];
+        names.iter().zip(self.state.subscriptions.names()).for_each(|(name, count)| totals.add(name, count as u64));
+        self.respond(&Notice::Totals(totals), b"");
+        self.respond(&Notice::Done { connection, answered: 1 }, write::OK);
+    }
+
+    /// Notes the process that has sent this request, and ends the sessions of its predecessors.
+    fn introduce(&mut self, origin: Origin) {
+        let Some(client) = self.context.client() else { return };
+        for earlier in self.state.front_ends.note(client, origin) {
+            // Any writer can name any place. If that process still runs, its clients have to notice.
+            self.post(earlier, &Notice::Replaced, b"");
+            self.end_session(earlier);
+        }
+    }
+
+    /// Forgets all connections of a session.
+    pub(in crate::service) fn end_session(&mut self, client: ClientId) {
+        self.state.front_ends.remove(client);
+        self.leave((client, 0)..=(client, u64::MAX));
+        let keys = self.state.summons.take(client);
+        self.revisit(keys);
     }
 
     /// The confirmation is a message, so that it keeps its order with those of the channel.
@@ -411,7 +480,7 @@ impl Turn<'_> {
     }
 
     /// Ends the waits and subscriptions of connections.
-    pub(in crate::service) fn leave(&mut self, owners: RangeInclusive<Owner>) {
+    fn leave(&mut self, owners: RangeInclusive<Owner>) {
         self.state.uploads.remove(&owners);
         for id in self.state.waiters.of(owners.clone()) {
             self.release(id, None);
@@ -427,9 +496,12 @@ impl Turn<'_> {
 const RESUME: u64 = u64::MAX;
 /// Its delay, in which front ends take the replies of that entry.
 const RESUME_AFTER: Duration = Duration::from_millis(50);
+/// Id of the timer that ends the turn of a summoned front end.
+const OVERDUE: u64 = u64::MAX - 1;
 
 /// Blocking commands. The server runs them in a transaction, where they return null instead of
-/// waiting. The service runs them again whenever one of their keys changes.
+/// waiting. When one of their keys changes, the service runs them again. One that takes an element
+/// runs only in a request of its own front end; see [`summons`](super::summons).
 impl Turn<'_> {
     /// Executes a blocking command. Returns its reply, unless it waits.
     fn block(&mut self, owner: Owner, mode: Mode, command: &Command) -> Option<Vec<u8>> {
@@ -481,6 +553,17 @@ impl Turn<'_> {
                 let waiter = waiter.clone();
                 last = id;
                 if known_type.get_or_insert_with(|| self.ask(db, &[b"type", &key])) == waiter.wanted_type() {
+                    let (front_end, name) = (waiter.owner.0, waiter.command.name);
+                    if front_end != self.client() && name != "xread" {
+                        // The type of a stream does not show whether a group has new entries. So all
+                        // front ends are summoned together, and only once for each change.
+                        let is_stream = name == "xreadgroup";
+                        if !(is_stream && self.is_revisiting) && self.summon(front_end, (db, key.clone())) && !is_stream
+                        {
+                            break;
+                        }
+                        continue;
+                    }
                     let reply = self.attempt(waiter.mode, &waiter.for_key(&key));
                     if !read::is_null(&reply) {
                         known_type = None;
@@ -493,8 +576,35 @@ impl Turn<'_> {
         }
     }
 
+    /// Tells a front end that a key has elements for it. Returns whether it has its turn.
+    fn summon(&mut self, front_end: ClientId, key: Key) -> bool {
+        if self.state.summons.add(front_end, key, self.context.now()) {
+            self.post(front_end, &Notice::Summoned, b"");
+            self.await_next_turn();
+        }
+        self.state.summons.has_turn(front_end, self.context.now())
+    }
+
+    /// Serves the waiters of keys for which a front end was summoned, because its turn has ended.
+    fn revisit(&mut self, keys: BTreeSet<Key>) {
+        self.ready.extend(keys);
+        self.is_revisiting = true;
+        self.wake();
+        self.is_revisiting = false;
+        self.await_next_turn();
+    }
+
+    fn await_next_turn(&mut self) {
+        match self.state.summons.next_end(self.context.now()) {
+            Some(end) => self.set_timer(OVERDUE, end.since(self.context.now())),
+            None => _ = self.context.cancel_timer(OVERDUE),
+        }
+    }
+
     pub(in crate::service) fn time_out(&mut self, id: u64) {
-        if id == RESUME {
+        if id == OVERDUE {
+            self.revisit(self.state.summons.overdue(self.context.now()).cloned().collect());
+        } else if id == RESUME {
             self.ready.extend(self.state.waiters.keys());
             self.wake();
         } else {

@@ -17,14 +17,16 @@ use hovercraft_runtime::client::ClientOptions;
 ///
 /// Clients and libraries work unchanged, with RESP2 and RESP3. Their commands are linearizable, and
 /// the failure of a node only delays them. Any number of front ends can run.
-/// `hovercraft up --app redis` starts one. Connections are not encrypted, so run a front end on the
-/// machine of its clients.
+/// `hovercraft up --app redis` starts one. Clients of Redis Sentinel fail over between the front
+/// ends in their list. A front end does its own work with the key of its configuration, which can be
+/// a client's key that may write.
 #[derive(clap::Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
     after_help = "Examples:\n  \
         hovercraft redis --listen 127.0.0.1:6379\n  \
         hovercraft redis --listen 10.0.0.9:6379 --config cluster.toml --user shop=shop.key\n  \
+        hovercraft redis --listen 0.0.0.0:6379 --config cluster.toml --password default=requirepass.txt\n  \
         hovercraft redis password shop.key"
 )]
 pub(super) struct Args {
@@ -38,14 +40,37 @@ pub(super) struct Args {
     /// repeated.
     #[arg(long, value_name = "NAME=FILE", value_parser = parse_user)]
     user: Vec<(String, PathBuf)>,
+    /// Give this user the password in the first line of a file, in place of the one that belongs to
+    /// its key. Without --user, `default` acts with the front end's key. Can be repeated.
+    #[arg(long, value_name = "NAME=FILE", value_parser = parse_user)]
+    password: Vec<(String, PathBuf)>,
     /// Serve all users and machines without a password [default: only this user and root on this
     /// machine].
-    #[arg(long, conflicts_with = "user")]
+    #[arg(long, conflicts_with_all = ["user", "password"])]
     any_user: bool,
     /// Refuse commands that add data while a Redis server uses more memory than this. Nothing is
     /// evicted.
     #[arg(long, value_name = "BYTES")]
     max_memory: Option<u64>,
+    /// Name by which clients of Redis Sentinel ask for the master.
+    #[arg(long, value_name = "NAME", default_value = "mymaster")]
+    master_name: String,
+    /// Require the password in this file for SENTINEL commands [default: they need no AUTH].
+    #[arg(long, value_name = "FILE")]
+    sentinel_password: Option<PathBuf>,
+    /// Address that clients of Redis Sentinel are told, behind NAT or for the name in a certificate
+    /// [default: the one to which they have connected].
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_host)]
+    announce: Option<(String, u16)>,
+    /// Require TLS, with this chain of certificates (PEM). Replaced files count for new connections.
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// Private key of the certificate (PEM).
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// Permit DEBUG to users whose key may operate the cluster.
+    #[arg(long)]
+    enable_debug_command: bool,
     #[command(flatten)]
     cluster: ClusterArgs,
 }
@@ -76,20 +101,35 @@ fn serve(args: Args) -> Result<(), Failure> {
     let mut config = args.cluster.load()?;
     configure(&mut config);
     let signals = StopSignals::listen()?;
+    let scheme = if args.tls_cert.is_some() { "rediss" } else { "redis" };
     let options = Options {
         listen: args.listen,
         client: ClientOptions { service: Some(super::REDIS.to_owned()), ..config.client_options() },
-        is_private: args.user.is_empty() && !args.any_user,
+        is_private: args.user.is_empty() && args.password.is_empty() && !args.any_user,
         users: args.user,
+        passwords: args.password,
+        sentinel_password: args.sentinel_password,
+        master_name: args.master_name,
+        announce: args.announce,
+        tls: args.tls_cert.zip(args.tls_key),
+        allows_debugging: args.enable_debug_command,
         memory_max: args.max_memory,
     };
     let front_end = FrontEnd::bind(options).map_err(Failure::new)?;
     signals.forward(front_end.stopper().map_err(Failure::new)?)?;
-    say(format_args!("listening on redis://{}", front_end.address()));
+    say(format_args!("listening on {scheme}://{}", front_end.address()));
     front_end.run().map_err(|error| Failure::new(format!("the socket to the cluster has failed: {error}")))
 }
 
 fn parse_user(text: &str) -> Result<(String, PathBuf), &'static str> {
-    let (name, file) = text.split_once('=').ok_or("expected a name and a key file, such as shop=shop.key")?;
+    let (name, file) = text.split_once('=').ok_or("expected a name and a file, such as shop=shop.key")?;
     Ok((name.to_owned(), file.into()))
+}
+
+fn parse_host(text: &str) -> Result<(String, u16), &'static str> {
+    let parsed =
+        text.rsplit_once(':').and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
+    let (host, port) =
+        parsed.filter(|(host, _)| !host.is_empty()).ok_or("expected a host and a port, such as redis-1:6379")?;
+    Ok((host.to_owned(), port))
 }

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 
-use system_tests::{HANG, Process, Up, program, signal, until};
+use system_tests::{HANG, Process, Scratch, Up, program, run, signal, until};
 
 pub(super) struct Cluster {
     /// Further processes. They are killed before `up` removes their directory.
@@ -28,8 +28,29 @@ impl Cluster {
 
     /// Starts another front end, and returns its address.
     pub(super) fn front_end(&mut self, options: &[&str]) -> String {
-        let stdout = self.spawn(&[&["redis", "--listen", "127.0.0.1:0"], options].concat()).take_stdout().unwrap();
-        BufReader::new(stdout).lines().next().unwrap().unwrap().replace("listening on redis://", "")
+        self.front_end_at("127.0.0.1:0", options)
+    }
+
+    pub(super) fn front_end_at(&mut self, address: &str, options: &[&str]) -> String {
+        let stdout = self.spawn(&[&["redis", "--listen", address], options].concat()).take_stdout().unwrap();
+        BufReader::new(stdout).lines().next().unwrap().unwrap().rsplit('/').next().unwrap().to_owned()
+    }
+
+    /// Process id of the front end or node that was started last.
+    pub(super) fn newest(&self) -> u32 {
+        self.others.last().unwrap().pid()
+    }
+
+    /// Kills the front end that was started last, and waits for its end.
+    pub(super) fn kill_newest(&mut self) {
+        self.others.pop().unwrap().kill();
+    }
+
+    /// Creates the key file of a client in `scratch`, and returns its path.
+    pub(super) fn key(&self, scratch: &Scratch, name: &str, rights: &[&str]) -> String {
+        let (file, secret) = (scratch.path(name), self.up.directory.join("run/key"));
+        run(["key", "client", name, "--cluster", secret.to_str().unwrap(), "--out", &file].iter().chain(rights)).good();
+        file
     }
 
     /// Starts a node again, and returns its process id.

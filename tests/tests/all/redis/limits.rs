@@ -6,7 +6,7 @@ use super::harness::{CLOSED, Cluster, connect, kill_server};
 
 #[test]
 fn bad_input_gets_the_answers_of_redis() {
-    let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
+    let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else { return };
     for (input, error) in [
         ("*2\r\n$3\r\nGET\r\n$16777216", "invalid bulk length"),
         ("*2\r\n$3\r\nGET\r\n$01", "invalid bulk length"),
@@ -21,10 +21,13 @@ fn bad_input_gets_the_answers_of_redis() {
         assert!(client.read().contains(error), "{input}");
         assert_eq!(client.read(), CLOSED);
     }
-    let mut client = cluster.connect();
+    cluster.connect().expect("DEBUG SLEEP 0", "ERR DEBUG command not allowed");
+    let mut client = connect(&cluster.front_end(&["--enable-debug-command"]));
     client.expect("REPLICAOF a 1", "ERR 'replicaof' is not supported: ");
-    client.expect("CONFIG SET maxmemory 1", "ERR 'config|set' is not supported for 'maxmemory'");
-    client.expect("CONFIG SET appendonly yes", "IGNORED");
+    for setting in ["dir /", "appendonly yes", "maxmemory-policy allkeys-lru", "slowlog-max-len 5"] {
+        client.expect(&format!("CONFIG SET {setting}"), "ERR 'config|set' is not supported for");
+    }
+    client.expect("SRANDMEMBER a -4000000000", "ERR 'srandmember' is not supported");
     client.expect("CONFIG GET appendonly", "[appendonly no]");
     client.expect("DEBUG SET-DISABLE-DENY-SCRIPTS 1", "OK");
     for denied in
@@ -56,9 +59,14 @@ fn limits_refuse_a_write_before_it_is_executed() {
 
     let mut limited = connect(&cluster.front_end(&["--max-memory", "15000000"]));
     limited.expect("SET a 1", "OOM");
-    limited.expect("CONFIG SET maxmemory-policy allkeys-lru", "ERR 'config|set' is not supported");
-    limited.expect("DEL long a", "1");
+    limited.expect(r#"EVAL "return redis.call('set', 'a', 1)" 0"#, "OOM");
+    client.expect(r#"EVAL "return redis.call('set', 'other', 1)" 0"#, "OK");
+    limited.expect("CONFIG SET maxmemory 1gb\nCONFIG GET maxmemory", "[maxmemory 15000000]");
+    limited.expect(r#"EVAL "return redis.call('del', 'long', 'a')" 0"#, "1");
     until("there is room again", || limited.call("SET a 1") == "OK");
+
+    client.expect("CONFIG SET maxmemory 1\nSET a 2", "OOM");
+    client.expect("CONFIG SET maxmemory 0", "OK");
 
     // The service remembers 2^18 changes.
     let change = |count| format!(r#"EVAL "for n = 1, {count} do redis.call('incr', 'b') end" 0"#);

@@ -2,6 +2,7 @@
 //! own test suite and client libraries.
 
 mod clients;
+mod failover;
 mod faults;
 mod harness;
 mod limits;
