@@ -6,7 +6,7 @@ use std::process::Command;
 
 fn main() {
     let variable = |name| env::var(name).unwrap_or_else(|_| panic!("cargo sets {name}"));
-    for source in ["module", "src/event.rs", "src/table.rs", "src/resp/write.rs"] {
+    for source in ["module", "src/event.rs", "src/table.rs", "src/resp/write.rs", "src/server/handover.rs"] {
         println!("cargo::rerun-if-changed={source}");
     }
     let mut rustc = Command::new(variable("RUSTC"));

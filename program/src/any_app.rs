@@ -15,6 +15,7 @@ use subject::Subject;
 use crate::checked::CheckedLoad;
 use crate::checked::recorded::Recorded;
 use crate::checked::replay::Replay;
+use crate::health::Finding;
 use crate::output::Failure;
 use crate::replica::Replica;
 use crate::runnable::Runnable;
@@ -88,6 +89,8 @@ pub struct AnyApp {
     pub counter: Option<fn(&str) -> CounterRequests>,
     /// Adapts the configuration to the service, in `up` and in every node.
     pub configure: fn(&mut ClusterConfig),
+    /// Checks what the service needs of a machine, for `doctor`.
+    pub examine: fn() -> Vec<Finding>,
     /// The front end that `up` starts beside the nodes.
     pub front_end: Option<FrontEnd>,
     /// The text form of requests and replies.
@@ -120,6 +123,7 @@ impl AnyApp {
             checked: None,
             counter: None,
             configure: |_| {},
+            examine: Vec::new,
             front_end: None,
             codec: Codec {
                 kind: kind::<K, S>,

@@ -7,8 +7,6 @@
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_long};
-use std::io::Write as _;
-use std::os::unix::net::UnixStream;
 use std::sync::OnceLock;
 
 use crate::api::{self, Handle};
@@ -124,7 +122,7 @@ fn count_reading(mut script: Script) -> Time {
     if work >= BUDGET && !script.is_overdue {
         AHEAD.set(AHEAD.get() + JUMP);
         // The server now serves other connections before the script continues.
-        let sent = UnixStream::connect("socket").and_then(|mut to| to.write_all(b"SCRIPT KILL\r\nFUNCTION KILL\r\n"));
+        let sent = crate::sandbox::send_to_self(b"SCRIPT KILL\r\nFUNCTION KILL\r\n");
         sent.expect("the server listens on its socket");
     }
     assert!(work < WORK_MAX, "a script has written, and does not end");

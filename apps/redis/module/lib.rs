@@ -22,9 +22,13 @@ mod clock;
 mod event;
 mod events;
 mod files;
+#[path = "../src/server/handover.rs"]
+mod handover;
+mod memory;
 mod ordered;
 mod process;
 mod random;
+mod sandbox;
 #[path = "../src/table.rs"]
 #[allow(dead_code, reason = "shared with the service")]
 mod table;
@@ -57,6 +61,8 @@ extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
     let loaded = context.load().and_then(|()| random::check()).and_then(|()| {
         context.register(&commands, on_command, on_filter)?;
         events::subscribe(context)?;
+        memory::watch();
+        sandbox::enter(context)?;
         process::watch_node(context)
     });
     clock::take_over();

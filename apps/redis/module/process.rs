@@ -3,12 +3,13 @@
 use std::cell::RefCell;
 use std::ffi::c_int;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::sync::Once;
 
 use crate::api::{Context, Handle, ServerEvent};
-use crate::clock;
+use crate::handover::DIRECTORY_VARIABLE;
+use crate::{clock, sandbox};
 
 const EVENT_LOOP: u64 = 15;
 const LOCK_EX: c_int = 2;
@@ -19,19 +20,20 @@ unsafe extern "C" {
     fn close(descriptor: c_int) -> c_int;
     safe fn flock(descriptor: c_int, operation: c_int) -> c_int;
     safe fn waitpid(process: c_int, status: &mut c_int, options: c_int) -> c_int;
-    safe fn _exit(status: c_int) -> !;
+    pub(crate) safe fn _exit(status: c_int) -> !;
 }
 
 thread_local!(static CHILDREN: RefCell<Vec<c_int>> = const { RefCell::new(Vec::new()) });
 
 /// Ties the server to its node through the standard input, which is a socket. The server writes a
-/// byte when it is ready. When the node is gone, even by `kill -9`, the server removes its files
-/// and ends.
+/// byte when it is ready, and ends when it reads one. When the node is gone, even by `kill -9`, the
+/// server removes its files first. Landlock leaves the empty directory to the next node.
 pub(crate) fn watch_node(context: Context) -> Result<(), &'static str> {
-    let directory = std::env::var_os("HOVERCRAFT_REDIS_DIRECTORY").ok_or("the directory of a node")?;
+    let directory = std::env::var_os(DIRECTORY_VARIABLE).ok_or("the directory of a node")?;
     std::thread::spawn(move || {
-        _ = io::copy(&mut io::stdin(), &mut io::sink());
-        _ = fs::remove_dir_all(directory);
+        if io::stdin().read_exact(&mut [0]).is_err() {
+            _ = fs::remove_dir_all(directory);
+        }
         _exit(0)
     });
     context.on_event(EVENT_LOOP, on_idle)
@@ -39,6 +41,7 @@ pub(crate) fn watch_node(context: Context) -> Result<(), &'static str> {
 
 extern "C" fn on_idle(_: Context, _: ServerEvent, _: u64, _: Handle) {
     static READY: Once = Once::new();
+    sandbox::restrict_calls();
     READY.call_once(|| _ = io::stdin().as_fd().try_clone_to_owned().and_then(|node| File::from(node).write_all(b"!")));
     clock::end_script();
     CHILDREN.with_borrow_mut(|children| children.retain(|child| waitpid(*child, &mut 0, WNOHANG) == 0));

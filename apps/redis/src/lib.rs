@@ -16,7 +16,11 @@ mod table;
 use hovercraft_runtime::config::{ClusterConfig, LimitsSection, Threads};
 
 pub use front_end::{FrontEnd, Options, password};
+pub use server::sandbox;
 pub use service::Redis;
+
+/// Default of `limits.log_bytes_max`: four times the longest request.
+const LOG_BYTES_MAX: usize = 64 << 20;
 
 /// Replaces the defaults of a configuration by those of this service.
 pub fn configure(config: &mut ClusterConfig) {
@@ -26,6 +30,10 @@ pub fn configure(config: &mut ClusterConfig) {
     }
     if limits.reply_max <= default.reply_max {
         limits.reply_max = (limits.reply_cache_bytes_max / 2).clamp(default.reply_max, request::LEN_MAX);
+    }
+    // The server holds the data, so the log would be most of the node's own memory.
+    if limits.log_bytes_max == default.log_bytes_max {
+        limits.log_bytes_max = LOG_BYTES_MAX;
     }
     // A round trip to the server outlasts a spin, and a spinning follower wakes up for every
     // request.

@@ -11,7 +11,7 @@ mod workloads;
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use hovercraft::{App, CounterRequests, Program};
+use hovercraft::{App, CounterRequests, Finding, Program, Severity};
 use hovercraft_redis::Redis;
 
 use crate::counter::Counter;
@@ -67,6 +67,7 @@ pub fn main() -> ExitCode {
                 .about("Your own redis-server or valkey-server, for Redis clients")
                 .configure(hovercraft_redis::configure)
                 .prepare(Redis::start)
+                .examine(redis_sandbox)
                 .front_end("redis", |port| format!("redis-cli -p {port}")),
         )
         .app(App::new("counter", Counter::default).about("A single counter: the example in the README"))
@@ -76,6 +77,15 @@ pub fn main() -> ExitCode {
         .command("lock", lock::run)
         .command("redis", redis::run)
         .run()
+}
+
+/// The parts of the Redis server's sandbox that this kernel enforces, and those that it does not.
+fn redis_sandbox() -> Vec<Finding> {
+    let finding = |part| match part {
+        Ok(enforced) => Severity::Ok.of("sandbox", enforced),
+        Err(missing) => Severity::Warning.of("sandbox", missing),
+    };
+    hovercraft_redis::sandbox().map(finding).into()
 }
 
 /// A counter of the key-value store.

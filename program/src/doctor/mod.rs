@@ -74,7 +74,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             }
         }
     } else {
-        cluster = watch(&config, args.watch).unwrap_or_else(|failure| vec![Critical.of("cluster", failure.what())]);
+        let mut service = None;
+        cluster = watch(&config, args.watch, &mut service)
+            .unwrap_or_else(|failure| vec![Critical.of("cluster", failure.what())]);
+        if service.is_some() && !own.is_empty() {
+            local.extend(catalog().apps_named(service.as_deref()).flat_map(|app| (app.examine)()));
+        }
     }
     let problems = problems(&local) + problems(&cluster);
     if args.json {
@@ -122,8 +127,9 @@ fn keys(config: &ClusterConfig) -> Option<Finding> {
     })
 }
 
+/// Returns the findings about the cluster, and sets `service` to the name that its nodes report.
 #[expect(clippy::disallowed_methods, reason = "rates need two reports with time between them")]
-fn watch(config: &ClusterConfig, time: Duration) -> Result<Vec<Finding>, Failure> {
+fn watch(config: &ClusterConfig, time: Duration, service: &mut Option<String>) -> Result<Vec<Finding>, Failure> {
     let mut observer = Observer::new(config)?;
     if observer.observe()?.nodes.is_empty() {
         let todo = "Start the nodes, or check addresses, firewall and key file. For a new cluster, use --before-start.";
@@ -131,6 +137,7 @@ fn watch(config: &ClusterConfig, time: Duration) -> Result<Vec<Finding>, Failure
     }
     std::thread::sleep(time);
     let interval = observer.observe()?;
+    *service = interval.nodes.first().map(|node| node.now.service.clone());
     let mut findings = diagnose(&interval);
     findings.extend(differences(config, &interval));
     if let Some(leader) = interval.leader().filter(|_| findings.is_empty()) {

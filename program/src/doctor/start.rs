@@ -27,7 +27,8 @@ fn of_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Findi
     }
     let (mut state, errors) = node::rehearse(&config, node);
     let mut findings: Vec<Finding> = errors.iter().map(|error| of_error(node, error)).collect();
-    if let Err(error) = AnyApp::first_to_load(catalog().apps_named(app), &config, node, &mut state) {
+    let loaded = AnyApp::first_to_load(catalog().apps_named(app), &config, node, &mut state);
+    if let Err(error) = &loaded {
         findings.push(Critical.of("service", format!("{node} cannot start: {error}")));
     }
     if let Some(what) = state.lost_data() {
@@ -44,6 +45,7 @@ fn of_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Findi
     if findings.is_empty() {
         findings.push(Severity::Ok.of("start", format!("{node} can use its key, its ports and its data")));
     }
+    findings.extend(loaded.iter().flat_map(|(app, _)| (app.examine)()));
     findings
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use hovercraft_bench::workload::{Drawn, Workload};
 use hovercraft_program::any_app::{CounterRequests, FrontEnd};
 use hovercraft_program::checked::CheckedLoad;
+use hovercraft_program::health::Finding;
 use hovercraft_program::versions::Candidate;
 use hovercraft_program::{AnyApp, Runnable};
 use hovercraft_runtime::config::ClusterConfig;
@@ -102,6 +103,14 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
             let mut service = new();
             prepare(&mut service, config).map(|()| service)
         });
+        self
+    }
+
+    /// Sets a function that checks what the service needs of a machine. `doctor` shows its findings
+    /// on the machines of the nodes.
+    #[must_use]
+    pub fn examine(mut self, examine: fn() -> Vec<Finding>) -> Self {
+        self.app.examine = examine;
         self
     }
 

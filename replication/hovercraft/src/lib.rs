@@ -117,6 +117,6 @@ pub use hovercraft_core::table::{MigratingTable, Table};
 pub use hovercraft_core::{Class, ClientId, Context, Instant, NodeId, QueryContext, Service, SessionEnd, UnixTime};
 #[cfg(feature = "program")]
 #[doc(inline)]
-pub use hovercraft_program::{Runnable, any_app::CounterRequests, checked, command};
+pub use hovercraft_program::{Runnable, any_app::CounterRequests, checked, command, health::Finding, health::Severity};
 #[doc(inline)]
 pub use node::start;

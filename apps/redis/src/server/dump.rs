@@ -2,10 +2,11 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+
+use super::files;
 
 pub(super) const NAME: &str = "dump.rdb";
 
@@ -28,7 +29,8 @@ impl Dump {
     }
 
     pub(super) fn fill(&self, from: &mut dyn Read) -> io::Result<()> {
-        io::copy(from, &mut File::create(self.directory.join(NAME))?).map(drop)
+        let directory = files::open_directory(&self.directory)?;
+        io::copy(from, &mut File::create_new(files::path_of(&directory).join(NAME))?).map(drop)
     }
 
     /// Whether the writer has ended, with or without success.
@@ -53,8 +55,8 @@ impl Dump {
 
     fn wait(&self) -> io::Result<&(File, u64)> {
         let open = || {
-            self.lock(0)?;
-            let file = File::open(self.directory.join(NAME))?;
+            let directory = self.lock(0)?;
+            let file = files::open(&files::path_of(&directory).join(NAME), libc::O_NONBLOCK)?;
             fs::remove_dir_all(&self.directory)?;
             file.metadata().map(|metadata| (file, metadata.len()))
         };
@@ -65,16 +67,9 @@ impl Dump {
         })
     }
 
-    fn lock(&self, flags: libc::c_int) -> io::Result<()> {
-        let directory = File::open(&self.directory)?;
-        // SAFETY: the call accesses no memory of this program.
-        while unsafe { libc::flock(directory.as_raw_fd(), libc::LOCK_SH | flags) } != 0 {
-            let error = io::Error::last_os_error();
-            if error.kind() != io::ErrorKind::Interrupted {
-                return Err(error);
-            }
-        }
-        Ok(())
+    fn lock(&self, flags: libc::c_int) -> io::Result<File> {
+        let directory = files::open_directory(&self.directory)?;
+        files::lock(&directory, libc::LOCK_SH | flags).map(|()| directory)
     }
 }
 

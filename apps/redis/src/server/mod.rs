@@ -7,23 +7,55 @@
 //!
 //! The same recovery undoes a write whose reply turns out to be too long. Replies to writes are
 //! equal on all replicas, so they all undo it.
+//!
+//! A batch is blamed only if it crashes new processes that had recovered without a fault. Every
+//! other failure is local, such as a `SIGKILL` or a full disk. After a few attempts it ends the
+//! node, because the other nodes can execute the batch, and an operator must not skip it.
 
 mod batch;
+mod child;
 mod dump;
+mod files;
+mod handover;
+mod journal;
+mod output;
 mod process;
+mod sandbox;
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::sync::Arc;
+use std::time::Duration;
+
+use hovercraft_core::service::stop_node;
+use hovercraft_runtime::log_output;
 
 pub(crate) use batch::{Batch, Replies};
+use child::{Ending, Installation};
 pub(crate) use dump::Dump;
-use process::{Installation, Process};
+use journal::Journal;
+use process::Process;
+pub use sandbox::sandbox;
 
 /// Bytes of writes after which the next checkpoint is due, unless the last one is larger.
 const JOURNAL_LEN: u64 = 64 << 20;
 
-const ENDED: &str = "the Redis server has ended; starting a new one from the checkpoint";
+/// The pauses before the attempts that follow local failures, in milliseconds. One more failure
+/// ends the node.
+const PAUSES_MS: [u64; 5] = [0, 50, 250, 1000, 2000];
+
+/// Number of new processes that a write must crash before it is blamed. A read changes nothing, so
+/// it fails with the first.
+const CRASHES_MAX: usize = 2;
+
+/// Reason why a batch got no replies.
+#[derive(Debug)]
+enum Failure {
+    /// No new process has reached the state before the batch.
+    Recovery(io::Error),
+    /// The process has stopped serving during the batch.
+    Batch(Ending),
+}
 
 #[derive(Debug)]
 pub(crate) struct Server {
@@ -31,9 +63,9 @@ pub(crate) struct Server {
     process: Option<Process>,
     /// The newest complete checkpoint. `None` stands for an empty server.
     checkpoint: Option<Checkpoint>,
-    /// The checkpoint that is being written, and the number of journal entries that it contains.
+    /// The checkpoint that is being written, and the mark of the journal that it has reached.
     next: Option<(Checkpoint, usize)>,
-    journal: Vec<Vec<u8>>,
+    journal: Journal,
     /// Bytes of writes since the last attempt at a checkpoint.
     written: u64,
     in_flight: VecDeque<Batch>,
@@ -53,9 +85,18 @@ impl Server {
     /// Starts an empty server. `seed` is for its hash tables, and must be the same on all nodes.
     pub(crate) fn start(seed: u128) -> io::Result<Self> {
         let installation = Installation::new(seed)?;
-        let process = Some(Process::start(&installation, None)?);
-        let (journal, in_flight) = Default::default();
+        let process = Some(Process::start(&installation, None).map_err(|error| {
+            io::Error::other(format!(
+                "{error}; the server must be version 7 or newer, and linked dynamically with glibc"
+            ))
+        })?);
+        let (journal, in_flight) = (Journal::new(installation.directory().to_owned()), VecDeque::new());
         Ok(Self { process, checkpoint: None, next: None, journal, written: 0, in_flight, sent: 0, installation })
+    }
+
+    /// The flavour of the server with its major and minor version, such as `Redis 7.0`.
+    pub(crate) fn engine(&self) -> &str {
+        self.installation.engine()
     }
 
     /// Queues a batch. The next [`receive`](Self::receive) sends all queued ones together.
@@ -63,24 +104,16 @@ impl Server {
         self.in_flight.push_back(batch.finish());
     }
 
-    fn record(&mut self, mut commands: Vec<u8>) {
-        self.written += commands.len() as u64;
-        commands.shrink_to_fit();
-        self.journal.push(commands);
-    }
-
     /// Returns the replies to the oldest batch in flight, as far as they fit into `room` bytes. A
     /// write whose reply does not fit has no effect.
     ///
+    /// If local failures persist, this call ends the node.
+    ///
     /// # Errors
-    /// The batch has ended the process twice, or no new process starts. The batch has no effect.
+    /// The batch has ended new processes, and has no effect.
     pub(crate) fn receive(&mut self, room: usize) -> io::Result<Replies> {
         let replies = loop {
-            let replies = self.exchange(self.in_flight.len(), room).or_else(|error| {
-                tracing::warn!(%error, "{ENDED}");
-                // A later batch may have been the cause, so this one runs alone.
-                self.exchange(1, room)
-            });
+            let replies = self.supervise(room);
             if !replies.as_ref().is_ok_and(|replies| self.in_flight[0].refuse_unanswered(replies)) {
                 break replies;
             }
@@ -89,24 +122,57 @@ impl Server {
         };
         self.sent = self.sent.saturating_sub(1);
         if let Some(batch) = self.in_flight.pop_front().filter(|batch| batch.is_write && replies.is_ok()) {
-            self.record(batch.bytes);
+            self.written += batch.bytes.len() as u64;
+            self.journal.append(&batch.bytes);
         }
         replies
     }
 
+    /// Receives the replies to the oldest batch, from as many processes as that takes.
+    fn supervise(&mut self, room: usize) -> io::Result<Replies> {
+        let is_write = self.in_flight[0].is_write;
+        let (mut count, mut crashes, mut pauses) = (self.in_flight.len(), 0, PAUSES_MS.iter());
+        loop {
+            // An old process may have been damaged before, and a later batch may be the cause.
+            let is_trial = self.process.is_none() && count == 1;
+            let cause = match self.exchange(count, room) {
+                Ok(replies) => return Ok(replies),
+                // A read that exhausts the memory must not end one node after the other.
+                Err(Failure::Batch(ending)) if is_trial && !(is_write && ending.is_local()) => {
+                    crashes += 1;
+                    if crashes == CRASHES_MAX || !is_write {
+                        return Err(io::Error::other(format!("it {ending}")));
+                    }
+                    format!("it {ending}")
+                }
+                Err(Failure::Batch(ending)) => format!("it {ending}"),
+                Err(Failure::Recovery(error)) => error.to_string(),
+            };
+            if !await_attempt(pauses.next(), &cause) {
+                give_up(&cause, is_write);
+            }
+            count = 1;
+        }
+    }
+
     /// Sends the first `count` batches in flight, and receives the replies to the first.
-    fn exchange(&mut self, count: usize, room: usize) -> io::Result<Replies> {
+    fn exchange(&mut self, count: usize, room: usize) -> Result<Replies, Failure> {
         let sent = std::mem::take(&mut self.sent);
-        let mut process = self.process.take().map_or_else(|| self.recover(), Ok)?;
-        process.send(self.in_flight.range(sent..count).map(|batch| &batch.bytes))?;
-        let replies = process.receive(&self.in_flight[0], room)?;
+        let mut process = self.process.take().map_or_else(|| self.recover(), Ok).map_err(Failure::Recovery)?;
+        let replies = process
+            .send(self.in_flight.range(sent..count).map(|batch| &batch.bytes))
+            .and_then(|()| process.receive(&self.in_flight[0], room))
+            .map_err(|error| Failure::Batch(process.ending(&error)))?;
         (self.process, self.sent) = (Some(process), count);
         Ok(replies)
     }
 
     fn recover(&self) -> io::Result<Process> {
+        self.journal.check()?;
         let mut process = Process::start(&self.installation, self.checkpoint.as_ref().map(|it| &*it.dump))?;
-        process.replay(self.checkpoint.iter().map(|checkpoint| &checkpoint.setup.bytes).chain(&self.journal))?;
+        process.replay(self.checkpoint.as_ref().map(|it| &it.setup), &self.journal).map_err(|error| {
+            io::Error::other(format!("the new server {} while it repeated the recent writes", process.ending(&error)))
+        })?;
         Ok(process)
     }
 
@@ -126,11 +192,11 @@ impl Server {
     /// Shortens the journal if a checkpoint is complete, and begins the next one if it is due.
     /// `setup` returns the batch that completes the present data to the present state.
     pub(crate) fn maintain(&mut self, setup: impl FnOnce() -> Batch) {
-        let warn = |error| tracing::warn!(%error, "no checkpoint of the Redis server: its writes stay in memory");
+        let warn = |error| tracing::warn!(%error, "no checkpoint of the Redis server: its journal keeps growing");
         if let Some((next, contained)) = self.next.take_if(|(next, _)| next.dump.has_ended()) {
             match next.dump.len() {
                 Ok(_) => {
-                    self.journal.drain(..contained);
+                    self.journal.forget_until(contained);
                     self.checkpoint = Some(next);
                 }
                 Err(error) => warn(error),
@@ -141,17 +207,52 @@ impl Server {
             self.written = 0;
             let setup = setup().finish();
             let dump = self.save(Batch::new(setup.micros, 0, false)).map_err(warn);
-            self.next = dump.ok().map(|dump| (Checkpoint { dump, setup }, self.journal.len()));
+            self.next = dump.ok().map(|dump| (Checkpoint { dump, setup }, self.journal.mark()));
         }
     }
 
     /// Replaces the process by one with the data of an RDB file, and drops all batches in flight.
     pub(crate) fn restore(&mut self, rdb: &mut dyn Read, setup: Batch) -> io::Result<()> {
-        (self.process, self.next, self.journal, self.written, self.in_flight, self.sent) = Default::default();
+        (self.process, self.next, self.written, self.in_flight, self.sent) = Default::default();
+        self.journal.clear();
         let dump = Dump::new(self.installation.new_directory()?);
         dump.fill(rdb)?;
         self.checkpoint = Some(Checkpoint { dump: Arc::new(dump), setup: setup.finish() });
-        self.process = Some(self.recover()?);
+        let mut pauses = PAUSES_MS.iter();
+        self.process = loop {
+            match self.recover() {
+                Ok(process) => break Some(process),
+                // The server has refused the file, and would do so again.
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(error),
+                Err(error) if await_attempt(pauses.next(), &error.to_string()) => {}
+                Err(error) => return Err(error),
+            }
+        };
         Ok(())
     }
+}
+
+/// Reports a failure, and waits before the next attempt. Returns false if no pause is left.
+#[expect(clippy::disallowed_methods, reason = "no event tells that memory or disk space has become free")]
+fn await_attempt(pause_ms: Option<&u64>, cause: &str) -> bool {
+    let Some(&pause_ms) = pause_ms else { return false };
+    tracing::warn!(cause, "the Redis server has failed; starting a new one from the checkpoint");
+    std::thread::sleep(Duration::from_millis(pause_ms));
+    true
+}
+
+/// Ends the node, whose server does not stay alive.
+fn give_up(cause: &str, is_write: bool) -> ! {
+    let reason = format!(
+        "the Redis server has failed {} times in a row, the last time because {cause}. Check the memory of this \
+         machine, the space in TMPDIR and the installation of the server, and start the node again",
+        PAUSES_MS.len() + 1
+    );
+    if is_write {
+        stop_node(&reason);
+    }
+    // `stop_node` does not work in a read or a snapshot. A node recovers from this as from a crash.
+    tracing::error!("the node exits: {reason}");
+    log_output::flush(Duration::from_secs(1));
+    std::process::exit(1)
 }

@@ -56,12 +56,12 @@ impl Redis {
     /// # Errors
     /// Why no server runs, and what to install.
     pub fn start(&mut self, config: &ClusterConfig) -> Result<(), String> {
-        // While log and journal grow, glibc would extend the heap of a thread with a system call
-        // for each page.
+        // While the log grows, glibc would extend the heap of a thread with a system call for each
+        // page. Each heap also keeps this much of its freed memory.
         #[cfg(target_env = "gnu")]
         // SAFETY: the call only changes a setting of the allocator, under its lock.
         unsafe {
-            libc::mallopt(libc::M_TOP_PAD, 64 << 20)
+            libc::mallopt(libc::M_TOP_PAD, 4 << 20)
         };
         // With a secret seed, no client can construct keys that collide.
         let keys = config.key_source().load().map_err(|error| error.to_string())?;
@@ -94,6 +94,10 @@ impl StateMachine for Redis {
     /// write, so that their refusal is kept.
     fn classify(request: &[u8]) -> Class {
         if matches!(request, [0, ..]) { Class::Read } else { Class::Write }
+    }
+
+    fn engine(&self) -> String {
+        self.server.as_ref().map(|server| server.borrow().engine().to_owned()).unwrap_or_default()
     }
 
     fn begin(&mut self, context: &QueryContext, _: Class, request: &Bytes) -> bool {

@@ -1,0 +1,150 @@
+//! The node's access to the temporary files of its servers.
+//!
+//! A server that has escaped from Lua controls the contents of its directories. So the node follows
+//! no link in them.
+
+use std::fs::{self, DirBuilder, File};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use hovercraft_runtime::trusted;
+
+/// First part of the name of a node's directory. 16 hexadecimal digits follow.
+const PREFIX: &str = "hovercraft-redis-";
+
+/// A private directory that is removed when it is dropped.
+#[derive(Debug)]
+pub(super) struct Directory {
+    path: PathBuf,
+    handle: File,
+}
+
+impl Directory {
+    pub(super) fn new(parent: &Path) -> io::Result<Self> {
+        let path = private_directory(parent)?;
+        Ok(Self { handle: open_directory(&path)?, path })
+    }
+
+    /// Creates the directory of a node, and removes those that killed nodes have left in `parent`.
+    ///
+    /// A lock marks the directory as used, also for programs that clean the temporary directory.
+    pub(super) fn of_node(parent: &Path) -> io::Result<Self> {
+        for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+            let is_of_node = entry.file_name().to_str().and_then(|name| name.strip_prefix(PREFIX)).is_some_and(is_id);
+            if is_of_node
+                && let Ok(handle) = open_directory(&entry.path())
+                && handle.metadata().is_ok_and(|metadata| metadata.uid() == trusted::own_uid())
+                && lock(&handle, libc::LOCK_EX | libc::LOCK_NB).is_ok()
+            {
+                _ = fs::remove_dir_all(entry.path());
+            }
+        }
+        // The directory gets its final name only with the lock, so that no other node removes it.
+        let mut directory = Self::new(parent)?;
+        _ = lock(&directory.handle, libc::LOCK_SH);
+        let path = parent.join(format!("{PREFIX}{}", new_id()));
+        fs::rename(&directory.path, &path)?;
+        directory.path = path;
+        Ok(directory)
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns a path of an entry that is short enough for the address of a socket.
+    pub(super) fn entry(&self, name: &str) -> PathBuf {
+        path_of(&self.handle).join(name)
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        _ = fs::remove_dir_all(&self.path);
+    }
+}
+
+fn new_id() -> String {
+    format!("{:016x}", RandomState::new().hash_one(0))
+}
+
+fn is_id(text: &str) -> bool {
+    text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Creates a directory with a new name, which only this user can enter.
+pub(super) fn private_directory(parent: &Path) -> io::Result<PathBuf> {
+    let path = parent.join(format!("redis-{}", new_id()));
+    let explain = |error: io::Error| {
+        io::Error::new(error.kind(), format!("cannot create {}: {error}; set TMPDIR", path.display()))
+    };
+    trusted::check(&path).map_err(explain)?;
+    DirBuilder::new().mode(0o700).create(&path).map_err(explain)?;
+    Ok(path)
+}
+
+/// Creates a file that has no name, so that no crash leaves it behind. Writes go to its end.
+pub(super) fn unnamed(directory: &Path) -> io::Result<File> {
+    let path = directory.join(new_id());
+    let file = File::options().read(true).append(true).create_new(true).open(&path)?;
+    fs::remove_file(path).map(|()| file)
+}
+
+/// Returns a path that leads to an open file, whatever happens to its name.
+pub(super) fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// Opens a path for reading with these flags of `open`, unless its last component is a link.
+pub(super) fn open(path: &Path, flags: libc::c_int) -> io::Result<File> {
+    File::options().read(true).custom_flags(libc::O_NOFOLLOW | flags).open(path)
+}
+
+pub(super) fn open_directory(path: &Path) -> io::Result<File> {
+    open(path, libc::O_DIRECTORY)
+}
+
+/// Calls `flock`. The lock ends when the file is closed.
+pub(super) fn lock(file: &File, operation: libc::c_int) -> io::Result<()> {
+    // SAFETY: the call accesses no memory of this program.
+    while unsafe { libc::flock(file.as_raw_fd(), operation) } != 0 {
+        let error = io::Error::last_os_error();
+        if error.kind() != io::ErrorKind::Interrupted {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::dump::{Dump, NAME};
+    use super::*;
+
+    #[test]
+    fn only_the_directories_of_ended_nodes_are_removed() {
+        let parent = Directory::new(&std::env::temp_dir()).unwrap();
+        let running = Directory::of_node(parent.path()).unwrap();
+        let [left, other] = [new_id(), "notes".to_owned()].map(|name| parent.path().join(format!("{PREFIX}{name}")));
+        [&left, &other].iter().for_each(|path| fs::create_dir_all(path.join("files")).unwrap());
+        Directory::of_node(parent.path()).unwrap();
+        assert_eq!([running.path(), &left, &other].map(Path::exists), [true, false, true]);
+    }
+
+    #[test]
+    fn a_dump_follows_no_link() {
+        let parent = Directory::new(&std::env::temp_dir()).unwrap();
+        let secret = parent.path().join(NAME);
+        fs::write(&secret, "key").unwrap();
+        let (with_link, linked) = (private_directory(parent.path()).unwrap(), parent.path().join("link"));
+        std::os::unix::fs::symlink(&secret, with_link.join(NAME)).unwrap();
+        std::os::unix::fs::symlink(parent.path(), &linked).unwrap();
+        for dump in [with_link, linked].map(Dump::new) {
+            assert!(dump.fill(&mut &b"data"[..]).is_err() && dump.copy(&mut Vec::new()).is_err());
+        }
+        assert_eq!(fs::read(secret).unwrap(), b"key");
+    }
+}

@@ -1,0 +1,133 @@
+//! The writes since a checkpoint, in files without a name.
+//!
+//! Only a new server process reads them, so nothing is synced. If a file cannot be written, the
+//! node continues without it. It then cannot replace its server until the next checkpoint is
+//! complete.
+
+use std::fs::File;
+use std::io::{self, Seek as _, Write};
+use std::path::PathBuf;
+
+use super::files;
+
+/// Bytes that are collected for one system call.
+const BUFFER_LEN: usize = 256 << 10;
+
+#[derive(Debug)]
+pub(super) struct Journal {
+    directory: PathBuf,
+    /// The parts in the order of their writes. An error stands for a part that is lost.
+    parts: Vec<io::Result<File>>,
+    /// Whether the last part takes further writes.
+    is_open: bool,
+    /// The newest writes.
+    buffer: Vec<u8>,
+}
+
+impl Journal {
+    pub(super) fn new(directory: PathBuf) -> Self {
+        Self { directory, parts: Vec::new(), is_open: false, buffer: Vec::with_capacity(BUFFER_LEN) }
+    }
+
+    pub(super) fn append(&mut self, commands: &[u8]) {
+        if self.buffer.len() + commands.len() <= BUFFER_LEN {
+            self.buffer.extend_from_slice(commands);
+        } else {
+            self.store(commands);
+        }
+    }
+
+    /// Writes the buffer and then `more` to the last part.
+    fn store(&mut self, more: &[u8]) {
+        let is_new = !std::mem::replace(&mut self.is_open, true);
+        if is_new {
+            self.parts.push(files::unnamed(&self.directory));
+        }
+        if let Some(part) = self.parts.last_mut().filter(|part| is_new || part.is_ok()) {
+            if let Ok(file) = part
+                && let Err(error) = file.write_all(&self.buffer).and_then(|()| file.write_all(more))
+            {
+                *part = Err(error);
+            }
+            if let Err(error) = part {
+                tracing::warn!(
+                    %error,
+                    directory = %self.directory.display(),
+                    "cannot store the writes to the Redis server; if it ends before its next checkpoint, so does the \
+                     node. Free disk space, or set TMPDIR"
+                );
+            }
+        }
+        self.buffer.clear();
+    }
+
+    /// Marks the present end, for [`forget_until`](Self::forget_until).
+    pub(super) fn mark(&mut self) -> usize {
+        self.store(&[]);
+        self.is_open = false;
+        self.parts.len()
+    }
+
+    /// Drops the writes before the newest mark.
+    pub(super) fn forget_until(&mut self, mark: usize) {
+        self.parts.drain(..mark);
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Self::new(std::mem::take(&mut self.directory));
+    }
+
+    /// Fails if writes are lost.
+    pub(super) fn check(&self) -> io::Result<()> {
+        let Some(error) = self.parts.iter().find_map(|part| part.as_ref().err()) else { return Ok(()) };
+        Err(io::Error::other(format!("the recent writes could not be stored in {}: {error}", self.directory.display())))
+    }
+
+    /// Copies all writes.
+    pub(super) fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
+        self.check()?;
+        for mut file in self.parts.iter().flatten() {
+            file.rewind()?;
+            io::copy(&mut file, to)?;
+        }
+        to.write_all(&self.buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn contents(journal: &Journal) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        journal.copy(&mut bytes).map(|()| bytes)
+    }
+
+    #[test]
+    fn writes_return_in_order_also_after_a_copy_that_broke_off() {
+        let (mut journal, mut expected) = (Journal::new(std::env::temp_dir()), Vec::new());
+        journal.append(b"forgotten");
+        let mark = journal.mark();
+        for (byte, len) in (0..).zip([BUFFER_LEN, 1, 7, 3 * BUFFER_LEN, 5]) {
+            journal.append(&vec![byte; len]);
+            expected.extend(vec![byte; len]);
+            assert!(journal.copy(&mut &mut [0; 20][..]).is_err());
+            assert_eq!(journal.buffer.capacity(), BUFFER_LEN);
+        }
+        assert!(contents(&journal).unwrap() == [b"forgotten", &expected[..]].concat());
+        journal.forget_until(mark);
+        assert!(contents(&journal).unwrap() == expected);
+    }
+
+    #[test]
+    fn a_lost_part_fails_each_copy_until_a_checkpoint_contains_it() {
+        let mut journal = Journal::new(std::env::temp_dir());
+        (journal.parts, journal.is_open) = (vec![File::options().write(true).open("/dev/full")], true);
+        journal.append(&vec![0; BUFFER_LEN + 1]);
+        let mark = journal.mark();
+        journal.append(b"kept");
+        assert!(contents(&journal).unwrap_err().to_string().contains("No space left"));
+        journal.forget_until(mark);
+        assert_eq!(contents(&journal).unwrap(), b"kept");
+    }
+}

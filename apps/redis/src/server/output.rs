@@ -1,0 +1,133 @@
+//! Passes the output of a server process to the node's log.
+//!
+//! A thread drains the server's pipe at all times. It never waits for standard error, because
+//! [`log_output`](hovercraft_runtime::log_output) drops and counts the lines that its queue has no
+//! room for. Scripts can write any bytes at any rate, so lines are cut, escaped and rationed.
+
+use std::collections::VecDeque;
+use std::io::{self, BufRead, BufReader, PipeWriter, Read as _};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+use std::time::Duration;
+
+use hovercraft_runtime::log_output;
+use r2p2::Instant;
+use r2p2_udp::Clock;
+
+/// Bytes of a line that are kept.
+const LINE_LEN_MAX: u64 = 1024;
+
+/// Maximum number of lines in one [`PERIOD`]. It leaves half of the log's queue to the node, and has
+/// room for the report of a crash.
+const LINES_MAX: usize = log_output::LINES_MAX / 2;
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// Part of a warning that the service provokes each time it lowers `maxmemory` around a command.
+const EXPECTED: &str = "the new maxmemory value";
+
+/// Number of lines that an error quotes.
+const LAST_LINES: usize = 3;
+
+/// Time to wait for the end of the output. A process that writes a snapshot keeps the pipe open.
+const END_PATIENCE: Duration = Duration::from_secs(1);
+
+/// The thread that reads the output of one server. It ends when all writers have closed the pipe.
+#[derive(Debug)]
+pub(super) struct Output {
+    last_lines: Receiver<VecDeque<String>>,
+}
+
+impl Output {
+    /// Starts the thread, and returns the server's end of the pipe.
+    pub(super) fn start() -> io::Result<(Self, PipeWriter)> {
+        let ((reader, writer), (sender, last_lines)) = (io::pipe()?, mpsc::channel());
+        let forward = move || {
+            let clock = Clock::new();
+            let log = |line: &str| tracing::warn!(target: "redis_server", "{line}");
+            _ = sender.send(forward(BufReader::new(reader), || clock.now(), log));
+        };
+        thread::Builder::new().name("redis-log".to_owned()).spawn(forward)?;
+        Ok((Self { last_lines }, writer))
+    }
+
+    /// Returns the last lines of a server that has ended.
+    pub(super) fn last_lines(&self) -> Vec<String> {
+        self.last_lines.recv_timeout(END_PATIENCE).unwrap_or_default().into()
+    }
+}
+
+/// Logs lines until the input ends, and returns the last ones.
+fn forward(mut from: impl BufRead, mut now: impl FnMut() -> Instant, mut log: impl FnMut(&str)) -> VecDeque<String> {
+    let (mut last, mut began, mut count) = (VecDeque::new(), now(), 0_usize);
+    loop {
+        let (line, now) = (next_line(&mut from), now());
+        if line.is_none() || now.since(began) >= PERIOD {
+            if count > LINES_MAX {
+                log(&format!("dropped {} lines of the Redis server", count - LINES_MAX));
+            }
+            (began, count) = (now, 0);
+        }
+        let Some(line) = line else { return last };
+        if line.is_empty() || line.contains(EXPECTED) {
+            continue;
+        }
+        count += 1;
+        if count <= LINES_MAX {
+            log(&line);
+        } else if count == LINES_MAX + 1 {
+            log(&format!("the Redis server has written {LINES_MAX} lines within {PERIOD:?}; dropping further ones"));
+        }
+        last.push_back(line);
+        last.drain(..last.len().saturating_sub(LAST_LINES));
+    }
+}
+
+fn next_line(from: &mut impl BufRead) -> Option<String> {
+    let mut line = Vec::new();
+    from.by_ref().take(LINE_LEN_MAX).read_until(b'\n', &mut line).ok().filter(|len| *len > 0)?;
+    let is_cut = !line.ends_with(b"\n") && from.skip_until(b'\n').ok()? > 1;
+    let mut text = String::with_capacity(line.len());
+    for byte in line.trim_ascii_end() {
+        match byte {
+            b' '..=b'~' => text.push(char::from(*byte)),
+            _ => text.extend(byte.escape_ascii().map(char::from)),
+        }
+    }
+    Some(if is_cut { text + " [cut]" } else { text })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the log for an input whose lines come at this interval.
+    fn logged(input: &str, interval: Duration) -> Vec<String> {
+        let (mut lines, mut time) = (Vec::new(), Instant::ZERO);
+        let now = || {
+            time = time + interval;
+            time
+        };
+        let last = forward(input.as_bytes(), now, |line| lines.push(line.to_owned()));
+        assert!(last.len() <= LAST_LINES);
+        lines
+    }
+
+    #[test]
+    fn lines_are_cut_and_escaped() {
+        let longest = "x".repeat(LINE_LEN_MAX as usize);
+        let input = format!("{longest}\n{longest}y\n\n# WARNING: {EXPECTED} set\n'a'\r\x1b[2J\u{9b}");
+        let expected = [&longest, &format!("{longest} [cut]"), r"'a'\r\x1b[2J\xc2\x9b"];
+        assert_eq!(logged(&input, Duration::ZERO), expected);
+    }
+
+    #[test]
+    fn lines_beyond_the_limit_of_a_period_are_counted() {
+        assert_eq!(logged(&"a\n".repeat(LINES_MAX), Duration::ZERO), ["a"; LINES_MAX]);
+        let lines = logged(&"a\n".repeat(LINES_MAX + 1), Duration::ZERO);
+        assert!(lines[LINES_MAX].ends_with("dropping further ones"));
+        assert_eq!(lines[LINES_MAX + 1..], ["dropped 1 lines of the Redis server"]);
+
+        let lines = logged(&"a\n".repeat(1000), PERIOD / 1000);
+        assert_eq!(lines[LINES_MAX + 1..], [&format!("dropped {} lines of the Redis server", 999 - LINES_MAX), "a"]);
+    }
+}
