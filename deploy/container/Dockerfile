@@ -4,16 +4,19 @@ FROM rust:1-bookworm AS build
 ARG PROGRAM=hovercraft
 # With --no-default-features the program has no `sim`, `bench`, `http` and `top`.
 ARG CARGO_OPTIONS="--profile fastest --features opentelemetry"
+# With --build-arg REDIS=yes the image also has Debian's redis-server and redis-cli.
+ARG REDIS=
+RUN [ -z "$REDIS" ] || { apt-get update && apt-get install --yes --no-install-recommends redis-server; }
 WORKDIR /source
 COPY . .
 RUN cargo build --locked --bin "$PROGRAM" $CARGO_OPTIONS \
-    && deploy/container/make-root target/*/"$PROGRAM" /image
+    && deploy/container/make-root target/*/"$PROGRAM" /image ${REDIS:+redis-server redis-cli}
 
 FROM scratch
 COPY --from=build /image /
 USER 65532:65532
-# Nodes in memory mode note there that they have run.
-ENV TMPDIR=/var/lib/hovercraft
+# Nodes in memory mode note there that they have run, and a Redis server keeps its checkpoints there.
+ENV TMPDIR=/var/lib/hovercraft PATH=/usr/bin
 VOLUME /var/lib/hovercraft
 EXPOSE 7400/udp 7401/udp 7401/tcp 7409/tcp
 ENTRYPOINT ["/usr/bin/hovercraft"]

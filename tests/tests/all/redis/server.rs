@@ -7,7 +7,8 @@ use std::process::{Command, Stdio};
 use std::{env, fs};
 
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
-use system_tests::{Nodes, Process, finish, program, run, until};
+use system_tests::nodes::Nodes;
+use system_tests::{Process, finish, program, run, until};
 
 use super::harness::{Client, connect, kill_server};
 

@@ -1,0 +1,103 @@
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: hovercraft-redis
+spec:
+  # Front ends have no state, but clients of Sentinel need a list of names that stay.
+  serviceName: hovercraft-sentinel
+  replicas: 3
+  ordinals: {start: 1}
+  podManagementPolicy: Parallel
+  minReadySeconds: 5
+  selector:
+    matchLabels: {app.kubernetes.io/name: hovercraft-redis}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: hovercraft-redis}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: hovercraft-redis}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: front-end
+          image: hovercraft
+          args:
+            - redis
+            - --config=/etc/hovercraft/redis.toml
+            - --listen=0.0.0.0:6379
+            - --password=default=/etc/hovercraft/password.key
+          env:
+            # For the readiness probe.
+            - name: REDISCLI_AUTH
+              valueFrom:
+                secretKeyRef: {name: hovercraft-redis-key, key: password.key}
+          ports:
+            - {name: redis, containerPort: 6379, protocol: TCP}
+          # It does not depend on the nodes: a restart does not cure a lost majority.
+          livenessProbe:
+            tcpSocket: {port: redis}
+            timeoutSeconds: 3
+            failureThreshold: 6
+          # A front end that reaches no majority answers with an error.
+          readinessProbe:
+            exec: {command: [/usr/bin/redis-cli, -e, ping]}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          resources:
+            requests: {cpu: 500m, memory: 1Gi}
+            limits: {memory: 1Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: configuration, mountPath: /etc/hovercraft, readOnly: true}
+      volumes:
+        - name: configuration
+          projected:
+            defaultMode: 0440
+            sources:
+              - configMap: {name: hovercraft-redis}
+              - secret: {name: hovercraft-redis-key}
+---
+# One address for ordinary clients. It leads to a front end that is ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: hovercraft-redis
+spec:
+  selector: {app.kubernetes.io/name: hovercraft-redis}
+  ports:
+    - {name: redis, port: 6379, protocol: TCP}
+---
+# A name for each front end, such as hovercraft-redis-1.hovercraft-sentinel, for clients of Sentinel.
+apiVersion: v1
+kind: Service
+metadata:
+  name: hovercraft-sentinel
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: hovercraft-redis}
+  ports:
+    - {name: redis, port: 6379, protocol: TCP}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: hovercraft-redis
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: hovercraft-redis}
