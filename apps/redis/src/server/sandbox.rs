@@ -40,8 +40,9 @@ const PERMITTED: &[c_long] = {
         // Open descriptors.
         SYS_read, SYS_readv, SYS_pread64, SYS_write, SYS_writev, SYS_pwrite64, SYS_lseek, SYS_close, SYS_dup,
         SYS_dup3, SYS_pipe2, SYS_eventfd2, SYS_fstat, SYS_fsync, SYS_fdatasync, SYS_sync_file_range, SYS_fadvise64,
-        SYS_ftruncate, SYS_flock, SYS_getdents64, SYS_epoll_ctl, SYS_epoll_pwait, SYS_ppoll, SYS_accept, SYS_accept4,
-        SYS_recvfrom, SYS_sendto, SYS_shutdown, SYS_getsockname, SYS_getpeername, SYS_getsockopt, SYS_setsockopt,
+        SYS_ftruncate, SYS_flock, SYS_getdents64, SYS_epoll_ctl, SYS_epoll_pwait, SYS_ppoll, SYS_pselect6,
+        SYS_accept, SYS_accept4, SYS_recvfrom, SYS_sendto, SYS_shutdown, SYS_getsockname, SYS_getpeername,
+        SYS_getsockopt, SYS_setsockopt,
         // Paths.
         SYS_newfstatat, SYS_statx, SYS_faccessat, SYS_getcwd, SYS_chdir, SYS_renameat, SYS_renameat2, SYS_unlinkat,
         SYS_umask,
