@@ -1,7 +1,7 @@
 //! Ends a server that gets no memory with an exit code of its own.
 //!
-//! The server would abort, as it does for a bug, and its node would blame the command. A line in the
-//! log could not tell the two apart, because scripts can write any line.
+//! The server would abort, as it does for a bug, and its node would blame the command. A line in
+//! the log could not tell the two apart, because scripts can write any line.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 

@@ -81,7 +81,7 @@ spec:
   ports:
     - {name: redis, port: 6379, protocol: TCP}
 ---
-# A name for each front end, such as hovercraft-redis-1.hovercraft-sentinel, for clients of Sentinel.
+# Names such as hovercraft-redis-1.hovercraft-sentinel, for clients of Sentinel.
 apiVersion: v1
 kind: Service
 metadata:

@@ -17,8 +17,8 @@ use r2p2_udp::Clock;
 /// Bytes of a line that are kept.
 const LINE_LEN_MAX: u64 = 1024;
 
-/// Maximum number of lines in one [`PERIOD`]. It leaves half of the log's queue to the node, and has
-/// room for the report of a crash.
+/// Maximum number of lines in one [`PERIOD`]. It leaves half of the log's queue to the node, and
+/// has room for the report of a crash.
 const LINES_MAX: usize = log_output::LINES_MAX / 2;
 const PERIOD: Duration = Duration::from_secs(10);
 

@@ -8,8 +8,8 @@
 //! - **Seccomp** permits only the system calls that a server needs once it listens. So it can open
 //!   no socket, run no program, and neither signal nor trace another process.
 //!
-//! A part that the kernel lacks is left out, and [`sandbox`] reports that. If a part that the kernel
-//! has cannot be applied, the server does not start.
+//! A part that the kernel lacks is left out, and [`sandbox`] reports that. If a part that the
+//! kernel has cannot be applied, the server does not start.
 
 use std::collections::BTreeMap;
 use std::io;
