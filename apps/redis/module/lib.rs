@@ -25,9 +25,13 @@ mod counts;
 mod event;
 mod events;
 mod files;
+#[path = "../src/server/handover.rs"]
+mod handover;
+mod memory;
 mod ordered;
 mod process;
 mod random;
+mod sandbox;
 #[path = "../src/table.rs"]
 #[allow(dead_code, reason = "shared with the service")]
 mod table;
@@ -63,6 +67,8 @@ extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
         context.register(&commands, on_command, on_filter)?;
         events::subscribe(context)?;
         addresses::hide()?;
+        memory::watch();
+        sandbox::enter(context)?;
         process::watch_node(context)
     });
     clock::take_over();

@@ -6,3 +6,4 @@ mod failover;
 mod faults;
 mod harness;
 mod limits;
+mod server;
