@@ -6,6 +6,7 @@
 
 mod event;
 mod front_end;
+pub mod moving;
 mod notice;
 mod request;
 mod resp;

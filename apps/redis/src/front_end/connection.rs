@@ -57,6 +57,8 @@ pub(super) enum Served {
     Send(usize, Part),
     /// `CLIENT INFO`, `LIST` or `KILL`. The caller has to [`answer`](Connection::answer) it.
     AboutClients(Command),
+    /// `SYNC`. The caller has to send an export, with the rights of this user.
+    Export(usize),
 }
 
 /// The next step for the first command of a connection.
@@ -64,6 +66,7 @@ enum Step {
     Reply(Vec<u8>),
     Send(Job),
     AboutClients,
+    Export(usize),
     /// The command has been answered, or will be.
     Nothing,
 }
@@ -119,6 +122,8 @@ pub(super) struct Connection {
     phase: Phase,
     /// Whether the connection ends when its output is sent.
     is_closing: bool,
+    /// Whether the client has sent `REPLCONF rdb-only 1`, and so expects no commands behind a file.
+    wants_only_rdb: bool,
     /// Position of the user in [`Users`]; `None` before `AUTH`.
     user: Option<usize>,
     /// The user to which `RESET` returns.
@@ -148,6 +153,7 @@ impl Connection {
             output_len: 0,
             phase: Phase::Idle,
             is_closing: false,
+            wants_only_rdb: false,
             user,
             initial_user: user,
             mode: Mode::default(),
@@ -253,6 +259,7 @@ impl Connection {
                 Some(Input::Command(command)) => match self.dispatch(&command, context) {
                     Ok(Step::Send(job)) => return self.send(job, context),
                     Ok(Step::AboutClients) => return Served::AboutClients(command),
+                    Ok(Step::Export(user)) => return Served::Export(user),
                     Ok(Step::Reply(reply)) => self.answer(1, &reply),
                     Ok(Step::Nothing) => {}
                     Err(error) => self.answer(1, &write::error(error)),
@@ -291,6 +298,9 @@ impl Connection {
 
     fn dispatch(&mut self, command: &Command, context: &mut Context<'_>) -> Handled {
         self.last_command = (context.now, command.name);
+        if let Some(step) = self.negotiate_export(command) {
+            return Ok(step);
+        }
         if let Err(error) = self.permit(command, context) {
             // A web page can send commands in the body of a request. A monitor would wait for ever.
             self.is_closing = matches!(command.name, "post" | "host:" | "monitor");
@@ -320,6 +330,30 @@ impl Connection {
             _ if command.kind == Kind::Connection => self.execute(command, context),
             _ => Ok(Step::Send(Job::Commands(self.gather(command, context)))),
         }
+    }
+
+    /// Executes the commands of `redis-cli --rdb`. Those of a real replica stay refused.
+    fn negotiate_export(&mut self, command: &Command) -> Option<Step> {
+        let user = self.user.filter(|_| !self.transaction.is_open() && !self.is_subscribed())?;
+        match command.name {
+            "replconf" if is_keyword(command.argument(1), "capa") => {}
+            "replconf" if is_keyword(command.argument(1), "rdb-only") && command.len() == 3 => {
+                self.wants_only_rdb = command.argument(2) == b"1";
+            }
+            "sync" if self.wants_only_rdb => {
+                self.phase = Phase::InFlight;
+                return Some(Step::Export(user));
+            }
+            _ => return None,
+        }
+        Some(Step::ok())
+    }
+
+    /// Sends a part of the reply to `SYNC`. Returns false if the client cannot get the whole reply.
+    pub(super) fn write_export(&mut self, bytes: &[u8]) -> bool {
+        let is_open = !self.is_closing && !self.stream.has_hung_up();
+        self.stream.write(if is_open { bytes } else { b"" });
+        is_open
     }
 
     fn send(&mut self, job: Job, context: &mut Context<'_>) -> Served {

@@ -37,6 +37,8 @@ pub(super) struct Connections {
     ready: VecDeque<u64>,
     /// Closed connections that [`take_closed`](Self::take_closed) has yet to return.
     closed: VecDeque<Connection>,
+    /// The connections, with their users, that [`take_export`](Self::take_export) has yet to return.
+    exports: Vec<(u64, usize)>,
     count_max: usize,
     /// Sum of the memory of all connections in bytes.
     memory: usize,
@@ -58,6 +60,7 @@ impl Connections {
             by_id: BTreeMap::new(),
             ready: VecDeque::new(),
             closed: VecDeque::new(),
+            exports: Vec::new(),
             count_max,
             memory: 0,
             address,
@@ -160,9 +163,15 @@ impl Connections {
         match served? {
             Served::Send(user, part) => return Some((user, part)),
             Served::AboutClients(command) => self.execute(id, &command, context),
+            Served::Export(user) => self.exports.push((id, user)),
             Served::Waiting | Served::Yielded => {}
         }
         None
+    }
+
+    /// Returns a connection that has sent `SYNC`, and its user. The caller has to answer it.
+    pub(super) fn take_export(&mut self) -> Option<(u64, usize)> {
+        self.exports.pop()
     }
 
     /// Passes a published message to a subscriber, or closes a subscriber that reads too slowly.

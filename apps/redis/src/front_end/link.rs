@@ -124,6 +124,11 @@ impl Link {
         self.client.close(Duration::from_secs(1))
     }
 
+    /// How to reach the cluster with the key of this link's user.
+    pub(super) fn options(&self) -> &ClientOptions {
+        &self.options
+    }
+
     /// Number of nodes in the cluster.
     pub(super) fn nodes(&self) -> usize {
         self.client.nodes().len()

@@ -13,11 +13,13 @@
 //! | [`Connections`] | each client's connection, and the limits on their number and memory |
 //! | [`Users`] | the names and passwords for `AUTH` |
 //! | [`Link`], one for each user | a session with the cluster, and the commands on their way |
+//! | [`Exports`] | the RDB files that are on their way to clients |
 //! | [`Scripts`] | the scripts in flight |
 //! | [`Probe`] | the version and the memory use of the Redis servers |
 
 mod connection;
 mod connections;
+mod exports;
 mod group_commit;
 mod link;
 mod listener;
@@ -42,6 +44,7 @@ use crate::notice::Notice;
 use crate::request::OVERHEAD_MAX;
 use connection::{Connection, Context};
 use connections::{CONNECTIONS_MAX, Connections};
+use exports::Exports;
 use link::{Link, News, SESSION_EXPIRY};
 use listener::Listener;
 use probe::{PROBE, Probe};
@@ -87,6 +90,7 @@ pub struct FrontEnd {
     len_max: usize,
     listener: Listener,
     connections: Connections,
+    exports: Exports,
     users: Users,
     /// The link of each user, at that user's position in `users`.
     links: Vec<Link>,
@@ -113,6 +117,7 @@ impl FrontEnd {
             now: clock.now(),
             len_max: options.client.request_max.saturating_sub(OVERHEAD_MAX),
             connections: Connections::new(files.min(CONNECTIONS_MAX), listener.address()),
+            exports: Exports::default(),
             listener,
             users,
             links,
@@ -196,6 +201,8 @@ impl FrontEnd {
                 self.accept();
             }
         }
+        self.exports.pass_on(&mut self.connections, (self.poll.registry(), LINKS));
+        self.release_closed();
         for at in 0..self.connections.ready() {
             if at % SOCKETS_MAX == 0 {
                 self.connections.transfer();
@@ -227,6 +234,12 @@ impl FrontEnd {
         };
         if let Some((user, part)) = self.connections.serve_next(&mut context) {
             self.links[user].queue(part);
+        }
+        if let Some((id, user)) = self.connections.take_export()
+            && let Err(error) =
+                self.exports.begin((id, user), self.links[user].options(), (self.poll.registry(), LINKS))
+        {
+            self.abandon(id, &format!("ERR no export: {error}"));
         }
         self.release_closed();
     }

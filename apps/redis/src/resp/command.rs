@@ -76,12 +76,7 @@ impl Command {
 
     /// All arguments, beginning with the name.
     pub(crate) fn arguments(&self) -> impl Iterator<Item = &[u8]> {
-        let mut rest = read::header(&self.bytes).unwrap_or_default().1;
-        std::iter::from_fn(move || {
-            let argument;
-            (argument, rest) = read::string(rest)?;
-            Some(argument)
-        })
+        read::strings(&self.bytes)
     }
 
     /// The argument at this position; empty if there is none.

@@ -1,6 +1,7 @@
 //! Splits the input of a connection into commands. The errors are those of Redis.
 
 use bytes::{Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
 
 use super::{inline, read, write};
 
@@ -8,7 +9,7 @@ use super::{inline, read, write};
 const LINE_MAX: usize = 64 << 10;
 
 /// Progress in an incomplete command. With it, input that arrives in pieces is examined only once.
-#[derive(Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub(crate) struct Parser {
     examined: usize,
     arguments_missing: i64,

@@ -35,6 +35,17 @@ pub(crate) fn string(value: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((string, rest.get(2..)?))
 }
 
+/// Returns the strings of an array, which is the end of `value`.
+#[inline]
+pub(crate) fn strings(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut rest = header(value).unwrap_or_default().1;
+    std::iter::from_fn(move || {
+        let next;
+        (next, rest) = string(rest)?;
+        Some(next)
+    })
+}
+
 pub(crate) fn is_null(value: &[u8]) -> bool {
     matches!(value, b"_\r\n" | b"*-1\r\n" | b"$-1\r\n")
 }

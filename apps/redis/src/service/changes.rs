@@ -28,6 +28,11 @@ impl Changes {
         self.recent.push_back((index, hash(db, key)));
     }
 
+    /// Notes that any key may have changed at this index.
+    pub(super) fn forget(&mut self, index: u64) {
+        (self.recent, self.forgotten) = (VecDeque::new(), index);
+    }
+
     pub(super) fn record_swap(&mut self, index: u64, db: u8) {
         self.swapped[usize::from(db)] = index;
     }

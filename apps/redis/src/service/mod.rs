@@ -9,6 +9,7 @@
 
 mod changes;
 mod expiries;
+mod import;
 mod plan;
 mod reply_size;
 mod settings;
@@ -29,14 +30,16 @@ use hovercraft_core::service::{
 };
 use hovercraft_runtime::config::ClusterConfig;
 
+use crate::moving::step::{CHECK, STEP};
 use crate::request::{BURST_MAX, OVERHEAD_MAX, PIECE, Request};
 use crate::server::{Batch, Dump, Server};
 use plan::Plan;
 use state::State;
 use turn::Turn;
 
-/// First bytes of a snapshot. The length of the [`State`], the state and an RDB file follow.
-const FORMAT: [u8; 8] = *b"redis/1\n";
+/// First bytes of a snapshot. Two lengths follow: of the [`State`], and of the file that an import
+/// has uploaded so far. Then come these two, and an RDB file.
+const FORMAT: [u8; 8] = *b"redis/2\n";
 
 const MALFORMED: &str = "this service takes requests only from `hovercraft redis` of the same version";
 const STARTED: &str = "`Redis::start` comes before any other call";
@@ -76,7 +79,7 @@ impl Redis {
     }
 
     fn send(&self, context: &QueryContext, request: &Request) -> Plan {
-        let mut batch = Batch::new(turn::micros(context), context.seed(), request.is_write);
+        let mut batch = Batch::new(self.state.import.clock(turn::micros(context)), context.seed(), request.is_write);
         let plan = Plan::new(&request.parts, &mut batch);
         self.server().borrow_mut().send(batch);
         plan
@@ -93,10 +96,13 @@ impl StateMachine for Redis {
     /// The first byte of a request says whether it writes. Bytes that are no request count as a
     /// write, so that their refusal is kept.
     fn classify(request: &[u8]) -> Class {
-        if matches!(request, [0, ..]) { Class::Read } else { Class::Write }
+        if matches!(request, [0 | CHECK, ..]) { Class::Read } else { Class::Write }
     }
 
-    fn begin(&mut self, context: &QueryContext, _: Class, request: &Bytes) -> bool {
+    fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool {
+        if class == Class::Write && self.state.import.is_running() {
+            return false;
+        }
         let Some(request) = Request::parse(request).filter(|request| self.state.is_plain(request)) else {
             return false;
         };
@@ -106,6 +112,9 @@ impl StateMachine for Redis {
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        if request.first() == Some(&STEP) {
+            return self.turn(context).import(request, reply);
+        }
         if let [PIECE, piece @ ..] = &request[..] {
             return match self.state.uploads.add(context.client(), piece) {
                 Ok(None) => (),
@@ -122,7 +131,8 @@ impl StateMachine for Redis {
         turn.reply_room = reply.remaining().saturating_sub(OVERHEAD_MAX).min(BURST_MAX);
         if let Some(plan) = plan {
             turn.complete(&plan);
-        } else if let Some(request) = Request::parse(request) {
+        } else if let Some(mut request) = Request::parse(request) {
+            turn.refuse_during_import(&mut request.parts);
             turn.execute(&request.parts);
         } else {
             return reply.refuse(MALFORMED);
@@ -131,6 +141,9 @@ impl StateMachine for Redis {
     }
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        if request.first() == Some(&CHECK) {
+            return self.state.import.check(context, request, reply);
+        }
         let begun = self.in_flight.borrow_mut().pop_front();
         let plan = begun.or_else(|| Request::parse(request).map(|request| self.send(context, &request)));
         let Some(plan) = plan else { return reply.refuse(MALFORMED) };
@@ -174,16 +187,28 @@ impl StateMachine for Redis {
 
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
         let text = |error: io::Error| error.to_string();
-        let (mut head, mut state) = ([[0; 8]; 2], Vec::new());
-        from.read_exact(head.as_flattened_mut()).map_err(text)?;
-        if head[0] != FORMAT {
-            return Err("the snapshot is of another service, or of a newer program".to_owned());
-        }
-        from.take(u64::from_be_bytes(head[1])).read_to_end(&mut state).map_err(text)?;
+        let ([state_len, _], mut state) = (read_head(from).map_err(text)?, Vec::new());
+        from.take(state_len).read_to_end(&mut state).map_err(text)?;
         self.state = decode(&state)?;
+        self.state.import.staged_mut().restore(from).map_err(text)?;
         self.in_flight.get_mut().clear();
         self.server().borrow_mut().restore(from, self.state.setup()).map_err(text)
     }
+}
+
+/// Reads the beginning of a snapshot, and returns the two lengths behind [`FORMAT`].
+fn read_head(from: &mut dyn Read) -> io::Result<[u64; 2]> {
+    let mut head = [[0; 8]; 3];
+    from.read_exact(head.as_flattened_mut())?;
+    let [FORMAT, lengths @ ..] = head else {
+        return Err(io::Error::other("the snapshot is of another service, or of another version of this program"));
+    };
+    Ok(lengths.map(u64::from_be_bytes))
+}
+
+/// Reads a snapshot of this service up to its RDB file.
+pub(crate) fn skip_to_rdb(from: &mut dyn Read) -> io::Result<()> {
+    read_head(from)?.into_iter().try_for_each(|len| io::copy(&mut from.take(len), &mut io::sink()).map(drop))
 }
 
 struct View {
@@ -193,9 +218,10 @@ struct View {
 
 impl SnapshotView for View {
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
-        let state = encode(&self.state);
-        to.write_all([FORMAT, (state.len() as u64).to_be_bytes()].as_flattened())?;
+        let (state, staged) = (encode(&self.state), self.state.import.staged());
+        to.write_all([FORMAT, (state.len() as u64).to_be_bytes(), staged.len().to_be_bytes()].as_flattened())?;
         to.write_all(&state)?;
+        io::copy(&mut staged.reader(), to)?;
         self.dump?.copy(to)
     }
 }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::Changes;
 use super::expiries::Expiries;
+use super::import::Import;
 use super::reply_size;
 use super::settings::Settings;
 use super::subscriptions::Subscriptions;
@@ -20,6 +21,7 @@ use crate::table::Kind;
 pub(super) struct State {
     /// Time of the last write in microseconds since 1970.
     pub(super) micros: u64,
+    pub(super) import: Import,
     pub(super) changes: Changes,
     pub(super) waiters: Waiters,
     pub(super) subscriptions: Subscriptions,

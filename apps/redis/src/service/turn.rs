@@ -1,6 +1,8 @@
 //! One write or callback of the service: its round trips to the server, and the notices that
 //! result.
 
+mod importing;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -53,7 +55,7 @@ pub(super) struct Turn<'a> {
 
 impl<'a> Turn<'a> {
     pub(super) fn new(server: &'a mut Server, state: &'a mut State, context: Context<'a>) -> Self {
-        state.micros = micros(&context);
+        state.micros = state.import.clock(micros(&context));
         let mut response = Vec::with_capacity(1000);
         response.extend_from_slice(MAGIC);
         let (published, missed, messages, ready, expiring) = Default::default();
@@ -111,7 +113,8 @@ impl<'a> Turn<'a> {
             // A key still exists during its last millisecond.
             self.state.expiries.set(key, u64::try_from(millis).ok().map(|millis| (millis + 1).saturating_mul(1000)));
         }
-        if let Some(next) = self.state.expiries.next() {
+        // The clock of a copy advances only with the steps of its importer.
+        if let Some(next) = self.state.expiries.next().filter(|_| self.state.import.position().is_none()) {
             // The members may correct the time of day meanwhile.
             let wait = Duration::from_micros(next.saturating_sub(self.state.micros)).min(Duration::from_secs(10));
             self.set_timer(expiries::TIMER, wait);
@@ -477,6 +480,10 @@ impl Turn<'_> {
                 if self.is_full() {
                     self.ready.clear();
                     return self.set_timer(RESUME, RESUME_AFTER);
+                }
+                if self.state.import.forbids(&waiter.command) {
+                    last = id;
+                    continue;
                 }
                 let waiter = waiter.clone();
                 last = id;

@@ -2,6 +2,7 @@
 
 #[cfg(feature = "bench")]
 mod bench;
+mod moving;
 #[cfg(feature = "bench")]
 mod ycsb;
 
@@ -52,6 +53,8 @@ pub(super) struct Args {
 
 #[derive(clap::Subcommand, Debug)]
 enum Command {
+    Import(moving::ImportArgs),
+    Export(moving::ExportArgs),
     /// Print the password for AUTH that belongs to a key file.
     Password {
         /// The key file of a user.
@@ -63,6 +66,8 @@ enum Command {
 
 pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
     match &args.command {
+        Some(Command::Import(import)) => moving::import(import, &args.cluster)?,
+        Some(Command::Export(export)) => moving::export(export, &args.cluster)?,
         Some(Command::Password { file }) => say(password(file).map_err(Failure::usage)?),
         #[cfg(feature = "bench")]
         Some(Command::Bench(args)) => bench::run(args).map_err(Failure::new)?,

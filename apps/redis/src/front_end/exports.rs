@@ -1,0 +1,119 @@
+//! [`Exports`]: the RDB files for `redis-cli --rdb`.
+//!
+//! A thread takes each [`Export`] with the key of the connection's user, and writes the reply to
+//! `SYNC` into a pipe. The event loop moves bytes from there to the connection while that has room. So
+//! a slow client blocks only the thread, and the file is never in memory.
+
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::thread::{self, JoinHandle};
+
+use hovercraft_runtime::client::ClientOptions;
+use mio::unix::pipe::Receiver;
+use mio::{Interest, Registry, Token};
+
+use super::connection::Connection;
+use super::connections::Connections;
+use crate::moving::{Export, TemporaryDirectory};
+use crate::resp::write;
+
+/// Maximum number of exports of one user at a time. Each needs a thread, and room in `TMPDIR`.
+const EXPORTS_MAX: usize = 2;
+/// Bytes of unsent output at which an export waits.
+const OUTPUT_MAX: usize = 256 << 10;
+/// Bytes of one read from a pipe.
+const STEP_LEN: usize = 64 << 10;
+/// Number of reads from a pipe after which the other connections are served.
+const STEPS_MAX: usize = 8;
+
+#[derive(Debug)]
+struct Running {
+    connection: u64,
+    user: usize,
+    /// `None` when the connection needs no more bytes.
+    pipe: Option<Receiver>,
+    thread: JoinHandle<()>,
+    /// The event loop owns it, because the end of the process would not unwind the thread.
+    _directory: TemporaryDirectory,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Exports(Vec<Running>);
+
+impl Exports {
+    /// Begins to answer the `SYNC` of a connection. New bytes cause an event with this token.
+    pub(super) fn begin(
+        &mut self,
+        (connection, user): (u64, usize),
+        options: &ClientOptions,
+        (registry, token): (&Registry, Token),
+    ) -> io::Result<()> {
+        if self.0.iter().filter(|it| it.user == user && !it.thread.is_finished()).count() >= EXPORTS_MAX {
+            return Err(io::Error::other(format!("{EXPORTS_MAX} exports of this user are running; try later")));
+        }
+        let (directory, (reader, writer)) = (TemporaryDirectory::new()?, io::pipe()?);
+        let mut pipe = Receiver::from(OwnedFd::from(reader));
+        pipe.set_nonblocking(true)?;
+        registry.register(&mut pipe, token, Interest::READABLE)?;
+        let (options, path) = (options.clone(), directory.path().to_owned());
+        let thread = thread::Builder::new().name("export".to_owned()).spawn(move || answer(&options, &path, writer))?;
+        self.0.push(Running { connection, user, pipe: Some(pipe), thread, _directory: directory });
+        Ok(())
+    }
+
+    /// Passes bytes to the connections that have room, and closes those whose export has ended.
+    pub(super) fn pass_on(&mut self, connections: &mut Connections, (registry, token): (&Registry, Token)) {
+        for export in &mut self.0 {
+            let Some(pipe) = &mut export.pipe else { continue };
+            let step = |connection: &mut Connection| {
+                let continues = pass_on(pipe, connection, (registry, token)).unwrap_or(false);
+                if !continues {
+                    connection.close();
+                }
+                continues
+            };
+            if connections.change(export.connection, step) != Some(true) {
+                export.pipe = None;
+            }
+        }
+        self.0.retain(|export| export.pipe.is_some() || !export.thread.is_finished());
+    }
+}
+
+/// Returns whether more bytes follow. An event of the pipe or the socket then comes when they can move.
+fn pass_on(
+    pipe: &mut Receiver,
+    connection: &mut Connection,
+    (registry, token): (&Registry, Token),
+) -> io::Result<bool> {
+    let mut buffer = [0; STEP_LEN];
+    for _ in 0..STEPS_MAX {
+        connection.flush();
+        if connection.stream().output().len() >= OUTPUT_MAX {
+            return Ok(true);
+        }
+        match pipe.read(&mut buffer) {
+            Ok(len) if len > 0 && connection.write_export(&buffer[..len]) => {}
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(true),
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            _ => return Ok(false),
+        }
+    }
+    // The kernel reports the bytes that are left in the pipe only after this call.
+    registry.reregister(pipe, token, Interest::READABLE).map(|()| true)
+}
+
+/// Writes the reply to `SYNC`: an error, or the length of the file and its bytes.
+fn answer(options: &ClientOptions, directory: &Path, mut to: io::PipeWriter) {
+    let export = Export::take(options, directory, |_, _| {});
+    // The open export needs no name, and a killed front end would leave the file behind.
+    _ = std::fs::remove_dir_all(directory);
+    let written = match export {
+        Ok(mut export) => write!(to, "${}\r\n", export.size()).and_then(|()| io::copy(&mut export, &mut to).map(drop)),
+        Err(error) => to.write_all(&write::error(format!("ERR no export: {error}"))),
+    };
+    if let Err(error) = written {
+        tracing::warn!(%error, "a client has not received its whole export");
+    }
+}

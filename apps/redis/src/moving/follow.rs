@@ -1,0 +1,167 @@
+//! [`Follower`]: a replica of a running Redis, whose data is the cluster.
+//!
+//! The follower passes the replication stream on without parsing it. It acknowledges bytes to the
+//! source only when the cluster has executed them. The cluster keeps the position, so any later
+//! importer can continue from there.
+//!
+//! A second connection samples the time and the offset of the source. The samples give the lag, and
+//! they advance the clock of the copy.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use super::importer::{Error, Importer, Observer, Progress};
+use super::source::{Connection, Source, TICK};
+use super::step::{Position, Step};
+use crate::resp::{Blob, write};
+
+/// Time between two attempts to continue.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Maximum number of samples that the cluster has not reached. A further one replaces the newest.
+const SAMPLES_MAX: usize = 4096;
+/// Length of the mark that ends an RDB file of unknown length, in bytes.
+const MARK_LEN: usize = 40;
+
+pub(super) struct Follower<'a> {
+    importer: &'a mut Importer,
+    source: &'a Source,
+    observer: &'a mut dyn Observer,
+    /// Whether source and cluster have both answered. Before that, a failure is not retried, because
+    /// an address may be wrong.
+    has_begun: bool,
+    /// Whether the user has asked for the end.
+    is_finishing: bool,
+}
+
+impl<'a> Follower<'a> {
+    pub(super) fn new(importer: &'a mut Importer, source: &'a Source, observer: &'a mut dyn Observer) -> Self {
+        Self { importer, source, observer, has_begun: false, is_finishing: false }
+    }
+
+    /// Follows until an interrupt. Returns when the cluster has all that the source had then.
+    pub(super) fn run(mut self) -> Result<(), Error> {
+        loop {
+            match self.synchronize().and_then(|(link, position)| self.stream(link, position)) {
+                Err(Error::Unavailable(why)) if self.has_begun && !self.is_finishing => {
+                    self.observer.report(Progress::Retrying(why));
+                }
+                result => return result,
+            }
+            let until = self.importer.now() + RETRY_AFTER;
+            while self.importer.now() < until {
+                self.importer.pause(TICK)?;
+                self.note_interrupt()?;
+            }
+        }
+    }
+
+    /// The first interrupt finishes a copy. Any other ends the importer at once.
+    fn note_interrupt(&mut self) -> Result<(), Error> {
+        if self.observer.take_interrupt()
+            && (!self.importer.has_copy() || std::mem::replace(&mut self.is_finishing, true))
+        {
+            return Err(Error::Interrupted);
+        }
+        Ok(())
+    }
+
+    fn idle(&mut self) -> Result<(), Error> {
+        self.importer.pause(Duration::ZERO)?;
+        self.note_interrupt()
+    }
+
+    /// Returns a connection on which the stream follows, and the position of the cluster in it.
+    fn synchronize(&mut self) -> Result<(Connection, Position), Error> {
+        let mut link = Connection::open(self.source, &mut || self.idle())?;
+        let before = link.sample(&mut || self.idle())?;
+        link.ask(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"], &mut || self.idle())?;
+        let copy = self.importer.step(Step::Begin { follows: true })?;
+        self.has_begun = true;
+        self.observer.report(Progress::Waiting);
+        let (history, next) =
+            copy.as_ref().map_or(("?", "-1".to_owned()), |at| (&at.history, at.offset.saturating_add(1).to_string()));
+        let reply = link.ask(&[b"PSYNC", history.as_bytes(), next.as_bytes()], &mut || self.idle())?;
+        let position = match (&reply.split(' ').collect::<Vec<_>>()[..], copy) {
+            (["+CONTINUE"], Some(copy)) => copy,
+            // After a failover, the new master continues the stream under another id.
+            (&["+CONTINUE", history], Some(copy)) => Position { history: history.to_owned(), ..copy },
+            (&["+FULLRESYNC", history, offset], _) => {
+                let offset = offset.parse().map_err(|_| link.unexpected(&reply))?;
+                // The source may share a file that it has begun earlier for another replica.
+                let micros = if before.offset <= offset { before.micros } else { 0 };
+                let position = Position { history: history.to_owned(), offset, micros };
+                self.upload(&mut link)?;
+                // An empty line keeps the source from dropping a replica that loads.
+                self.importer.load(Some(position.clone()), self.observer, &mut || _ = link.send(b"\n"))?;
+                position
+            }
+            _ => return Err(link.unexpected(&reply)),
+        };
+        Ok((link, position))
+    }
+
+    /// Passes the source's RDB file to the cluster.
+    fn upload(&mut self, link: &mut Connection) -> Result<(), Error> {
+        let (header, piece_len, mut sent) = (link.line(&mut || self.idle())?, self.importer.piece_len(), 0);
+        if let Some(mark) = header.strip_prefix("$EOF:").map(str::as_bytes).filter(|mark| mark.len() == MARK_LEN) {
+            // The source sends nothing behind the mark until the first acknowledgement.
+            let is_enough = |input: &[u8]| input.len() >= piece_len + MARK_LEN || input.ends_with(mark);
+            while let len @ 1.. = link.await_input(is_enough, &mut || self.idle())?.len() - MARK_LEN {
+                self.importer.upload(&mut sent, None, link.take(len.min(piece_len)), self.observer)?;
+            }
+            link.take(MARK_LEN);
+            return Ok(());
+        }
+        let len: u64 =
+            header.strip_prefix('$').and_then(|len| len.parse().ok()).ok_or_else(|| link.unexpected(&header))?;
+        while sent < len {
+            let wanted = (len - sent).min(piece_len as u64) as usize;
+            link.await_input(|input| input.len() >= wanted, &mut || self.idle())?;
+            self.importer.upload(&mut sent, Some(len), link.take(wanted), self.observer)?;
+        }
+        Ok(())
+    }
+
+    /// Passes the stream to the cluster, until that has reached a sample from after an interrupt.
+    fn stream(&mut self, mut link: Connection, mut position: Position) -> Result<(), Error> {
+        let mut probe = Connection::open(self.source, &mut || self.idle())?;
+        // The samples that the cluster has not reached, each with the time at which it was taken.
+        let mut ahead = VecDeque::<(Instant, Position)>::new();
+        let (mut next_sample, mut goal) = (Instant::ZERO, None);
+        loop {
+            // This also answers `REPLCONF GETACK`, with which the source serves `WAIT`.
+            link.send(&write::array(&[b"REPLCONF", b"ACK", position.offset.to_string().as_bytes()]))?;
+            if goal.is_some_and(|goal| position.offset >= goal) {
+                return Ok(());
+            }
+            self.note_interrupt()?;
+            let sets_goal = self.is_finishing && goal.is_none();
+            if sets_goal || self.importer.now() >= next_sample {
+                let sample = probe.sample(&mut || self.idle())?;
+                if sample.history != position.history {
+                    return Err(link.lost("its replication id has changed"));
+                }
+                goal = goal.or(sets_goal.then_some(sample.offset));
+                next_sample = self.importer.now() + TICK;
+                ahead.truncate(SAMPLES_MAX - 1);
+                ahead.push_back((self.importer.now(), sample));
+            }
+            if ahead.back().is_none_or(|(_, newest)| newest.offset <= position.offset) {
+                link.excuse_silence();
+            }
+
+            let bytes = link.next_bytes(self.importer.piece_len())?;
+            position.offset = position.offset.saturating_add(bytes.len() as u64);
+            while ahead.front().is_some_and(|(_, oldest)| oldest.offset <= position.offset) {
+                position.micros = ahead.pop_front().map_or(0, |(_, reached)| reached.micros);
+            }
+            self.importer.step(Step::Stream { bytes: Blob(bytes), end: position.clone() })?;
+            self.observer.report(Progress::Following {
+                bytes: ahead.back().map_or(0, |(_, newest)| newest.offset.saturating_sub(position.offset)),
+                delay: ahead.front().map_or(Duration::ZERO, |(taken, _)| self.importer.now().since(*taken)),
+            });
+        }
+    }
+}

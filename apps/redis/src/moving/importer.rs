@@ -1,0 +1,300 @@
+//! [`Importer`]: the session with the cluster that sends the steps of an import.
+
+use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, Read as _};
+use std::os::fd::AsRawFd as _;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::service::{decode, encode};
+use hovercraft_runtime::client::{ClientOptions, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient};
+use r2p2::Instant;
+
+use super::follow::Follower;
+use super::source::Source;
+use super::step::{CHECK, Position, STEP, Step};
+use crate::notice::{MAGIC, Notice};
+use crate::request::{OVERHEAD_MAX, PIECE_LEN};
+use crate::resp::Blob;
+
+/// Time after which the nodes discard the upload of a silent importer.
+const SESSION_EXPIRY: Duration = Duration::from_secs(10);
+/// Time for which a step waits while no leader is within reach.
+const LOST_MAX: Duration = Duration::from_secs(30);
+/// Time for which a step waits otherwise. Redis needs minutes to load a large file.
+const GIVE_UP: Duration = Duration::from_secs(3600);
+/// Longest time between two calls of the closure of a waiting step.
+const TICK: Duration = Duration::from_secs(1);
+
+/// The present activity of an [`Importer`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Progress {
+    /// The source has yet to begin with its RDB file.
+    Waiting,
+    /// The RDB file is on its way to the nodes.
+    Uploading {
+        /// Bytes that the nodes have.
+        sent: u64,
+        /// Length of the file in bytes, if it is known.
+        len: Option<u64>,
+    },
+    /// One node loads the file on trial.
+    Checking,
+    /// All nodes load the file.
+    Loading {
+        /// Number of keys in the file, including expired ones.
+        keys: u64,
+    },
+    /// The cluster follows the source.
+    Following {
+        /// Bytes of the source's replication stream that the cluster lacks.
+        bytes: u64,
+        /// Time since the importer has first seen the source ahead of the cluster's position.
+        delay: Duration,
+    },
+    /// The importer has lost the source or the cluster for this reason, and tries again.
+    Retrying(String),
+}
+
+/// The user of an [`Importer`].
+pub trait Observer {
+    /// Receives the present activity, up to thousands of times per second.
+    fn report(&mut self, progress: Progress);
+
+    /// Returns whether the user has asked for the end since the last call.
+    fn take_interrupt(&mut self) -> bool;
+}
+
+/// The reason why an import has stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The source or the cluster is out of reach, or busy. Another attempt may succeed.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The source or the cluster has refused, or the data is unfit.
+    #[error("{0}")]
+    Failed(String),
+    /// The [`Observer`] has asked for the end.
+    #[error("the import was interrupted")]
+    Interrupted,
+}
+
+/// Brings data into a cluster. The nodes demand the operator's right.
+///
+/// Dropping it discards an upload, and clients may write again. The copy of a followed source stays,
+/// read-only, until [`finish`](Self::finish) or [`abort`](Self::abort).
+#[derive(Debug)]
+pub struct Importer {
+    client: PipelinedClient,
+    token: u64,
+    piece_len: usize,
+    has_copy: bool,
+}
+
+impl Importer {
+    /// Opens a socket and sends nothing yet.
+    ///
+    /// # Errors
+    /// Why no socket can be opened, and what to do about it.
+    pub fn connect(options: &ClientOptions) -> Result<Self, Error> {
+        let options = ClientOptions {
+            session_expiry: Some(SESSION_EXPIRY),
+            give_up: GIVE_UP,
+            direct_reads: false,
+            ..options.clone()
+        };
+        Ok(Self {
+            client: PipelinedClient::connect(&options).map_err(|error| Error::Failed(error.to_string()))?,
+            token: RandomState::new().hash_one(0),
+            piece_len: options.request_max.saturating_sub(OVERHEAD_MAX).clamp(256, PIECE_LEN),
+            has_copy: false,
+        })
+    }
+
+    /// Imports an RDB file, which may be a pipe, into an empty cluster. Returns the number of its keys.
+    ///
+    /// # Errors
+    /// The cluster then has either none of the data or, if only a reply was lost, all of it.
+    pub fn file(&mut self, file: &File, observer: &mut dyn Observer) -> Result<u64, Error> {
+        let len = file.metadata().ok().filter(|metadata| metadata.is_file()).map(|metadata| metadata.len());
+        let mut sent = 0;
+        loop {
+            let piece = self.read_piece(file, observer)?;
+            if sent == 0 {
+                if !piece.starts_with(b"REDIS") && !piece.starts_with(b"VALKEY") {
+                    return Err(Error::Failed("the file is no RDB file: it does not begin with `REDIS`".to_owned()));
+                }
+                self.step(Step::Begin { follows: false })?;
+            } else if piece.is_empty() {
+                return self.load(None, observer, &mut || {});
+            }
+            self.upload(&mut sent, len, piece, observer)?;
+        }
+    }
+
+    /// Reads the next piece, and keeps the session alive while a pipe has no bytes.
+    fn read_piece(&mut self, mut file: &File, observer: &mut dyn Observer) -> Result<Vec<u8>, Error> {
+        let (mut piece, mut len) = (vec![0; self.piece_len], 0);
+        while len < piece.len() {
+            let mut input = libc::pollfd { fd: file.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+            // SAFETY: the call accesses only this structure.
+            if unsafe { libc::poll(&raw mut input, 1, TICK.as_millis() as libc::c_int) } > 0 {
+                match file.read(&mut piece[len..]) {
+                    Ok(0) => break,
+                    read => len += read.map_err(|error| Error::Failed(format!("cannot read the file: {error}")))?,
+                }
+            }
+            self.pause(Duration::ZERO)?;
+            if observer.take_interrupt() {
+                return Err(Error::Interrupted);
+            }
+        }
+        piece.truncate(len);
+        Ok(piece)
+    }
+
+    /// Copies a running Redis into an empty cluster, and follows it as its replica. It connects again
+    /// after a failure, and continues the copy that an earlier importer has left.
+    ///
+    /// After an interrupt it catches up with the source, lets clients write, and returns.
+    ///
+    /// # Errors
+    /// Why it cannot continue. [`has_copy`](Self::has_copy) then tells the state of the cluster.
+    pub fn follow(&mut self, source: &Source, observer: &mut dyn Observer) -> Result<(), Error> {
+        Follower::new(self, source, observer).run()?;
+        self.finish()
+    }
+
+    /// Keeps the copy of a source as it is, and lets clients write.
+    ///
+    /// # Errors
+    /// The cluster has no such copy, or does not answer.
+    pub fn finish(&mut self) -> Result<(), Error> {
+        self.step(Step::Finish).map(drop)
+    }
+
+    /// Discards the data of an unfinished import, and lets clients write.
+    ///
+    /// # Errors
+    /// There is no such import, or the cluster does not answer.
+    pub fn abort(&mut self) -> Result<(), Error> {
+        self.step(Step::Abort).map(drop)
+    }
+
+    /// Whether the cluster had the read-only copy of a source when it last answered.
+    pub fn has_copy(&self) -> bool {
+        self.has_copy
+    }
+
+    /// Maximum number of bytes of data in one step.
+    pub(super) fn piece_len(&self) -> usize {
+        self.piece_len
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.client.now()
+    }
+
+    /// Keeps the session alive, and waits for at most `patience`.
+    pub(super) fn pause(&mut self, patience: Duration) -> Result<(), Error> {
+        self.client.wait(patience).map_err(socket_failed)?;
+        while self.client.poll_event().is_some() {}
+        Ok(())
+    }
+
+    /// Sends the piece of an RDB file of `len` bytes that begins at `sent`, and advances `sent`.
+    pub(super) fn upload(
+        &mut self,
+        sent: &mut u64,
+        len: Option<u64>,
+        piece: Vec<u8>,
+        observer: &mut dyn Observer,
+    ) -> Result<(), Error> {
+        let offset = std::mem::replace(sent, *sent + piece.len() as u64);
+        self.step(Step::Upload { offset, bytes: Blob(piece) })?;
+        observer.report(Progress::Uploading { sent: *sent, len });
+        if observer.take_interrupt() { Err(Error::Interrupted) } else { Ok(()) }
+    }
+
+    /// Checks and loads the uploaded file, and returns the number of its keys. Calls `waiting` at
+    /// least every second meanwhile.
+    pub(super) fn load(
+        &mut self,
+        position: Option<Position>,
+        observer: &mut dyn Observer,
+        waiting: &mut dyn FnMut(),
+    ) -> Result<u64, Error> {
+        observer.report(Progress::Checking);
+        let keys = decode(&self.call(Kind::Read, &encode(&(CHECK, self.token)), waiting)?).map_err(|_| unreadable())?;
+        if observer.take_interrupt() {
+            return Err(Error::Interrupted);
+        }
+        observer.report(Progress::Loading { keys });
+        self.step_while(Step::Load(position), waiting).map(|_| keys)
+    }
+
+    /// Executes a step, and returns the position of the cluster's copy.
+    pub(super) fn step(&mut self, step: Step) -> Result<Option<Position>, Error> {
+        self.step_while(step, &mut || {})
+    }
+
+    fn step_while(&mut self, step: Step, waiting: &mut dyn FnMut()) -> Result<Option<Position>, Error> {
+        let reply = self.call(Kind::Write, &encode(&(STEP, self.token, step)), waiting)?;
+        let mut notices = Notice::parse_all(reply.strip_prefix(MAGIC).ok_or_else(unreadable)?);
+        let (_, payload) = notices.find(|(notice, _)| matches!(notice, Notice::Done { .. })).ok_or_else(unreadable)?;
+        let position: Option<Position> = decode(payload).map_err(|_| unreadable())?;
+        self.has_copy = position.is_some();
+        Ok(position)
+    }
+
+    fn call(&mut self, kind: Kind, request: &Bytes, waiting: &mut dyn FnMut()) -> Result<Bytes, Error> {
+        let ticket = self.client.submit(kind, request).map_err(|error| Error::Failed(error.to_string()))?;
+        let mut reached_at = self.now();
+        let outcome = loop {
+            let completed = self.client.wait(TICK).map_err(socket_failed)?;
+            if let Some(completion) = completed.into_iter().find(|completion| completion.ticket == ticket) {
+                break completion.outcome;
+            }
+            waiting();
+            if self.client.obstacle() == Obstacle::NoReply {
+                reached_at = self.now();
+            } else if self.now().since(reached_at) >= LOST_MAX {
+                self.client.cancel(ticket);
+            }
+        };
+        Err(match outcome {
+            Outcome::Ok(reply) => return Ok(reply),
+            Outcome::ServiceError(why) => {
+                // A step that fails has discarded the import.
+                self.has_copy &= kind == Kind::Read;
+                Error::Failed(String::from_utf8_lossy(&why).into_owned())
+            }
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) => Error::Failed(reason),
+            Outcome::NotExecuted(NotExecuted::Key(refusal)) => Error::Failed(refusal.to_string()),
+            Outcome::TooLarge { limit } => Error::Failed(format!(
+                "the nodes limit a request to {limit} bytes; use the same `limits.request_max` here"
+            )),
+            Outcome::ClusterReplaced => Error::Failed("another cluster has taken the place of this one".to_owned()),
+            Outcome::Expired => Error::Unavailable("the session with the cluster has expired".to_owned()),
+            Outcome::NotExecuted(_) | Outcome::Unknown | Outcome::ReplyGone => {
+                Error::Unavailable(format!("the cluster has not answered: {}", self.client.obstacle()))
+            }
+        })
+    }
+}
+
+impl Drop for Importer {
+    fn drop(&mut self) {
+        // If the cluster does not confirm this, the session expires.
+        _ = self.client.close(SESSION_EXPIRY / 2);
+    }
+}
+
+fn socket_failed(error: io::Error) -> Error {
+    Error::Failed(format!("the socket to the cluster has failed: {error}"))
+}
+
+fn unreadable() -> Error {
+    Error::Failed("the reply of the cluster cannot be read; use the same program as the nodes".to_owned())
+}

@@ -1,0 +1,18 @@
+//! Moves data into a cluster and out of it (docs/redis.md, "In and out").
+//!
+//! An [`Importer`] sends an RDB file, and perhaps the replication stream of a running Redis, through
+//! the log in [steps](step). An [`Export`] is the RDB file in a snapshot of one node. This program
+//! parses no RDB file: only Redis reads and writes them, so they may have any type of value.
+
+mod export;
+mod follow;
+mod importer;
+mod source;
+pub(crate) mod step;
+mod temporary;
+
+pub use export::Export;
+pub use importer::{Error, Importer, Observer, Progress};
+pub use source::Source;
+pub use temporary::TemporaryDirectory;
+pub(crate) use temporary::unnamed_file;

@@ -1,0 +1,193 @@
+//! A connection to the Redis that an importer follows.
+
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::time::Duration;
+
+use r2p2::Instant;
+use r2p2_udp::Clock;
+
+use super::importer::Error;
+use super::step::Position;
+use crate::request::PIECE_LEN;
+use crate::resp::{read, write};
+
+/// Longest wait in one read.
+pub(super) const TICK: Duration = Duration::from_millis(100);
+/// Time after which a source that owes an answer counts as lost, as with `repl-timeout`.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Time limit for a connection to be accepted, and for a write.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Maximum length of a line or a string in a reply, in bytes.
+const REPLY_MAX: usize = 1 << 20;
+
+/// A running Redis or Valkey.
+pub struct Source {
+    /// `HOST:PORT` of the master.
+    pub address: String,
+    /// The user for `AUTH`; `None` for the default user.
+    pub user: Option<String>,
+    /// The password for `AUTH`.
+    pub password: Option<Vec<u8>>,
+}
+
+/// Runs after each read that has found nothing. Its error ends the wait.
+pub(super) type Idle<'a> = &'a mut dyn FnMut() -> Result<(), Error>;
+
+pub(super) struct Connection {
+    address: String,
+    socket: TcpStream,
+    /// Bytes that were read and not yet taken.
+    input: Vec<u8>,
+    clock: Clock,
+    /// When the source has last sent anything, or owed nothing.
+    heard_at: Instant,
+}
+
+impl Connection {
+    /// Connects and authenticates.
+    pub(super) fn open(source: &Source, idle: Idle<'_>) -> Result<Self, Error> {
+        let (address, clock) = (source.address.clone(), Clock::new());
+        let socket = connect(&address)
+            .map_err(|error| Error::Unavailable(format!("cannot connect to the source {address}: {error}")))?;
+        let mut connection = Self { address, socket, input: Vec::new(), clock, heard_at: clock.now() };
+        if let Some(password) = &source.password {
+            match &source.user {
+                Some(user) => connection.ask(&[b"AUTH", user.as_bytes(), password], idle)?,
+                None => connection.ask(&[b"AUTH", password], idle)?,
+            };
+        }
+        Ok(connection)
+    }
+
+    pub(super) fn send(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.socket.write_all(bytes).map_err(|error| self.lost(error))
+    }
+
+    /// Sends a command, and returns the first line of its reply.
+    pub(super) fn ask(&mut self, command: &[&[u8]], idle: Idle<'_>) -> Result<String, Error> {
+        self.send(&write::array(command))?;
+        self.excuse_silence();
+        let line = self.line(idle)?;
+        let Some(error) = line.strip_prefix('-') else { return Ok(line) };
+        let text = format!("the source {} has refused {}: {error:.200}", self.address, command[0].escape_ascii());
+        Err(match error.split(' ').next() {
+            Some("LOADING" | "BUSY" | "NOMASTERLINK") => Error::Unavailable(text),
+            Some("NOAUTH" | "WRONGPASS") => Error::Failed(format!("{text} Check --source-password and --source-user.")),
+            Some("NOPERM") => Error::Failed(format!("{text}; the user needs +psync +replconf +info +time")),
+            _ => Error::Failed(text),
+        })
+    }
+
+    /// Returns the end of the source's replication stream.
+    pub(super) fn sample(&mut self, idle: Idle<'_>) -> Result<Position, Error> {
+        // The time comes first, so every command behind the offset is later.
+        self.ask(&[b"TIME"], idle)?;
+        let mut number = || {
+            self.line(idle)?;
+            let line = self.line(idle)?;
+            line.parse::<u64>().map_err(|_| self.unexpected(&line))
+        };
+        let micros = number()?.saturating_mul(1_000_000).saturating_add(number()?);
+
+        let line = self.ask(&[b"INFO", b"replication"], idle)?;
+        let len = line.strip_prefix('$').and_then(|len| len.parse::<usize>().ok()).filter(|len| *len <= REPLY_MAX);
+        let len = len.ok_or_else(|| self.unexpected(&line))? + 2;
+        self.await_input(|input| input.len() >= len, idle)?;
+        let info = self.take(len);
+        let field = |name| read::field(&info, name);
+        // A replica's clock says nothing about the commands that its master has yet to send.
+        if let (Some(host), Some(port)) = (field("master_host"), field("master_port")) {
+            let address = &self.address;
+            return Err(Error::Failed(format!("the source {address} is a replica; follow its master {host}:{port}")));
+        }
+        match (field("master_replid"), field("master_repl_offset").and_then(|offset| offset.parse().ok())) {
+            (Some(history), Some(offset)) => Ok(Position { history: history.to_owned(), offset, micros }),
+            _ => Err(self.unexpected(&String::from_utf8_lossy(&info))),
+        }
+    }
+
+    /// Returns the next line. Skips the empty lines with which a busy master shows that it lives.
+    pub(super) fn line(&mut self, idle: Idle<'_>) -> Result<String, Error> {
+        loop {
+            self.await_input(|input| input.contains(&b'\n') || input.len() > REPLY_MAX, idle)?;
+            let end = self.input.iter().position(|byte| *byte == b'\n');
+            let end = end.ok_or_else(|| self.unexpected(&String::from_utf8_lossy(&self.input)))?;
+            if let line @ [_, ..] = self.take(end + 1).trim_ascii() {
+                return Ok(String::from_utf8_lossy(line).into_owned());
+            }
+        }
+    }
+
+    /// Reads until the input satisfies `is_enough`, and returns the input.
+    pub(super) fn await_input(&mut self, is_enough: impl Fn(&[u8]) -> bool, idle: Idle<'_>) -> Result<&[u8], Error> {
+        while !is_enough(&self.input) {
+            if !self.fill()? {
+                idle()?;
+            }
+        }
+        Ok(&self.input)
+    }
+
+    /// Returns at most `len` bytes. Without any input it waits for at most [`TICK`].
+    pub(super) fn next_bytes(&mut self, len: usize) -> Result<Vec<u8>, Error> {
+        if self.input.is_empty() {
+            self.fill()?;
+        }
+        Ok(self.take(len))
+    }
+
+    /// Removes at most `len` bytes from the input.
+    pub(super) fn take(&mut self, len: usize) -> Vec<u8> {
+        let rest = self.input.split_off(len.min(self.input.len()));
+        std::mem::replace(&mut self.input, rest)
+    }
+
+    /// Notes that the source has owed nothing until now.
+    pub(super) fn excuse_silence(&mut self) {
+        self.heard_at = self.clock.now();
+    }
+
+    /// Reads once. Returns whether anything has arrived.
+    fn fill(&mut self) -> Result<bool, Error> {
+        let before = self.input.len();
+        self.input.resize(before + PIECE_LEN, 0);
+        let read = self.socket.read(&mut self.input[before..]);
+        self.input.truncate(before + read.as_ref().map_or(0, |len| *len));
+        match read {
+            Ok(0) => Err(self.lost("it has closed the connection")),
+            Ok(_) => {
+                self.heard_at = self.clock.now();
+                Ok(true)
+            }
+            Err(error) if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+                Err(self.lost(error))
+            }
+            Err(_) if self.clock.now().since(self.heard_at) >= SILENCE_MAX => {
+                Err(self.lost(format_args!("it has sent nothing for {SILENCE_MAX:?}")))
+            }
+            Err(_) => Ok(false),
+        }
+    }
+
+    pub(super) fn lost(&self, why: impl std::fmt::Display) -> Error {
+        Error::Unavailable(format!("lost the source {}: {why}", self.address))
+    }
+
+    pub(super) fn unexpected(&self, reply: &str) -> Error {
+        let (address, reply) = (&self.address, reply.escape_default().take(100).collect::<String>());
+        Error::Failed(format!("the source {address} does not answer as a Redis master without TLS does: \"{reply}\""))
+    }
+}
+
+fn connect(address: &str) -> io::Result<TcpStream> {
+    let mut socket = Err(io::Error::other("the name has no address"));
+    for address in address.to_socket_addrs()? {
+        socket = socket.or_else(|_| TcpStream::connect_timeout(&address, PATIENCE));
+    }
+    let socket = socket?;
+    socket.set_read_timeout(Some(TICK))?;
+    socket.set_write_timeout(Some(PATIENCE))?;
+    socket.set_nodelay(true)?;
+    Ok(socket)
+}

@@ -1,0 +1,143 @@
+//! The replicated state of an import. `turn/importing.rs` executes its steps.
+//!
+//! # Atomicity
+//! The RDB file travels through the log into a [`Staged`] file on every node. One entry then makes
+//! every server load it. Clients cannot write from the first step to the last.
+//!
+//! # Files that Redis rejects
+//! A node cannot tell a damaged file from a lack of memory: its server ends in both cases. So no
+//! write depends on that. The importer first asks one node to load the file on trial, in a read, and
+//! continues only if that succeeds. A node that fails afterwards has a local problem, and stops.
+//!
+//! # The clock of a copy
+//! A source may prolong a key just before it expires, and the cluster learns that a moment later.
+//! The key must still exist then. So the servers of a copy follow the source's clock as far as the
+//! stream has arrived, for reads too. That clock stands still while no importer runs.
+
+mod staged;
+mod stream;
+
+use hovercraft_core::service::{ClientId, QueryContext, Reply, decode, encode};
+use serde::{Deserialize, Serialize};
+
+use crate::moving::step::{CHECK, Position};
+use crate::resp::Command;
+use crate::table::Kind;
+pub(super) use staged::Staged;
+pub(super) use stream::{Replicated, Stream};
+
+pub(super) const NOT_OPERATOR: &str = "an import needs the operator's right; use the key of the cluster, or one from \
+                                       `hovercraft key client --operate`";
+const REPLACED: &str = "this import has ended: another `hovercraft redis import` has taken its place or ended it, or \
+                        the cluster has not heard this importer for too long";
+
+/// The time at which a server loads its data, in microseconds since 1970. No key has expired by then.
+const EARLIEST: u64 = 1_000_000;
+
+#[derive(Serialize, Deserialize, Clone, Default, Debug)]
+pub(super) struct Import {
+    /// The token of the importer, and its last session. `None` if no import runs.
+    importer: Option<(u64, Option<ClientId>)>,
+    staged: Staged,
+    /// Set while the data is the copy of a source.
+    copy: Option<(Position, Stream)>,
+}
+
+impl Import {
+    /// Whether an import runs, so that clients cannot write.
+    pub(super) fn is_running(&self) -> bool {
+        self.importer.is_some()
+    }
+
+    /// Whether the command of a client is refused now.
+    pub(super) fn forbids(&self, command: &Command) -> bool {
+        const CHANGE_NO_DATA: &str =
+            "config|resetstat eval_ro pfcount publish script|flush script|load slowlog|reset spublish touch xread";
+        self.is_running()
+            && matches!(command.kind, Kind::Write | Kind::Grow | Kind::Script | Kind::Blocking)
+            && !CHANGE_NO_DATA.split(' ').any(|name| name == command.name)
+    }
+
+    /// The position of the data in its source's stream, if it is a copy.
+    pub(super) fn position(&self) -> Option<&Position> {
+        self.copy.as_ref().map(|(position, _)| position)
+    }
+
+    /// The time of the servers when the agreed time is `agreed`, in microseconds since 1970.
+    pub(super) fn clock(&self, agreed: u64) -> u64 {
+        self.position().map_or(agreed, |position| position.micros.max(EARLIEST).min(agreed))
+    }
+
+    /// Advances the clock of a copy to a time of its source.
+    pub(super) fn advance(&mut self, micros: u64) {
+        if let Some((position, _)) = &mut self.copy {
+            position.micros = position.micros.max(micros);
+        }
+    }
+
+    /// The part of the RDB file that has arrived.
+    pub(super) fn staged(&self) -> &Staged {
+        &self.staged
+    }
+
+    pub(super) fn staged_mut(&mut self) -> &mut Staged {
+        &mut self.staged
+    }
+
+    /// Begins an import, or hands it to another importer.
+    pub(super) fn begin(&mut self, token: u64, client: Option<ClientId>) {
+        (self.importer, self.staged) = (Some((token, client)), Staged::default());
+    }
+
+    /// Checks the token of a step, and notes the session in which it has come.
+    pub(super) fn admit(&mut self, token: u64, client: Option<ClientId>) -> Result<(), &'static str> {
+        self.importer.as_mut().filter(|(own, _)| *own == token).ok_or(REPLACED)?.1 = client;
+        Ok(())
+    }
+
+    /// Takes the file to load it. With a `position` the data becomes a copy, and without one the
+    /// import ends.
+    pub(super) fn load(&mut self, position: Option<Position>) -> Staged {
+        self.copy = position.map(|position| (position, Stream::default()));
+        self.importer.take_if(|_| self.copy.is_none());
+        std::mem::take(&mut self.staged)
+    }
+
+    /// Whether `len` bytes of a stream that end at `end` continue the copy.
+    pub(super) fn is_next(&self, len: usize, end: &Position) -> bool {
+        self.position().is_some_and(|position| position.offset.checked_add(len as u64) == Some(end.offset))
+    }
+
+    /// Adds the [next](Self::is_next) bytes of the stream, and returns the commands that they
+    /// complete. The clock does not advance, because these commands are earlier than `end`.
+    pub(super) fn feed(&mut self, bytes: &[u8], end: &Position, agreed: u64) -> Result<Vec<Replicated>, String> {
+        let Some((position, stream)) = &mut self.copy else { return Ok(Vec::new()) };
+        *position = Position { micros: position.micros, ..end.clone() };
+        stream.feed(bytes, agreed)
+    }
+
+    pub(super) fn end(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Discards the upload of an importer whose session has ended. A copy stays read-only: a write of
+    /// a client would make it differ from its source, so that no importer could continue.
+    pub(super) fn session_closed(&mut self, client: ClientId) {
+        if self.importer.is_some_and(|(_, own)| own == Some(client)) {
+            self.staged = Staged::default();
+            self.importer.take_if(|_| self.copy.is_none());
+        }
+    }
+
+    /// Answers a request that begins with [`CHECK`].
+    pub(super) fn check(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) {
+        match decode::<(u8, u64)>(request) {
+            _ if !context.is_operator() => reply.refuse(NOT_OPERATOR),
+            Ok((CHECK, token)) if self.importer.is_some_and(|(own, _)| own == token) => match self.staged.try_out() {
+                Ok(keys) => reply.write(&encode(keys)),
+                Err(why) => reply.fail(&format!("the file does not load on the node that has tried it: {why}")),
+            },
+            _ => reply.refuse(REPLACED),
+        }
+    }
+}

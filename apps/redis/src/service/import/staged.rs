@@ -1,0 +1,95 @@
+//! [`Staged`]: an RDB file on its way into the cluster.
+
+use std::fs::File;
+use std::io::{self, Read, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::sync::{Arc, OnceLock};
+
+use serde::{Deserialize, Serialize};
+
+use super::EARLIEST;
+use crate::moving::unnamed_file;
+use crate::request::{DATABASES, PIECE_LEN};
+use crate::resp::read;
+use crate::server::{Batch, Server};
+
+/// The first bytes of an RDB file, in a temporary file that only grows. So a clone is a snapshot.
+///
+/// Only the length is encoded. The owner stores the bytes beside it.
+#[derive(Serialize, Deserialize, Clone, Default, Debug)]
+pub(in crate::service) struct Staged {
+    len: u64,
+    /// The file, or why this node has lost it. A full disk must not stop the node yet: all nodes may
+    /// have the same problem, which the trial then reports.
+    #[serde(skip)]
+    file: Option<Result<Arc<File>, String>>,
+    /// The result of the trial on this node. A client repeats a read that takes long.
+    #[serde(skip)]
+    verdict: OnceLock<Result<u64, String>>,
+}
+
+impl Staged {
+    /// Length in bytes.
+    pub(in crate::service) fn len(&self) -> u64 {
+        self.len
+    }
+
+    pub(in crate::service) fn append(&mut self, bytes: &[u8]) {
+        let explain = |error| format!("cannot store the file: {error}; free disk space, or set TMPDIR for the nodes");
+        let file = self.file.take().unwrap_or_else(|| unnamed_file().map(Arc::new).map_err(explain));
+        self.file = Some(file.and_then(|file| (&*file).write_all(bytes).map(|()| file).map_err(explain)));
+        self.len += bytes.len() as u64;
+        self.verdict.take();
+    }
+
+    /// Reads the bytes of a decoded value.
+    pub(in crate::service) fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        let (len, mut buffer) = (std::mem::take(self).len, vec![0; PIECE_LEN]);
+        while self.len < len {
+            let piece = &mut buffer[..(len - self.len).min(PIECE_LEN as u64) as usize];
+            from.read_exact(piece)?;
+            self.append(piece);
+        }
+        Ok(())
+    }
+
+    /// Returns a reader of the bytes. It fails if this node could not store them.
+    pub(in crate::service) fn reader(&self) -> impl Read + '_ {
+        Reader { staged: self, offset: 0 }.take(self.len)
+    }
+
+    /// Loads the file into a further server, and returns the number of its keys.
+    pub(super) fn try_out(&self) -> &Result<u64, String> {
+        let load = || {
+            let (mut server, mut batch) = (Server::start(0)?, Batch::new(EARLIEST, 0, false));
+            server.restore(&mut self.reader(), Batch::new(EARLIEST, 0, true))?;
+            let count = |db| {
+                batch.select(db);
+                batch.push(&[b"dbsize"])
+            };
+            let positions: Vec<_> = (0..DATABASES).map(count).collect();
+            server.send(batch);
+            let replies = server.receive(usize::MAX)?;
+            Ok(positions.into_iter().filter_map(|at| read::header(replies.get(at))).map(|(keys, _)| keys as u64).sum())
+        };
+        self.verdict.get_or_init(|| load().map_err(|error: io::Error| error.to_string()))
+    }
+}
+
+/// Reads by offset, because several threads share the file.
+struct Reader<'a> {
+    staged: &'a Staged,
+    offset: u64,
+}
+
+impl Read for Reader<'_> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        let len = match &self.staged.file {
+            Some(Ok(file)) => file.read_at(to, self.offset)?,
+            Some(Err(why)) => return Err(io::Error::new(io::ErrorKind::StorageFull, why.clone())),
+            None => 0,
+        };
+        self.offset += len as u64;
+        Ok(len)
+    }
+}

@@ -1,0 +1,256 @@
+//! Import, export, and the upgrade of Redis by means of both.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::process::{Command, Stdio};
+use std::{env, fs};
+
+use r2p2::Instant;
+use r2p2_udp::Clock;
+use serde_json::Value;
+use system_tests::{Finished, Process, Scratch, finish, program, run, until};
+
+use super::harness::{Client, Cluster, ask_server, connect};
+
+/// Data of every kind that an RDB file has. The list does not compress, and needs several pieces.
+const FILL: &str = r##"EVAL "for n = 1, 20000 do redis.call('rpush', 'long', redis.sha1hex(n)) end" 0
+RPUSH jobs first second
+SET later 1 PXAT 4000000000000
+XADD stream 1-1 a b
+XGROUP CREATE stream group 0
+XREADGROUP GROUP group worker STREAMS stream >
+FUNCTION LOAD "#!lua name=library\nredis.register_function('seven', function() return 7 end)"
+SELECT 15
+HSET hash a b
+SELECT 0"##;
+
+#[track_caller]
+fn expect_filled(client: &mut Client) {
+    client.expect("LLEN long", "20000");
+    client.expect("PEXPIRETIME later", "4000000000000");
+    client.expect("XPENDING stream group", "[1 1-1 1-1 [[worker 1]]]");
+    client.expect("FCALL seven 0", "7");
+    client.expect("SELECT 15\nHGET hash a", "b");
+    client.expect("SELECT 0", "OK");
+}
+
+/// The name of a program of Redis, or of the same one of Valkey.
+fn installed(tool: &str) -> Command {
+    let is_redis = prerequisites::runs("redis-server --version").is_ok();
+    Command::new(format!("{}-{tool}", if is_redis { "redis" } else { "valkey" }))
+}
+
+/// A Redis of its own.
+struct Plain {
+    _process: Process,
+    address: String,
+}
+
+impl Plain {
+    /// Starts a server that loads and saves `file` in `scratch`.
+    fn start(scratch: &Scratch, file: &str) -> Self {
+        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let mut command = installed("server");
+        command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string(), "--dir", &scratch.path("")]);
+        command.args(["--dbfilename", file, "--save", "", "--enable-debug-command", "yes"]);
+        let _process = Process::spawn(command.args(["--repl-diskless-sync-delay", "0"]).stdout(Stdio::null())).unwrap();
+        let address = address.to_string();
+        until("Redis answers", || TcpStream::connect(&address).is_ok() && connect(&address).call("PING") == "PONG");
+        Self { _process, address }
+    }
+
+    fn connect(&self) -> Client {
+        connect(&self.address)
+    }
+}
+
+fn command(cluster: &Cluster, arguments: &[&str]) -> Command {
+    let mut command = Command::new(program());
+    command.arg("redis").args(arguments).arg("--config").arg(cluster.up.config_path());
+    command
+}
+
+fn redis(cluster: &Cluster, arguments: &[&str]) -> Finished {
+    finish(command(cluster, arguments), b"")
+}
+
+/// Takes a snapshot on all nodes, and replaces the leader by a new process, which has to restore its
+/// snapshot. Returns the process ids of all nodes.
+fn restart_leader(cluster: &mut Cluster) -> Vec<u32> {
+    cluster.up.cluster(&["snapshot"]).good();
+    let leader = cluster.up.leader();
+    cluster.up.kill(leader);
+    let restarted = cluster.restart(leader);
+    cluster.up.ids().into_iter().map(|id| if id == leader { restarted } else { cluster.up.pid(id) }).collect()
+}
+
+#[track_caller]
+fn await_digest(nodes: &[u32], digest: &str) {
+    // Inside a write, the module would refuse the command.
+    until("all nodes have the data", || {
+        nodes.iter().all(|node| ask_server(*node, "hc.enter 1 0 0\nDEBUG DIGEST") == digest)
+    });
+}
+
+#[test]
+fn a_file_comes_in_whole_or_not_at_all_and_goes_out_again() {
+    let scratch = Scratch::new();
+    let Some(mut cluster) = Cluster::start(&["--data", &scratch.path("data"), "--durability", "os"]) else { return };
+    let (plain, path) = (Plain::start(&scratch, "in.rdb"), scratch.path("in.rdb"));
+    plain.connect().expect(&format!("{FILL}\nSAVE"), "OK");
+    let (file, [mut client, mut waiter, mut watcher]) = (fs::read(&path).unwrap(), [(); 3].map(|()| cluster.connect()));
+
+    let (damaged, key, config) = (scratch.path("damaged.rdb"), scratch.path("key"), scratch.path("writer.toml"));
+    fs::write(&damaged, &file[..file.len() - 100]).unwrap();
+    assert!(redis(&cluster, &["import", &damaged]).bad(1).contains("does not load"));
+    client.expect("DBSIZE", "0");
+    until("clients may write", || client.call("SELECT 9\nSET a 1") == "OK");
+    assert!(redis(&cluster, &["import", &path]).bad(1).contains("the cluster has data"));
+    client.expect("FLUSHALL\nSELECT 0", "OK");
+
+    let secret = cluster.up.directory.join("run/key");
+    run(["key", "client", "writer", "--cluster", secret.to_str().unwrap(), "--out", &key]).good();
+    let mut of_writer = cluster.up.config();
+    of_writer.key_file = Some(key.clone().into());
+    fs::write(&config, of_writer.to_toml()).unwrap();
+    assert!(run(["redis", "import", &path, "--config", &config]).bad(1).contains("operator's right"));
+    assert!(run(["redis", "export", &damaged, "--config", &config]).bad(1).contains("operat"));
+    let mut writer = connect(&cluster.front_end(&[&format!("--user=default={key}")]));
+    writer.expect(
+        &format!("AUTH {}\nREPLCONF rdb-only 1\nSYNC", run(["redis", "password", &key]).good()),
+        "ERR no export",
+    );
+
+    waiter.send("BLMOVE jobs jobs LEFT LEFT 0");
+    until("the client waits", || client.info("blocked_clients") == 1);
+    watcher.expect("WATCH absent", "OK");
+    let mut importer = Process::spawn(command(&cluster, &["import", "/dev/stdin"]).stdin(Stdio::piped())).unwrap();
+    let (mut pipe, (first, second)) = (importer.take_stdin().unwrap(), file.split_at(file.len() / 2));
+    // The pipe holds less than a piece, so the cluster has some pieces after this.
+    pipe.write_all(first).unwrap();
+    client.expect("GET a\nSET a 1", "READONLY");
+    let nodes = restart_leader(&mut cluster);
+    client.expect("MULTI\nSET a 1\nEXEC", "EXECABORT");
+    client.expect("DBSIZE", "0");
+    pipe.write_all(second).unwrap();
+    drop(pipe);
+    assert!(importer.wait().unwrap().success());
+    assert_eq!(waiter.read(), "first");
+    watcher.expect("MULTI\nSET a 1\nEXEC", "nil");
+    expect_filled(&mut client);
+    let digest = plain.connect().call("DEBUG DIGEST");
+    await_digest(&nodes, &digest);
+
+    redis(&cluster, &["export", &scratch.path("export.rdb")]).good();
+    let (mut cli, address) = (installed("cli"), cluster.up.ready["front_end"]["address"].as_str().unwrap());
+    cli.args(["-u", &format!("redis://{address}"), "--rdb", &scratch.path("sync.rdb")]);
+    finish(cli, b"").good();
+    for file in ["export.rdb", "sync.rdb"] {
+        let loaded = Plain::start(&scratch, file);
+        loaded.connect().expect("DEBUG DIGEST", &digest);
+        expect_filled(&mut loaded.connect());
+    }
+    client.expect("SYNC", "ERR 'sync' is not supported");
+    assert_eq!(cluster.count("node.states_diverged"), 0);
+}
+
+#[test]
+fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finished() {
+    let scratch = Scratch::new();
+    let Some(mut cluster) = Cluster::start(&["--data", &scratch.path("data"), "--durability", "os"]) else { return };
+    let (plain, password) = (Plain::start(&scratch, "source.rdb"), scratch.path("password"));
+    let (mut source, [mut client, mut waiter, mut listener]) = (plain.connect(), [(); 3].map(|()| cluster.connect()));
+    source.expect(&format!("{FILL}\nACL SETUSER mover on >secret +psync +replconf +info +time"), "OK");
+    let follow = ["import", "--follow", &plain.address, "--source-user", "mover", "--source-password", &password];
+    fs::write(&password, "wrong\n").unwrap();
+    assert!(redis(&cluster, &follow).bad(1).contains("WRONGPASS"));
+    fs::write(&password, "secret\n").unwrap();
+    let start = |cluster: &Cluster| Process::spawn(&mut command(cluster, &follow)).unwrap();
+    let mut round = 0;
+    let mut catch_up = |source: &mut Client, client: &mut Client| {
+        round += 1;
+        source.expect(&format!("SET round {round}"), "OK");
+        until("the cluster has caught up", || client.call("GET round") == round.to_string());
+    };
+
+    listener.expect("CONFIG SET notify-keyspace-events Ex\nSUBSCRIBE __keyevent@0__:expired", "[subscribe");
+    waiter.send("BLMOVE jobs jobs LEFT LEFT 0");
+    until("the client waits", || client.info("blocked_clients") == 1);
+    let mut importer = start(&cluster);
+    catch_up(&mut source, &mut client);
+    client.expect("LPOP jobs", "READONLY");
+    // The source replaces this command by `SET` with a value that is longer than any request.
+    source.expect("SETRANGE zeros 17000000 x\nEVAL \"redis.call('set', 'wide', redis.call('get', 'zeros'))\" 0", "nil");
+    source.expect("DEL zeros\nMULTI\nSELECT 3\nSADD set a b c\nSPOP set\nSELECT 0\nEXEC\nWAIT 1 0", "1");
+    client.expect("STRLEN wide", "17000001");
+    source.expect("DEL wide\nXADD log MAXLEN ~ 1 LIMIT 100 * a b\nXGROUP CREATE log group 0", "OK");
+    source.expect("XREADGROUP GROUP group worker STREAMS log >", "[[log");
+    source.expect("CLIENT KILL TYPE replica", "1");
+    catch_up(&mut source, &mut client);
+
+    // These keys reach the cluster long after their first time of expiry.
+    importer.kill();
+    source.expect("MULTI\nSET kept 1 PX 2\nPERSIST kept\nSET gone 1 PX 500\nEXEC", "[OK 1 OK]");
+    let nodes = restart_leader(&mut cluster);
+    until("the key has expired", || source.call("EXISTS gone") == "0");
+    client.expect("SET a 1", "READONLY");
+    assert!(redis(&cluster, &["import", &password]).bad(1).contains("no RDB file"));
+    let mut importer = start(&cluster);
+    catch_up(&mut source, &mut client);
+    client.expect("MGET kept gone", "[1 nil]");
+    let pending = "XINFO STREAM log FULL";
+    let delivery = |client: &mut Client| client.call(pending).split(" consumers ").next().unwrap().to_owned();
+    assert_eq!(delivery(&mut client), delivery(&mut source));
+    await_digest(&nodes, &source.call("DEBUG DIGEST"));
+    assert_eq!(source.info("sync_full"), 1);
+
+    // The source forgets its stream, and sends a whole file again, now from its disk.
+    source.expect("CONFIG SET repl-diskless-sync no\nSET soon 1 PX 2000\nDEBUG CHANGE-REPL-ID", "OK");
+    until("the importer has come again", || source.info("sync_full") == 2);
+    catch_up(&mut source, &mut client);
+    assert_eq!(client.info("blocked_clients"), 1);
+    source.expect("DEBUG SET-ACTIVE-EXPIRE 0\nSET last 1", "OK");
+    importer.signal(libc::SIGINT);
+    assert!(importer.wait().unwrap().success());
+    client.expect("INCR last", "2");
+    assert_eq!(waiter.read(), "first");
+    expect_filled(&mut client);
+    client.expect("SET marker 1 PX 1", "OK");
+    until("expiry is notified", || listener.read().contains("marker"));
+    assert!(redis(&cluster, &follow).bad(1).contains("the cluster has data"));
+
+    // Without an importer, an operator decides about the copy.
+    for (decision, keys) in [("--abort", "0"), ("--finish", "1")] {
+        client.expect("FLUSHALL\nFUNCTION FLUSH", "OK");
+        let mut importer = start(&cluster);
+        catch_up(&mut source, &mut client);
+        importer.kill();
+        redis(&cluster, &["import", decision]).good();
+        client.expect("DEL round", keys);
+    }
+    assert_eq!(cluster.count("node.states_diverged"), 0);
+}
+
+/// The recipe of docs/redis.md. `NEW_REDIS` may name a directory with a newer `redis-server`.
+#[test]
+fn export_and_import_upgrade_redis_without_losing_a_write() {
+    let Some(old) = Cluster::start(&[]) else { return };
+    let (scratch, paths) = (Scratch::new(), env::var_os("PATH").unwrap_or_default());
+    let paths = env::var_os("NEW_REDIS").map(Into::into).into_iter().chain(env::split_paths(&paths));
+    let mut up = Command::new(program());
+    up.args(["up", "--app", "redis", "--json", "--dir", &scratch.path("new")])
+        .env("PATH", env::join_paths(paths).unwrap());
+    let mut new = Process::spawn(up.stdout(Stdio::piped()).stderr(Stdio::null())).unwrap();
+    let mut lines = BufReader::new(new.take_stdout().unwrap()).lines();
+    let ready: Value = serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap();
+    let mut client = old.connect();
+    client.expect(&format!("{FILL}\nINCR writes"), "1");
+
+    let (clock, file) = (Clock::new(), scratch.path("dump.rdb"));
+    redis(&old, &["export", &file]).good();
+    run(["redis", "import", &file, "--config", ready["config"].as_str().unwrap()]).good();
+    let mut client = connect(ready["front_end"]["address"].as_str().unwrap());
+    client.expect("INCR writes", "2");
+    println!("the pause has lasted {:?}", clock.now().since(Instant::ZERO));
+    expect_filled(&mut client);
+}
