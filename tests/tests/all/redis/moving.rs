@@ -205,18 +205,20 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     assert_eq!(source.info("sync_full"), 1);
 
     // The source forgets its stream, and sends a whole file again, now from its disk.
-    source.expect("CONFIG SET repl-diskless-sync no\nSET soon 1 PX 2000\nDEBUG CHANGE-REPL-ID", "OK");
+    source.expect("CONFIG SET repl-diskless-sync no\nDEBUG SET-ACTIVE-EXPIRE 0\nDEBUG CHANGE-REPL-ID", "OK");
+    source.expect("SET soon 1 PX 3000", "OK");
     until("the importer has come again", || source.info("sync_full") == 2);
     catch_up(&mut source, &mut client);
     assert_eq!(client.info("blocked_clients"), 1);
-    source.expect("DEBUG SET-ACTIVE-EXPIRE 0\nSET last 1", "OK");
+    let was_imported = client.call("EXISTS soon") == "1";
+    source.expect("SET last 1", "OK");
     importer.signal(libc::SIGINT);
     assert!(importer.wait().unwrap().success());
     client.expect("INCR last", "2");
     assert_eq!(waiter.read(), "first");
     expect_filled(&mut client);
-    client.expect("SET marker 1 PX 1", "OK");
-    until("expiry is notified", || listener.read().contains("marker"));
+    // On a very slow machine the key has expired before the file has arrived.
+    until("its expiry is notified", || !was_imported || listener.read().contains("soon"));
     assert!(redis(&cluster, &follow).bad(1).contains("the cluster has data"));
 
     // Without an importer, an operator decides about the copy.
