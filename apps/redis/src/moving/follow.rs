@@ -80,8 +80,9 @@ impl<'a> Follower<'a> {
         let copy = self.importer.step(Step::Begin { follows: true })?;
         self.has_begun = true;
         self.observer.report(Progress::Waiting);
-        let (history, next) =
-            copy.as_ref().map_or(("?", "-1".to_owned()), |at| (&at.history, at.offset.saturating_add(1).to_string()));
+        let (history, next) = copy
+            .as_ref()
+            .map_or(("?", "-1".to_owned()), |at| (at.history.as_str(), at.offset.saturating_add(1).to_string()));
         let reply = link.ask(&[b"PSYNC", history.as_bytes(), next.as_bytes()], &mut || self.idle())?;
         let position = match (&reply.split(' ').collect::<Vec<_>>()[..], copy) {
             (["+CONTINUE"], Some(copy)) => copy,

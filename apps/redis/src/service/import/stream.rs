@@ -92,7 +92,10 @@ impl Stream {
                     queued.push(write);
                 }
                 _ => {
-                    return Err(format!("the source has sent `{}`, which a cluster does not take", name.escape_debug()));
+                    return Err(format!(
+                        "the source has sent `{}`, which a cluster does not take",
+                        name.escape_debug()
+                    ));
                 }
             }
         }

@@ -54,11 +54,13 @@ impl Turn<'_> {
         }
         match step {
             Step::Begin { follows } => {
-                match import.position() {
-                    Some(_) if !follows => return Err(Stop::Refused(HAS_COPY)),
-                    None if self.has_data() => return Err(Stop::Refused(HAS_DATA)),
-                    _ => self.state.import.begin(token, client),
-                };
+                let has_copy = import.position().is_some();
+                if has_copy && !follows {
+                    return Err(Stop::Refused(HAS_COPY));
+                } else if !has_copy && self.has_data() {
+                    return Err(Stop::Refused(HAS_DATA));
+                }
+                self.state.import.begin(token, client);
             }
             Step::Upload { offset: 0, bytes } => {
                 *import.staged_mut() = Staged::default();
