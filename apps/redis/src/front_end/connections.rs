@@ -37,7 +37,8 @@ pub(super) struct Connections {
     ready: VecDeque<u64>,
     /// Closed connections that [`take_closed`](Self::take_closed) has yet to return.
     closed: VecDeque<Connection>,
-    /// The connections, with their users, that [`take_export`](Self::take_export) has yet to return.
+    /// The connections, with their users, that [`take_export`](Self::take_export) has yet to
+    /// return.
     exports: Vec<(u64, usize)>,
     count_max: usize,
     /// Sum of the memory of all connections in bytes.
@@ -272,8 +273,8 @@ impl Connections {
         Ok(found.into_iter().map(Connection::id).filter(|id| !skips_me || *id != me.id()).collect())
     }
 
-    /// Replaces the fields that concern the front end, if `reply` answers an `INFO` of the connection
-    /// `id`. `memory_max` is the limit on the memory of the servers.
+    /// Replaces the fields that concern the front end, if `reply` answers an `INFO` of the
+    /// connection `id`. `memory_max` is the limit on the memory of the servers.
     pub(super) fn amend_info(&self, id: u64, reply: &[u8], memory_max: Option<u64>) -> Option<Vec<u8>> {
         let asker = &self.by_id.get(&id)?.connection;
         asker.first_command().filter(|command| command.name == "info")?;

@@ -1,8 +1,8 @@
 //! [`Exports`]: the RDB files for `redis-cli --rdb`.
 //!
 //! A thread takes each [`Export`] with the key of the connection's user, and writes the reply to
-//! `SYNC` into a pipe. The event loop moves bytes from there to the connection while that has room. So
-//! a slow client blocks only the thread, and the file is never in memory.
+//! `SYNC` into a pipe. The event loop moves bytes from there to the connection while that has room.
+//! So a slow client blocks only the thread, and the file is never in memory.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::fd::OwnedFd;
@@ -81,7 +81,8 @@ impl Exports {
     }
 }
 
-/// Returns whether more bytes follow. An event of the pipe or the socket then comes when they can move.
+/// Returns whether more bytes follow. An event of the pipe or the socket then comes when they can
+/// move.
 fn pass_on(
     pipe: &mut Receiver,
     connection: &mut Connection,

@@ -155,8 +155,9 @@ impl Link {
         true
     }
 
-    /// Gives up all parts if none was answered for `patience`, and no leader is within reach. Returns
-    /// the refusal of the parts that were not sent. The next [`receive`](Self::receive) ends the others.
+    /// Gives up all parts if none was answered for `patience`, and no leader is within reach.
+    /// Returns the refusal of the parts that were not sent. The next [`receive`](Self::receive)
+    /// ends the others.
     ///
     /// If there is a leader, its server only pauses, and parts wait for [`GIVE_UP`].
     pub(super) fn give_up_if_lost(&mut self, now: Instant, patience: Duration) -> Option<News> {

@@ -17,8 +17,8 @@ use crate::service::skip_to_rdb;
 /// Time limit for the whole transfer. The operator notices a silent node within seconds anyway.
 const PATIENCE: Duration = Duration::from_secs(24 * 3600);
 
-/// An RDB file with all databases and functions at one index of the log. It has every write that was
-/// acknowledged before [`take`](Self::take).
+/// An RDB file with all databases and functions at one index of the log. It has every write that
+/// was acknowledged before [`take`](Self::take).
 pub struct Export {
     index: u64,
     size: u64,

@@ -28,8 +28,8 @@ pub(super) struct Follower<'a> {
     importer: &'a mut Importer,
     source: &'a Source,
     observer: &'a mut dyn Observer,
-    /// Whether source and cluster have both answered. Before that, a failure is not retried, because
-    /// an address may be wrong.
+    /// Whether source and cluster have both answered. Before that, a failure is not retried,
+    /// because an address may be wrong.
     has_begun: bool,
     /// Whether the user has asked for the end.
     is_finishing: bool,

@@ -82,8 +82,8 @@ pub enum Error {
 
 /// Brings data into a cluster. The nodes demand the operator's right.
 ///
-/// Dropping it discards an upload, and clients may write again. The copy of a followed source stays,
-/// read-only, until [`finish`](Self::finish) or [`abort`](Self::abort).
+/// Dropping it discards an upload, and clients may write again. The copy of a followed source
+/// stays, read-only, until [`finish`](Self::finish) or [`abort`](Self::abort).
 #[derive(Debug)]
 pub struct Importer {
     client: PipelinedClient,
@@ -112,7 +112,8 @@ impl Importer {
         })
     }
 
-    /// Imports an RDB file, which may be a pipe, into an empty cluster. Returns the number of its keys.
+    /// Imports an RDB file, which may be a pipe, into an empty cluster. Returns the number of its
+    /// keys.
     ///
     /// # Errors
     /// The cluster then has either none of the data or, if only a reply was lost, all of it.
@@ -154,8 +155,8 @@ impl Importer {
         Ok(piece)
     }
 
-    /// Copies a running Redis into an empty cluster, and follows it as its replica. It connects again
-    /// after a failure, and continues the copy that an earlier importer has left.
+    /// Copies a running Redis into an empty cluster, and follows it as its replica. It connects
+    /// again after a failure, and continues the copy that an earlier importer has left.
     ///
     /// After an interrupt it catches up with the source, lets clients write, and returns.
     ///

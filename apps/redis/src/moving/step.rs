@@ -12,8 +12,8 @@ use crate::resp::Blob;
 
 /// First byte of a write with a [`Step`].
 pub(crate) const STEP: u8 = 16;
-/// First byte of a read that makes one node load the uploaded file on trial. Its reply is the number
-/// of keys.
+/// First byte of a read that makes one node load the uploaded file on trial. Its reply is the
+/// number of keys.
 pub(crate) const CHECK: u8 = 17;
 
 #[derive(Serialize, Deserialize, Debug)]
@@ -23,8 +23,8 @@ pub(crate) enum Step {
     Begin { follows: bool },
     /// Appends to the RDB file. The offset 0 begins a new file.
     Upload { offset: u64, bytes: Blob },
-    /// Replaces all data by the RDB file, which has passed the check. With a position, the data is a
-    /// copy that follows its source. Without one the import ends.
+    /// Replaces all data by the RDB file, which has passed the check. With a position, the data is
+    /// a copy that follows its source. Without one the import ends.
     Load(Option<Position>),
     /// The next bytes of the replication stream, cut anywhere, and the position behind them.
     Stream { bytes: Blob, end: Position },
@@ -41,7 +41,7 @@ pub(crate) struct Position {
     pub(crate) history: String,
     /// Bytes of the stream before this place, as in `master_repl_offset`.
     pub(crate) offset: u64,
-    /// A time of the source's clock in microseconds since 1970. The source has executed all commands
-    /// behind this place at that time or later.
+    /// A time of the source's clock in microseconds since 1970. The source has executed all
+    /// commands behind this place at that time or later.
     pub(crate) micros: u64,
 }

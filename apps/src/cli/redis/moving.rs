@@ -16,11 +16,11 @@ use r2p2_udp::Clock;
 
 /// Bring an RDB file, or the data of a running Redis, into an empty cluster.
 ///
-/// All databases, expiry times, streams and functions appear at once, or not at all. Clients can read
-/// meanwhile, and their writes get a READONLY error. The command needs the operator's right.
+/// All databases, expiry times, streams and functions appear at once, or not at all. Clients can
+/// read meanwhile, and their writes get a READONLY error. The command needs the operator's right.
 ///
-/// With --follow it stays a replica of the source, and shows the lag. To move, stop the writes at the
-/// source and press Ctrl-C: the cluster catches up, and then takes writes. If the command dies
+/// With --follow it stays a replica of the source, and shows the lag. To move, stop the writes at
+/// the source and press Ctrl-C: the cluster catches up, and then takes writes. If the command dies
 /// instead, the cluster stays read-only until it runs again, or until --finish or --abort.
 #[derive(clap::Args, Debug)]
 #[command(

@@ -74,8 +74,8 @@ fn redis(cluster: &Cluster, arguments: &[&str]) -> Finished {
     finish(command(cluster, arguments), b"")
 }
 
-/// Takes a snapshot on all nodes, and replaces the leader by a new process, which has to restore its
-/// snapshot. Returns the process ids of all nodes.
+/// Takes a snapshot on all nodes, and replaces the leader by a new process, which has to restore
+/// its snapshot. Returns the process ids of all nodes.
 fn restart_leader(cluster: &mut Cluster) -> Vec<u32> {
     cluster.up.cluster(&["snapshot"]).good();
     let leader = cluster.up.leader();

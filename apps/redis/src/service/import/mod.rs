@@ -6,8 +6,9 @@
 //!
 //! # Files that Redis rejects
 //! A node cannot tell a damaged file from a lack of memory: its server ends in both cases. So no
-//! write depends on that. The importer first asks one node to load the file on trial, in a read, and
-//! continues only if that succeeds. A node that fails afterwards has a local problem, and stops.
+//! write depends on that. The importer first asks one node to load the file on trial, in a read,
+//! and continues only if that succeeds. A node that fails afterwards has a local problem, and
+//! stops.
 //!
 //! # The clock of a copy
 //! A source may prolong a key just before it expires, and the cluster learns that a moment later.
@@ -31,7 +32,8 @@ pub(super) const NOT_OPERATOR: &str = "an import needs the operator's right; use
 const REPLACED: &str = "this import has ended: another `hovercraft redis import` has taken its place or ended it, or \
                         the cluster has not heard this importer for too long";
 
-/// The time at which a server loads its data, in microseconds since 1970. No key has expired by then.
+/// The time at which a server loads its data, in microseconds since 1970. No key has expired by
+/// then.
 const EARLIEST: u64 = 1_000_000;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
@@ -120,8 +122,8 @@ impl Import {
         *self = Self::default();
     }
 
-    /// Discards the upload of an importer whose session has ended. A copy stays read-only: a write of
-    /// a client would make it differ from its source, so that no importer could continue.
+    /// Discards the upload of an importer whose session has ended. A copy stays read-only: a write
+    /// of a client would make it differ from its source, so that no importer could continue.
     pub(super) fn session_closed(&mut self, client: ClientId) {
         if self.importer.is_some_and(|(_, own)| own == Some(client)) {
             self.staged = Staged::default();

@@ -19,8 +19,8 @@ use crate::server::{Batch, Server};
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(in crate::service) struct Staged {
     len: u64,
-    /// The file, or why this node has lost it. A full disk must not stop the node yet: all nodes may
-    /// have the same problem, which the trial then reports.
+    /// The file, or why this node has lost it. A full disk must not stop the node yet: all nodes
+    /// may have the same problem, which the trial then reports.
     #[serde(skip)]
     file: Option<Result<Arc<File>, String>>,
     /// The result of the trial on this node. A client repeats a read that takes long.

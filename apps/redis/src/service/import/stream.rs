@@ -35,7 +35,8 @@ impl Replicated {
         read::strings(&self.command).collect()
     }
 
-    /// A time that the source's clock had reached at this command, in microseconds since 1970, or 0.
+    /// A time that the source's clock had reached at this command, in microseconds since 1970, or
+    /// 0.
     pub(in crate::service) fn micros(&self) -> u64 {
         self.micros
     }
@@ -53,8 +54,8 @@ pub(in crate::service) struct Stream {
 }
 
 impl Stream {
-    /// Adds bytes, and returns the commands that they complete. Those of a transaction come together.
-    /// `agreed` is the agreed time in microseconds since 1970.
+    /// Adds bytes, and returns the commands that they complete. Those of a transaction come
+    /// together. `agreed` is the agreed time in microseconds since 1970.
     pub(super) fn feed(&mut self, bytes: &[u8], agreed: u64) -> Result<Vec<Replicated>, String> {
         self.feed_within(bytes, agreed, HELD_MAX)
     }
@@ -105,7 +106,8 @@ impl Stream {
     }
 }
 
-/// Whether the command is an effect of a write. A source must not control the servers in other ways.
+/// Whether the command is an effect of a write. A source must not control the servers in other
+/// ways.
 fn changes_data(name: &str, arguments: &[&[u8]]) -> bool {
     match Spec::find(arguments[0], arguments.get(1).copied()) {
         Some(spec) => matches!(spec.kind, Kind::Write | Kind::Grow) && !matches!(name, "config" | "debug" | "slowlog"),

@@ -197,8 +197,8 @@ impl Turn<'_> {
         self.state.import.end();
     }
 
-    /// Answers and removes the parts that begin with a write which an import forbids. Other parts end
-    /// before such a write, and the front end sends their remaining commands again.
+    /// Answers and removes the parts that begin with a write which an import forbids. Other parts
+    /// end before such a write, and the front end sends their remaining commands again.
     pub(in crate::service) fn refuse_during_import(&mut self, parts: &mut Vec<Part>) {
         parts.retain_mut(|part| {
             let (commands, import) = (part.job.commands(), &self.state.import);
