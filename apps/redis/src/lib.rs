@@ -7,6 +7,7 @@
 mod counters;
 mod event;
 mod front_end;
+pub mod moving;
 mod notice;
 mod request;
 mod resp;

@@ -13,12 +13,14 @@
 //! | [`Connections`] | each client's connection, and the limits on their number and memory |
 //! | [`Users`] | the names and passwords for `AUTH` |
 //! | [`Link`], one for each user | a session with the cluster, and the commands on their way |
+//! | [`Exports`] | the RDB files that are on their way to clients |
 //! | [`Scripts`] | the scripts in flight |
 //! | [`Probe`] | the state of the service, which it reads through a link with the front end's own key |
 //! | [`Sentinel`] | the name and the address that clients of Redis Sentinel are told |
 
 mod connection;
 mod connections;
+mod exports;
 mod group_commit;
 mod info;
 mod link;
@@ -47,6 +49,7 @@ use crate::notice::Notice;
 use crate::request::{OVERHEAD_MAX, OWN};
 use connection::{Connection, Context};
 use connections::{CONNECTIONS_MAX, Connections};
+use exports::Exports;
 use link::{COLLECT, Link, News, UNKNOWN};
 use listener::Listener;
 use probe::Probe;
@@ -105,6 +108,7 @@ pub struct FrontEnd {
     len_max: usize,
     listener: Listener,
     connections: Connections,
+    exports: Exports,
     users: Users,
     /// The link of each user, at that user's position in `users`. The last is the probe's.
     links: Vec<Link>,
@@ -136,6 +140,7 @@ impl FrontEnd {
             now: clock.now(),
             len_max: options.client.request_max.saturating_sub(OVERHEAD_MAX),
             connections: Connections::new(files.min(CONNECTIONS_MAX), listener.address(), certificate),
+            exports: Exports::default(),
             listener,
             users,
             links,
@@ -217,6 +222,8 @@ impl FrontEnd {
                 self.accept();
             }
         }
+        self.exports.pass_on(&mut self.connections, (self.poll.registry(), LINKS));
+        self.release_closed();
         for at in 0..self.connections.ready() {
             if at % SOCKETS_MAX == 0 {
                 self.connections.transfer();
@@ -262,6 +269,12 @@ impl FrontEnd {
             }
             Some((user, part)) => self.links[user].queue(part),
             None => {}
+        }
+        if let Some((id, user)) = self.connections.take_export()
+            && let Err(error) =
+                self.exports.begin((id, user), self.links[user].options(), (self.poll.registry(), LINKS))
+        {
+            self.abandon(id, &format!("ERR no export: {error}"));
         }
         self.release_closed();
     }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::changes::Changes;
 use super::expiries::Expiries;
 use super::front_ends::FrontEnds;
+use super::import::Import;
 use super::lengths::Lengths;
 use super::reply_size;
 use super::settings::Settings;
@@ -25,6 +26,7 @@ use crate::table::Kind;
 pub(super) struct State {
     /// Time of the last write in microseconds since 1970.
     pub(super) micros: u64,
+    pub(super) import: Import,
     pub(super) changes: Changes,
     pub(super) waiters: Waiters,
     pub(super) subscriptions: Subscriptions,

@@ -6,4 +6,5 @@ mod failover;
 mod faults;
 mod harness;
 mod limits;
+mod moving;
 mod server;
