@@ -15,7 +15,8 @@ use r2p2_udp::Clock;
 use crate::any_app::AnyApp;
 pub use crate::logging::start as start_logging;
 pub use crate::output::{
-    EXIT_FAILED, Failure, Table, from_hex, has_stdout_failed, read_stdin, say, say_bytes, say_value, tell, to_hex,
+    EXIT_FAILED, Failure, Table, from_hex, has_stdout_failed, read_stdin, say, say_bytes, say_value, tell,
+    tell_progress, to_hex,
 };
 use crate::place::find_config;
 pub use crate::processes::die_with_us;

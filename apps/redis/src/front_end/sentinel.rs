@@ -74,10 +74,8 @@ impl Sentinel {
 
     /// Forty hexadecimal digits that depend on the address.
     fn id(&self, at: SocketAddr) -> String {
-        format!(
-            "{:040x}",
-            r2p2::digest_of(&r2p2::DigestKey::default(), [0; 3], self.address(at).join(":").as_bytes()).0
-        )
+        let id = r2p2::digest_of(&r2p2::DigestKey::default(), [0; 3], self.address(at).join(":").as_bytes()).0;
+        format!("{id:040x}")
     }
 
     fn describe(&self, asked: Asked) -> Vec<u8> {

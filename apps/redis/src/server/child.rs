@@ -58,7 +58,7 @@ impl Installation {
         trusted::check(&program)?;
         let directory = Directory::of_node(&std::path::absolute(env::temp_dir())?)?;
         let dumps = files::private_directory(directory.path())?;
-        for part in sandbox::sandbox() {
+        for part in sandbox() {
             match part {
                 Ok(enforced) => tracing::info!("{enforced}"),
                 Err(missing) => tracing::warn!("{missing}"),

@@ -467,6 +467,7 @@ impl Turn<'_> {
     /// Forgets all connections of a session.
     pub(in crate::service) fn end_session(&mut self, client: ClientId) {
         self.state.front_ends.remove(client);
+        self.state.import.session_closed(client);
         self.leave((client, 0)..=(client, u64::MAX));
         let keys = self.state.summons.take(client);
         self.revisit(keys);
