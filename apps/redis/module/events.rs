@@ -68,6 +68,8 @@ pub(crate) fn enter(is_writing: bool, seed: u64) {
     HAS_SCRIPT_WRITTEN.set(false);
     PUBLISHED.set(0);
     MISSED.take();
+    // Commands from outside a batch reach only one replica.
+    counts::take(&mut Vec::new());
     EVENTS.set(Vec::with_capacity(2048));
 }
 

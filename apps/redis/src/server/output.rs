@@ -22,8 +22,10 @@ const LINE_LEN_MAX: u64 = 1024;
 const LINES_MAX: usize = log_output::LINES_MAX / 2;
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Part of a warning that the service provokes each time it lowers `maxmemory` around a command.
-const EXPECTED: &str = "the new maxmemory value";
+/// Parts of the warnings that mean nothing. The service provokes the first each time it lowers
+/// `maxmemory` around a command, and Redis 7.0 writes the others at every start.
+const EXPECTED: [&str; 5] =
+    ["the new maxmemory value", "Redis is starting", "just started", "Configuration loaded", "Server initialized"];
 
 /// Number of lines that an error quotes.
 const LAST_LINES: usize = 3;
@@ -68,7 +70,7 @@ fn forward(mut from: impl BufRead, mut now: impl FnMut() -> Instant, mut log: im
             (began, count) = (now, 0);
         }
         let Some(line) = line else { return last };
-        if line.is_empty() || line.contains(EXPECTED) {
+        if line.is_empty() || EXPECTED.iter().any(|part| line.contains(part)) {
             continue;
         }
         count += 1;
@@ -115,7 +117,7 @@ mod tests {
     #[test]
     fn lines_are_cut_and_escaped() {
         let longest = "x".repeat(LINE_LEN_MAX as usize);
-        let input = format!("{longest}\n{longest}y\n\n# WARNING: {EXPECTED} set\n'a'\r\x1b[2J\u{9b}");
+        let input = format!("{longest}\n{longest}y\n\n# WARNING: the new maxmemory value set\n'a'\r\x1b[2J\u{9b}");
         let expected = [&longest, &format!("{longest} [cut]"), r"'a'\r\x1b[2J\xc2\x9b"];
         assert_eq!(logged(&input, Duration::ZERO), expected);
     }

@@ -48,7 +48,8 @@ impl Cluster {
 
     /// Creates the key file of a client in `scratch`, and returns its path.
     pub(super) fn key(&self, scratch: &Scratch, name: &str, rights: &[&str]) -> String {
-        let (file, secret) = (scratch.path(name), self.up.directory.join("run/key"));
+        let directory = self.up.config().data_dir.unwrap_or_else(|| self.up.directory.join("run"));
+        let (file, secret) = (scratch.path(name), directory.join("key"));
         run(["key", "client", name, "--cluster", secret.to_str().unwrap(), "--out", &file].iter().chain(rights)).good();
         file
     }

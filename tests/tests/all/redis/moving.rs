@@ -100,7 +100,7 @@ fn a_file_comes_in_whole_or_not_at_all_and_goes_out_again() {
     plain.connect().expect(&format!("{FILL}\nSAVE"), "OK");
     let (file, [mut client, mut waiter, mut watcher]) = (fs::read(&path).unwrap(), [(); 3].map(|()| cluster.connect()));
 
-    let (damaged, key, config) = (scratch.path("damaged.rdb"), scratch.path("key"), scratch.path("writer.toml"));
+    let (damaged, config) = (scratch.path("damaged.rdb"), scratch.path("writer.toml"));
     fs::write(&damaged, &file[..file.len() - 100]).unwrap();
     assert!(redis(&cluster, &["import", &damaged]).bad(1).contains("does not load"));
     client.expect("DBSIZE", "0");
@@ -108,8 +108,7 @@ fn a_file_comes_in_whole_or_not_at_all_and_goes_out_again() {
     assert!(redis(&cluster, &["import", &path]).bad(1).contains("the cluster has data"));
     client.expect("FLUSHALL\nSELECT 0", "OK");
 
-    let secret = cluster.up.directory.join("run/key");
-    run(["key", "client", "writer", "--cluster", secret.to_str().unwrap(), "--out", &key]).good();
+    let key = cluster.key(&scratch, "writer", &[]);
     let mut of_writer = cluster.up.config();
     of_writer.key_file = Some(key.clone().into());
     fs::write(&config, of_writer.to_toml()).unwrap();
@@ -198,8 +197,15 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     let mut importer = start(&cluster);
     catch_up(&mut source, &mut client);
     client.expect("MGET kept gone", "[1 nil]");
-    let pending = "XINFO STREAM log FULL";
-    let delivery = |client: &mut Client| client.call(pending).split(" consumers ").next().unwrap().to_owned();
+    // Redis 7.0 does not send `entries-read` to any replica, so only the pending entries are equal.
+    let delivery = |client: &mut Client| {
+        client
+            .call("XINFO STREAM log FULL")
+            .split(" pending ")
+            .nth(1)
+            .map(|it| it.split(" consumers ").next().unwrap().to_owned())
+            .unwrap()
+    };
     assert_eq!(delivery(&mut client), delivery(&mut source));
     await_digest(&nodes, &source.call("DEBUG DIGEST"));
     assert_eq!(source.info("sync_full"), 1);

@@ -181,7 +181,8 @@ fn a_local_failure_ends_the_node_and_only_a_crash_blames_the_entry() {
 
     cluster.wrap(&intruder);
     cluster.start(1);
-    cluster.connect().send("INCRBYFLOAT number 9.9");
+    let mut client = cluster.connect();
+    client.send("INCRBYFLOAT number 9.9");
     cluster.expect_end(1, 1, &["cannot continue on this node", "SIGKILL"]);
 
     // The entry was harmless.
@@ -195,7 +196,8 @@ fn a_local_failure_ends_the_node_and_only_a_crash_blames_the_entry() {
     fs::remove_dir_all(cluster.file("data")).unwrap();
     cluster.wrap(&intruder);
     cluster.start(1);
-    cluster.connect().send("INCRBYFLOAT number 6.6");
+    let mut client = cluster.connect();
+    client.send("INCRBYFLOAT number 6.6");
     until("the node blames the entry", || cluster.nodes.log(1).contains("cluster skip"));
     assert!(cluster.nodes.is_running(1));
 }

@@ -1,0 +1,17 @@
+# The Sidekiq worker of jobs.py, with an ordinary configuration for Sentinel.
+
+require "sidekiq"
+
+sentinels = ENV.fetch("PORTS").split.map { |port| { host: "127.0.0.1", port: port.to_i, password: "sentinel" } }
+Sidekiq.logger.level = Logger::FATAL
+Sidekiq.configure_server do |config|
+  config.redis = { url: "redis://:data@shop", sentinels: sentinels, role: :master }
+end
+
+class Job
+  include Sidekiq::Worker
+
+  def perform(number)
+    Sidekiq.redis { |redis| redis.sadd?("done:sidekiq", number) }
+  end
+end
