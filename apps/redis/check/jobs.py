@@ -49,7 +49,7 @@ def free_port():
 def start_front_end(port):
     passwords = ["--password", f"default={secrets}/data", "--sentinel-password", f"{secrets}/sentinel"]
     options = ["--listen", f"127.0.0.1:{port}", "--master-name", "shop", *passwords, *CONFIG]
-    process = start(PROGRAM, "redis", *options, stdout=subprocess.PIPE)
+    process = start(PROGRAM, "redis", *options, stdout=subprocess.PIPE, env={**os.environ, "RUST_LOG": "warn"})
     assert process.stdout.readline().startswith(b"listening")
     return process
 

@@ -3,6 +3,7 @@
 require "sidekiq"
 
 sentinels = ENV.fetch("PORTS").split.map { |port| { host: "127.0.0.1", port: port.to_i, password: "sentinel" } }
+Redis.silence_deprecations = true
 Sidekiq.logger.level = Logger::FATAL
 Sidekiq.configure_server do |config|
   config.redis = { url: "redis://:data@shop", sentinels: sentinels, role: :master }

@@ -278,7 +278,8 @@ impl Node {
         } else {
             self.execution.expect_hashes(stored.hashes, log, &mut self.out);
             if let Some((info, _)) = stored.snapshot.filter(|_| fits) {
-                self.execution.resume(info, log, &mut self.out);
+                self.snapshots.remove_leftovers(info, &mut self.out);
+                self.execution.install(info, log, &mut self.out);
             }
         }
         self.peers.follow_request_max(self.replica.raft().settings());

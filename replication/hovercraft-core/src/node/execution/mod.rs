@@ -40,7 +40,7 @@ use crate::log::settings::Skip;
 use crate::message::StateHash;
 use crate::requests::unordered::Arrival;
 use crate::service::{Descriptor, Misfit};
-use crate::snapshot::{ArchiveWork, SnapshotInfo};
+use crate::snapshot::SnapshotInfo;
 use crate::storage::hashes::ConfirmedHashes;
 
 /// How far this node has executed its log.
@@ -464,12 +464,6 @@ impl Execution {
     /// If not, the node stops.
     pub(super) fn can_execute_all(&self, log: &Log, out: &mut Outbox) -> bool {
         mutated!(StoredVersionsUnchecked) || stop_unless(self.config.service.check_log(&log.services()), out)
-    }
-
-    /// Continues from the snapshot in the archive after a restart.
-    pub(super) fn resume(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
-        out.archive(ArchiveWork::RemoveBefore(info.index + u64::from(info.is_checkpoint())));
-        self.install(info, log, out);
     }
 
     /// Notes that a received snapshot of `index` replaces the log. Returns the highest index that

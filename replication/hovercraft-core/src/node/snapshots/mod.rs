@@ -178,6 +178,15 @@ impl Snapshots {
         (self.retry_at, self.written, self.written_since_taking) = (None, written, written);
     }
 
+    /// Removes the snapshots of earlier processes, because the node continues from `info`.
+    pub(super) fn remove_leftovers(&mut self, info: SnapshotInfo, out: &mut Outbox) {
+        // During its repair, the node may have exported this checkpoint for another one.
+        let is_exported = self.newest().max(self.taking.map_or(0, |(index, _)| index)) >= info.index;
+        let before = info.index + u64::from(info.is_checkpoint() && !is_exported);
+        self.kept.retain(|kept| kept.info.index >= before);
+        out.archive(ArchiveWork::RemoveBefore(before));
+    }
+
     /// The snapshots in the archive, by index.
     pub(super) fn kept(&self) -> impl Iterator<Item = SnapshotInfo> {
         self.kept.iter().map(|kept| kept.info)
@@ -808,6 +817,25 @@ mod tests {
         assert_eq!(parts.snapshots.compaction(3), None);
         parts.snapshots.handle_taken(START, INFO, &parts.execution, &mut parts.out);
         assert_eq!([2, 3, 3].map(|persisted| parts.snapshots.compaction(persisted)), [None, Some((3, 1)), None]);
+    }
+
+    /// Seed 18442242775009222898: the node offered the removed export for ever, and no majority
+    /// could be repaired.
+    #[test]
+    fn the_end_of_a_repair_keeps_the_export_for_another_node() {
+        let checkpoint = SnapshotInfo { id: 0, ..INFO };
+        for (is_asked, before) in [(false, 4), (true, 3)] {
+            let mut parts = executed(0);
+            parts.snapshots = Snapshots::new(START, &parts.snapshots.config, Some(checkpoint), 3, Growth::default());
+            parts.snapshots.suspend();
+            if is_asked {
+                fetch(&mut parts, 3, 1);
+                parts.snapshots.export_if_wanted(START, &parts.execution, &mut parts.out);
+            }
+            parts.outputs();
+            parts.snapshots.remove_leftovers(checkpoint, &mut parts.out);
+            assert!(matches!(parts.outputs()[..], [Output::Archive(ArchiveWork::RemoveBefore(at))] if at == before));
+        }
     }
 
     #[test]
