@@ -32,6 +32,14 @@ pub(crate) fn note_miss() {
     MISSES.set(MISSES.get() + 1);
 }
 
+/// Calls a function whose misses do not count. A scan also misses the expired keys that only this
+/// replica has not removed yet, and the counts of a write are replicated state.
+pub(crate) fn without_misses<T>(call: impl FnOnce() -> T) -> T {
+    let (before, result) = (MISSES.get(), call());
+    MISSES.set(before);
+    result
+}
+
 /// Appends the counts of this batch to its events.
 pub(crate) fn take(events: &mut Vec<u8>) {
     // The server also reports misses of some writes, and of this library's own commands.

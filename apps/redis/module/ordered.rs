@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 
 use crate::api::{self, Context, Value, parse};
 use crate::events::{self, ALIAS, SCRATCH};
-use crate::random;
 use crate::table::is_keyword;
+use crate::{counts, random};
 
 /// A reply, or the message of an error.
 type Reply<T = Value> = Result<T, Vec<u8>>;
@@ -37,7 +37,7 @@ pub(crate) fn execute(context: Context, name: &str, command: &[&[u8]]) -> Reply 
         // The server would count expired keys that it has not removed yet.
         "dbsize" => Value::Integer(context.call(&[b"keys", b"*"])?.items().len() as i64),
         "randomkey" => first(choose(sorted(&[b"keys", b"*"], 1)?, 1).concat()),
-        "scan" | "sscan" | "hscan" | "zscan" => scan(context, name, command)?,
+        "scan" | "sscan" | "hscan" | "zscan" => counts::without_misses(|| scan(context, name, command))?,
         "srandmember" | "hrandfield" | "zrandmember" => random_members(context, name, command)?,
         "spop" => pop(context, command)?,
         "sort" | "sort_ro" => sort(context, command)?,

@@ -228,6 +228,11 @@ impl Connection {
         if let Some(Input::Command(command)) = self.queue.front() { Some(command) } else { None }
     }
 
+    /// The commands since `MULTI`.
+    pub(super) fn queued_commands(&self) -> &[Command] {
+        self.transaction.commands()
+    }
+
     /// Whether the connection can be dropped.
     pub(super) fn has_ended(&self) -> bool {
         (self.is_closing && self.stream.output().is_empty()) || (self.is_blocked() && self.stream.has_hung_up())
@@ -442,9 +447,8 @@ impl Connection {
 
     /// Returns the waiting commands that can share a part with the first.
     fn gather(&self, first: &Command, context: &Context<'_>) -> Pipeline {
-        let is_alone = |command: &Command| {
-            comes_alone(command) || command.kind == Kind::Connection || matches!(command.name, "info" | "config|get")
-        };
+        let is_alone =
+            |command: &Command| comes_alone(command) || command.kind == Kind::Connection || command.is_amended();
         if self.queue.len() == 1
             || is_alone(first)
             || self.replying == Replying::SkipOne

@@ -294,10 +294,27 @@ impl Connections {
     }
 
     /// Replaces the values that a server does not know, if `reply` answers `INFO` or `CONFIG GET`
-    /// of the connection `id`.
+    /// of the connection `id`, or a transaction with one of them.
     pub(super) fn amend(&self, id: u64, reply: &[u8], probe: &Probe) -> Option<Vec<u8>> {
-        let (asker, memory_max) = (&self.by_id.get(&id)?.connection, probe.memory_max().unwrap_or(0));
-        if asker.first_command().filter(|command| matches!(command.name, "info" | "config|get"))?.name != "info" {
+        let asker = &self.by_id.get(&id)?.connection;
+        let first = asker.first_command()?;
+        if first.name != "exec" {
+            return self.amend_one(asker, first, reply, probe);
+        }
+        let commands = Some(asker.queued_commands()).filter(|all| all.iter().any(Command::is_amended))?;
+        let (_, mut rest) = read::header(reply).filter(|(count, _)| *count == commands.len() as i64)?;
+        let mut amended = reply[..reply.len() - rest.len()].to_vec();
+        for command in commands {
+            let mut own = Vec::new();
+            read::reply(&mut rest, &mut own, usize::MAX).ok()?;
+            amended.extend(self.amend_one(asker, command, &own, probe).unwrap_or(own));
+        }
+        Some(amended)
+    }
+
+    fn amend_one(&self, asker: &Connection, command: &Command, reply: &[u8], probe: &Probe) -> Option<Vec<u8>> {
+        let memory_max = command.is_amended().then(|| probe.memory_max().unwrap_or(0))?;
+        if command.name != "info" {
             let pair = |bytes: u64| format!("$9\r\nmaxmemory\r\n${}\r\n{bytes}\r\n", bytes.to_string().len());
             return Some(str::from_utf8(reply).ok()?.replace(&pair(0), &pair(memory_max)).into());
         }

@@ -207,10 +207,18 @@ impl Link {
         self.waiting.push_back(part);
     }
 
-    /// Tells the service that a connection has ended. With [`COLLECT`] it answers a summons.
+    /// Tells the service that a connection has ended, ahead of all waiting parts. With [`COLLECT`]
+    /// it answers a summons.
     pub(super) fn leave(&mut self, connection: u64) {
         let job = if connection == COLLECT { Job::Collect } else { Job::Leave };
         self.queue(Part { connection, mode: Mode::default(), job, output_len: 0 });
+        self.waiting.rotate_right(usize::from(connection != COLLECT));
+    }
+
+    /// Whether the service may still take an ended connection for a waiter. No later request may
+    /// overtake that news, because it could give an element to the connection.
+    fn is_leaving(&self) -> bool {
+        self.in_flight.values().flat_map(|sent| &sent.leaves).any(|connection| *connection != COLLECT)
     }
 
     /// Drops the part of a connection if it has not been sent. Returns whether it has done so.
@@ -231,7 +239,8 @@ impl Link {
     /// be withdrawn. Their connections are not read meanwhile.
     pub(super) fn flush(&mut self, now: Instant) -> io::Result<()> {
         self.hold = self.group.hold(now);
-        if self.hold.is_some() || self.waiting.is_empty() || self.client.is_held_back() || self.is_session_in_doubt() {
+        let has_to_wait = || self.client.is_held_back() || self.is_session_in_doubt() || self.is_leaving();
+        if self.hold.is_some() || self.waiting.is_empty() || has_to_wait() {
             return self.client.flush();
         }
         // Every node gets an equal share of the reads.
@@ -256,6 +265,10 @@ impl Link {
                 || parts.len() == if is_write { PARTS_MAX } else { read_parts_max }
             {
                 self.submit(std::mem::take(parts), std::mem::take(sent))?;
+                if self.is_leaving() {
+                    self.waiting.push_front(part);
+                    break;
+                }
             }
             if parts.is_empty() {
                 let count = PARTS_MAX.min(1 + self.waiting.len());
@@ -519,6 +532,19 @@ mod tests {
         link.client.cancel(*link.in_flight.keys().next().unwrap());
         let news = link.receive(START).unwrap();
         assert!(matches!(&news[..], [News::LeavesLost(ids), News::Refused { .. }] if ids == &[2]), "{news:?}");
+    }
+
+    #[test]
+    fn no_request_overtakes_the_end_of_a_connection() {
+        let (mut link, _node) = link();
+        link.leave(COLLECT);
+        link.leave(1);
+        link.flush(START).unwrap();
+        link.leave(COLLECT);
+        link.queue(part(2, "rpush"));
+        link.flush(START + PATIENCE).unwrap();
+        let requests: Vec<_> = link.in_flight.values().map(|sent| &sent.leaves[..]).collect();
+        assert_eq!((requests, link.waiting.len()), (vec![&[1, COLLECT][..]], 2));
     }
 
     #[test]

@@ -306,6 +306,8 @@ impl FrontEnd {
             News::MessagesLost { error } => {
                 let affected = self.connections.awaiting_messages(link, &self.links[link].without_messages());
                 affected.into_iter().for_each(|id| self.abandon(id, &error));
+                // A summons may be among the messages, and the service does not repeat it.
+                self.links[link].leave(COLLECT);
             }
         }
     }

@@ -77,7 +77,7 @@ impl<'a> Follower<'a> {
         let mut link = Connection::open(self.source, &mut || self.idle())?;
         let before = link.sample(&mut || self.idle())?;
         link.ask(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"], &mut || self.idle())?;
-        let copy = self.importer.step(Step::Begin { follows: true })?;
+        let copy = self.importer.step(if self.has_begun { Step::Resume } else { Step::Begin { follows: true } })?;
         self.has_begun = true;
         self.observer.report(Progress::Waiting);
         let (history, next) = copy

@@ -21,6 +21,8 @@ pub(crate) enum Step {
     /// Makes an empty cluster read-only, or takes over from another importer. Only an importer that
     /// `follows` takes over the copy of a source.
     Begin { follows: bool },
+    /// Begins again after a failure, unless the import was taken over or ended meanwhile.
+    Resume,
     /// Appends to the RDB file. The offset 0 begins a new file.
     Upload { offset: u64, bytes: Blob },
     /// Replaces all data by the RDB file, which has passed the check. With a position, the data is

@@ -99,6 +99,11 @@ impl Command {
         self.arguments().skip(from).any(|argument| is_keyword(argument, keyword))
     }
 
+    /// Whether the front end replaces values in the reply, which a server does not know.
+    pub(crate) fn is_amended(&self) -> bool {
+        matches!(self.name, "info" | "config|get")
+    }
+
     /// Whether only operators may use the command, because it can stall a server or expose its
     /// memory.
     pub(crate) fn is_for_debugging(&self) -> bool {

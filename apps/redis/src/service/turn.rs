@@ -446,8 +446,9 @@ impl Turn<'_> {
     fn report(&mut self, connection: u64, report: &Report) {
         self.state.totals.take(report);
         let mut totals = self.state.totals.counts().clone();
-        let began = *self.state.began.get_or_insert(self.state.micros);
-        totals.add("uptime_in_seconds", self.state.micros.saturating_sub(began) / 1_000_000);
+        // The time of the servers is that of the source during an import.
+        let now = micros(&self.context);
+        totals.add("uptime_in_seconds", now.saturating_sub(*self.state.began.get_or_insert(now)) / 1_000_000);
         let names = ["pubsub_channels", "pubsub_patterns", "pubsubshard_channels"];
         names.iter().zip(self.state.subscriptions.names()).for_each(|(name, count)| totals.add(name, count as u64));
         self.respond(&Notice::Totals(totals), b"");

@@ -192,6 +192,18 @@ fn a_replica_from_a_snapshot_stays_equal_to_the_others() {
 }
 
 #[test]
+fn expired_keys_that_only_some_replicas_have_removed_count_as_no_misses() {
+    let Some(mut cluster) = Cluster::start(&[]) else { return };
+    let mut client = connect(&cluster.front_end(&["--enable-debug-command"]));
+    client.expect("DEBUG SET-ACTIVE-EXPIRE 0\nSET gone 1 PX 1\nSET kept 1", "OK");
+    let expires = client.call("EVAL \"return redis.call('time')[1]\" 0");
+    until("a second has passed", || !client.call("TIME").contains(&expires));
+    client.expect("EVAL \"redis.call('get', 'kept') return redis.call('scan', 0, 'type', 'hash')\" 0", "[0 []]");
+    assert_eq!([client.info("keyspace_hits"), client.info("keyspace_misses")], [1, 0]);
+    assert!(client.call("MULTI\nPING\nINFO stats\nEXEC").contains("keyspace_hits:1\r\nkeyspace_misses:0"));
+}
+
+#[test]
 fn a_damaged_value_is_found_by_its_digest_and_repaired() {
     let Some(cluster) = Cluster::start(&[]) else { return };
     let (mut client, node) = (cluster.connect(), cluster.up.pid(2));

@@ -227,6 +227,19 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     until("its expiry is notified", || !was_imported || listener.read().contains("soon"));
     assert!(redis(&cluster, &follow).bad(1).contains("the cluster has data"));
 
+    // An importer that was replaced during a failure does not take the copy back.
+    client.expect("FLUSHALL\nFUNCTION FLUSH", "OK");
+    let mut replaced = start(&cluster);
+    catch_up(&mut source, &mut client);
+    replaced.signal(libc::SIGSTOP);
+    source.expect("CLIENT KILL TYPE replica", "1");
+    let mut successor = start(&cluster);
+    catch_up(&mut source, &mut client);
+    replaced.signal(libc::SIGCONT);
+    assert!(!replaced.wait().unwrap().success());
+    successor.signal(libc::SIGINT);
+    assert!(successor.wait().unwrap().success());
+
     // Without an importer, an operator decides about the copy.
     for (decision, keys) in [("--abort", "0"), ("--finish", "1")] {
         client.expect("FLUSHALL\nFUNCTION FLUSH", "OK");

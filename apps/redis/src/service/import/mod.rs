@@ -29,7 +29,7 @@ pub(super) use stream::{Replicated, Stream};
 
 pub(super) const NOT_OPERATOR: &str = "an import needs the operator's right; use the key of the cluster, or one from \
                                        `hovercraft key client --operate`";
-const REPLACED: &str = "this import has ended: another `hovercraft redis import` has taken its place or ended it, or \
+pub(super) const REPLACED: &str = "this import has ended: another `hovercraft redis import` has taken its place or ended it, or \
                         the cluster has not heard this importer for too long";
 
 /// The time at which a server loads its data, in microseconds since 1970. No key has expired by
@@ -40,6 +40,8 @@ const EARLIEST: u64 = 1_000_000;
 pub(super) struct Import {
     /// The token of the importer, and its last session. `None` if no import runs.
     importer: Option<(u64, Option<ClientId>)>,
+    /// The token of the last `Begin`. It outlasts the importer's session.
+    last_token: Option<u64>,
     staged: Staged,
     /// Set while the data is the copy of a source.
     copy: Option<(Position, Stream)>,
@@ -89,6 +91,12 @@ impl Import {
     /// Begins an import, or hands it to another importer.
     pub(super) fn begin(&mut self, token: u64, client: Option<ClientId>) {
         (self.importer, self.staged) = (Some((token, client)), Staged::default());
+        self.last_token = Some(token);
+    }
+
+    /// Whether this importer was the last to begin, and no operator has ended its import.
+    pub(super) fn has_begun_with(&self, token: u64) -> bool {
+        self.last_token == Some(token)
     }
 
     /// Checks the token of a step, and notes the session in which it has come.

@@ -10,7 +10,7 @@ use crate::resp::{Pipeline, read, write};
 use crate::server::{Batch, Replies};
 use crate::service::MALFORMED;
 use crate::service::expiries::Expiries;
-use crate::service::import::{NOT_OPERATOR, Replicated, Staged};
+use crate::service::import::{NOT_OPERATOR, REPLACED, Replicated, Staged};
 
 const READ_ONLY: &str = "READONLY You can't write while `hovercraft redis import` has not finished.";
 const HAS_DATA: &str = "the cluster has data, and an import needs an empty one; FLUSHALL and FUNCTION FLUSH empty it";
@@ -53,9 +53,10 @@ impl Turn<'_> {
             import.admit(token, client).map_err(Stop::Refused)?;
         }
         match step {
-            Step::Begin { follows } => {
+            Step::Resume if !import.has_begun_with(token) => return Err(Stop::Refused(REPLACED)),
+            Step::Begin { .. } | Step::Resume => {
                 let has_copy = import.position().is_some();
-                if has_copy && !follows {
+                if has_copy && matches!(step, Step::Begin { follows: false }) {
                     return Err(Stop::Refused(HAS_COPY));
                 } else if !has_copy && self.has_data() {
                     return Err(Stop::Refused(HAS_DATA));
