@@ -88,7 +88,8 @@ class HovercRaft(Machines):
         super().__init__(count)
         nodes = "".join(f'[[nodes]]\nid = {it}\nadvertise = "{host(it)}:7400"\n' for it in self.numbers)
         key = f"{self.directory.name}/key"
-        self.config = ["--config", self.write("cluster.toml", f'interface = "eth0"\nkey_file = "{key}"\n{nodes}')]
+        settings = f'interface = "eth0"\nkey_file = "{key}"\nruntime_dir = "{self.directory.name}/run"\n'
+        self.config = ["--config", self.write("cluster.toml", settings + nodes)]
         subprocess.run([PROGRAM, "key", "new", key], check=True, capture_output=True)
         for it in self.numbers:
             self.start(it, "node", PROGRAM, "node", "--app", "redis", "--id", it, *self.config)

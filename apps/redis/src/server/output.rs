@@ -22,10 +22,18 @@ const LINE_LEN_MAX: u64 = 1024;
 const LINES_MAX: usize = log_output::LINES_MAX / 2;
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Parts of the warnings that mean nothing. The service provokes the first each time it lowers
-/// `maxmemory` around a command, and Redis 7.0 writes the others at every start.
-const EXPECTED: [&str; 5] =
-    ["the new maxmemory value", "Redis is starting", "just started", "Configuration loaded", "Server initialized"];
+/// Parts of the warnings that mean nothing.
+const EXPECTED: [&str; 6] = [
+    // The service lowers `maxmemory` around a command.
+    "the new maxmemory value",
+    // The node no longer needs the RDB file, and has removed its directory.
+    "in server root dir unknown",
+    // Redis 7.0 writes these at every start.
+    "Redis is starting",
+    "just started",
+    "Configuration loaded",
+    "Server initialized",
+];
 
 /// Number of lines that an error quotes.
 const LAST_LINES: usize = 3;
