@@ -567,8 +567,9 @@ impl Turn<'_> {
                         // The type of a stream does not show whether a group has new entries. So all
                         // front ends are summoned together, and only once for each change.
                         let is_stream = name == "xreadgroup";
-                        if !(is_stream && self.is_revisiting) && self.summon(front_end, (db, key.clone())) && !is_stream
-                        {
+                        let is_due = !(is_stream && self.is_revisiting);
+                        let has_turn = is_due && self.summon(front_end, (db, key.clone()));
+                        if has_turn && !is_stream {
                             break;
                         }
                         continue;

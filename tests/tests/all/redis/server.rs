@@ -164,7 +164,7 @@ fn a_local_failure_ends_the_node_and_only_a_crash_blames_the_entry() {
     let intruder = cluster.intruder();
     cluster.start(1);
     let mut client = cluster.connect();
-    client.expect(&format!("SET long {}\n", "x".repeat(60_000)).repeat(10).trim_end(), "OK");
+    client.expect(format!("SET long {}\n", "x".repeat(60_000)).repeat(10).trim_end(), "OK");
 
     // The next two servers are killed as they start.
     let tokens = ["one", "two"].map(|name| cluster.file(name));
