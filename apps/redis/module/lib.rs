@@ -102,12 +102,28 @@ extern "C" fn on_filter(filter: Filter) {
         ("publish" | "spublish", _) => "hc.publish",
         (name, Kind::Read) if name.starts_with("pubsub") => "hc.read",
         (_, Kind::Refused(_)) => "hc.read",
+        ("xadd", _) if is_idempotent(filter) => "hc.write",
         _ if !events::is_writing() => return,
         ("spop", _) => "hc.write",
         ("sort", _) => "hc.grow",
         (_, Kind::Unordered | Kind::Process) => "hc.read",
         _ => return,
     });
+}
+
+/// Whether an `XADD` has `IDMP` or `IDMPAUTO` of Redis 8.6 among its options, which end at the id.
+fn is_idempotent(filter: Filter) -> bool {
+    let mut arguments =
+        (2..filter.len() as c_int).filter_map(|at| filter.argument(at)).filter(|it| !matches!(*it, b"~" | b"="));
+    while let Some(option) = arguments.next() {
+        let is_one_of = |names: &[&str]| names.iter().any(|name| table::is_keyword(option, name));
+        if is_one_of(&["maxlen", "minid", "limit"]) {
+            arguments.next();
+        } else if !is_one_of(&["nomkstream", "keepref", "delref", "acked"]) {
+            return is_one_of(&["idmp", "idmpauto"]);
+        }
+    }
+    false
 }
 
 /// Whether a script must not call the command, also after `DEBUG SET-DISABLE-DENY-SCRIPTS`.
@@ -169,6 +185,9 @@ fn redirected(context: Context, command: &[&[u8]]) -> Option<Value> {
     match (spec.name, spec.kind) {
         (_, Kind::Refused(reason)) => refuse(reason),
         (_, Kind::Process) => refuse("its reply differs between replicas"),
+        ("xadd", _) => Some(Value::error(
+            "ERR IDMP is not supported: replicas would forget the ids of a producer at different times",
+        )),
         (name, _) if name.starts_with("pubsub|") => events::describe(name, &command[2..]),
         _ if !events::is_writing() => Some(Value::error("ERR Write commands are not allowed from read-only scripts.")),
         ("publish", _) => Some(Value::Integer(events::publish(event::CHANNEL, command[1], command[2]))),

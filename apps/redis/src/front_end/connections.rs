@@ -150,7 +150,7 @@ impl Connections {
         ids.into_iter().for_each(|id| _ = self.change(id, &mut change));
     }
 
-    /// What the connections have done since the last report.
+    /// The counts of all connections since the last report.
     pub(super) fn tally(&mut self) -> &mut Tally {
         &mut self.tally
     }

@@ -18,11 +18,12 @@ const READINGS: [&str; 7] = [
 ];
 
 /// Other fields that the service supplies.
-const TOTALS: [&str; 13] = [
+const TOTALS: [&str; 14] = [
     "evicted_clients",
     "evicted_keys",
     "keyspace_hits",
     "keyspace_misses",
+    "migrate_cached_sockets",
     "pubsub_channels",
     "pubsub_patterns",
     "pubsubshard_channels",

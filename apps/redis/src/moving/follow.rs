@@ -6,8 +6,12 @@
 //!
 //! A second connection samples the time and the offset of the source. The samples give the lag, and
 //! they advance the clock of the copy.
+//!
+//! After a failover, the old master does not know that it lacks writes. So an importer finishes only
+//! if none of the source's replicas has become a master. It also never replaces its copy by the data
+//! of another history, such as that of a master that has started again empty.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use r2p2::Instant;
@@ -21,6 +25,8 @@ use crate::resp::{Blob, write};
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of samples that the cluster has not reached. A further one replaces the newest.
 const SAMPLES_MAX: usize = 4096;
+/// Maximum number of the source's replicas that are remembered.
+const REPLICAS_MAX: usize = 64;
 /// Length of the mark that ends an RDB file of unknown length, in bytes.
 const MARK_LEN: usize = 40;
 
@@ -33,11 +39,13 @@ pub(super) struct Follower<'a> {
     has_begun: bool,
     /// Whether the user has asked for the end.
     is_finishing: bool,
+    /// Addresses of all replicas that the source has had.
+    replicas: BTreeSet<String>,
 }
 
 impl<'a> Follower<'a> {
     pub(super) fn new(importer: &'a mut Importer, source: &'a Source, observer: &'a mut dyn Observer) -> Self {
-        Self { importer, source, observer, has_begun: false, is_finishing: false }
+        Self { importer, source, observer, has_begun: false, is_finishing: false, replicas: BTreeSet::new() }
     }
 
     /// Follows until an interrupt. Returns when the cluster has all that the source had then.
@@ -72,13 +80,41 @@ impl<'a> Follower<'a> {
         self.note_interrupt()
     }
 
+    /// Returns the end of the source's stream, and notes its replicas.
+    fn sample(&mut self, connection: &mut Connection) -> Result<Position, Error> {
+        let sample = connection.sample(&mut || self.idle())?;
+        let new: Vec<_> = connection.replicas().difference(&self.replicas).cloned().collect();
+        self.replicas.extend(new.into_iter().take(REPLICAS_MAX - self.replicas.len()));
+        Ok(sample)
+    }
+
+    /// Fails if a former replica of the source has become a master. One that is out of reach counts
+    /// as dead.
+    fn expect_no_failover(&mut self, present: &BTreeSet<String>) -> Result<(), Error> {
+        for address in &self.replicas - present {
+            let former = Source { address, ..self.source.clone() };
+            let connection = Connection::open(&former, &mut || self.idle());
+            match connection.and_then(|mut it| it.is_master(&mut || self.idle())) {
+                Ok(false) | Err(Error::Unavailable(_)) => {}
+                Ok(true) => {
+                    let (old, new) = (&self.source.address, &former.address);
+                    return Err(Error::Failed(format!(
+                        "{new} was a replica of {old}, and is a master now. It may have writes that {old} lacks"
+                    )));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
     /// Returns a connection on which the stream follows, and the position of the cluster in it.
     fn synchronize(&mut self) -> Result<(Connection, Position), Error> {
         let mut link = Connection::open(self.source, &mut || self.idle())?;
-        let before = link.sample(&mut || self.idle())?;
+        let before = self.sample(&mut link)?;
         link.ask(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"], &mut || self.idle())?;
         let copy = self.importer.step(if self.has_begun { Step::Resume } else { Step::Begin { follows: true } })?;
-        self.has_begun = true;
+        let is_retry = std::mem::replace(&mut self.has_begun, true);
         self.observer.report(Progress::Waiting);
         let (history, next) = copy
             .as_ref()
@@ -88,6 +124,12 @@ impl<'a> Follower<'a> {
             (["+CONTINUE"], Some(copy)) => copy,
             // After a failover, the new master continues the stream under another id.
             (&["+CONTINUE", history], Some(copy)) => Position { history: history.to_owned(), ..copy },
+            (&["+FULLRESYNC", history, _], Some(copy)) if is_retry && history != copy.history => {
+                let address = &self.source.address;
+                return Err(Error::Failed(format!(
+                    "the source {address} has another replication id, so its data may be older than the copy"
+                )));
+            }
             (&["+FULLRESYNC", history, offset], _) => {
                 let offset = offset.parse().map_err(|_| link.unexpected(&reply))?;
                 // The source may share a file that it has begun earlier for another replica.
@@ -135,12 +177,12 @@ impl<'a> Follower<'a> {
             // This also answers `REPLCONF GETACK`, with which the source serves `WAIT`.
             link.send(&write::array(&[b"REPLCONF", b"ACK", position.offset.to_string().as_bytes()]))?;
             if goal.is_some_and(|goal| position.offset >= goal) {
-                return Ok(());
+                return self.expect_no_failover(probe.replicas());
             }
             self.note_interrupt()?;
             let sets_goal = self.is_finishing && goal.is_none();
             if sets_goal || self.importer.now() >= next_sample {
-                let sample = probe.sample(&mut || self.idle())?;
+                let sample = self.sample(&mut probe)?;
                 if sample.history != position.history {
                     return Err(link.lost("its replication id has changed"));
                 }

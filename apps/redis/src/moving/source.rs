@@ -1,5 +1,6 @@
 //! A connection to the Redis that an importer follows.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
@@ -22,6 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const REPLY_MAX: usize = 1 << 20;
 
 /// A running Redis or Valkey.
+#[derive(Clone)]
 pub struct Source {
     /// `HOST:PORT` of the master.
     pub address: String,
@@ -42,6 +44,8 @@ pub(super) struct Connection {
     clock: Clock,
     /// When the source has last sent anything, or owed nothing.
     heard_at: Instant,
+    /// Addresses of the source's replicas at the last sample.
+    replicas: BTreeSet<String>,
 }
 
 impl Connection {
@@ -50,7 +54,8 @@ impl Connection {
         let (address, clock) = (source.address.clone(), Clock::new());
         let socket = connect(&address)
             .map_err(|error| Error::Unavailable(format!("cannot connect to the source {address}: {error}")))?;
-        let mut connection = Self { address, socket, input: Vec::new(), clock, heard_at: clock.now() };
+        let mut connection =
+            Self { address, socket, input: Vec::new(), clock, heard_at: clock.now(), replicas: BTreeSet::new() };
         if let Some(password) = &source.password {
             match &source.user {
                 Some(user) => connection.ask(&[b"AUTH", user.as_bytes(), password], idle)?,
@@ -90,11 +95,8 @@ impl Connection {
         };
         let micros = number()?.saturating_mul(1_000_000).saturating_add(number()?);
 
-        let line = self.ask(&[b"INFO", b"replication"], idle)?;
-        let len = line.strip_prefix('$').and_then(|len| len.parse::<usize>().ok()).filter(|len| *len <= REPLY_MAX);
-        let len = len.ok_or_else(|| self.unexpected(&line))? + 2;
-        self.await_input(|input| input.len() >= len, idle)?;
-        let info = self.take(len);
+        let info = self.info(idle)?;
+        self.replicas = String::from_utf8_lossy(&info).lines().filter_map(replica).collect();
         let field = |name| read::field(&info, name);
         // A replica's clock says nothing about the commands that its master has yet to send.
         if let (Some(host), Some(port)) = (field("master_host"), field("master_port")) {
@@ -105,6 +107,23 @@ impl Connection {
             (Some(history), Some(offset)) => Ok(Position { history: history.to_owned(), offset, micros }),
             _ => Err(self.unexpected(&String::from_utf8_lossy(&info))),
         }
+    }
+
+    /// Addresses of the source's replicas at the last [`sample`](Self::sample).
+    pub(super) fn replicas(&self) -> &BTreeSet<String> {
+        &self.replicas
+    }
+
+    pub(super) fn is_master(&mut self, idle: Idle<'_>) -> Result<bool, Error> {
+        Ok(read::field(&self.info(idle)?, "role") == Some("master"))
+    }
+
+    fn info(&mut self, idle: Idle<'_>) -> Result<Vec<u8>, Error> {
+        let line = self.ask(&[b"INFO", b"replication"], idle)?;
+        let len = line.strip_prefix('$').and_then(|len| len.parse::<usize>().ok()).filter(|len| *len <= REPLY_MAX);
+        let len = len.ok_or_else(|| self.unexpected(&line))? + 2;
+        self.await_input(|input| input.len() >= len, idle)?;
+        Ok(self.take(len))
     }
 
     /// Returns the next line. Skips the empty lines with which a busy master shows that it lives.
@@ -178,6 +197,13 @@ impl Connection {
         let (address, reply) = (&self.address, reply.escape_default().take(100).collect::<String>());
         Error::Failed(format!("the source {address} does not answer as a Redis master without TLS does: \"{reply}\""))
     }
+}
+
+/// The address in a line such as `slave0:ip=10.0.0.6,port=6379,…`. An importer has port 0.
+fn replica(line: &str) -> Option<String> {
+    let (host, rest) = line.strip_prefix("slave")?.split_once(":ip=")?.1.split_once(",port=")?;
+    let port = rest.split(',').next()?.parse::<u16>().ok().filter(|port| *port > 0)?;
+    Some(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
 }
 
 fn connect(address: &str) -> io::Result<TcpStream> {

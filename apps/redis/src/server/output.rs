@@ -114,7 +114,7 @@ mod tests {
     fn logged(input: &str, interval: Duration) -> Vec<String> {
         let (mut lines, mut time) = (Vec::new(), Instant::ZERO);
         let now = || {
-            time = time + interval;
+            time += interval;
             time
         };
         let last = forward(input.as_bytes(), now, |line| lines.push(line.to_owned()));

@@ -94,7 +94,8 @@ fn follow(importer: &mut Importer, source: &Source) -> Result<(), Failure> {
         true => Failure::new(error)
             .means("The cluster has a read-only copy, which may lack the newest writes of the source.")
             .todo(
-                "Run this command again to continue. `import --finish` keeps the copy, `import --abort` discards it.",
+                "Run this command again, with the address of the present master. `import --finish` keeps the copy, \
+                 and `import --abort` discards it.",
             ),
         false => Failure::new(error),
     })?;

@@ -212,8 +212,9 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
 
     // The source forgets its stream, and sends a whole file again, now from its disk.
     source.expect("CONFIG SET repl-diskless-sync no\nDEBUG SET-ACTIVE-EXPIRE 0\nDEBUG CHANGE-REPL-ID", "OK");
+    assert!(!importer.wait().unwrap().success(), "only an operator replaces the copy by another history");
     source.expect("SET soon 1 PX 3000", "OK");
-    until("the importer has come again", || source.info("sync_full") == 2);
+    let mut importer = start(&cluster);
     catch_up(&mut source, &mut client);
     assert_eq!(client.info("blocked_clients"), 1);
     let was_imported = client.call("EXISTS soon") == "1";
@@ -239,6 +240,20 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     assert!(!replaced.wait().unwrap().success());
     successor.signal(libc::SIGINT);
     assert!(successor.wait().unwrap().success());
+
+    // After a failover, the old master may lack writes.
+    let other = Plain::start(&scratch, "replica.rdb");
+    let (mut replica, master) = (other.connect(), plain.address.replace(':', " "));
+    replica.expect(&format!("ACL SETUSER mover on >secret +info\nREPLICAOF {master}"), "OK");
+    until("the source has a replica", || replica.call("INFO replication").contains("master_link_status:up"));
+    client.expect("FLUSHALL\nFUNCTION FLUSH", "OK");
+    let mut importer = start(&cluster);
+    catch_up(&mut source, &mut client);
+    replica.expect("REPLICAOF NO ONE", "OK");
+    until("only the importer is left", || source.info("connected_slaves") == 1);
+    importer.signal(libc::SIGINT);
+    assert!(!importer.wait().unwrap().success());
+    redis(&cluster, &["import", "--abort"]).good();
 
     // Without an importer, an operator decides about the copy.
     for (decision, keys) in [("--abort", "0"), ("--finish", "1")] {
@@ -272,6 +287,8 @@ fn export_and_import_upgrade_redis_without_losing_a_write() {
     run(["redis", "import", &file, "--config", ready["config"].as_str().unwrap()]).good();
     let mut client = connect(ready["front_end"]["address"].as_str().unwrap());
     client.expect("INCR writes", "2");
+    client.expect("XADD new MAXLEN ~ 5 IDMP producer 1 * a b", "ERR IDMP is not supported");
+    client.expect("XADD new MAXLEN 5 1-1 idmp *", "1-1");
     println!("the pause has lasted {:?}", clock.now().since(Instant::ZERO));
     expect_filled(&mut client);
 }
