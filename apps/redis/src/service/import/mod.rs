@@ -1,4 +1,4 @@
-//! The replicated state of an import. `turn/importing.rs` executes its steps.
+//! The replicated state of an import. A `Turn` executes its steps.
 //!
 //! # Atomicity
 //! The RDB file travels through the log into a [`Staged`] file on every node. One entry then makes
