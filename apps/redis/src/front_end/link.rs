@@ -541,7 +541,7 @@ mod tests {
         link.leave(1);
         link.flush(START).unwrap();
         link.leave(COLLECT);
-        link.queue(part(2, "rpush"));
+        link.queue(part(2, "incr"));
         link.flush(START + PATIENCE).unwrap();
         let requests: Vec<_> = link.in_flight.values().map(|sent| &sent.leaves[..]).collect();
         assert_eq!((requests, link.waiting.len()), (vec![&[1, COLLECT][..]], 2));
