@@ -246,7 +246,10 @@ impl Drill<'_> {
         // A Hint takes longer than the shortest sessions last. A deaf leader learns of each request
         // that way, and any leader of a direct read that is a write for the nodes.
         let is_hinted = !self.is_healthy || self.workload.operations.last().is_some_and(|last| self.needs_hint(last));
-        if is_hinted && self.options.session_expiry < REST * 2 {
+        // So does the timeout of a direct read, and a client tries each node that is gone once.
+        let is_any_gone = (1..=world.hosts()).any(|id| world.node(id).is_none());
+        let is_repeated = self.options.direct_reads && kind == Kind::Read && is_any_gone;
+        if (is_hinted || is_repeated) && self.options.session_expiry < REST * 2 {
             return Ok(());
         }
         Err(format!("the session of client {client} expires again and again"))

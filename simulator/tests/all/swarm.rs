@@ -37,6 +37,8 @@ const KEPT_WITH_BUNDLES: &[u64] = &[
     18442242499471217595,
     // A check expected a backup to have the first part of a bundle in which the service had panicked.
     18442241943621275977,
+    // A check expected a session of 25 ms to outlast direct reads to three dead nodes in turn.
+    875041335023,
 ];
 
 const KEPT: &[u64] = &[
