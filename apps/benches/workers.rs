@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use hovercraft::Class;
+use hovercraft_platform::thread::own_time;
 use hovercraft_runtime::node::handoff::JobQueue;
 use measure::chart::{self, Labels, Line};
-use measure::process::own_thread_time;
 use measure::statistics::median;
 use r2p2_udp::Clock;
 use rand::Rng;
@@ -107,9 +107,9 @@ fn measure_costs() -> Costs {
         let mut finished = Vec::new();
         let (mut calls, mut delays) = (Vec::new(), Vec::new());
         for _ in 0..1000 {
-            let (before, start) = (own_thread_time(), clock.now());
+            let (before, start) = (own_time(), clock.now());
             queue.push(start);
-            calls.push((own_thread_time() - before).as_secs_f64());
+            calls.push((own_time() - before).as_secs_f64());
             // The worker is asleep again after this time.
             while finished.is_empty() || clock.now().since(start) < Duration::from_micros(200) {
                 std::thread::yield_now();
@@ -133,9 +133,9 @@ fn measure_costs() -> Costs {
 /// machines on the same host can double it for a second.
 fn least_time(mut run: impl FnMut()) -> Duration {
     let time = |_| {
-        let before = own_thread_time();
+        let before = own_time();
         run();
-        (own_thread_time() - before) / SAMPLE as u32
+        (own_time() - before) / SAMPLE as u32
     };
     (0..500).map(time).min().unwrap_or_default()
 }

@@ -6,6 +6,9 @@ use std::process::Command;
 
 fn main() {
     let variable = |name| env::var(name).unwrap_or_else(|_| panic!("cargo sets {name}"));
+    if variable("CARGO_CFG_TARGET_OS") != "linux" {
+        return;
+    }
     for source in ["module", "src/event.rs", "src/table.rs", "src/resp/write.rs", "src/server/handover.rs"] {
         println!("cargo::rerun-if-changed={source}");
     }

@@ -16,11 +16,11 @@ use bytes::Bytes;
 use fan_out::{Group, JoinError, SenderError};
 use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
-use r2p2_udp::{Clock, SetupError, SocketOptions, UdpDatapath};
+use r2p2_udp::{Clock, Provider, Setup, SetupError, SocketOptions};
 use serde::Serialize;
 
 use crate::latencies::Latencies;
-use crate::process;
+use hovercraft_platform::thread;
 
 /// Time under load before measuring starts.
 const WARM_UP: Duration = Duration::from_millis(200);
@@ -254,12 +254,12 @@ impl Tally {
             MEASURING => {
                 if !self.begun {
                     *self = Self { begun: true, ..Self::default() };
-                    *start = process::own_thread_time();
+                    *start = thread::own_time();
                 }
                 false
             }
             _ => {
-                self.time = process::own_thread_time() - *start;
+                self.time = thread::own_time() - *start;
                 true
             }
         }
@@ -280,7 +280,7 @@ impl Tally {
 
 /// A socket with its datapath and batches.
 struct Station {
-    datapath: UdpDatapath,
+    datapath: Box<dyn Datapath>,
     clock: Clock,
     received: ReceiveBatch,
     transmit: TransmitBatch,
@@ -291,10 +291,10 @@ const SOCKET: SocketId = SocketId(0);
 impl Station {
     fn new(socket: UdpSocket, setting: &Setting) -> Result<Self, SetupError> {
         let clock = Clock::new();
-        let mut builder = UdpDatapath::builder(clock);
-        builder.spin(setting.spin);
-        builder.socket(socket, SocketOptions { runs: setting.runs, ..SocketOptions::default() });
-        let datapath = builder.build()?;
+        let mut setup = Setup::new(clock);
+        setup.set_spin(setting.spin);
+        setup.add_socket(socket, SocketOptions { runs: setting.runs, ..SocketOptions::default() });
+        let datapath = Provider::default().open(setup)?;
         Ok(Self { datapath, clock, received: ReceiveBatch::new(), transmit: TransmitBatch::new() })
     }
 
@@ -309,7 +309,7 @@ impl Station {
         state: &RunState,
         next: impl Fn(&RunState, Address) -> Option<Address>,
     ) -> Result<Tally, FloorError> {
-        process::pin(cores)?;
+        thread::pin(cores)?;
         let (mut tally, mut start) = (Tally::default(), Duration::ZERO);
         while !tally.update(state, &mut start) {
             self.received.clear();
@@ -330,8 +330,8 @@ impl Station {
 
     /// Sends datagrams as fast as the window allows.
     fn flood(mut self, setting: &Setting, to: &[Address], state: &RunState) -> Result<Tally, FloorError> {
-        process::pin(&setting.load)?;
-        process::exact_timers();
+        thread::pin(&setting.load)?;
+        thread::exact_timers();
         let packet = Bytes::from(vec![0x5a; setting.size]);
         let (mut tally, mut start, mut sent) = (Tally::default(), Duration::ZERO, 0_u64);
         let mut progress = (0, Instant::ZERO);
@@ -362,7 +362,7 @@ impl Station {
 
     /// Keeps a window of datagrams in flight and measures their round-trip times.
     fn ping(mut self, setting: &Setting, to: Address, state: &RunState) -> Result<(Tally, Latencies), FloorError> {
-        process::pin(&setting.load)?;
+        thread::pin(&setting.load)?;
         let (mut tally, mut start) = (Tally::default(), Duration::ZERO);
         let mut latencies = Latencies::default();
         let (mut in_flight, mut heard) = (0, self.clock.now());

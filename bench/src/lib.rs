@@ -10,7 +10,7 @@
 //! - [`outage`] computes how a fault affected clients.
 //!
 //! The other modules do I/O: [`generator`], [`floor`] and [`tcp`] own sockets and threads,
-//! [`process`] and [`machine`] read `/proc`, and [`chart`] draws SVG.
+//! [`machine`] describes the machine, and [`chart`] draws SVG.
 //!
 //! This crate prints nothing, and leaves it to the caller to choose what a result is compared with.
 
@@ -24,7 +24,6 @@ pub mod load;
 pub mod machine;
 pub mod outage;
 pub mod popularity;
-pub mod process;
 pub mod samples;
 pub mod statistics;
 pub mod tcp;

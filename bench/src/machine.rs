@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use hovercraft_platform::machine::{self, Names};
 use serde::Serialize;
 
 /// A machine and its load.
@@ -13,7 +14,9 @@ pub struct Machine {
     pub processor: String,
     /// Number of cores that this program may use.
     pub cores: usize,
-    /// Release of the Linux kernel.
+    /// Name of the kernel, such as `Linux`.
+    pub system: String,
+    /// Release of the kernel.
     pub kernel: String,
     /// Load average over the last minute, read when this value was created: an indication of other
     /// activity on the machine.
@@ -23,46 +26,31 @@ pub struct Machine {
 impl Machine {
     /// Describes this machine now. Values that the system does not provide are empty or zero.
     pub fn this() -> Self {
-        let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+        let Names { system, release, .. } = machine::names();
         Self {
-            processor: processor(&read("/proc/cpuinfo")),
+            processor: machine::processor(),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
-            kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
-            load: read("/proc/loadavg").split(' ').next().and_then(|load| load.parse().ok()).unwrap_or(0.0),
+            system,
+            kernel: release,
+            load: machine::load(),
         }
     }
 }
 
 impl std::fmt::Display for Machine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { processor, cores, kernel, load } = self;
-        write!(f, "{cores} cores of {processor}, Linux {kernel}, load {load:.1} at the start")
+        let Self { processor, cores, system, kernel, load } = self;
+        write!(f, "{cores} cores of {processor}, {system} {kernel}, load {load:.1} at the start")
     }
 }
 
 /// Disk space in bytes that all files below a directory occupy. A file that disappears meanwhile
 /// counts as zero.
 pub fn disk_taken(directory: &Path) -> u64 {
-    // Linux counts blocks of 512 bytes, whatever the block size of the file system.
+    // These blocks have 512 bytes, whatever the block size of the file system.
     let taken = |entry: fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => disk_taken(&entry.path()),
         metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
     };
     fs::read_dir(directory).into_iter().flatten().flatten().map(taken).sum()
-}
-
-fn processor(cpuinfo: &str) -> String {
-    let name = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
-    name.map_or_else(|| std::env::consts::ARCH.to_owned(), |(_, name)| name.trim().to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn processor_name_is_read_from_cpuinfo() {
-        assert_eq!(processor("processor\t: 0\nmodel name\t: A B @ 2 GHz\n"), "A B @ 2 GHz");
-        assert_eq!(processor("processor\t: 0\n"), std::env::consts::ARCH);
-    }
 }

@@ -19,7 +19,6 @@ pub use crate::output::{
     tell_progress, to_hex,
 };
 use crate::place::find_config;
-pub use crate::processes::die_with_us;
 pub use crate::signals::{StopSignals, is_ignored};
 
 /// The cluster that a command uses.

@@ -101,7 +101,7 @@ fn remove_orphans(prefix: &str) {
     for entry in fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let owner = name.to_str().and_then(|name| name.strip_prefix(prefix)?.parse::<u32>().ok());
-        if owner.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
+        if owner.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
             // Taking the directory removes its files.
             drop(ClusterFiles::take(&entry.path()));
             _ = fs::remove_dir(entry.path());

@@ -11,6 +11,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 use std::{fmt, io};
 
+use hovercraft_platform::child::{self, Tether};
 use r2p2_udp::Clock;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -78,6 +79,8 @@ impl fmt::Display for Role {
 #[derive(Debug)]
 pub struct Process {
     child: Child,
+    /// `None` once the process has been waited for.
+    tether: Option<Tether>,
     /// Path of the log, and its length when this process started.
     log: Option<(PathBuf, u64)>,
     ended: Option<ExitStatus>,
@@ -87,14 +90,14 @@ impl Process {
     /// Starts a process with the standard streams that `command` has chosen. It gets a process
     /// group of its own, so Ctrl-C in a terminal reaches only this program.
     ///
-    /// The kernel kills the process when the calling thread ends, so that no process remains even
-    /// after `kill -9` of this program. So call this from a thread that outlives the process.
+    /// The process does not remain even after `kill -9` of this program. Linux kills it when the
+    /// calling thread ends, so call this from a thread that outlives the process.
     ///
     /// # Errors
     /// The program of `command` cannot be started.
     pub fn spawn(command: &mut Command) -> io::Result<Self> {
-        die_with_us(command.process_group(0));
-        Ok(Self { child: command.spawn()?, log: None, ended: None })
+        let (child, tether) = child::spawn(command.process_group(0))?;
+        Ok(Self { child, tether: Some(tether), log: None, ended: None })
     }
 
     /// Starts a process of a cluster like [`spawn`](Self::spawn), and appends its output to the
@@ -153,12 +156,14 @@ impl Process {
             return None;
         }
         self.ended = self.child.try_wait().ok().flatten();
+        self.tether.take_if(|_| self.ended.is_some());
         self.ended
     }
 
     /// Waits until the process has ended. Returns `None` only if the kernel does not report how.
     pub fn wait(&mut self) -> Option<ExitStatus> {
         self.ended = self.child.wait().ok();
+        self.tether = None;
         self.ended
     }
 
@@ -219,9 +224,9 @@ impl Drop for Process {
     }
 }
 
-/// Returns a command that runs this very program, even if its file was replaced.
+/// Returns a command that runs this very program.
 pub(crate) fn this_program() -> Command {
-    let mut command = Command::new("/proc/self/exe");
+    let mut command = child::this_program();
     command.arg0(program_name()).env(PARENT, std::process::id().to_string());
     command
 }
@@ -290,33 +295,11 @@ impl NodeCommand {
 /// Environment variable with the id of the `hovercraft` process that started this one.
 const PARENT: &str = "HOVERCRAFT_PARENT";
 
-/// Makes the kernel kill this process when its parent ends, if the parent is a `hovercraft`
-/// process. [`die_with_us`] requests the same before `exec`, but the kernel forgets that for a
-/// program with file capabilities (`setcap`).
+/// Makes sure that this process ends with its parent, if the parent is a `hovercraft` process.
 pub(crate) fn die_with_parent() {
-    let Some(parent) = std::env::var(PARENT).ok().and_then(|parent| parent.parse::<u32>().ok()) else { return };
-    // SAFETY: neither call accesses memory of this program.
-    let (asked, now) = unsafe { (libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL), libc::getppid() as u32) };
-    if asked == 0 && now != parent {
+    let parent = std::env::var(PARENT).ok().and_then(|parent| parent.parse().ok());
+    if parent.is_some_and(|parent| !child::stay_tethered(parent)) {
         std::process::exit(1);
-    }
-}
-
-/// Makes the kernel kill the new process when the thread that starts it ends.
-pub fn die_with_us(command: &mut Command) {
-    let parent = std::process::id();
-    // SAFETY: between fork and exec only async-signal-safe functions are called: prctl and getppid.
-    unsafe {
-        command.pre_exec(move || {
-            if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
-                return Err(io::Error::last_os_error());
-            }
-            // The parent may have died before the call of prctl.
-            if libc::getppid() as u32 != parent {
-                return Err(io::Error::from_raw_os_error(libc::ESRCH));
-            }
-            Ok(())
-        });
     }
 }
 

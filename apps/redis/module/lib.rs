@@ -17,6 +17,8 @@
 //! The time travels in the stream of commands. So it never changes during a command, and entries
 //! with different times still share a batch. All state belongs to the server's main thread.
 
+#![cfg(target_os = "linux")]
+
 mod addresses;
 mod api;
 mod clock;

@@ -4,6 +4,8 @@
 //! each node, the service [`Redis`] passes them to a server process of its own. The library in
 //! `module/` runs inside that process and makes it deterministic.
 
+#![cfg(target_os = "linux")]
+
 mod counters;
 mod event;
 mod front_end;

@@ -4,6 +4,7 @@
 mod kv;
 mod lock;
 mod new;
+#[cfg(target_os = "linux")]
 mod redis;
 #[cfg(feature = "bench")]
 mod workloads;
@@ -11,8 +12,8 @@ mod workloads;
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use hovercraft::{App, CounterRequests, Finding, Program, Severity};
-use hovercraft_redis::Redis;
+use hovercraft::command::Failure;
+use hovercraft::{App, CounterRequests, Program};
 
 use crate::counter::Counter;
 use crate::kv::{Kv, Request, Response};
@@ -48,7 +49,7 @@ pub fn main() -> ExitCode {
     );
     #[cfg(feature = "sim")]
     let program = program.simulation(simulator::swarm::registers());
-    program
+    let program = program
         .about(ABOUT)
         .version(env!("CARGO_PKG_VERSION"))
         .example("demo", "kill the leader under load and check the results")
@@ -62,30 +63,32 @@ pub fn main() -> ExitCode {
                 .about("A lock service, for the command `lock`")
                 .suggest("lock backup -- echo locked"),
         )
-        .app(
-            App::new(REDIS, Redis::default)
-                .about("Your own redis-server or valkey-server, for Redis clients")
-                .configure(hovercraft_redis::configure)
-                .prepare(Redis::start)
-                .examine(redis_sandbox)
-                .front_end("redis", |port| format!("redis-cli -p {port}")),
-        )
         .app(App::new("counter", Counter::default).about("A single counter: the example in the README"))
         .app(synthetic)
         .command("kv", kv::run)
         .command("new", new::run)
-        .command("lock", lock::run)
-        .command("redis", redis::run)
-        .run()
+        .command("lock", lock::run);
+    with_redis(program).run()
 }
 
-/// The parts of the Redis server's sandbox that this kernel enforces, and those that it does not.
-fn redis_sandbox() -> Vec<Finding> {
-    let finding = |part| match part {
-        Ok(enforced) => Severity::Ok.of("sandbox", enforced),
-        Err(missing) => Severity::Warning.of("sandbox", missing),
-    };
-    hovercraft_redis::sandbox().map(finding).into()
+/// Adds the service and the command `redis`. Where they cannot run, both say why.
+fn with_redis(program: Program) -> Program {
+    #[cfg(target_os = "linux")]
+    if hovercraft_platform::has_linux() {
+        return redis::add(program);
+    }
+    /// Serve Redis clients; only on Linux.
+    #[derive(clap::Args)]
+    struct Ignored {
+        #[arg(hide = true, allow_hyphen_values = true)]
+        words: Vec<std::ffi::OsString>,
+    }
+    fn why() -> String {
+        hovercraft_platform::needs_linux("the service `redis`").to_string()
+    }
+    let app =
+        App::new(REDIS, Counter::default).about("Your own redis-server; only on Linux").prepare(|_, _| Err(why()));
+    program.app(app).command("redis", |_: Ignored| Err(Failure::usage(why())))
 }
 
 /// A counter of the key-value store.

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
+use hovercraft_platform::thread;
 use hovercraft_runtime::client::Kind;
 use measure::popularity::{Popularity, THETA_DEFAULT};
-use measure::process;
 use measure::workload::{Mix, Operation, Operations, ServiceTime, Ycsb};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -200,9 +200,9 @@ fn units_per_us() -> f64 {
     const UNITS: u32 = 500_000;
     static MEASURED: OnceLock<f64> = OnceLock::new();
     let time = || {
-        let before = process::own_thread_time();
+        let before = thread::own_time();
         std::hint::black_box(synthetic::spin(UNITS));
-        (process::own_thread_time() - before).as_secs_f64() * 1e6
+        (thread::own_time() - before).as_secs_f64() * 1e6
     };
     *MEASURED.get_or_init(|| {
         let fastest = (0..10).map(|_| time()).fold(f64::MAX, f64::min);

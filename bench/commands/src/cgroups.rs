@@ -4,7 +4,7 @@
 //! created it, and the next run removes it.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use hovercraft_program::output::Failure;
 
@@ -77,7 +77,7 @@ impl Controller {
     pub(super) fn remove_orphans(&self) {
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
             let creator = entry.file_name().to_str().and_then(creator);
-            if creator.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
+            if creator.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
                 _ = fs::remove_dir(entry.path());
             }
         }

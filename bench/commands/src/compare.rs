@@ -14,6 +14,7 @@ use measure::chart::{self, Labels};
 use measure::load::Pace;
 use measure::machine::Machine;
 use measure::verdict::Demands;
+use r2p2_udp::Provider;
 use rows::Row;
 use serde_json::json;
 
@@ -52,6 +53,9 @@ pub(crate) struct Args {
     /// Also measure each system without authentication and encryption.
     #[arg(long)]
     insecure: bool,
+    /// Do not measure each system again with the datapath `portable`.
+    #[arg(long)]
+    no_portable: bool,
     /// Offered load in operations per second, such as 20k; the same for all systems (open loop).
     #[arg(long, value_name = "RATE", value_parser = super::parse_rate, conflicts_with = "window")]
     rate: Option<f64>,
@@ -86,13 +90,17 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     args.load.check()?;
+    if args.peers {
+        hovercraft_platform::require_linux("--peers").map_err(Failure::usage)?;
+    }
     let machine = Machine::this();
     let events = Events::listen()?;
     let pace = args.load.pace(args.rate, args.window);
     let bench = |load, placement| Bench { load, placement, events: &events, demands: Demands::default() };
     let (lone_load, lone_place) = args.on_one_core();
     let mut passes = vec![(bench(&args.load, &args.placement), pace)];
-    if !args.one_core.is_zero() {
+    // Only Linux can keep processes on one core.
+    if !args.one_core.is_zero() && hovercraft_platform::has_linux() {
         passes.push((bench(&lone_load, &lone_place), Pace::Closed { window: 1 }));
     }
     let floors = if args.floor.is_zero() {
@@ -184,13 +192,15 @@ impl Args {
     /// Systems to compare, without duplicates.
     fn systems(&self) -> Vec<GroupArgs> {
         let mut systems = Vec::new();
+        let is_portable_extra = !self.no_portable && Provider::default().name() != Provider::PORTABLE;
         for &mode in &self.modes {
             for &nodes in &self.nodes {
                 for &durability in &self.durability {
                     let nodes = if mode == ModeArg::Unreplicated { 1 } else { nodes };
                     let system = GroupArgs::new(mode, nodes, durability);
                     let insecure = self.insecure.then_some(GroupArgs { insecure: true, ..system });
-                    for system in [system].into_iter().chain(insecure) {
+                    let portable = is_portable_extra.then_some(GroupArgs { portable: true, ..system });
+                    for system in [system].into_iter().chain(insecure).chain(portable) {
                         if !systems.contains(&system) {
                             systems.push(system);
                         }

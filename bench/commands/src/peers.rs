@@ -10,10 +10,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use hovercraft_platform::{process, thread};
 use hovercraft_program::output::Failure;
 use hovercraft_program::processes::{Events, Process};
 use measure::latencies::Summary;
-use measure::process;
 use measure::tcp::{self, RequestProtocol};
 use r2p2::Address;
 use serde::Serialize;
@@ -133,7 +133,7 @@ impl Bench<'_> {
         let (load, cores) = (self.load, self.placement.load());
         let run =
             || tcp::closed_loop(servers, load.clients as usize, load.warm_up, load.duration, dialogue, &mut watch);
-        let report = process::on_cores(&cores, run).unwrap_or_else(|error| Err(error.into()));
+        let report = thread::on_cores(&cores, run).unwrap_or_else(|error| Err(error.into()));
         let report = report.map_err(|error| Failure::new(format!("{name}: {error}")))?;
         drop(watch);
         bar.clear();

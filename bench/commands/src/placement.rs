@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use hovercraft_platform::{has_linux, thread};
 use hovercraft_program::output::Failure;
 use hovercraft_program::up::FanOutArg;
 use measure::generator::Options;
-use measure::process;
+
+/// Number of cores that the system can name.
+const CORES_MAX: usize = 1024;
 
 /// Where and how the processes and the load run.
 #[derive(clap::Args, Clone, Debug)]
@@ -57,15 +60,17 @@ impl PlacementArgs {
     /// How long idle threads poll before they block.
     pub(crate) fn spin(&self) -> Duration {
         let shared = self.nodes().len() == 1 && self.nodes() == self.load();
-        Duration::from_micros(self.spin_us.unwrap_or(if shared { 0 } else { 20 }))
+        Duration::from_micros(self.spin_us.unwrap_or(if shared || !has_linux() { 0 } else { 20 }))
     }
 
     /// Runs `start` with this thread on the cores of the nodes: processes that it starts inherit
     /// them.
     pub(crate) fn on_node_cores<T>(&self, start: impl FnOnce() -> T) -> Result<T, Failure> {
-        process::on_cores(&self.nodes(), start).map_err(|error| {
-            Failure::new(format!("cannot run on the chosen cores: {error}"))
-                .todo("Choose from the cores of this machine: `nproc` prints their number.")
+        thread::on_cores(&self.nodes(), start).map_err(|error| {
+            Failure::new(format!("cannot run on the chosen cores: {error}")).todo(match has_linux() {
+                true => "Choose from the cores of this machine: `nproc` prints their number.",
+                false => "Leave out the options that begin with --pin.",
+            })
         })
     }
 
@@ -73,7 +78,7 @@ impl PlacementArgs {
     pub(crate) fn on_one_core(&self) -> Self {
         let first = match self.nodes().first() {
             Some(&core) => core,
-            None => process::cores().ok().and_then(|cores| cores.first().copied()).unwrap_or(0),
+            None => thread::cores().ok().and_then(|cores| cores.first().copied()).unwrap_or(0),
         };
         Self { pin: Some(Cores(vec![first])), pin_nodes: None, pin_load: None, spin_us: None, ..self.clone() }
     }
@@ -101,7 +106,7 @@ fn parse_cores(text: &str) -> Result<Cores, String> {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (first, last): (usize, usize) =
             (first.trim().parse().map_err(|_| wrong())?, last.trim().parse().map_err(|_| wrong())?);
-        if first > last || last >= libc::CPU_SETSIZE as usize {
+        if first > last || last >= CORES_MAX {
             return Err(wrong());
         }
         cores.extend(first..=last);

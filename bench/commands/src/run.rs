@@ -121,9 +121,13 @@ fn tell_trial(trial: &Trial) {
         trial.failed,
         trial.overrun
     ));
+    let or_unknown = |count: Option<u64>| count.map_or_else(|| "?".to_owned(), |count| count.to_string());
     say(format_args!(
         "clients      {} retransmissions, {} DROP replies, {} datagrams lost in socket buffers, {:.2} µs of processor time per operation",
-        trial.client.retransmissions, trial.client.drops, trial.client.kernel_drops, trial.load_us
+        trial.client.retransmissions,
+        trial.client.drops,
+        or_unknown(trial.client.kernel_drops),
+        trial.load_us
     ));
     let replies: Vec<_> = trial.replies.iter().map(|(node, share)| format!("{node} {:.0} %", share * 100.0)).collect();
     say(format_args!("replies      {}", replies.join(", ")));
@@ -157,7 +161,7 @@ fn tell_trial(trial: &Trial) {
                 traffic(|it| it.bytes_in, 0),
                 traffic(|it| it.bytes_out, 0),
                 traffic(|it| it.sleeps, 3),
-                traffic(|it| it.kernel_drops as f64, 0),
+                or_unknown(node.traffic.as_ref().and_then(|traffic| traffic.kernel_drops)),
             ]);
         }
         say(table);

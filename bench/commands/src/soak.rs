@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use hovercraft_core::NodeId;
+use hovercraft_platform::process;
 use hovercraft_program::catalog::missing_requests;
 use hovercraft_program::local::LocalCluster;
 use hovercraft_program::output::{EXIT_FAILED, Failure, grouped, say};
@@ -17,7 +18,6 @@ use measure::chart::{self, Labels, Line};
 use measure::generator::{self, GeneratorError, Observer, Options, Report, Target};
 use measure::load::Pace;
 use measure::machine::{self, Machine};
-use measure::process;
 use measure::statistics::growth::growth;
 use measure::verdict::{self, Check, Demands};
 use r2p2::Instant;

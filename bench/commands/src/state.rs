@@ -10,19 +10,20 @@ use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
+use hovercraft_platform::{process, thread};
 use hovercraft_program::local::{self, LocalCluster};
 use hovercraft_program::output::{EXIT_FAILED, Failure, grouped, say, short_bytes, short_time, tell};
 use hovercraft_program::processes::{Events, Process};
 use hovercraft_program::status::counter;
 use hovercraft_program::up::{DurabilityArg, ModeArg};
 use hovercraft_runtime::client::{ClientOptions, Outcome};
+use measure::arrivals;
 use measure::generator::{self, Ended, GeneratorError, Observer, Options, Request, Requests};
 use measure::latencies::Latencies;
 use measure::machine::{self, Machine};
 use measure::statistics::median;
 use measure::tcp::{self, RequestProtocol};
 use measure::verdict::Demands;
-use measure::{arrivals, process};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 use serde_json::{Value, json};
@@ -357,7 +358,7 @@ impl Run<'_> {
         let cores = self.args.placement.load();
         let put = |puts: &mut Puts, warm_up, duration, observer: &mut dyn Observer| {
             let run = || tcp::closed_loop(&servers, connections, warm_up, duration, puts, observer);
-            process::on_cores(&cores, run).unwrap_or_else(|error| Err(error.into()))
+            thread::on_cores(&cores, run).unwrap_or_else(|error| Err(error.into()))
         };
         let mut is_full = Until::new(|answered| {
             self.progress("etcd: fill", answered as f64 / records as f64);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::requests::repliers::ReplierChoice;
+use hovercraft_platform::process;
 use hovercraft_program::health::Activity;
 use hovercraft_program::local::{self, LocalCluster, PortBlock};
 use hovercraft_program::output::{Failure, tell};
@@ -17,8 +18,8 @@ use hovercraft_program::up::{DurabilityArg, FanOutArg, ModeArg};
 use hovercraft_runtime::client::ClientOptions;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};
 use measure::generator::Target;
-use measure::process;
 use r2p2::Address;
+use r2p2_udp::Provider;
 use serde::Serialize;
 
 use super::load::LoadArgs;
@@ -26,6 +27,9 @@ use super::placement::PlacementArgs;
 
 /// Timeout of a node's report of its counters.
 const STATUS_PATIENCE: Duration = Duration::from_millis(500);
+
+/// Start of the names of the counters for datagrams that a receive buffer has dropped.
+const DROPS: &str = "socket.datagrams_dropped_kernel.";
 
 /// Size of the log in MiB after which a node takes a snapshot, as by default outside benchmarks.
 const SNAPSHOT_MIB: u16 = 512;
@@ -48,6 +52,9 @@ pub(crate) struct GroupArgs {
     /// Turn off authentication and encryption.
     #[arg(long)]
     pub(crate) insecure: bool,
+    /// Use the datapath `portable` for nodes and load. It never spins.
+    #[arg(long)]
+    pub(crate) portable: bool,
     /// How the leader chooses the node that answers a request.
     #[arg(skip)]
     pub(crate) replier_choice: ReplierChoice,
@@ -61,6 +68,7 @@ impl GroupArgs {
             durability,
             snapshot_mib: SNAPSHOT_MIB,
             insecure: false,
+            portable: false,
             replier_choice: ReplierChoice::default(),
         }
     }
@@ -90,6 +98,9 @@ impl GroupArgs {
         config.mode = self.mode.into();
         config.durability = self.durability.into();
         config.insecure = self.insecure;
+        if self.portable {
+            Provider::PORTABLE.clone_into(&mut config.datapath);
+        }
         config.replier_choice = self.replier_choice;
         config.limits.snapshot_bytes = usize::from(self.snapshot_mib) << 20;
         config.data_dir = (self.durability != DurabilityArg::Memory).then(|| files.runtime_dir());
@@ -205,8 +216,10 @@ pub(super) fn name(config: &ClusterConfig) -> String {
         durability => format!(", {}", durability.name()),
     };
     let insecure = if config.insecure { ", insecure" } else { "" };
+    let is_portable = Provider::named(&config.datapath).is_ok_and(|provider| provider.name() == Provider::PORTABLE);
+    let portable = if is_portable { ", portable" } else { "" };
     let random = if config.replier_choice == ReplierChoice::Random { ", random" } else { "" };
-    format!("{}{by}, N = {}{kept}{insecure}{random}", config.mode.name(), config.nodes.len())
+    format!("{}{by}, N = {}{kept}{insecure}{portable}{random}", config.mode.name(), config.nodes.len())
 }
 
 /// Resource usage and counters of the nodes at one point in time.
@@ -267,8 +280,9 @@ pub(crate) struct Traffic {
     pub(crate) bytes_out: f64,
     /// Number of times that its network thread blocked.
     pub(crate) sleeps: f64,
-    /// Datagrams dropped by its receive buffers, in total.
-    pub(crate) kernel_drops: u64,
+    /// Datagrams dropped by its receive buffers, in total. `None` if its datapath does not count
+    /// them.
+    pub(crate) kernel_drops: Option<u64>,
 }
 
 impl Usage {
@@ -290,7 +304,7 @@ impl Usage {
                     bytes_in: per(activity.increase_of_all(&["socket.received_bytes."])),
                     bytes_out: per(activity.increase_of_all(&["socket.transmitted_bytes."])),
                     sleeps: per(activity.increase("runtime.sleeps")),
-                    kernel_drops: activity.increase_of_all(&["socket.datagrams_dropped_kernel."]),
+                    kernel_drops: activity.has(DROPS).then(|| activity.increase_of_all(&[DROPS])),
                 }),
             }
         };

@@ -188,8 +188,9 @@ pub struct Counts {
     pub packets_sent: u64,
     /// Packets received.
     pub packets_received: u64,
-    /// Datagrams dropped because the receive buffer of a client was full.
-    pub kernel_drops: u64,
+    /// Datagrams dropped because the receive buffer of a client was full. `None` if the datapath
+    /// does not count them.
+    pub kernel_drops: Option<u64>,
 }
 
 /// Results of a run.
@@ -349,7 +350,7 @@ impl Counts {
         self.drops += other.drops;
         self.packets_sent += other.packets_sent;
         self.packets_received += other.packets_received;
-        self.kernel_drops += other.kernel_drops;
+        self.kernel_drops = other.kernel_drops.map(|more| self.kernel_drops.unwrap_or(0) + more);
     }
 
     fn since(&self, before: &Self) -> Self {
@@ -358,7 +359,7 @@ impl Counts {
             drops: self.drops - before.drops,
             packets_sent: self.packets_sent - before.packets_sent,
             packets_received: self.packets_received - before.packets_received,
-            kernel_drops: self.kernel_drops - before.kernel_drops,
+            kernel_drops: self.kernel_drops.zip(before.kernel_drops).map(|(now, before)| now - before),
         }
     }
 }

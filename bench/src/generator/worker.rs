@@ -10,11 +10,11 @@ use hovercraft_core::client::{Endpoint, EndpointOutput, Obstacle, Recipient};
 use hovercraft_runtime::client::{Completion, ConnectError, Kind, NotExecuted, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
-use r2p2_udp::{Guarded, SocketOptions, UdpDatapath};
+use r2p2_udp::{Guarded, Provider, Queues, Setup, SetupError, SocketOptions};
 
 use super::{Counts, Ended, GeneratorError, PROGRESS, Requests, Shared};
 use crate::load::{End, InFlight, Load, Part, Plan};
-use crate::process;
+use hovercraft_platform::thread;
 
 /// Maximum number of datagrams per receive call.
 const RECEIVE_BUDGET: usize = 256;
@@ -35,7 +35,7 @@ pub(super) struct Worker<'a> {
     shared: &'a Shared<'a>,
     load: Load,
     clients: Vec<LogicalClient>,
-    datapath: Guarded<UdpDatapath>,
+    datapath: Guarded<Box<dyn Datapath>>,
     received: ReceiveBatch,
     transmit: TransmitBatch,
     replies: BTreeMap<Address, u64>,
@@ -70,25 +70,27 @@ struct Waiting {
 impl<'a> Worker<'a> {
     pub(super) fn new(shared: &'a Shared<'a>, part: usize) -> Result<Self, GeneratorError> {
         let options = shared.options;
-        process::pin(&options.cores)?;
+        thread::pin(&options.cores)?;
         if options.realtime {
-            process::set_realtime_priority()?;
+            thread::become_realtime()?;
         }
-        process::exact_timers();
+        thread::exact_timers();
         // Clients are dealt out in turn, so the first threads may have one more.
         let clients = (options.clients - part).div_ceil(options.threads);
-        let mut builder = UdpDatapath::builder(options.clock);
-        builder.spin(options.spin);
+        let mut setup = Setup::new(options.clock);
+        setup.set_spin(options.spin);
         let mut own = Vec::new();
         for client in 0..clients {
             let number = (client * options.threads + part) as u64;
             let seed = options.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(number);
             let (core, socket) = options.target.client(seed)?;
-            builder.socket(socket, SocketOptions::default());
+            setup.add_socket(socket, SocketOptions::default());
             own.push(LogicalClient { core, timeout: Instant::FAR_FUTURE, touched: false, waiting: AHashMap::new() });
         }
         let guard =
             options.target.cluster().map(|client| client.guard()).transpose().map_err(ConnectError::from)?.flatten();
+        let name = options.target.cluster().map_or(Provider::AUTO, |client| &client.datapath);
+        let provider = Provider::named(name).map_err(SetupError::from)?;
         let plan = Plan {
             pace: options.pace,
             clients,
@@ -103,7 +105,7 @@ impl<'a> Worker<'a> {
             shared,
             load: Load::new(plan, shared.start),
             clients: own,
-            datapath: Guarded::new(builder.build()?, guard),
+            datapath: Guarded::new(provider.open(setup)?, guard),
             received: ReceiveBatch::new(),
             transmit: TransmitBatch::new(),
             replies: BTreeMap::new(),
@@ -146,7 +148,7 @@ impl<'a> Worker<'a> {
             let wake = self.clients.iter().map(|client| client.timeout).fold(wake, Instant::min);
             // Wake up regularly, so that an abort is noticed when nothing else happens.
             let wake = wake.min(now + PROGRESS);
-            self.datapath.wait(Some(wake))?;
+            self.datapath.inner_mut().wait(Some(wake))?;
         }
     }
 
@@ -157,7 +159,6 @@ impl<'a> Worker<'a> {
             if !self.datapath.inner().readable(socket) {
                 continue;
             }
-            self.received.clear();
             self.datapath.receive(socket, RECEIVE_BUDGET, &mut self.received)?;
             let now = self.shared.options.clock.now();
             for received in self.received.iter() {
@@ -169,6 +170,7 @@ impl<'a> Worker<'a> {
                 );
                 client.touched = true;
             }
+            self.received.clear();
         }
         Ok(())
     }
@@ -277,7 +279,7 @@ impl<'a> Worker<'a> {
     }
 
     fn snapshot(&self) -> (Counts, Duration) {
-        let mut counts = Counts::default();
+        let (mut counts, datapath) = (Counts::default(), self.datapath.inner());
         for (index, client) in self.clients.iter().enumerate() {
             let counted = client.core.counters();
             counts.add(&Counts {
@@ -285,10 +287,12 @@ impl<'a> Worker<'a> {
                 drops: counted.drops,
                 packets_sent: counted.packets_sent,
                 packets_received: counted.packets_received,
-                kernel_drops: self.datapath.counters(SocketId(index)).datagrams_dropped_kernel,
+                kernel_drops: datapath
+                    .counts_drops()
+                    .then(|| datapath.counters(SocketId(index)).datagrams_dropped_kernel),
             });
         }
-        (counts, process::own_thread_time())
+        (counts, thread::own_time())
     }
 
     fn into_report(self) -> WorkerReport {

@@ -7,7 +7,7 @@
 use std::io;
 use std::net::{IpAddr, UdpSocket};
 
-use socket2::{InterfaceIndexOrAddress, SockRef};
+use socket2::SockRef;
 
 use crate::group::Group;
 use crate::interface::LocalInterface;
@@ -56,7 +56,7 @@ impl Attachment {
         }
         let is_attached = match self.ttl {
             Some(ttl) => self.group.configure_sender(&self.socket, ttl).is_ok(),
-            None => self.rejoin(address.ip(), now.index).is_ok(),
+            None => self.rejoin(address.ip(), &now).is_ok(),
         };
         if is_attached {
             tracing::info!(group = %address, interface = now.name, "the interface has changed; multicast uses it anew");
@@ -66,16 +66,16 @@ impl Attachment {
 
     /// Leaves the group and joins it again. A socket can have only 20 memberships, and those on
     /// interfaces that are gone count too.
-    fn rejoin(&self, group: IpAddr, index: u32) -> io::Result<()> {
-        let (socket, old) = (SockRef::from(&self.socket), self.interface.as_ref().map_or(index, |old| old.index));
+    fn rejoin(&self, group: IpAddr, now: &LocalInterface) -> io::Result<()> {
+        let (socket, old) = (SockRef::from(&self.socket), self.interface.as_ref().unwrap_or(now));
         match group {
             IpAddr::V4(group) => {
-                _ = socket.leave_multicast_v4_n(&group, &InterfaceIndexOrAddress::Index(old));
-                socket.join_multicast_v4_n(&group, &InterfaceIndexOrAddress::Index(index))
+                _ = socket.leave_multicast_v4_n(&group, &old.for_ipv4_groups());
+                socket.join_multicast_v4_n(&group, &now.for_ipv4_groups())
             }
             IpAddr::V6(group) => {
-                _ = socket.leave_multicast_v6(&group, old);
-                socket.join_multicast_v6(&group, index)
+                _ = socket.leave_multicast_v6(&group, old.index);
+                socket.join_multicast_v6(&group, now.index)
             }
         }
     }

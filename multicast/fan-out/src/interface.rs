@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use r2p2::Address;
+use socket2::InterfaceIndexOrAddress;
 
 use crate::route::Route;
 
@@ -106,6 +107,12 @@ pub struct LocalInterface {
 }
 
 impl LocalInterface {
+    /// Returns the name by which a socket joins and leaves IPv4 groups on this interface.
+    pub(crate) fn for_ipv4_groups(&self) -> InterfaceIndexOrAddress {
+        let first = self.addresses.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None });
+        hovercraft_platform::network::multicast_interface(self.index, first.unwrap_or(Ipv4Addr::UNSPECIFIED))
+    }
+
     /// Returns the first address of the same family as `other`, or else the unspecified one.
     pub(crate) fn address_like(&self, other: IpAddr) -> IpAddr {
         let any = if other.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

@@ -18,7 +18,6 @@
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, UdpSocket};
-use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use network_roles::aggregator::{Aggregator, AggregatorConfig, GroupConfig};
@@ -39,6 +38,9 @@ const BODY: usize = 64;
 const ROUNDS: usize = 3;
 
 fn main() {
+    if let Err(error) = hovercraft_platform::require_linux("this benchmark") {
+        return eprintln!("{error}");
+    }
     let requests = std::env::args().skip(1).find_map(|argument| argument.parse().ok()).unwrap_or(1_000_000_usize);
     println!("{requests} requests of {BODY} B, batches of {BATCH}; processor time of the thread in between");
     println!("{:<28} {:>14} {:>18} {:>10}", "", "ns per packet", "ns per request", "of bare");
@@ -288,7 +290,10 @@ fn others() -> u64 {
 }
 
 /// Forwards to `to` one of `every` datagrams from other senders, until an empty datagram arrives.
+#[cfg(target_os = "linux")]
 fn bare(socket: &UdpSocket, to: Address, every: usize) {
+    use std::os::fd::AsRawFd;
+
     const BUFFERS: usize = 64;
     let mut seen = 0;
     let mut buffers = vec![[0_u8; 2048]; BUFFERS];
@@ -343,6 +348,12 @@ fn bare(socket: &UdpSocket, to: Address, every: usize) {
     }
 }
 
+#[cfg(not(target_os = "linux"))]
+fn bare(_: &UdpSocket, _: Address, _: usize) {
+    unreachable!("`main` has checked for Linux");
+}
+
+#[cfg(target_os = "linux")]
 fn kernel(address: Address) -> libc::sockaddr_in {
     libc::sockaddr_in {
         sin_family: libc::AF_INET as _,

@@ -76,12 +76,22 @@ impl Args {
             .means("Everyone who reaches it could use the service with the key of this server.")
             .todo("Name a file of tokens with --tokens FILE. If something else keeps strangers out, add --insecure."));
         }
+        let is_private = !is_shared && !self.any_user;
+        if is_private && !hovercraft_platform::network::knows_users_of_connections() {
+            return Err(Failure::usage(
+                "this system does not tell which user opens a connection, and the server has no tokens",
+            )
+            .means("Every user of this machine could use the service with the key of this server.")
+            .todo(
+                "Name a file of tokens with --tokens FILE. If you trust all users of this machine, add --any-user.",
+            ));
+        }
         let tls = self.tls_cert.clone().zip(self.tls_key.clone());
         if !is_local && tls.is_none() {
             tracing::warn!("without --tls-cert, others on the network can read tokens, sessions, requests and replies");
         }
         let sites = Sites::new(&self.allow_host, &self.allow_origin).map_err(Failure::usage)?;
-        Ok(Access { tokens: self.tokens.clone(), is_private: !is_shared && !self.any_user, tls, sites })
+        Ok(Access { tokens: self.tokens.clone(), is_private, tls, sites })
     }
 }
 

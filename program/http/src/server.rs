@@ -2,21 +2,21 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hovercraft_platform::network::{is_own_connection, limit_write_stalls};
+use hovercraft_platform::process::raise_open_files;
 use hovercraft_program::AnyApp;
 use hovercraft_runtime::client::ClientOptions;
 use hovercraft_runtime::keys::KeySource;
-use hovercraft_runtime::local_user::is_own_connection;
-use hovercraft_runtime::open_files;
 use hovercraft_tls::Tls;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
@@ -84,7 +84,7 @@ impl Server {
                 "tokens stand for client keys, but this cluster has `insecure = true` and checks no key".to_owned()
             );
         }
-        let limits = Limits::within(open_files::raise_limit(), access.tokens.is_some())?;
+        let limits = Limits::within(raise_open_files(), access.tokens.is_some())?;
         let tokens = access.tokens.map(|path| Tokens::load(&path, limits.keys)).transpose()?;
         let tls = access.tls.map(|(chain, key)| Tls::load(&chain, &key, &["http/1.1"])).transpose()?;
         let runtime = Runtime::new().map_err(|error| error.to_string())?;
@@ -148,7 +148,7 @@ async fn serve(
 ) -> io::Result<()> {
     // Replies are short, and their clients wait for them.
     stream.set_nodelay(true)?;
-    SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_PATIENCE))?;
+    limit_write_stalls(stream.as_fd(), WRITE_PATIENCE)?;
     let transport: Box<dyn Transport> = match &peer.tls {
         Some(tls) => {
             Box::new(tokio::time::timeout(HANDSHAKE_PATIENCE, TlsAcceptor::from(tls.config()).accept(stream)).await??)

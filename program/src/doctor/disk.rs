@@ -1,13 +1,11 @@
 //! Checks of the disk that has `data_dir`.
 
-use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use hovercraft_platform::file::{create_unnamed, disk_space};
 use hovercraft_runtime::config::{ClusterConfig, Durability};
-use hovercraft_runtime::node::disk_space;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -49,11 +47,7 @@ fn space(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
 }
 
 fn speed(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
-    // A file without a name leaves the directory unchanged. Not all file systems have such files.
-    let mut file = File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory).or_else(|_| {
-        let path = directory.join(format!(".doctor-{}", std::process::id()));
-        File::create_new(&path).and_then(|file| fs::remove_file(&path).map(|()| file))
-    })?;
+    let mut file = create_unnamed(directory)?;
     let (clock, mut times) = (Clock::new(), Vec::new());
     while times.is_empty() || times.len() < SYNCS_MAX && clock.now() < Instant::ZERO + TIME_MAX {
         let began = clock.now();

@@ -5,9 +5,8 @@ use std::net::UdpSocket;
 use fan_out::Route;
 use hovercraft_runtime::config::{ClusterConfig, FanOut, NodeEntry};
 use r2p2::wire::BASE_PACKET_MAX;
-use r2p2_udp::{BufferSizes, SocketOptions};
+use r2p2_udp::{BufferSizes, Clock, Provider, Setup, SetupError, SocketOptions};
 
-use super::machine::number;
 use crate::health::Finding;
 use crate::health::Severity::{self, Advice, Warning};
 
@@ -21,7 +20,23 @@ pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
         Ok(()) => Severity::Ok.of("multicast", "works on this machine"),
         Err(error) => Advice.of("multicast", error),
     });
-    multicast.into_iter().chain(paths(config)).chain(buffers(config)).collect()
+    [datapath(config)].into_iter().chain(multicast).chain(paths(config)).chain(buffers(config)).collect()
+}
+
+fn datapath(config: &ClusterConfig) -> Finding {
+    let open = || {
+        let provider = Provider::named(&config.datapath)?;
+        provider.open(Setup::new(Clock::new()))?;
+        Ok::<_, SetupError>(provider.name())
+    };
+    match open() {
+        Ok(Provider::PORTABLE) => Advice.of(
+            "datapath",
+            "portable, which is slower than `linux`, and does not count the datagrams that the system drops",
+        ),
+        Ok(name) => Severity::Ok.of("datapath", name),
+        Err(error) => Warning.of("datapath", error),
+    }
 }
 
 fn paths(config: &ClusterConfig) -> Vec<Finding> {
@@ -47,14 +62,14 @@ fn paths(config: &ClusterConfig) -> Vec<Finding> {
     findings
 }
 
-/// Checks the system's limits for socket buffers. Returns `None` in a container that hides these
-/// limits.
+/// Checks the system's limits for socket buffers. Returns `None` if the system hides them.
 fn buffers(config: &ClusterConfig) -> Option<Finding> {
+    let [receive, send] = hovercraft_platform::network::buffer_limits()?;
     let sizes = BufferSizes {
         receive_wanted: config.limits.receive_buffer,
-        receive: number("/proc/sys/net/core/rmem_max", "")? as usize,
+        receive,
         send_wanted: SocketOptions::default().send_buffer,
-        send: number("/proc/sys/net/core/wmem_max", "")? as usize,
+        send,
     };
     let enough = || Severity::Ok.of("buffers", "the system permits the configured sizes");
     Some(sizes.advice().map_or_else(enough, |advice| Advice.of("buffers", advice)))

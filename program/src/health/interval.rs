@@ -83,6 +83,11 @@ impl Activity {
             .sum()
     }
 
+    /// Whether the node has a counter whose name begins with `prefix`.
+    pub fn has(&self, prefix: &str) -> bool {
+        self.now.counters.iter().any(|counter| counter.name.starts_with(prefix))
+    }
+
     /// Increase of a counter per second.
     pub fn rate(&self, name: &str) -> f64 {
         match self.increase(UPTIME) {

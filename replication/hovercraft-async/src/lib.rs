@@ -323,7 +323,8 @@ struct State {
 
 impl Driver {
     fn start(connection: Connection) -> Result<Self, ConnectError> {
-        let socket = connection.socket().try_clone_to_owned().map_err(ConnectError::Runtime)?;
+        let socket =
+            connection.socket().and_then(|socket| socket.try_clone_to_owned()).map_err(ConnectError::Runtime)?;
         // SAFETY: an `OwnedFd` is open, and names the same file, until it is dropped.
         let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) };
         let socket = socket.map_err(|error| ConnectError::Runtime(error.into()))?;

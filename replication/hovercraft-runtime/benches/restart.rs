@@ -144,7 +144,7 @@ fn seconds(time: Duration) -> String {
 
 /// Returns the maximum memory that this process has used, in bytes.
 fn peak_memory() -> u64 {
-    let status = fs::read_to_string("/proc/self/status").expect("Linux provides this file");
+    let status = fs::read_to_string("/proc/self/status").expect("this benchmark needs Linux");
     let line = status.lines().find(|line| line.starts_with("VmHWM:")).expect("Linux reports the peak memory");
     line.split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok()).expect("the peak memory is a number") << 10
 }

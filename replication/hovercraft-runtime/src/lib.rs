@@ -15,4 +15,4 @@ pub mod storage;
 mod system;
 
 pub use network::bind::BindError;
-pub use system::{file_watch, local_user, log_output, open_files, trusted};
+pub use system::{file_watch, log_output, trusted};

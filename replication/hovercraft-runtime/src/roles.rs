@@ -11,7 +11,7 @@ use network_roles::router::Router;
 use network_roles::shell::{self, RoleError, RoleOptions, RoleStopper, RunningRole};
 use r2p2::Address;
 use r2p2_seal::{GuardConfig, SocketRole};
-use r2p2_udp::{Clock, SocketOptions};
+use r2p2_udp::{Clock, Provider, SocketOptions};
 
 use crate::config::{ClusterConfig, ConfigError, FanOut};
 use crate::keys::{KeyError, KeyWatch, Keys};
@@ -237,7 +237,8 @@ fn start<R: Role>(
     (options, guard): (RoleOptions, impl Fn(&Keys) -> Result<GuardConfig, KeyError> + Send + 'static),
 ) -> Result<StartedRole, RoleStartError> {
     let (watch, keys) = keys(config)?.unzip();
-    let options = RoleOptions { guard: keys.as_ref().map(&guard).transpose()?, ..options };
+    let datapath = Provider::named(&config.datapath).map_err(ConfigError::from)?;
+    let options = RoleOptions { datapath, guard: keys.as_ref().map(&guard).transpose()?, ..options };
     let running = shell::start(core, Clock::new(), own, joined, options)?;
     let rekey = running.rekeyer();
     let follow = |mut watch: KeyWatch| {

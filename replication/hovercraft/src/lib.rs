@@ -87,6 +87,7 @@
 mod app;
 pub mod client;
 pub mod config;
+pub mod datapath;
 pub mod node;
 #[cfg(feature = "program")]
 mod program;

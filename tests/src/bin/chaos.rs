@@ -16,7 +16,7 @@ use hovercraft_runtime::config::{Durability, FanOut};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use system_tests::chaos::run::{self, Plan};
 use system_tests::chaos::schedule::Kind;
-use system_tests::chaos::setup::{Network, Overrides, Setup};
+use system_tests::chaos::setup::{Datapaths, Network, Overrides, Setup};
 use system_tests::chaos::{SKIPPED, lab};
 use system_tests::{program, signal};
 
@@ -57,6 +57,9 @@ struct Args {
     /// The network between the hosts.
     #[arg(long)]
     network: Option<Network>,
+    /// The datapaths of the processes.
+    #[arg(long)]
+    datapaths: Option<Datapaths>,
     /// Whether clients use a gateway: true or false.
     #[arg(long)]
     gateway: Option<bool>,
@@ -117,6 +120,10 @@ fn durability(text: &str) -> Result<Durability, String> {
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if let Err(error) = hovercraft_platform::require_linux("chaos") {
+        eprintln!("{error}");
+        return ExitCode::from(2);
+    }
     let done = if args.in_namespaces { inside(args) } else { outside(&args) };
     done.unwrap_or_else(|error| {
         eprintln!("chaos: {error}");
@@ -153,17 +160,10 @@ fn outside(args: &Args) -> io::Result<ExitCode> {
         "--program".into(),
         fs::canonicalize(program)?.into(),
     ]);
-    // SAFETY: the closure makes one system call and allocates nothing. If this process is killed,
-    // the kernel also kills the process that owns the namespaces, and with it everything inside
-    // them.
-    unsafe {
-        command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        });
-    }
+    // If this process is killed, so is the process that owns the namespaces, and with it everything
+    // inside them.
     // The child does not receive Ctrl-C itself; this process forwards each one exactly once.
-    let mut child = command.process_group(0).spawn()?;
+    let (mut child, _tether) = hovercraft_platform::child::spawn(command.process_group(0))?;
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
@@ -204,8 +204,11 @@ fn inside(args: Args) -> io::Result<ExitCode> {
         signal_hook::flag::register_conditional_shutdown(number, 130, Arc::clone(&stop))?;
         signal_hook::flag::register(number, Arc::clone(&stop))?;
     }
-    let Args { seed, nodes, mode, fan_out, network, gateway, durability, clients, in_flight, .. } = args;
-    let setup = Setup::draw(seed, Overrides { nodes, mode, fan_out, network, gateway, durability, clients, in_flight });
+    let Args { seed, nodes, mode, fan_out, network, datapaths, gateway, durability, clients, in_flight, .. } = args;
+    let setup = Setup::draw(
+        seed,
+        Overrides { nodes, mode, fan_out, network, datapaths, gateway, durability, clients, in_flight },
+    );
     let always = !args.only.is_empty();
     let wanted = if always { args.only } else { Kind::ALL.to_vec() };
     let is_left = |kind: &Kind| !args.without.contains(kind) && kind.happens_to(&setup);

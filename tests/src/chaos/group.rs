@@ -59,8 +59,10 @@ impl Group {
     /// # Errors
     /// If the configuration cannot be written.
     pub fn new(setup: &Setup, config: &ClusterConfig, program: &Path, directory: &Path) -> io::Result<Self> {
-        let path = directory.join("cluster.toml");
-        fs::write(&path, setup.with_names(config))?;
+        for host in setup.hosts() {
+            let own = ClusterConfig { datapath: setup.datapath(host).to_owned(), ..config.clone() };
+            fs::write(config_of(host, directory), setup.with_names(&own))?;
+        }
         let node = |id| Node {
             id,
             process: Process::new(Host::Node(id), directory),
@@ -74,7 +76,7 @@ impl Group {
             roles: setup.roles().into_iter().map(|role| Process::new(role, directory)).collect(),
             program: program.to_owned(),
             directory: directory.to_owned(),
-            config: path,
+            config: config_of(Host::Clients, directory),
             durable: setup.durability != Durability::Memory,
         })
     }
@@ -101,7 +103,7 @@ impl Group {
         self.nodes.iter().filter(|node| node.process.is_running()).map(|node| node.id).collect()
     }
 
-    /// Path of the configuration file.
+    /// Path of the configuration file of clients and operators.
     pub fn config(&self) -> &Path {
         &self.config
     }
@@ -124,11 +126,11 @@ impl Group {
             // In memory mode, marker files tell a node that it must join again. A durable node
             // cannot know that its data was removed, so it needs `--join`.
             let options: &[&str] = if self.durable && node.lost.is_some() { &["--join"] } else { &[] };
-            node.process.start(&self.program, &self.config, options)?;
+            node.process.start(&self.program, &config_of(node.process.host, &self.directory), options)?;
             started.push(node.process.host);
         }
         for role in self.roles.iter_mut().filter(|role| is_due(role)) {
-            role.start(&self.program, &self.config, &[])?;
+            role.start(&self.program, &config_of(role.host, &self.directory), &[])?;
             started.push(role.host);
         }
         Ok(started)
@@ -163,4 +165,9 @@ impl Group {
         }
         Ok(lines)
     }
+}
+
+/// Path of the configuration file of the process on `host`.
+fn config_of(host: Host, directory: &Path) -> PathBuf {
+    directory.join(format!("{}.toml", host.name()))
 }

@@ -6,7 +6,6 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::Ipv4Addr;
-use std::os::fd::AsRawFd;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -192,12 +191,7 @@ impl Lab {
     /// # Errors
     /// If the namespace cannot be entered.
     pub fn move_thread(host: Host) -> io::Result<()> {
-        let namespace = File::open(path(host))?;
-        // SAFETY: the descriptor is open, and the call changes the namespace of this thread only.
-        match unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNET) } {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
+        hovercraft_platform::network::enter_namespace(Some(&File::open(path(host))?))
     }
 
     /// Applies an nftables script on this host.

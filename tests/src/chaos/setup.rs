@@ -6,6 +6,7 @@ use std::path::Path;
 use hovercraft_core::Mode;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, GatewaySection, LocalPorts, NodeEntry};
 use r2p2::Address;
+use r2p2_udp::Provider;
 use rand::Rng;
 use simulator::streams::stream;
 
@@ -35,6 +36,17 @@ pub enum Network {
     Vxlan,
 }
 
+/// The datapaths of the processes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum Datapaths {
+    /// All have the datapath `linux`.
+    Linux,
+    /// Nodes with an even id and the gateway have `portable`, and all others `linux`.
+    Mixed,
+    /// All have `portable`.
+    Portable,
+}
+
 /// A cluster and its load.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Setup {
@@ -48,6 +60,8 @@ pub struct Setup {
     pub fan_out: FanOut,
     /// The network between the hosts.
     pub network: Network,
+    /// The datapaths of the processes.
+    pub datapaths: Datapaths,
     /// Whether clients use a gateway.
     pub gateway: bool,
     /// Durability of acknowledged writes, which also limits how many nodes may be killed.
@@ -75,6 +89,7 @@ pub struct Overrides {
     pub mode: Option<Mode>,
     pub fan_out: Option<FanOut>,
     pub network: Option<Network>,
+    pub datapaths: Option<Datapaths>,
     pub gateway: Option<bool>,
     pub durability: Option<Durability>,
     pub clients: Option<u64>,
@@ -96,6 +111,9 @@ impl Setup {
             network: overrides.network.unwrap_or(
                 [Network::Bridge, Network::Bridge, Network::NoMulticast, Network::Nat, Network::Vxlan]
                     [one_of("network", 5)],
+            ),
+            datapaths: overrides.datapaths.unwrap_or(
+                [Datapaths::Linux, Datapaths::Linux, Datapaths::Mixed, Datapaths::Portable][one_of("datapaths", 4)],
             ),
             gateway: overrides.gateway.unwrap_or_else(|| of("gateway").random_ratio(1, 3)),
             durability: overrides
@@ -126,13 +144,22 @@ impl Setup {
         self.ids().map(Host::Node).chain(self.roles()).chain([Host::Clients]).collect()
     }
 
+    /// Name of the datapath of the process on this host.
+    pub fn datapath(&self, host: Host) -> &'static str {
+        match (self.datapaths, host) {
+            (Datapaths::Portable, _) | (Datapaths::Mixed, Host::Gateway) => Provider::PORTABLE,
+            (Datapaths::Mixed, Host::Node(id)) if id % 2 == 0 => Provider::PORTABLE,
+            _ => Provider::LINUX,
+        }
+    }
+
     /// Whether this node is a spare one, which may join later.
     pub fn is_spare(&self, id: u16) -> bool {
         id > self.nodes
     }
 
-    /// Configuration for all nodes and clients. Its key file is in `directory`.
-    /// Data and marker files are kept in `directory`.
+    /// Configuration of the clients, from which that of other processes differs only in its
+    /// datapath. Key, data and marker files are kept in `directory`.
     ///
     /// # Panics
     /// If the configuration is invalid.
@@ -140,6 +167,7 @@ impl Setup {
         let mut config = ClusterConfig::local(usize::from(self.nodes), &LocalPorts::default());
         config.nodes = self.ids().map(|id| self.entry(id)).collect();
         config.mode = self.mode;
+        self.datapath(Host::Clients).clone_into(&mut config.datapath);
         config.fan_out = self.fan_out;
         config.durability = self.durability;
         config.aggregator.address = Address::new(address(Host::Aggregator), PORT);
@@ -196,7 +224,7 @@ impl std::fmt::Display for Setup {
         };
         write!(
             f,
-            "seed {}: {} nodes and {SPARES} spare ones with {}, mode {}, {fan_out}{}, network {:?}, durability {}, log of {} entries, \
+            "seed {}: {} nodes and {SPARES} spare ones with {}, mode {}, {fan_out}{}, network {:?}, datapaths {:?}, durability {}, log of {} entries, \
              snapshots every {} bytes; {} clients with {} operations in flight each{}",
             self.seed,
             self.nodes,
@@ -204,6 +232,7 @@ impl std::fmt::Display for Setup {
             self.mode.name(),
             if self.gateway { " through a gateway" } else { "" },
             self.network,
+            self.datapaths,
             self.durability.name(),
             self.log_entries,
             self.snapshot_bytes,

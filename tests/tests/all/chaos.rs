@@ -14,13 +14,14 @@ use system_tests::{Scratch, program, signal, until};
 fn short_run_in_memory_with_multicast_aggregator_and_gateway() {
     let cluster = ["--durability", "memory", "--fan-out", "multicast", "--mode", "hovercraft++", "--gateway", "true"];
     let faults = ["--seed", "2", "--network", "vxlan", "--only", "kill,pause,loss,move,aggregator,gateway"];
-    short_run(&[&faults[..], &cluster[..]].concat());
+    short_run(&[&faults[..], &cluster[..], &["--datapaths", "mixed"]].concat());
 }
 
 #[test]
 #[ignore = "second tier"]
 fn short_run_on_disk_with_unicast() {
-    short_run(&["--seed", "3", "--network", "nat", "--durability", "os", "--fan-out", "unicast", "--mode", "raft"]);
+    let cluster = ["--durability", "os", "--fan-out", "unicast", "--mode", "raft", "--datapaths", "linux"];
+    short_run(&[&["--seed", "3", "--network", "nat"], &cluster[..]].concat());
 }
 
 fn short_run(arguments: &[&str]) {

@@ -21,7 +21,9 @@ mod networks;
 mod old_copies;
 mod operating;
 mod pauses;
+mod platforms;
 mod program;
+#[cfg(target_os = "linux")]
 mod redis;
 mod replacement;
 mod restarts;
@@ -29,6 +31,7 @@ mod rolling;
 mod scale;
 mod shape;
 mod sim;
+#[cfg(target_os = "linux")]
 mod strangers;
 mod surroundings;
 mod tables;

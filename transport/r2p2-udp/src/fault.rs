@@ -1,13 +1,13 @@
-//! Injection of loss and duplication into any [`Datapath`]. Tests, the demo (`--drop 5%`) and real
+//! Injection of loss and duplication into any datapath. Tests, the demo (`--drop 5%`) and real
 //! sockets use the same faults.
 
 use std::io;
 
-use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::datapath::{Datapath, Outgoing, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
+use crate::Queues;
+use crate::datapath::{Outgoing, ReceiveBatch, SocketId, TransmitBatch};
 
 /// Fault probabilities of one socket, from 0 to 1 per datagram.
 ///
@@ -55,10 +55,10 @@ r2p2::counters! {
     transmitted_datagrams_duplicated,
 }
 
-/// Datapath that loses and duplicates datagrams of another datapath. The faults are reproducible:
+/// Loses and duplicates datagrams of a datapath. The faults are reproducible:
 /// they depend only on the seed, the settings, the sequence of calls and the datagrams.
 ///
-/// Duplicates can exceed the budget of a [`Datapath::receive`]. Datagrams that other threads send
+/// Duplicates can exceed the budget of a [`Queues::receive`]. Datagrams that other threads send
 /// through a [`crate::Sender`] have no faults.
 #[derive(Debug)]
 pub struct Faulty<D> {
@@ -76,7 +76,7 @@ struct PerSocket {
     counters: FaultCounters,
 }
 
-impl<D: Datapath> Faulty<D> {
+impl<D> Faulty<D> {
     /// Wraps `inner`, with the same `faults` for every socket.
     ///
     /// # Panics
@@ -136,14 +136,13 @@ impl<D: Datapath> Faulty<D> {
     }
 }
 
-impl<D: Datapath> Datapath for Faulty<D> {
+impl<D: Queues> Queues for Faulty<D> {
     fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
         let Faults { receive_loss, receive_duplication, .. } = self.socket(socket).faults;
         if receive_loss == 0.0 && receive_duplication == 0.0 {
             return self.inner.receive(socket, budget, batch);
         }
         let mut arrived = std::mem::take(&mut self.arrived);
-        arrived.clear();
         let taken = self.inner.receive(socket, budget, &mut arrived);
         for received in arrived.iter() {
             match self.copies(receive_loss, receive_duplication) {
@@ -156,6 +155,7 @@ impl<D: Datapath> Datapath for Faulty<D> {
                 }
             }
         }
+        arrived.clear();
         self.arrived = arrived;
         taken
     }
@@ -178,14 +178,6 @@ impl<D: Datapath> Datapath for Faulty<D> {
         sent.clear();
         self.sent = sent;
         result
-    }
-
-    fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
-        self.inner.wait(deadline)
-    }
-
-    fn counters(&self, socket: SocketId) -> SocketCounters {
-        self.inner.counters(socket)
     }
 }
 
@@ -321,7 +313,7 @@ mod tests {
         }
     }
 
-    impl Datapath for Memory {
+    impl Queues for Memory {
         fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
             let waiting = &mut self.waiting[socket.0];
             let count = budget.min(waiting.len());
@@ -335,14 +327,6 @@ mod tests {
             self.sent.extend(batch.datagrams().iter().map(|sent| (sent.socket, sent.to, sent.packet[0])));
             batch.clear();
             Ok(())
-        }
-
-        fn wait(&mut self, _: Option<Instant>) -> io::Result<Wake> {
-            unreachable!("the tests never wait")
-        }
-
-        fn counters(&self, _: SocketId) -> SocketCounters {
-            SocketCounters::default()
         }
     }
 }

@@ -1,17 +1,17 @@
-//! Authentication and encryption around any [`Datapath`].
+//! Authentication and encryption around any datapath.
 
 use std::io;
 
 use bytes::Bytes;
-use r2p2::{Address, Instant};
+use r2p2::Address;
 use r2p2_seal::{Batch, Guard, Outbound, WallTime};
 
-use crate::datapath::{Datapath, Outgoing, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
-use crate::random;
+use crate::datapath::{Outgoing, ReceiveBatch, SocketId, TransmitBatch};
+use crate::{Queues, random};
 
-/// Datapath that seals and opens all datagrams of another one. Without a guard, it changes nothing.
+/// Seals and opens all datagrams of a datapath. Without a guard, it changes nothing.
 ///
-/// [`Datapath::receive`] leaves only datagrams of senders with a key, and without their seals. It
+/// [`Queues::receive`] leaves only datagrams of senders with a key, and without their seals. It
 /// also sends what the guard has to say to other guards.
 #[derive(Debug)]
 pub struct Guarded<D> {
@@ -20,7 +20,7 @@ pub struct Guarded<D> {
     control: TransmitBatch,
 }
 
-impl<D: Datapath> Guarded<D> {
+impl<D> Guarded<D> {
     /// Wraps `inner`.
     pub fn new(inner: D, guard: Option<Guard>) -> Self {
         Self { inner, guard: guard.map(Box::new), control: TransmitBatch::new() }
@@ -47,10 +47,11 @@ impl<D: Datapath> Guarded<D> {
     }
 }
 
-impl<D: Datapath> Datapath for Guarded<D> {
+impl<D: Queues> Queues for Guarded<D> {
     fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
         let first = batch.len();
-        let taken = self.inner.receive(socket, budget, batch)?;
+        // A datapath may fail after it has appended datagrams. They must not stay there unchecked.
+        let taken = self.inner.receive(socket, budget, batch).inspect_err(|_| batch.filter(first, |_, _, _| None))?;
         let Some(guard) = self.guard.as_mut().filter(|_| batch.len() > first) else { return Ok(taken) };
         let now = wall_time();
         batch.filter(first, |socket, from, bytes| guard.open(now, socket.0, from, bytes));
@@ -69,14 +70,6 @@ impl<D: Datapath> Datapath for Guarded<D> {
             guard.seal_all(Batch { now: wall_time(), random: random::draw() }, batch.datagrams_mut());
         }
         self.inner.transmit(batch)
-    }
-
-    fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
-        self.inner.wait(deadline)
-    }
-
-    fn counters(&self, socket: SocketId) -> SocketCounters {
-        self.inner.counters(socket)
     }
 }
 
@@ -99,4 +92,27 @@ impl Outbound for Outgoing {
 pub fn wall_time() -> WallTime {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     now.map_or(0, |since| since.as_micros() as WallTime)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_receive_leaves_no_unchecked_datagram() {
+        struct Failing;
+        impl Queues for Failing {
+            fn receive(&mut self, socket: SocketId, _: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+                batch.push(socket, Address::NONE, b"forged");
+                Err(io::ErrorKind::PermissionDenied.into())
+            }
+            fn transmit(&mut self, _: &mut TransmitBatch) -> io::Result<()> {
+                Ok(())
+            }
+        }
+        let mut batch = ReceiveBatch::new();
+        batch.push(SocketId(0), Address::NONE, b"checked");
+        assert!(Guarded::new(Failing, None).receive(SocketId(0), 1, &mut batch).is_err());
+        assert!(batch.iter().map(|received| received.bytes).eq([b"checked"]));
+    }
 }

@@ -1,36 +1,29 @@
-//! Batched sending and receiving of datagrams: the trait [`Datapath`], its implementation with UDP
-//! sockets, and a fault injector for any implementation. This crate does not interpret the contents
-//! of datagrams.
+//! Sending and receiving of datagrams: the trait [`Datapath`], two implementations with UDP
+//! sockets, and a [conformance suite](conformance) for all. Encryption and injected faults wrap any
+//! of them. This crate does not interpret the contents of datagrams.
 
-mod alarm;
 mod clock;
+pub mod conformance;
 pub mod datapath;
 pub mod fault;
 mod guarded;
+#[cfg(target_os = "linux")]
+mod linux;
 mod losses;
-mod poller;
+mod portable;
+mod provider;
+mod queues;
 mod random;
 mod raw;
-mod runs;
-mod sender;
 mod socket;
-mod spin;
-mod sys;
-mod udp_datapath;
-mod waker;
 
 pub use clock::Clock;
 pub use datapath::{
-    Capabilities, DATAGRAM_MAX, Datapath, Outgoing, ReceiveBatch, Received, SocketCounters, SocketId, TransmitBatch,
-    Wake,
+    Buffer, DATAGRAM_MAX, Datapath, Outgoing, ReceiveBatch, Received, Sender, Setup, SetupError, SocketCounters,
+    SocketId, SocketOptions, TransmitBatch, Wake, Waker,
 };
 pub use guarded::{Guarded, wall_time};
-pub use random::random_bytes;
-pub use raw::{raw_socket, write_datagram};
-pub use sender::Sender;
-pub use socket::{BufferSizes, SetupError, SocketOptions};
-pub use udp_datapath::{Builder, UdpDatapath};
-pub use waker::Waker;
-
-#[cfg(not(target_os = "linux"))]
-compile_error!("r2p2-udp needs Linux: recvmmsg, sendmmsg, epoll and eventfd");
+pub use provider::{Provider, UnknownDatapath};
+pub use queues::Queues;
+pub use raw::write_datagram;
+pub use socket::BufferSizes;

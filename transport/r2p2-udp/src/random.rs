@@ -1,24 +1,5 @@
-//! Random bytes that do not come from the memory of this process. So they differ on two machines
+//! Random numbers that do not come from the memory of this process. So they differ on two machines
 //! that are resumed from one snapshot.
-
-/// Returns unpredictable bytes of the kernel.
-///
-/// # Panics
-/// If the system call `getrandom` is forbidden.
-pub fn random_bytes<const N: usize>() -> [u8; N] {
-    let (mut bytes, mut filled) = ([0_u8; N], 0);
-    while filled < N {
-        let rest = &mut bytes[filled..];
-        // SAFETY: the pointer and the length describe `rest`, which the call may overwrite.
-        let written = unsafe { libc::getrandom(rest.as_mut_ptr().cast(), rest.len(), 0) };
-        filled += usize::try_from(written).unwrap_or_else(|_| {
-            let error = std::io::Error::last_os_error();
-            assert!(error.kind() == std::io::ErrorKind::Interrupted, "keys need the system call getrandom: {error}");
-            0
-        });
-    }
-    bytes
-}
 
 /// Returns a number of the processor's generator, which saves a system call, or else of the kernel.
 /// Linux reseeds its generator when the hypervisor reports a resumed snapshot.
@@ -33,7 +14,7 @@ pub(crate) fn draw() -> u64 {
             return number;
         }
     }
-    u64::from_ne_bytes(random_bytes())
+    u64::from_ne_bytes(hovercraft_platform::machine::random_bytes())
 }
 
 #[cfg(test)]
@@ -41,6 +22,5 @@ mod tests {
     #[test]
     fn draws_differ() {
         assert_ne!(super::draw(), super::draw());
-        assert_ne!(super::random_bytes::<32>(), super::random_bytes::<32>());
     }
 }

@@ -2,11 +2,9 @@
 //! and UDP headers, which the kernel writes otherwise. A server that does not know the extension
 //! *forwarded* then answers the client directly.
 
-use std::io;
-use std::net::{SocketAddrV4, UdpSocket};
+use std::net::SocketAddrV4;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
 const IPV4_LEN: usize = 20;
 const UDP_LEN: usize = 8;
@@ -15,22 +13,6 @@ const UDP: u8 = 17;
 const TTL: u8 = 64;
 /// Flag that forbids fragmentation.
 const DO_NOT_FRAGMENT: u16 = 0x4000;
-
-/// Creates a socket that sends the packets of [`write_datagram`] and receives nothing. It cannot
-/// send runs.
-///
-/// # Errors
-/// If the system refuses. The usual reason is a missing privilege: a raw socket needs root or the
-/// capability `CAP_NET_RAW`.
-pub fn raw_socket() -> io::Result<UdpSocket> {
-    // With this protocol number the caller writes the IP header.
-    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
-    // Real packets may have this protocol number. This program never reads them, so without the
-    // filter the socket would stay readable and every wait would return immediately.
-    let drop_all = SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, 0);
-    socket.attach_filter(&[drop_all])?;
-    Ok(socket.into())
-}
 
 /// Returns the IPv4 packet with which `from` sends `payload` to `to`.
 pub fn write_datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> Bytes {
@@ -80,12 +62,14 @@ fn fold(sum: u32) -> u16 {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, SocketAddr};
+    use std::io;
+    use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
     use std::time::Duration;
 
+    use hovercraft_platform::network::raw_socket;
+
     use super::*;
-    use crate::datapath::{Datapath, TransmitBatch};
-    use crate::{Clock, SocketOptions, UdpDatapath};
+    use crate::{Clock, Provider, Setup, SocketOptions, TransmitBatch};
 
     /// The words of a correct packet add up to all ones (RFC 1071).
     #[test]
@@ -140,9 +124,9 @@ mod tests {
             unreachable!("the socket is bound to an IPv4 address")
         };
         let named = SocketAddrV4::new(Ipv4Addr::new(127, 9, 8, 7), 6543);
-        let mut builder = UdpDatapath::builder(Clock::new());
-        let id = builder.socket(raw, SocketOptions { runs: false, ..SocketOptions::default() });
-        let mut datapath = builder.build().expect("the sockets are valid");
+        let mut setup = Setup::new(Clock::new());
+        let id = setup.add_socket(raw, SocketOptions { runs: false, ..SocketOptions::default() });
+        let mut datapath = Provider::default().open(setup).expect("the sockets are valid");
         let mut batch = TransmitBatch::new();
         for payload in [&b"one"[..], b"", b"two"] {
             batch.push(id, SocketAddr::V4(to).into(), write_datagram(named, to, payload));

@@ -1,40 +1,23 @@
-//! One socket of a datapath, with its options, counters and buffers.
+//! A UDP socket of the kernel, with all that both built-in datapaths keep about it.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, UdpSocket};
-use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
-use r2p2::{Address, Recurring};
+use hovercraft_platform::network::{BUFFER_LIMITS, BUFFER_OVERSTATEMENT};
+use r2p2::{Address, Instant, Recurring};
 use socket2::SockRef;
 
-use crate::datapath::{DATAGRAM_MAX, SocketCounters};
-use crate::sys;
+use crate::datapath::{SetupError, SocketCounters, SocketOptions};
 
-/// Options of a socket.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SocketOptions {
-    /// Length limit of received datagrams in bytes, from 1 to [`DATAGRAM_MAX`]. Longer ones are
-    /// counted as truncated and not delivered. The default suffices for a full Ethernet frame.
-    /// Internal sockets on loopback use [`DATAGRAM_MAX`].
-    pub datagram_max: usize,
-    /// Bytes of kernel memory for datagrams that have arrived but were not read. For each datagram
-    /// the kernel needs a few hundred bytes in addition to the payload.
-    pub receive_buffer: usize,
-    /// Bytes of kernel memory for datagrams that have not been sent yet.
-    pub send_buffer: usize,
-    /// Send several datagrams to one receiver as one buffer (`UDP_SEGMENT`, Linux 4.18), and accept
-    /// such buffers (`UDP_GRO`, Linux 5.0). Without kernel support the option has no effect. The
-    /// receiver gets the same datagrams either way.
-    pub runs: bool,
-}
+/// Time for which one transmit waits in total for room in full send buffers, before it drops
+/// datagrams.
+pub(crate) const TRANSMIT_WAIT: Duration = Duration::from_millis(1);
 
-impl Default for SocketOptions {
-    fn default() -> Self {
-        Self { datagram_max: 2048, receive_buffer: 4 << 20, send_buffer: 4 << 20, runs: true }
-    }
-}
+/// Limit on the errors skipped in one receive, so that the caller regains control.
+pub(crate) const RECEIVE_ERRORS_MAX: usize = 16;
 
 /// Sizes of a socket's kernel buffers in bytes, as requested and as granted by the system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,10 +38,10 @@ impl BufferSizes {
     pub fn advice(&self) -> Option<String> {
         let mut limits = Vec::new();
         if self.receive < self.receive_wanted {
-            limits.push(format!("net.core.rmem_max={}", self.receive_wanted));
+            limits.push(format!("{}={}", BUFFER_LIMITS[0], self.receive_wanted));
         }
         if self.send < self.send_wanted {
-            limits.push(format!("net.core.wmem_max={}", self.send_wanted));
+            limits.push(format!("{}={}", BUFFER_LIMITS[1], self.send_wanted));
         }
         (!limits.is_empty()).then(|| {
             format!(
@@ -74,129 +57,119 @@ impl BufferSizes {
     }
 }
 
-/// Reason why a socket cannot be part of a datapath.
-#[derive(Debug, thiserror::Error)]
-pub enum SetupError {
-    /// The length limit is outside the range of UDP payloads.
-    #[error("datagram_max is {0}; it must be from 1 to {DATAGRAM_MAX} bytes")]
-    DatagramMax(usize),
-    /// A system call failed.
-    #[error("cannot {what}: {source}")]
-    System {
-        /// The action that failed, as a verb phrase.
-        what: &'static str,
-        /// Error of the system.
-        source: io::Error,
-    },
-}
-
-impl SetupError {
-    pub(super) fn system(what: &'static str) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::System { what, source }
-    }
-}
-
-/// A socket that the datapath and its senders share.
+/// A non-blocking socket that a datapath and its senders share.
 #[derive(Debug)]
-pub(super) struct Socket {
-    socket: UdpSocket,
-    pub local: Address,
-    pub datagram_max: usize,
-    pub buffers: BufferSizes,
-    pub counters: Counters,
-    /// Length limit for datagrams that are sent as part of a run. 0 disables runs.
-    segment_max: AtomicUsize,
-    /// Whether runs are received as one buffer.
-    coalesces: bool,
+pub(crate) struct Socket {
+    udp: UdpSocket,
+    local: Address,
+    is_ipv6: bool,
+    options: SocketOptions,
+    counters: Counters,
     /// Datagrams that the system refuses to send.
-    pub refusals: Mutex<Recurring>,
+    refusals: Mutex<Recurring>,
     /// Source of sent datagrams, if the routes must not choose it.
-    pub source: Mutex<Option<IpAddr>>,
+    source: Mutex<Option<IpAddr>>,
 }
 
 impl Socket {
-    pub(super) fn new(socket: UdpSocket, options: SocketOptions) -> Result<Self, SetupError> {
-        let SocketOptions { datagram_max, receive_buffer, send_buffer, runs } = options;
-        if !(1..=DATAGRAM_MAX).contains(&datagram_max) {
-            return Err(SetupError::DatagramMax(datagram_max));
-        }
-        let local = socket.local_addr().map_err(SetupError::system("read a socket's address"))?.into();
-        socket.set_nonblocking(true).map_err(SetupError::system("make a socket non-blocking"))?;
-        let buffers = set_buffers(&socket, receive_buffer, send_buffer)
-            .map_err(SetupError::system("set or read a socket's buffer sizes"))?;
-        if let Some(advice) = buffers.advice() {
-            tracing::info!(%local, "{advice}");
-        }
-        // Older kernels would send a whole run as one datagram, so support is queried instead of
-        // tried.
-        let cuts = runs && sys::can_cut_runs(socket.as_fd());
-        let coalesces = runs && sys::receive_runs(socket.as_fd()).is_ok();
-        if let Err(error) = sys::stamp_arrivals(socket.as_fd()) {
-            tracing::info!(%local, %error, "the system states no times of arrival, so a queue in this socket slows no sender");
-        }
-        let segment_max = AtomicUsize::new(if cuts { DATAGRAM_MAX } else { 0 });
+    /// Makes a socket non-blocking, and gives it the largest buffers up to the wanted sizes.
+    pub(crate) fn new(udp: UdpSocket, options: SocketOptions) -> Result<Self, SetupError> {
+        let local = udp.local_addr().map_err(SetupError::system("read a socket's address"))?;
+        udp.set_nonblocking(true).map_err(SetupError::system("make a socket non-blocking"))?;
+        // Linux reduces a size beyond its limit, and macOS refuses it.
+        let halves = |wanted: usize| std::iter::successors(Some(wanted), |size| (*size > 1).then_some(size / 2));
+        halves(options.receive_buffer).any(|size| SockRef::from(&udp).set_recv_buffer_size(size).is_ok());
+        halves(options.send_buffer).any(|size| SockRef::from(&udp).set_send_buffer_size(size).is_ok());
         let (counters, refusals) = (Counters::default(), Mutex::default());
         Ok(Self {
-            socket,
-            local,
-            datagram_max,
-            buffers,
+            udp,
+            local: local.into(),
+            is_ipv6: local.is_ipv6(),
+            options,
             counters,
-            segment_max,
-            coalesces,
             refusals,
             source: Mutex::default(),
         })
     }
 
-    pub(super) fn segment_max(&self) -> usize {
-        self.segment_max.load(Ordering::Relaxed)
+    pub(crate) fn udp(&self) -> &UdpSocket {
+        &self.udp
     }
 
-    pub(super) fn lower_segment_max(&self, to: usize) {
-        self.segment_max.fetch_min(to, Ordering::Relaxed);
+    pub(crate) fn local(&self) -> Address {
+        self.local
     }
 
-    /// Returns whether runs are one buffer in both directions.
-    pub(super) fn has_runs(&self) -> bool {
-        self.coalesces && self.segment_max() > 0
+    pub(crate) fn is_ipv6(&self) -> bool {
+        self.is_ipv6
     }
 
-    pub(super) fn fd(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
+    pub(crate) fn datagram_max(&self) -> usize {
+        self.options.datagram_max
     }
 
-    pub(super) fn counters(&self) -> SocketCounters {
-        if let Ok(drops) = sys::kernel_drops(self.fd()) {
-            self.counters.kernel_drops_are(drops);
+    pub(crate) fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
+    pub(crate) fn buffers(&self) -> BufferSizes {
+        let granted = |size: io::Result<usize>| size.unwrap_or(0) / BUFFER_OVERSTATEMENT;
+        BufferSizes {
+            receive_wanted: self.options.receive_buffer,
+            receive: granted(SockRef::from(&self.udp).recv_buffer_size()),
+            send_wanted: self.options.send_buffer,
+            send: granted(SockRef::from(&self.udp).send_buffer_size()),
         }
-        self.counters.read()
+    }
+
+    pub(crate) fn source(&self) -> Option<IpAddr> {
+        *self.source.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_source(&self, source: Option<IpAddr>) {
+        *self.source.lock().unwrap_or_else(PoisonError::into_inner) = source;
+    }
+
+    pub(crate) fn set_dscp(&self, dscp: u8) -> io::Result<()> {
+        let (socket, class) = (SockRef::from(&self.udp), u32::from(dscp) << 2);
+        if self.is_ipv6 {
+            socket.set_tclass_v6(class)?;
+        }
+        // An IPv6 socket uses this option for its IPv4 destinations.
+        socket.set_tos_v4(class)
+    }
+
+    /// Notes that a datagram could not be sent to its destination, and logs that if it recurs.
+    pub(crate) fn refused(&self, now: Instant, to: Address, error: &io::Error) {
+        if self.refusals.lock().is_ok_and(|mut refusals| refusals.occurs(now)) {
+            let from = self.local;
+            tracing::warn!(%from, %to, %error, "datagrams to this address cannot be sent; {}", remedy(error));
+        }
     }
 }
 
-/// Sets the buffer sizes. If the system's limit prevents a size, tries the option that exceeds the
-/// limit, which needs a privilege. If that fails too, the smaller size is accepted.
-fn set_buffers(socket: &UdpSocket, receive_wanted: usize, send_wanted: usize) -> io::Result<BufferSizes> {
-    let fd = socket.as_fd();
-    let socket = SockRef::from(socket);
-    // The kernel doubles the value for its own bookkeeping, and returns the doubled value.
-    let receive = || Ok::<_, io::Error>(socket.recv_buffer_size()? / 2);
-    let send = || Ok::<_, io::Error>(socket.send_buffer_size()? / 2);
+/// Returns whether an error of receiving will recur for ever, because the system refuses the call.
+/// Other errors concern a datagram that was sent earlier, or a momentary lack of memory.
+pub(crate) fn is_forbidden(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported)
+}
 
-    socket.set_recv_buffer_size(receive_wanted)?;
-    if receive()? < receive_wanted {
-        let _ = sys::force_buffer_size(fd, libc::SO_RCVBUFFORCE, receive_wanted);
+/// Returns what to do if datagrams are refused with this error.
+fn remedy(error: &io::Error) -> &'static str {
+    match error.raw_os_error() {
+        Some(libc::EPERM | libc::EACCES) => "a firewall of this machine forbids them (`nft list ruleset`)",
+        Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::ENETDOWN | libc::ENODEV | libc::EADDRNOTAVAIL) => {
+            "check the interfaces and routes of this machine (`ip addr`, `ip route get ADDRESS`)"
+        }
+        Some(libc::EMSGSIZE) => "they are longer than the interface permits; set a lower `limits.packet_max`",
+        Some(libc::ENOBUFS | libc::ENOMEM) => "the system is out of memory for the network",
+        _ => "check the address in the configuration",
     }
-    socket.set_send_buffer_size(send_wanted)?;
-    if send()? < send_wanted {
-        let _ = sys::force_buffer_size(fd, libc::SO_SNDBUFFORCE, send_wanted);
-    }
-    Ok(BufferSizes { receive_wanted, receive: receive()?, send_wanted, send: send()? })
 }
 
 /// Counters of one socket. The datapath's thread and the senders on other threads update them.
 #[derive(Debug, Default)]
-pub(super) struct Counters {
+pub(crate) struct Counters {
     pub received_datagrams: Counter,
     pub received_bytes: Counter,
     pub received_buffers: Counter,
@@ -213,7 +186,8 @@ pub(super) struct Counters {
 
 impl Counters {
     /// Adds the increase of the kernel's counter, which wraps at 2^32.
-    fn kernel_drops_are(&self, drops: u32) {
+    #[cfg(any(target_os = "linux", test))]
+    pub(crate) fn kernel_drops_are(&self, drops: u32) {
         let _ = self.datagrams_dropped_kernel.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |before| {
             let more = drops.wrapping_sub(before as u32);
             // Two threads may process their values in another order than they read them. Then this
@@ -222,7 +196,7 @@ impl Counters {
         });
     }
 
-    fn read(&self) -> SocketCounters {
+    pub(crate) fn read(&self) -> SocketCounters {
         SocketCounters {
             received_datagrams: self.received_datagrams.get(),
             received_bytes: self.received_bytes.get(),
@@ -242,10 +216,10 @@ impl Counters {
 
 /// Counter that only increases. It does not synchronise other data.
 #[derive(Debug, Default)]
-pub(super) struct Counter(AtomicU64);
+pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
-    pub(super) fn add(&self, more: usize) {
+    pub(crate) fn add(&self, more: usize) {
         if more > 0 {
             self.0.fetch_add(more as u64, Ordering::Relaxed);
         }
@@ -274,15 +248,12 @@ mod tests {
     }
 
     #[test]
-    fn invalid_lengths_are_refused() {
-        let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
-        for datagram_max in [1, DATAGRAM_MAX] {
-            Socket::new(bind(), SocketOptions { datagram_max, ..SocketOptions::default() })
-                .expect("the length is valid");
-        }
-        for datagram_max in [0, DATAGRAM_MAX + 1] {
-            let error = Socket::new(bind(), SocketOptions { datagram_max, ..SocketOptions::default() });
-            assert!(matches!(error, Err(SetupError::DatagramMax(_))));
+    fn a_dscp_is_the_upper_six_bits_of_the_type_of_service() {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback has a free port");
+        let socket = Socket::new(socket, SocketOptions::default()).expect("the options are valid");
+        for (dscp, class) in [(36, 0x90), (0, 0)] {
+            socket.set_dscp(dscp).expect("the option needs no privilege");
+            assert_eq!(SockRef::from(socket.udp()).tos_v4().ok(), Some(class));
         }
     }
 
@@ -292,10 +263,9 @@ mod tests {
         let options = SocketOptions { receive_buffer: 100_000, send_buffer: 90_000, ..SocketOptions::default() };
         let socket = Socket::new(socket, options).expect("the options are valid");
         let wanted = BufferSizes { receive_wanted: 100_000, receive: 100_000, send_wanted: 90_000, send: 90_000 };
-        assert_eq!(socket.buffers, wanted);
+        assert_eq!(socket.buffers(), wanted);
         assert_eq!(wanted.advice(), None);
         let advice = BufferSizes { receive: 50_000, ..wanted }.advice().expect("the receive buffer is too small");
-        assert!(advice.contains("sysctl -w net.core.rmem_max=100000"), "{advice}");
-        assert!(!advice.contains("wmem"), "{advice}");
+        assert!(advice.ends_with(&format!("sysctl -w {}=100000", BUFFER_LIMITS[0])), "{advice}");
     }
 }

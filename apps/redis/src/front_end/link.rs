@@ -128,7 +128,7 @@ impl Link {
     }
 
     pub(super) fn register(&self, registry: &Registry, token: Token) -> io::Result<()> {
-        registry.register(&mut SourceFd(&self.client.socket().as_raw_fd()), token, Interest::READABLE)
+        registry.register(&mut SourceFd(&self.client.socket()?.as_raw_fd()), token, Interest::READABLE)
     }
 
     /// Ends the session, and waits up to a second for the cluster to confirm that.
@@ -161,7 +161,8 @@ impl Link {
     pub(super) fn pause(&self, patience: Duration) -> bool {
         let Some(pause) = self.hold.and_then(|hold| hold.pause) else { return false };
         let timeout = libc::timespec { tv_sec: 0, tv_nsec: pause.min(patience).subsec_nanos() as _ };
-        let mut cluster = libc::pollfd { fd: self.client.socket().as_raw_fd(), events: libc::POLLIN, revents: 0 };
+        let Ok(socket) = self.client.socket() else { return false };
+        let mut cluster = libc::pollfd { fd: socket.as_raw_fd(), events: libc::POLLIN, revents: 0 };
         // SAFETY: the call accesses only these two structures.
         unsafe { libc::ppoll(&raw mut cluster, 1, &raw const timeout, std::ptr::null()) };
         true

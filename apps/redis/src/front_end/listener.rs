@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use std::{fs, io};
 
-use hovercraft_runtime::local_user::is_own_connection;
+use hovercraft_platform::network::is_own_connection;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};
 use r2p2::{DigestKey, digest_of};

@@ -133,7 +133,7 @@ impl FrontEnd {
         let open = |(name, key_file)| Link::open(name, key_file, &options.client, origin);
         let links = users.key_files().chain([("the front end", None)]).map(open).collect::<io::Result<Vec<_>>>()?;
         links.iter().try_for_each(|link| link.register(poll.registry(), LINKS))?;
-        let files = hovercraft_runtime::open_files::raise_limit().saturating_sub(32 + 8 * links.len());
+        let files = hovercraft_platform::process::raise_open_files().saturating_sub(32 + 8 * links.len());
         Ok(Self {
             poll,
             clock,

@@ -112,6 +112,13 @@ fn parse_lease(text: &str) -> Result<Duration, String> {
 }
 
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
+    if !args.list {
+        hovercraft_platform::child::adopt_orphans().map_err(|error| {
+            Failure::usage(format!("cannot run a command under a lock: {error}"))
+                .means("A process of the command could go on after the lock is lost.")
+                .todo("Run it on Linux. `lock --list` and the clients of the lock service work here too.")
+        })?;
+    }
     let clock = Clock::new();
     let limit = args.wait.filter(|wait| !wait.is_zero());
     let config = limit.map_or_else(|| args.cluster.load(), |limit| args.cluster.load_within(limit))?;
@@ -152,8 +159,7 @@ fn exit_code(status: ExitStatus) -> ExitCode {
 
 /// Name of this process for `--list`.
 fn owner() -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    let host: String = host.trim().chars().take(60).collect();
+    let host: String = hovercraft_platform::machine::names().host.chars().take(60).collect();
     format!("{host}, pid {}", std::process::id())
 }
 

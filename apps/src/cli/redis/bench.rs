@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Stdio};
 use std::time::Duration;
 
+use hovercraft_platform::process::{children, processor_time};
 use hovercraft_program::command::say;
 use hovercraft_program::processes::Process;
 use measure::chart::{self, Labels, Line};
 use measure::generator::Observer;
-use measure::process::processor_time;
 use measure::tcp::closed_loop;
 use measure::workload::Ycsb;
 use serde_json::Value;
@@ -130,7 +130,7 @@ impl System {
         system.port = ready["front_end"]["address"].as_str().unwrap_or_default().parse::<SocketAddr>()?.port();
         for process in [&ready["front_end"]].into_iter().chain(ready["nodes"].as_array().into_iter().flatten()) {
             let pid = serde_json::from_value(process["pid"].clone())?;
-            system.groups.push([vec![pid], measure::process::children(pid)].concat());
+            system.groups.push([vec![pid], children(pid)].concat());
         }
         Ok(system)
     }

@@ -10,9 +10,30 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use hovercraft::{App, Finding, Program, Severity};
 use hovercraft_program::command::{ClusterArgs, Failure, StopSignals, say, start_logging};
-use hovercraft_redis::{FrontEnd, Options, configure, password};
+use hovercraft_redis::{FrontEnd, Options, Redis, configure, password};
 use hovercraft_runtime::client::ClientOptions;
+
+/// Adds the service and its command to a program.
+pub(super) fn add(program: Program) -> Program {
+    let app = App::new(super::REDIS, Redis::default)
+        .about("Your own redis-server or valkey-server, for Redis clients")
+        .configure(configure)
+        .prepare(Redis::start)
+        .examine(sandbox)
+        .front_end("redis", |port| format!("redis-cli -p {port}"));
+    program.app(app).command("redis", run)
+}
+
+/// The parts of the Redis server's sandbox that this kernel enforces, and those that it does not.
+fn sandbox() -> Vec<Finding> {
+    let finding = |part| match part {
+        Ok(enforced) => Severity::Ok.of("sandbox", enforced),
+        Err(missing) => Severity::Warning.of("sandbox", missing),
+    };
+    hovercraft_redis::sandbox().map(finding).into()
+}
 
 /// Serve Redis clients from a cluster of the service `redis`, until Ctrl-C.
 ///

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
+use hovercraft_platform::{process, thread};
 use measure::machine::Machine;
-use measure::process;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -59,7 +59,7 @@ struct Ticks {
 impl<'a> Meter<'a> {
     /// A meter for the nodes with these process ids.
     pub(super) fn new(node: Resources, pids: &'a [u32], network: &'a Network, placement: &PlacementArgs) -> Self {
-        let or_all = |cores: Vec<usize>| if cores.is_empty() { process::cores().unwrap_or_default() } else { cores };
+        let or_all = |cores: Vec<usize>| if cores.is_empty() { thread::cores().unwrap_or_default() } else { cores };
         let capacity = Capacity { node, cores: Machine::this().cores.max(1) };
         Self { capacity, pids, network, cores: [placement.nodes(), placement.load()].map(or_all), clock: Clock::new() }
     }

@@ -115,6 +115,7 @@ struct Report {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    hovercraft_platform::require_linux("`bench scale`").map_err(Failure::usage)?;
     let (experiment, machine, events) = (args.experiment(), Machine::this(), Events::listen()?);
     if let Some(directory) = &args.out {
         super::prepare(directory)?;

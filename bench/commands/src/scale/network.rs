@@ -12,6 +12,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use hovercraft_platform::network::enter_namespace;
 use hovercraft_program::output::Failure;
 
 /// Name of the interface in each namespace. In that of the switch it is the bridge.
@@ -137,20 +138,13 @@ impl Namespace {
 
     /// Moves the calling thread into a new namespace.
     fn enter_new() -> Result<Self, Failure> {
-        // SAFETY: the call accesses no memory, and changes the namespace of this thread only.
-        match unsafe { libc::unshare(libc::CLONE_NEWNET) } {
-            0 => Self::current(),
-            _ => Err(forbidden("create", &io::Error::last_os_error())),
-        }
+        enter_namespace(None).map_err(|error| forbidden("create", &error))?;
+        Self::current()
     }
 
     /// Moves the calling thread into this namespace.
     fn enter(&self) -> Result<(), Failure> {
-        // SAFETY: the descriptor is open, and the call changes the namespace of this thread only.
-        match unsafe { libc::setns(self.0.as_raw_fd(), libc::CLONE_NEWNET) } {
-            0 => Ok(()),
-            _ => Err(forbidden("enter", &io::Error::last_os_error())),
-        }
+        enter_namespace(Some(&self.0)).map_err(|error| forbidden("enter", &error))
     }
 
     /// Path by which another process can open this namespace.

@@ -7,8 +7,9 @@ mod tests;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
+use hovercraft_platform::network::receive_only_joined_groups;
 use r2p2::Address;
-use socket2::{Domain, InterfaceIndexOrAddress, Protocol, SockRef, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use crate::interface::{Interface, LocalInterface};
 
@@ -187,15 +188,12 @@ pub(crate) fn join_multicast(address: Address, interface: &LocalInterface) -> Re
     // The socket is bound to the group's address. Bound to any address it would receive all
     // datagrams to this port.
     socket.bind(&SocketAddr::from(address).into()).map_err(|error| JoinError::bind(address, error))?;
-    // Without this call the socket would also receive groups that other processes have joined on
-    // other interfaces.
+    receive_only_joined_groups(&socket, address.ip().is_ipv4()).map_err(refused)?;
     match address.ip() {
         IpAddr::V4(ip) => {
-            socket.set_multicast_all_v4(false).map_err(refused)?;
-            socket.join_multicast_v4_n(&ip, &InterfaceIndexOrAddress::Index(interface.index)).map_err(refused)?;
+            socket.join_multicast_v4_n(&ip, &interface.for_ipv4_groups()).map_err(refused)?;
         }
         IpAddr::V6(ip) => {
-            socket.set_multicast_all_v6(false).map_err(refused)?;
             socket.join_multicast_v6(&ip, interface.index).map_err(refused)?;
         }
     }

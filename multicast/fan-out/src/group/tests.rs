@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prerequisites::{holds, require};
-use r2p2_udp::datapath::{Datapath, ReceiveBatch, TransmitBatch};
-use r2p2_udp::{Clock, SocketOptions, UdpDatapath};
+use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch};
+use r2p2_udp::{Clock, Provider, Setup, SocketOptions};
 
 use super::*;
 use crate::probe::PROBE_PATIENCE;
@@ -32,18 +32,19 @@ fn every_member_on_this_host_receives_every_datagram() {
 fn each_member_receives_a_run_as_one_buffer() {
     let Some(group) = loopback_group(Ipv4Addr::new(239, 77, 0, 7)) else { return };
     let open = |sockets: Vec<UdpSocket>| {
-        let mut builder = UdpDatapath::builder(Clock::new());
-        let ids: Vec<_> = sockets.into_iter().map(|it| builder.socket(it, SocketOptions::default())).collect();
-        (builder.build().expect("the sockets are valid"), ids)
+        let mut setup = Setup::new(Clock::new());
+        let ids: Vec<_> = sockets.into_iter().map(|it| setup.add_socket(it, SocketOptions::default())).collect();
+        (Provider::default().open(setup).expect("the sockets are valid"), ids)
     };
     let (mut members, ids) = open((0..3).map(|_| join(&group)).collect());
     let (mut sending, sender) = open(vec![group.sender_socket(TTL_DEFAULT).expect("loopback can be bound")]);
-    require!("udp-segment", holds(sending.capabilities().segmentation_offload, "this kernel sends no runs"));
     let mut batch = TransmitBatch::new();
     for i in 0..20 {
         batch.push_many(sender[0], group.receivers(), Bytes::from(vec![i; 30]));
     }
     sending.transmit(&mut batch).expect("the sockets are usable");
+    let is_run = sending.counters(sender[0]).transmitted_buffers == 1;
+    require!("udp-segment", holds(is_run, "this system sends no runs"));
     for member in ids {
         let mut received = ReceiveBatch::new();
         while received.len() < 20 {
@@ -206,7 +207,9 @@ fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
 
 /// Returns different unused addresses on a loopback address that other programs do not use.
 fn free_addresses(count: usize) -> Vec<Address> {
-    let bind = || UdpSocket::bind((Ipv4Addr::new(127, 77, 0, 1), 0)).expect("loopback can be bound");
+    // macOS has only the usual one.
+    let choices = [Ipv4Addr::new(127, 77, 0, 1), Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, 0)));
+    let bind = || UdpSocket::bind(&choices[..]).expect("loopback can be bound");
     let sockets: Vec<UdpSocket> = (0..count).map(|_| bind()).collect();
     let address = |socket: &UdpSocket| Address::from(socket.local_addr().expect("the socket is bound"));
     sockets.iter().map(address).collect()

@@ -8,13 +8,14 @@ use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use hovercraft_platform::network::raw_socket;
 use prost::Message as _;
 use r2p2::server::write_response;
 use r2p2::wire::{BASE_PACKET_MAX, Extensions, HEADER_LEN, Header, MessageType, Packet, SEAL_LEN};
 use r2p2::{Address, Instant};
 use r2p2_seal::{Guard, GuardConfig};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
-use r2p2_udp::{Clock, Guarded, SetupError, SocketOptions, UdpDatapath, Waker};
+use r2p2_udp::{Clock, Guarded, Provider, Queues, Setup, SetupError, SocketOptions, Waker};
 
 use crate::message::MEMBERS_MAX;
 use crate::{CounterValue, Output, Role, RoleStatus};
@@ -35,6 +36,8 @@ const OWN: SocketId = SocketId(0);
 pub struct RoleOptions {
     /// Id of the role's group for the status report, or 0 if it belongs to none.
     pub group: u32,
+    /// The kind of datapath. With `send_as_clients` it must be a built-in one.
+    pub datapath: Provider,
     /// How long a wait spins before it blocks.
     pub spin: Duration,
     /// Options of the sockets.
@@ -54,6 +57,7 @@ impl Default for RoleOptions {
     fn default() -> Self {
         Self {
             group: 0,
+            datapath: Provider::default(),
             spin: Duration::from_micros(20),
             socket: SocketOptions::default(),
             send_as_clients: false,
@@ -79,21 +83,20 @@ pub fn start<R: Role>(
     joined: Vec<UdpSocket>,
     options: RoleOptions,
 ) -> Result<RunningRole, RoleStartError> {
-    let mut builder = UdpDatapath::builder(clock);
-    builder.spin(options.spin);
-    assert_eq!(builder.socket(own, options.socket), OWN);
-    let joined: Vec<SocketId> = joined.into_iter().map(|socket| builder.socket(socket, options.socket)).collect();
+    let mut setup = Setup::new(clock);
+    setup.set_spin(options.spin);
+    assert_eq!(setup.add_socket(own, options.socket), OWN);
+    let joined: Vec<SocketId> = joined.into_iter().map(|socket| setup.add_socket(socket, options.socket)).collect();
     let guard = options.guard.map(|config| new_guard(config, &joined));
     let raw = match options.send_as_clients {
         true => {
-            let socket = r2p2_udp::raw_socket().map_err(|source| RoleStartError::Raw { role: R::NAME, source })?;
-            Some(builder.socket(socket, SocketOptions { runs: false, ..options.socket }))
+            let socket = raw_socket().map_err(|source| RoleStartError::Raw { role: R::NAME, source })?;
+            Some(setup.add_socket(socket, SocketOptions { runs: false, ..options.socket }))
         }
         false => None,
     };
-    let datapath = builder.build()?;
-    for advice in (0..datapath.socket_count()).filter_map(|socket| datapath.buffers(SocketId(socket)).advice()).take(1)
-    {
+    let datapath = options.datapath.open(setup)?;
+    if let Some(advice) = datapath.advice() {
         tracing::warn!(role = R::NAME, "{advice}");
     }
     let (address, waker) = (datapath.local_address(OWN), datapath.waker());
@@ -119,7 +122,7 @@ pub fn start<R: Role>(
         counters: ShellCounters::default(),
     };
     let thread = thread::Builder::new().name(R::NAME.to_owned()).spawn(move || shell.run())?;
-    tracing::info!(role = R::NAME, %address, "role started");
+    tracing::info!(role = R::NAME, %address, datapath = options.datapath.name(), "role started");
     Ok(RunningRole {
         name: R::NAME,
         address,
@@ -281,7 +284,7 @@ pub enum RoleError {
 struct Shell<R> {
     core: R,
     clock: Clock,
-    datapath: Guarded<UdpDatapath>,
+    datapath: Guarded<Box<dyn Datapath>>,
     /// Socket for packets with other sender addresses. It receives nothing, and is the last socket.
     raw: Option<SocketId>,
     group: u32,
@@ -343,10 +346,7 @@ impl<R: Role> Shell<R> {
                 self.addresses.iter().for_each(|addresses| guard.set_addresses(OWN.0, addresses));
             }
             let mut more = false;
-            self.received.clear();
-            for socket in
-                (0..self.datapath.inner().socket_count()).map(SocketId).filter(|socket| Some(*socket) != self.raw)
-            {
+            for socket in (0..=self.joined.len()).map(SocketId) {
                 // After the wait, packets for this role may refer to datagrams that reached the
                 // whole group in the meantime. Therefore the joined sockets are read too once any
                 // packet was received.
@@ -369,6 +369,7 @@ impl<R: Role> Shell<R> {
                     Some(Question::Status { rid, nonce }) => self.questions.push((received.from, rid, nonce)),
                 }
             }
+            self.received.clear();
             if now >= self.timeout {
                 self.core.handle_timeout(now);
             }
@@ -393,7 +394,7 @@ impl<R: Role> Shell<R> {
             self.answer()?;
             self.counters.sleeps += u64::from(!more);
             // With a deadline in the past, `wait` only checks which sockets are readable.
-            self.datapath.wait(Some(if more { Instant::ZERO } else { self.timeout }))?;
+            self.datapath.inner_mut().wait(Some(if more { Instant::ZERO } else { self.timeout }))?;
         }
         Ok(())
     }
@@ -420,13 +421,13 @@ impl<R: Role> Shell<R> {
         let runtime = self.counters.iter().map(|(name, value)| (format!("runtime.{name}"), value));
         let core = self.core.counters().into_iter().map(|(name, value)| (format!("{}.{name}", R::NAME), value));
         let gauges = self.core.gauges().into_iter().map(|(name, value)| (format!("{}.{name}", R::NAME), value));
-        let sockets = (0..self.datapath.inner().socket_count()).flat_map(|index| {
+        let sockets = (0..1 + self.joined.len() + usize::from(self.raw.is_some())).flat_map(|index| {
             let part = match SocketId(index) {
                 OWN => "own".to_owned(),
                 raw if Some(raw) == self.raw => "raw".to_owned(),
                 _ => format!("joined{index}"),
             };
-            let counters = self.datapath.counters(SocketId(index)).iter();
+            let counters = self.datapath.inner().measured(SocketId(index));
             counters.map(move |(name, value)| (format!("socket.{name}.{part}"), value))
         });
         let guard = self.datapath.guard().into_iter().flat_map(|guard| guard.counters().iter());

@@ -11,7 +11,7 @@ use r2p2::client::{Completion, Event, Kind, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_seal::Guard;
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
-use r2p2_udp::{Clock, Guarded, SetupError, SocketOptions, UdpDatapath, Waker};
+use r2p2_udp::{Clock, Guarded, Provider, Queues, Setup, SetupError, SocketOptions, Waker};
 
 use super::key::ClientKey;
 use super::network_changes::NetworkChanges;
@@ -34,7 +34,7 @@ const SOCKET: SocketId = SocketId(0);
 #[derive(Debug)]
 pub struct Connection {
     core: Endpoint,
-    datapath: Guarded<UdpDatapath>,
+    datapath: Guarded<Box<dyn Datapath>>,
     clock: Clock,
     network_changes: NetworkChanges,
     /// The client's key file. `None` if nothing is authenticated, or if the guard is not that of a
@@ -61,15 +61,15 @@ impl Connection {
     /// nothing yet.
     pub(super) fn with_guard(options: &ClientOptions, guard: Option<Guard>) -> Result<Self, ConnectError> {
         let clock = Clock::new();
-        let mut builder = UdpDatapath::builder(clock);
-        builder.spin(options.spin);
+        let mut setup = Setup::new(clock);
+        setup.set_spin(options.spin);
         let socket = options.socket()?;
         let network_changes = NetworkChanges::new(options, &socket)
             .map_err(|source| SetupError::System { what: "duplicate a socket", source })?;
-        assert_eq!(builder.socket(socket, SocketOptions::default()), SOCKET);
+        assert_eq!(setup.add_socket(socket, SocketOptions::default()), SOCKET);
         Ok(Self {
             core: options.endpoint(options.seed.unwrap_or_else(entropy::draw)),
-            datapath: Guarded::new(builder.build()?, guard),
+            datapath: Guarded::new(Provider::named(&options.datapath).map_err(SetupError::from)?.open(setup)?, guard),
             network_changes,
             key: None,
             clock,
@@ -130,7 +130,7 @@ impl Connection {
             if !self.completed.is_empty() || self.clock.now() >= end {
                 return Ok(std::mem::take(&mut self.completed));
             }
-            if !more && self.datapath.wait(Some(end.min(self.timeout)))? == Wake::Woken {
+            if !more && self.datapath.inner_mut().wait(Some(end.min(self.timeout)))? == Wake::Woken {
                 return self.poll();
             }
         }
@@ -159,7 +159,7 @@ impl Connection {
             if is_woken || self.clock.now() >= end {
                 return Ok(None);
             }
-            is_woken = !more && self.datapath.wait(Some(end.min(self.timeout)))? == Wake::Woken;
+            is_woken = !more && self.datapath.inner_mut().wait(Some(end.min(self.timeout)))? == Wake::Woken;
         }
     }
 
@@ -223,7 +223,7 @@ impl Connection {
 
     /// Counters of the socket.
     pub(super) fn socket_counters(&self) -> SocketCounters {
-        self.datapath.counters(SOCKET)
+        self.datapath.inner().counters(SOCKET)
     }
 
     /// Current time on the clock of [`Completion::submitted`].
@@ -236,9 +236,14 @@ impl Connection {
         self.datapath.inner().waker()
     }
 
-    /// The socket, for callers that wait for it themselves.
-    pub fn socket(&self) -> BorrowedFd<'_> {
-        self.datapath.inner().descriptor(SOCKET)
+    /// The descriptor that becomes readable when datagrams arrive, for callers that wait
+    /// themselves.
+    ///
+    /// # Errors
+    /// If the datapath has none. The built-in ones always have one.
+    pub fn socket(&self) -> io::Result<BorrowedFd<'_>> {
+        const WHY: &str = "the datapath has no descriptor for an event loop; set datapath = \"auto\" for this client";
+        self.datapath.inner().descriptor(SOCKET).ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, WHY))
     }
 
     /// Time after which a caller with its own event loop must call `poll`, even if nothing has
@@ -249,7 +254,6 @@ impl Connection {
 
     /// Receives and sends once. Returns whether more datagrams may be waiting.
     fn turn(&mut self) -> io::Result<bool> {
-        self.received.clear();
         // The request leaves one system call earlier. The next turn reads whatever else has
         // arrived.
         let budget = if self.expects_nothing && self.clock.now() < self.timeout { 0 } else { RECEIVE_BUDGET };
@@ -259,6 +263,7 @@ impl Connection {
         for received in self.received.iter() {
             self.core.handle_waiting_datagram(now, received.arrived.unwrap_or(now), received.from, received.bytes);
         }
+        self.received.clear();
         // Handle timeouts only after all received datagrams, so that a reply that has already
         // arrived does not count as late.
         if budget > 0 && !more && now >= self.timeout {

@@ -115,6 +115,8 @@ pub struct ClientOptions {
     /// The callers whose operations the client sends. A server whose users share a client needs
     /// [`ActsFor::Anyone`]. Otherwise the service takes them for one client, with the same locks.
     pub acts_for: ActsFor,
+    /// Name of the client's datapath, as in the configuration.
+    pub datapath: String,
     /// Time for which a waiting client polls for replies before it blocks.
     pub spin: Duration,
     /// Where the client finds its key. The client reads the file again when it is replaced.

@@ -146,7 +146,10 @@ impl<S: Interface> PipelinedClient<S> {
 
     /// The socket, for a program with an event loop of its own. Call [`poll`](Self::poll) when it
     /// is readable, and after [`poll_after`](Self::poll_after).
-    pub fn socket(&self) -> std::os::fd::BorrowedFd<'_> {
+    ///
+    /// # Errors
+    /// If the datapath has no descriptor. The built-in ones always have one.
+    pub fn socket(&self) -> io::Result<std::os::fd::BorrowedFd<'_>> {
         self.connection.socket()
     }
 

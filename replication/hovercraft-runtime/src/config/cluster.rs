@@ -20,7 +20,7 @@ use network_roles::router::RouterConfig;
 use r2p2::Address;
 use r2p2::client::ClientConfig;
 use r2p2::wire::{BASE_PACKET_MAX, HEADER_LEN, PAYLOAD_MAX};
-use r2p2_udp::Clock;
+use r2p2_udp::{Clock, Provider};
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
@@ -95,6 +95,10 @@ section! {
         /// They start when needed. Default: the number of cores minus 2, but at least 2, and 1 on a
         /// single core.
         pub workers: Option<usize> = None, range 0..=1024, see "parallel.md";
+        /// How this process sends and receives datagrams: `linux`, `portable`, or a name that the
+        /// program has registered. `auto` means `linux` where that works. Each process may have its
+        /// own value.
+        pub datapath: String = Provider::AUTO.to_owned(), see "platforms.md#datapaths";
         /// Longest time for which an idle thread polls for work before it blocks, in microseconds.
         /// The thread shortens this time by itself when polling finds nothing.
         pub spin_us: u64 = Self::SPIN_US_DEFAULT, range 0..=1000 * HOUR_MS;
@@ -376,6 +380,7 @@ impl ClusterConfig {
     /// The first problem found.
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.sections().iter().try_for_each(Section::check_ranges)?;
+        self.validate_datapath()?;
         self.validate_durability()?;
         self.validate_nodes()?;
         self.validate_addresses()?;
@@ -424,6 +429,12 @@ impl ClusterConfig {
             ));
         }
         warnings
+    }
+
+    fn validate_datapath(&self) -> Result<(), ConfigError> {
+        let is_built_in = Provider::BUILT_IN.contains(&Provider::named(&self.datapath)?.name());
+        let needs_raw_socket = self.router.as_ref().is_some_and(|router| !router.servers.is_empty());
+        if needs_raw_socket && !is_built_in { Err(ConfigError::RouterServersDatapath) } else { Ok(()) }
     }
 
     fn validate_durability(&self) -> Result<(), ConfigError> {
@@ -824,6 +835,7 @@ impl ClusterConfig {
             outstanding_max: ClientConfig::default().outstanding_max,
             request_max: self.limits.request_max,
             reply_max: self.limits.reply_max,
+            datapath: self.datapath.clone(),
             spin: self.spin(),
             keys: self.key_source(),
             keeps_session: true,

@@ -186,6 +186,12 @@ pub enum ConfigError {
          that you trust"
     )]
     RouterServersSealed,
+    /// The router has plain servers, and a datapath of the user.
+    #[error("router.servers needs a raw socket, which only the built-in datapaths serve; remove `datapath`")]
+    RouterServersDatapath,
+    /// The program has no datapath of the configured name.
+    #[error(transparent)]
+    Datapath(#[from] r2p2_udp::UnknownDatapath),
     /// A number is out of range.
     #[error("{field} is {value}, but must be from {range}. {help}")]
     OutOfRange {

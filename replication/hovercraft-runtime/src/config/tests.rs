@@ -89,7 +89,10 @@ fn an_unknown_key_is_reported_with_the_nearest_valid_key() {
         ("[timing]\ntick = 5", "`timing.tick` (did you mean `tick_ms`?)"),
         ("[fault]\nloss = 0.1", "`fault` (did you mean `faults`?)"),
         ("[[nodes]]\nid = 1\nrequest = \"127.0.0.1:1\"", "`nodes[0].request` (did you mean `requests`?)"),
-        ("zzzzzzzzzz = 1", "unknown key `zzzzzzzzzz`; valid keys there are: aggregator, client, data_dir, durability"),
+        (
+            "zzzzzzzzzz = 1",
+            "unknown key `zzzzzzzzzz`; valid keys there are: aggregator, client, data_dir, datapath, durability",
+        ),
     ] {
         assert_parse_error(text, expected);
     }

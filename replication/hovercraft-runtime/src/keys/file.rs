@@ -196,7 +196,7 @@ impl KeyFile {
     /// Reads a file that only this user, or root, can have written.
     pub(super) fn read(path: &Path) -> Result<Self, KeyError> {
         let unreadable = |source| KeyError::unreadable(path, source);
-        let file = trusted::open(path).map_err(unreadable)?;
+        let file = trusted::open_secret(path).map_err(unreadable)?;
         let metadata = file.metadata().map_err(unreadable)?;
         let (mode, owner) = (metadata.mode() & 0o777, metadata.uid());
         if !trusted::is_secret(&metadata) {

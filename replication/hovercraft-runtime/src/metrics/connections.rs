@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
 
+use hovercraft_platform::network::is_own_connection;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
 use r2p2::Instant;
@@ -12,7 +13,6 @@ use r2p2_udp::Clock;
 
 use super::http::{Answer, REQUEST_MAX, Request};
 use crate::keys::{KeyWatch, Keys};
-use crate::local_user::is_own_connection;
 
 /// Maximum number of open connections. A further connection makes the server close the oldest.
 pub(super) const CONNECTIONS_MAX: usize = 64;

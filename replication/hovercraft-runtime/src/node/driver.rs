@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
+use hovercraft_platform::thread::run_soon;
 use r2p2::Instant;
 
 use super::error::NodeError;
 use super::group::Group;
-use super::priority::run_soon;
 use super::process::Process;
 use super::running::Stopper;
 

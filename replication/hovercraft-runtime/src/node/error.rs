@@ -63,7 +63,7 @@ pub enum StartError {
     Restore(RestoreError),
     /// The sockets cannot be configured.
     #[error(transparent)]
-    Setup(SetupError),
+    Setup(#[from] SetupError),
     /// The members of the group did not add the node.
     #[error(transparent)]
     JoinGroup(#[from] JoinGroupError),

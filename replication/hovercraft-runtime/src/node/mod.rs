@@ -56,7 +56,6 @@ mod error;
 mod failure;
 mod group;
 pub mod handoff;
-mod priority;
 mod process;
 mod role_watch;
 mod running;
@@ -67,10 +66,9 @@ use std::thread;
 pub use hovercraft_core::consensus::Role;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::{IntoStateMachine, Machine};
+use hovercraft_platform::thread::may_be_realtime;
 
 pub use error::{JoinGroupError, NodeError, StartError};
-pub use priority::may_be_realtime;
-pub use process::disk_space;
 pub use role_watch::RoleChanges;
 pub use running::{Pulse, RunningNode, Stopper};
 pub use startup::{
@@ -119,6 +117,7 @@ fn start_machine(
     // No socket is open yet, so no datagram grows old during this check.
     let service = startup::check_data(config, node, stamp.as_ref(), (service, &versions))?;
     let mut endpoint = Endpoint::open(config, entry)?;
+    let datapath = endpoint.datapath();
     let metrics = entry.metrics.map(MetricsListener::bind).transpose()?;
     // This creates the boot marker, so it comes after everything else that may fail: a node that
     // did not start must be able to start later under the same identity.
@@ -129,7 +128,7 @@ fn start_machine(
     if realtime && !may_be_realtime() {
         tracing::warn!(
             %node,
-            "realtime = true has no effect, because the system does not permit real-time priority; run the node as \
+            "realtime = true has no effect, because the system does not permit real-time priority; on Linux, run the node as \
              root, give the program the capability (`setcap cap_sys_nice+ep`), or raise the limit (`ulimit -r 1`)"
         );
     }
@@ -145,6 +144,6 @@ fn start_machine(
     if let Some(metrics) = metrics {
         running.keep(metrics.serve(Subject::Node(node), config.client_options())?);
     }
-    tracing::info!(%node, service = name, requests = %entry.requests, peers = %entry.peers, "node started");
+    tracing::info!(%node, service = name, requests = %entry.requests, peers = %entry.peers, datapath, "node started");
     Ok(running)
 }

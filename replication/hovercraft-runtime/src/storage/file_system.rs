@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use hovercraft_core::storage::{StorageError, io_error};
+use hovercraft_platform::file::drop_cache;
 use hovercraft_storage::file_system::{Access, Background, Database, File, FileSystem, Kind, PAGE, Window};
 use r2p2_udp::Clock;
 
@@ -122,17 +123,8 @@ impl File for OsFile {
         self.file.sync_all()
     }
 
-    /// If the system refuses, the next read sees its copy.
     fn bypass_cache(&self, offsets: Range<u64>) {
-        let (from, to) = (offsets.start - offsets.start % PAGE, offsets.end - offsets.end % PAGE);
-        let (Ok(from), Ok(len @ 1..)) = (from.try_into(), libc::off_t::try_from(to.saturating_sub(from))) else {
-            return;
-        };
-        // Pages that the system reads ahead would be dropped and read again by the next step.
-        for advice in [libc::POSIX_FADV_RANDOM, libc::POSIX_FADV_DONTNEED] {
-            // SAFETY: the descriptor is open, and the call accesses no memory.
-            unsafe { libc::posix_fadvise(self.file.as_raw_fd(), from, len, advice) };
-        }
+        drop_cache(&self.file, offsets.start - offsets.start % PAGE..offsets.end - offsets.end % PAGE);
     }
 
     fn is_window_worthwhile(&mut self, end: u64) -> bool {

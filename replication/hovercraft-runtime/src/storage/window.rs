@@ -17,14 +17,13 @@
 
 use std::fs::File;
 use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{Ordering, compiler_fence};
 use std::time::Duration;
 
+use hovercraft_platform::file::{check_overwrites_in_place, prepare_for_writing};
 use hovercraft_storage::file_system::{PAGE, WINDOW_BYTES, Window};
-use memmap2::{Advice, MmapMut, MmapOptions};
+use memmap2::{MmapMut, MmapOptions};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -46,9 +45,7 @@ impl MappedWindow {
     /// Opens a window at `end`, behind which the file has nothing of value. Extends the file to the
     /// end of the window.
     pub(super) fn open(file: &File, end: u64) -> io::Result<Self> {
-        if !overwrites_in_place(file)? {
-            return Err(io::ErrorKind::Unsupported.into());
-        }
+        check_overwrites_in_place(file)?;
         let from = end - end % PAGE;
         // Write zeros first, so that the system need not read a page to map it. Also, a full disk
         // causes an error here and not when the page is used.
@@ -57,8 +54,8 @@ impl MappedWindow {
         // not change it. This process does not shorten it, and does not write this part in any other
         // way while the window exists. Other threads read only bytes that are no longer written, and
         // do so through system calls.
-        let map = unsafe { MmapOptions::new().offset(from).len(WINDOW_BYTES as usize).map_mut(file)? };
-        map.advise(Advice::PopulateWrite)?;
+        let mut map = unsafe { MmapOptions::new().offset(from).len(WINDOW_BYTES as usize).map_mut(file)? };
+        prepare_for_writing(&mut map)?;
         let clock = Clock::new();
         Ok(Self { until: clock.now() + FRESH_FOR, clock, map, from })
     }
@@ -84,19 +81,6 @@ impl Window for MappedWindow {
             _ => false,
         }
     }
-}
-
-/// Whether the file system can write a page again without allocating new space. On others, such as
-/// btrfs, a full disk would end the process with SIGBUS.
-fn overwrites_in_place(file: &File) -> io::Result<bool> {
-    let mut about = MaybeUninit::<libc::statfs>::uninit();
-    // SAFETY: the descriptor is open, and `about` has room for the result.
-    if unsafe { libc::fstatfs(file.as_raw_fd(), about.as_mut_ptr()) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the call has succeeded, so it has initialised `about`.
-    let kind = unsafe { about.assume_init() }.f_type;
-    Ok([libc::EXT4_SUPER_MAGIC, libc::XFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&kind))
 }
 
 /// Decides whether a window is worthwhile: whether the last bytes were written fast enough to fill

@@ -11,7 +11,7 @@ pub(crate) fn draw() -> u64 {
 
 /// Returns 32 unpredictable random bytes.
 pub(crate) fn secret() -> [u8; 32] {
-    r2p2_udp::random_bytes()
+    hovercraft_platform::machine::random_bytes()
 }
 
 #[cfg(test)]

@@ -74,14 +74,14 @@ impl Cluster {
 }
 
 pub(super) fn kill_server(node: u32) {
-    measure::process::children(node).into_iter().for_each(|server| _ = signal(server, libc::SIGKILL));
+    hovercraft_platform::process::children(node).into_iter().for_each(|server| _ = signal(server, libc::SIGKILL));
 }
 
 /// Sends a command directly to the server of a node, and returns the reply.
 pub(super) fn ask_server(node: u32, command: &str) -> String {
     let mut reply = String::new();
     until("the server of the node answers", || {
-        let servers = measure::process::children(node);
+        let servers = hovercraft_platform::process::children(node);
         let socket = servers.iter().find_map(|server| UnixStream::connect(format!("/proc/{server}/cwd/socket")).ok());
         reply = socket.map_or(CLOSED.into(), |socket| Client(BufReader::new(socket)).call(command));
         reply != CLOSED

@@ -26,15 +26,13 @@ use hovercraft_core::snapshot::{
     Archive, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, Received, SnapshotInfo, SnapshotWanted, carry_out, keep,
 };
 use hovercraft_core::storage::{Journal, MemoryJournal, StorageError};
+use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::Waker;
 
 use crate::metrics::{ArchiveCounters, ArchiveGauges, of_part};
 use crate::node::NodeError;
 use crate::node::failure::Failure;
 use crate::storage::{DiskJournal, Tables};
-
-/// Niceness of the thread that takes a snapshot; see `nice(2)`.
-const NICE: libc::c_int = 10;
 
 /// Number of bytes of a snapshot after which the node core learns of the progress.
 const REPORT_EVERY: u64 = 4 << 20;
@@ -328,22 +326,14 @@ fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
     let mut run = || job.take().expect("the job runs once")();
     let done = thread::scope(|scope| {
         let thread = thread::Builder::new().name("snapshot".to_owned()).spawn_scoped(scope, || {
-            lower_priority();
+            // The threads that serve requests run first.
+            set_priority(Priority::Low);
             run()
         });
         Some(thread.ok()?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     });
     // The system may have no further thread.
     done.unwrap_or_else(run)
-}
-
-/// Lowers the priority of the calling thread, so that the threads that serve requests run first.
-fn lower_priority() {
-    // SAFETY: the call accesses no memory. On Linux each thread has its own niceness, and 0 is the
-    // calling thread.
-    if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) } != 0 {
-        tracing::debug!(error = %io::Error::last_os_error(), "cannot lower the priority of a snapshot");
-    }
 }
 
 /// A view of the state whose writing is cancelled when the node stops.
@@ -399,7 +389,7 @@ impl<T: Write> Write for Interrupted<'_, T> {
 mod tests {
     use std::net::{Ipv4Addr, UdpSocket};
 
-    use r2p2_udp::{Clock, SocketOptions, UdpDatapath};
+    use r2p2_udp::{Clock, Provider, Setup, SocketOptions};
 
     use super::*;
     use hovercraft_core::applier::ApplierConfig;
@@ -430,9 +420,9 @@ mod tests {
     /// snapshot.
     #[test]
     fn a_restore_cancelled_by_a_stopping_node_is_not_an_error() {
-        let mut builder = UdpDatapath::builder(Clock::new());
-        builder.socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
-        let datapath = builder.build().unwrap();
+        let mut setup = Setup::new(Clock::new());
+        setup.add_socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
+        let datapath = Provider::default().open(setup).unwrap();
         let mut archive =
             ArchiveThread::spawn(Box::new(MemoryArchive::new()), None, datapath.waker(), NodeId(1)).unwrap();
         let handle = archive.handle();

@@ -19,6 +19,8 @@ use hovercraft_core::id::MemberId;
 use hovercraft_core::node::{CounterValue, Destination, Node, Output, StatusReport, StopReason};
 use hovercraft_core::service::{Machine, UnixTime, Versions};
 use hovercraft_core::storage::{Journal, MemoryJournal};
+use hovercraft_platform::machine::uptime;
+use hovercraft_platform::process::build_id;
 use prost::Message as _;
 use r2p2::Instant;
 use r2p2::server::Via;
@@ -36,7 +38,7 @@ use super::role_watch::Publisher;
 use super::startup::{OldCopyMark, Stamp, Startup};
 use crate::config::{ClusterConfig, Durability, Threads};
 use crate::metrics::telemetry::{Recorder, Stopwatch};
-use crate::system::{build, entropy};
+use crate::system::entropy;
 
 /// Maximum age of the time of day when a request arrives. An unreplicated node may have no
 /// timeouts.
@@ -89,7 +91,7 @@ impl Group {
         let cluster = if config.mode == Mode::Unreplicated { cluster.drawn(cluster_seed) } else { cluster };
         let mut node_config = NodeConfig {
             old_copy,
-            build: build::id(),
+            build: build_id(),
             service: Arc::clone(&versions),
             has_partitions: service.partitions().is_some(),
             cluster_seed,
@@ -403,13 +405,4 @@ impl Group {
 #[expect(clippy::disallowed_methods, reason = "the node core alone decides what enters replicated state")]
 fn time_of_day() -> UnixTime {
     SystemTime::now().into()
-}
-
-/// Time since this machine has started. Unlike the node's monotonic clock it includes suspensions,
-/// so a laptop that wakes up sees no jump of the time of day.
-fn uptime() -> Duration {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the call only writes to `time`. It cannot fail, because every Linux has this clock.
-    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }

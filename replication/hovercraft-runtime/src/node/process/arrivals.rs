@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use r2p2::{Instant, Recurring};
-use r2p2_udp::datapath::{Datapath as _, SocketId};
+use r2p2_udp::datapath::SocketId;
 
 use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS, Sockets};
 
@@ -48,8 +48,8 @@ impl Arrivals {
             return;
         }
         self.next = now + INTERVAL;
-        let received = |socket: SocketId| sockets.udp().counters(socket).received_datagrams;
-        let address = |socket| sockets.udp().local_address(socket);
+        let received = |socket: SocketId| sockets.datapath().counters(socket).received_datagrams;
+        let address = |socket| sockets.datapath().local_address(socket);
         // Without multicast, clients on other machines send everything to `requests` (protocol.md
         // §7.16).
         let requests = received(GROUP_REQUESTS) + if sockets.has(PEER_GROUP) { 0 } else { received(REQUESTS) };

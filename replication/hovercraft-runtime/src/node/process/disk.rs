@@ -19,13 +19,13 @@ use std::time::Duration;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::Histogram;
 use hovercraft_core::storage::{Persist, Storage, StorageError};
+use hovercraft_platform::thread::run_soon;
 use hovercraft_storage::group_commit::{REST_AFTER, commit};
 use r2p2_udp::{Clock, Waker};
 
 use crate::metrics::{DiskCounters, DiskGauges, of_part};
 use crate::node::NodeError;
 use crate::node::failure::Failure;
-use crate::node::priority::run_soon;
 
 /// The network thread's side of the disk thread.
 pub(super) struct Disk<S> {
@@ -268,8 +268,8 @@ fn write_all<S: Storage>(store: S, shared: &Shared<S>, waker: &Waker) -> Result<
 mod tests {
     use std::net::{Ipv4Addr, UdpSocket};
 
-    use r2p2_udp::datapath::Datapath as _;
-    use r2p2_udp::{SocketOptions, UdpDatapath};
+    use r2p2_udp::datapath::Datapath;
+    use r2p2_udp::{Provider, Setup, SocketOptions};
 
     use super::*;
     use hovercraft_core::storage::Stored;
@@ -338,10 +338,13 @@ mod tests {
         }
     }
 
-    fn spawn(fails_at: u64) -> (UdpDatapath, Disk<TestStore>, Arc<Mutex<Vec<u64>>>) {
-        let mut builder = UdpDatapath::builder(Clock::new());
-        builder.socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
-        let sockets = builder.build().unwrap();
+    /// The numbers of the batches that a store has written.
+    type Seen = Arc<Mutex<Vec<u64>>>;
+
+    fn spawn(clock: Clock, fails_at: u64) -> (Box<dyn Datapath>, Disk<TestStore>, Seen) {
+        let mut setup = Setup::new(clock);
+        setup.add_socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
+        let sockets = Provider::default().open(setup).unwrap();
         let seen = Arc::default();
         let store = TestStore { seen: Arc::clone(&seen), synced: 0, room: 0, fails_at };
         let disk = Disk::spawn(store, sockets.waker(), NodeId(1), false).unwrap();
@@ -350,8 +353,9 @@ mod tests {
 
     #[test]
     fn both_threads_write_every_batch_once_and_in_order() {
-        let (mut sockets, mut disk, seen) = spawn(0);
-        let (end, total) = (sockets.clock().now() + GUARD, 3000);
+        let clock = Clock::new();
+        let (mut sockets, mut disk, seen) = spawn(clock, 0);
+        let (end, total) = (clock.now() + GUARD, 3000);
         let (mut next, mut safe) = (1, 0);
         while safe < total {
             // Bursts of different lengths, so that the store moves between the threads in some of
@@ -367,7 +371,7 @@ mod tests {
                 safe = number;
             } else if next % 3 == 0 || next > total {
                 sockets.wait(Some(end)).unwrap();
-                assert!(sockets.clock().now() < end, "no progress beyond batch {safe}");
+                assert!(clock.now() < end, "no progress beyond batch {safe}");
             }
         }
         let at_once = disk.at_once;
@@ -379,8 +383,9 @@ mod tests {
     #[test]
     fn a_failure_is_reported_whichever_thread_encounters_it() {
         for fails_at in [1, 2, 5, 6] {
-            let (mut sockets, mut disk, _) = spawn(fails_at);
-            let end = sockets.clock().now() + GUARD;
+            let clock = Clock::new();
+            let (mut sockets, mut disk, _) = spawn(clock, fails_at);
+            let end = clock.now() + GUARD;
             let mut safe = 0;
             let mut next = 1;
             let error = loop {
@@ -393,7 +398,7 @@ mod tests {
                     Ok(None) => _ = sockets.wait(Some(end)).unwrap(),
                     Err(error) => break error,
                 }
-                assert!(sockets.clock().now() < end, "no progress beyond batch {safe}");
+                assert!(clock.now() < end, "no progress beyond batch {safe}");
             };
             assert_eq!((error, safe), (StorageError::Io("full".to_owned()), fails_at - 1));
         }

@@ -18,12 +18,11 @@ use hovercraft_core::node::Histogram;
 use hovercraft_core::storage::{Persist, StorageError};
 use r2p2::{Address, DigestKey, Instant};
 use r2p2_seal::{GuardConfig, Secret};
-use r2p2_udp::datapath::{Datapath, ReceiveBatch, TransmitBatch};
+use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch};
 use r2p2_udp::{Clock, Waker};
 
 pub(super) use network_changes::NetworkChange;
 pub(super) use sockets::{Answers, REQUESTS, Sockets, guards, open as open_sockets};
-pub use vitals::disk_space;
 
 use arrivals::Arrivals;
 use disk::Disk;
@@ -82,6 +81,11 @@ impl Endpoint {
     /// The clock of the process. All its threads measure time from the same start.
     pub(super) fn clock(&self) -> Clock {
         self.sockets.clock()
+    }
+
+    /// Name of the datapath in use.
+    pub(super) fn datapath(&self) -> &'static str {
+        self.sockets.name()
     }
 
     /// Returns a handle with which another thread ends a wait of the network thread.
@@ -187,14 +191,12 @@ impl Process {
         self.counters.iterations += 1;
         let sockets = &mut self.sockets;
         let [peers, peer_group, group_requests, requests] = [PEERS, PEER_GROUP, GROUP_REQUESTS, REQUESTS]
-            .map(|socket| sockets.has(socket) && (everything || sockets.udp().readable(socket)));
+            .map(|socket| sockets.has(socket) && (everything || sockets.datapath().readable(socket)));
         let mut has_more = |is_read: bool, socket, budget, batch: &mut ReceiveBatch| {
             Ok::<_, NodeError>(is_read && sockets.receive(socket, budget, batch).map_err(NodeError::Sockets)? >= budget)
         };
-        self.from_peers.clear();
         let from_peers = has_more(peers, PEERS, PEER_BUDGET, &mut self.from_peers)?
             | has_more(peer_group, PEER_GROUP, PEER_BUDGET, &mut self.from_peers)?;
-        self.from_clients.clear();
         // An Append may refer to a body that has arrived only after the wait.
         let group_requests = group_requests || expects_appends && !self.from_peers.is_empty();
         let from_clients = has_more(group_requests, GROUP_REQUESTS, CLIENT_BUDGET, &mut self.from_clients)?
@@ -245,12 +247,17 @@ impl Process {
         Ok(())
     }
 
+    /// Ends a turn, and forgets the datagrams that it has read.
+    ///
     /// Blocks until a datagram arrives, another thread wakes this one, or `deadline` has come.
     /// Without a deadline, only finds out which sockets are readable.
     ///
     /// With `can_bodies_wait`, requests for all nodes do not end the wait.
     pub(super) fn wait(&mut self, deadline: Option<Instant>, can_bodies_wait: bool) -> Result<(), NodeError> {
         self.counters.sleeps += u64::from(deadline.is_some());
+        // The datapath may have lent their memory, and needs it for the next datagrams.
+        self.from_peers.clear();
+        self.from_clients.clear();
         self.sockets.defer(GROUP_REQUESTS, can_bodies_wait);
         self.sockets.wait(Some(deadline.unwrap_or(Instant::ZERO))).map(drop).map_err(NodeError::Sockets)
     }

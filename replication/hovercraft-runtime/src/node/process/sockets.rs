@@ -2,14 +2,15 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use fan_out::{Attachment, SenderError};
 use hovercraft_core::membership::Addresses;
 use r2p2::{Address, Instant};
 use r2p2_seal::{Guard, GuardConfig, SocketRole};
-use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
+use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch, Wake};
 use r2p2_udp::fault::{Faults, Faulty};
-use r2p2_udp::{Clock, Guarded, Sender, SocketOptions, UdpDatapath, Waker};
+use r2p2_udp::{Clock, Guarded, Provider, Queues, Sender, Setup, SetupError, SocketOptions, Waker};
 use socket2::{Domain, Socket, Type};
 
 use crate::config::{ClusterConfig, FanOut, NodeEntry};
@@ -37,7 +38,13 @@ const NAMES: [&str; 4] = ["requests", "group_requests", "peers", "peer_group"];
 /// The datapath of a node. It opens and seals all datagrams, unless the configuration is insecure.
 #[derive(Debug)]
 pub(crate) struct Sockets {
-    datapath: Guarded<Network<UdpDatapath>>,
+    queues: Guarded<Network<Box<dyn Datapath>>>,
+    sender: Arc<dyn Sender>,
+    /// Name of the datapath.
+    name: &'static str,
+    clock: Clock,
+    /// Number of sockets.
+    count: usize,
 }
 
 /// A datapath, with injected faults if the configuration has any.
@@ -73,7 +80,7 @@ pub(crate) fn open(
 ) -> Result<(Sockets, Vec<Attachment>), StartError> {
     let in_field = |field| move |error| StartError::Join { field, error };
     let sender = |field| move |error: SenderError| StartError::Sender { field, error };
-    let system = |source| StartError::Setup(r2p2_udp::SetupError::System { what: "open a socket", source });
+    let system = |source| StartError::Setup(SetupError::System { what: "open a socket", source });
     let (request_group, peer_group) = (config.request_fan_out(), config.peer_fan_out());
 
     let requests = bind("requests", entry.local(entry.requests))?;
@@ -104,23 +111,26 @@ pub(crate) fn open(
 
     let options = SocketOptions { receive_buffer: config.limits.receive_buffer, ..SocketOptions::default() };
     let internal = SocketOptions { datagram_max: options.datagram_max.max(config.packet_max()), ..options };
-    let mut builder = UdpDatapath::builder(clock);
-    builder.spin(config.spin());
-    assert_eq!(builder.socket(requests, options), REQUESTS);
-    assert_eq!(builder.socket(group_requests, options), GROUP_REQUESTS);
-    assert_eq!(builder.socket(peers, internal), PEERS);
+    let mut setup = Setup::new(clock);
+    setup.set_spin(config.spin());
+    assert_eq!(setup.add_socket(requests, options), REQUESTS);
+    assert_eq!(setup.add_socket(group_requests, options), GROUP_REQUESTS);
+    assert_eq!(setup.add_socket(peers, internal), PEERS);
+    let count = PEER_GROUP.0 + usize::from(joined.is_some());
     if let Some(joined) = joined {
-        assert_eq!(builder.socket(joined, internal), PEER_GROUP);
+        assert_eq!(setup.add_socket(joined, internal), PEER_GROUP);
     }
-    let udp = builder.build().map_err(StartError::Setup)?;
-    for advice in (0..udp.socket_count()).filter_map(|socket| udp.buffers(SocketId(socket)).advice()).take(1) {
+    let provider = Provider::named(&config.datapath).map_err(SetupError::from)?;
+    let datapath = provider.open(setup)?;
+    if let Some(advice) = datapath.advice() {
         tracing::warn!(node = entry.id, "{advice}");
     }
-    let network = Network::new(udp, config, u64::from(entry.id));
-    Ok((Sockets { datapath: Guarded::new(network, guard.map(Guard::new)) }, attached))
+    let sender = datapath.sender();
+    let queues = Guarded::new(Network::new(datapath, config, u64::from(entry.id)), guard.map(Guard::new));
+    Ok((Sockets { queues, sender, name: provider.name(), clock, count }, attached))
 }
 
-impl<D: Datapath> Network<D> {
+impl<D> Network<D> {
     /// Injects the configured faults into everything received and into answers to clients. Messages
     /// to other nodes are affected only when they are received, so each datagram is exposed once.
     fn new(inner: D, config: &ClusterConfig, stream: u64) -> Self {
@@ -141,17 +151,41 @@ impl<D: Datapath> Network<D> {
             Self::Faulty(faulty) => faulty.inner(),
         }
     }
+
+    fn inner_mut(&mut self) -> &mut D {
+        match self {
+            Self::Plain(inner) => inner,
+            Self::Faulty(faulty) => faulty.inner_mut(),
+        }
+    }
 }
 
 impl Sockets {
-    /// Sockets without faults and without a guard.
+    /// One socket without faults and without a guard.
     #[cfg(test)]
-    pub(crate) fn plain(udp: UdpDatapath) -> Self {
-        Self { datapath: Guarded::new(Network::Plain(udp), None) }
+    pub(crate) fn plain(datapath: Box<dyn Datapath>, clock: Clock) -> Self {
+        let (sender, queues) = (datapath.sender(), Guarded::new(Network::Plain(datapath), None));
+        Self { queues, sender, name: "", clock, count: 1 }
     }
 
-    pub(super) fn udp(&self) -> &UdpDatapath {
-        self.datapath.inner().inner()
+    pub(super) fn datapath(&self) -> &(dyn Datapath + 'static) {
+        &**self.queues.inner().inner()
+    }
+
+    pub(super) fn name(&self) -> &'static str {
+        self.name
+    }
+
+    pub(super) fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+        self.queues.receive(socket, budget, batch)
+    }
+
+    pub(super) fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
+        self.queues.transmit(batch)
+    }
+
+    pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
+        self.queues.inner_mut().inner_mut().wait(deadline)
     }
 
     /// Tells the guard at which addresses other processes reach this node: at `advertised`, and at
@@ -159,16 +193,15 @@ impl Sockets {
     /// such sockets.
     pub(super) fn set_addresses(&mut self, advertised: &[Addresses], ips: &[IpAddr]) {
         // A NAT drops answers from another address than the one to which its client has sent.
-        let is_wildcard = self.udp().local_address(REQUESTS).ip().is_unspecified();
+        let is_wildcard = self.datapath().local_address(REQUESTS).ip().is_unspecified();
         let source = advertised.first().map(|of| of.requests.ip()).filter(|ip| is_wildcard && ips.contains(ip));
-        self.udp().sender().set_source(REQUESTS, source);
+        self.sender.set_source(REQUESTS, source);
         // Nodes that have never met know each other only by their advertised addresses.
         let source = advertised.first().map(|of| of.peers.ip());
-        self.udp()
-            .sender()
-            .set_source(PEERS, source.filter(|ip| is_wildcard && ips.iter().skip(1).any(|other| other == ip)));
+        let is_other = |ip: &IpAddr| is_wildcard && ips.iter().skip(1).any(|other| other == ip);
+        self.sender.set_source(PEERS, source.filter(is_other));
         for socket in [REQUESTS, GROUP_REQUESTS, PEERS] {
-            let local = self.udp().local_address(socket);
+            let local = self.datapath().local_address(socket);
             let bound = [local.ip()];
             let ips = if local.ip().is_unspecified() { ips } else { &bound };
             let stated =
@@ -180,7 +213,7 @@ impl Sockets {
             // The guard takes the first one for the source.
             all.sort_by_key(|at| Some(at.ip()) != source);
             all.extend(stated);
-            if let Some(guard) = self.datapath.guard_mut() {
+            if let Some(guard) = self.queues.guard_mut() {
                 guard.set_addresses(socket.0, all);
             }
         }
@@ -188,8 +221,8 @@ impl Sockets {
 
     /// Tells the guard how many members receive the multicast of this group.
     pub(super) fn set_members(&mut self, count: usize) {
-        let has_multicast = self.udp().socket_count() > PEER_GROUP.0;
-        if let Some(guard) = self.datapath.guard_mut().filter(|_| has_multicast) {
+        let has_multicast = self.has(PEER_GROUP);
+        if let Some(guard) = self.queues.guard_mut().filter(|_| has_multicast) {
             guard.set_audience(GROUP_REQUESTS.0, count);
             // An aggregator may listen too.
             guard.set_audience(PEER_GROUP.0, count + 1);
@@ -197,12 +230,9 @@ impl Sockets {
     }
 
     /// Sets whether datagrams at `socket` may wait without waking the thread. See
-    /// [`UdpDatapath::defer`].
+    /// [`Datapath::defer`].
     pub(super) fn defer(&mut self, socket: SocketId, deferred: bool) {
-        match self.datapath.inner_mut() {
-            Network::Plain(udp) => udp.defer(socket, deferred),
-            Network::Faulty(faulty) => faulty.inner_mut().defer(socket, deferred),
-        }
+        self.queues.inner_mut().inner_mut().defer(socket, deferred);
     }
 
     /// Sends datagrams from the socket [`PEERS`] with a mark that asks the network for priority.
@@ -210,43 +240,43 @@ impl Sockets {
     /// The socket has no mark otherwise, or snapshots would displace the traffic of clients.
     pub(super) fn transmit_urgent(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
         // If the system refuses the mark, the datagrams are still worth sending.
-        _ = self.udp().sender().set_dscp(PEERS, URGENT_DSCP);
+        _ = self.sender.set_dscp(PEERS, URGENT_DSCP);
         let result = self.transmit(batch);
-        _ = self.udp().sender().set_dscp(PEERS, 0);
+        _ = self.sender.set_dscp(PEERS, 0);
         result
     }
 
     pub(crate) fn clock(&self) -> Clock {
-        self.udp().clock()
+        self.clock
     }
 
     pub(crate) fn waker(&self) -> Waker {
-        self.udp().waker()
+        self.datapath().waker()
     }
 
     /// Whether the node has this socket.
     pub(super) fn has(&self, socket: SocketId) -> bool {
-        socket.0 < self.udp().socket_count()
+        socket.0 < self.count
     }
 
     /// Returns a second sender of answers for the apply thread. It uses the same socket, has the
     /// same faults, and a guard of its own.
     pub(crate) fn answers(&self, config: &ClusterConfig, entry: &NodeEntry, guard: Option<GuardConfig>) -> Answers {
-        let network = Network::new(SendOnly(self.udp().sender()), config, u64::from(entry.id) | 1 << 32);
+        let network = Network::new(Arc::clone(&self.sender), config, u64::from(entry.id) | 1 << 32);
         Answers { datapath: Guarded::new(network, guard.map(Guard::new)) }
     }
 
     /// Returns the names and values of all counters of the sockets and of the guard.
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
         let mut all = Vec::new();
-        for (index, name) in NAMES.into_iter().enumerate().take(self.udp().socket_count()) {
+        for (index, name) in NAMES.into_iter().enumerate().take(self.count) {
             let socket = SocketId(index);
-            all.extend(of_socket("socket", name, self.udp().counters(socket).iter()));
-            if let Network::Faulty(faulty) = self.datapath.inner() {
+            all.extend(of_socket("socket", name, self.datapath().measured(socket)));
+            if let Network::Faulty(faulty) = self.queues.inner() {
                 all.extend(of_socket("faults", name, faulty.fault_counters(socket).iter()));
             }
         }
-        all.extend(self.datapath.guard().into_iter().flat_map(|guard| of_part("guard", guard.counters().iter())));
+        all.extend(self.queues.guard().into_iter().flat_map(|guard| of_part("guard", guard.counters().iter())));
         all
     }
 }
@@ -260,25 +290,7 @@ fn of_socket(
     of_part(part, counters).map(move |(name, value)| (format!("{name}.{socket}"), value))
 }
 
-impl Datapath for Sockets {
-    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
-        self.datapath.receive(socket, budget, batch)
-    }
-
-    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
-        self.datapath.transmit(batch)
-    }
-
-    fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
-        self.datapath.wait(deadline)
-    }
-
-    fn counters(&self, socket: SocketId) -> SocketCounters {
-        self.udp().counters(socket)
-    }
-}
-
-impl<D: Datapath> Datapath for Network<D> {
+impl<D: Queues> Queues for Network<D> {
     fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
         match self {
             Self::Plain(inner) => inner.receive(socket, budget, batch),
@@ -292,23 +304,12 @@ impl<D: Datapath> Datapath for Network<D> {
             Self::Faulty(faulty) => faulty.transmit(batch),
         }
     }
-
-    fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
-        match self {
-            Self::Plain(inner) => inner.wait(deadline),
-            Self::Faulty(faulty) => faulty.wait(deadline),
-        }
-    }
-
-    fn counters(&self, socket: SocketId) -> SocketCounters {
-        self.inner().counters(socket)
-    }
 }
 
 /// The sender of answers that the apply thread uses.
 #[derive(Debug)]
 pub(crate) struct Answers {
-    datapath: Guarded<Network<SendOnly>>,
+    datapath: Guarded<Network<Arc<dyn Sender>>>,
 }
 
 impl Answers {
@@ -322,27 +323,5 @@ impl Answers {
             Network::Plain(_) => Vec::new(),
             Network::Faulty(faulty) => of_socket("faults", "replies", faulty.fault_counters(REQUESTS).iter()).collect(),
         }
-    }
-}
-
-/// A datapath that only sends.
-#[derive(Debug)]
-pub(super) struct SendOnly(Sender);
-
-impl Datapath for SendOnly {
-    fn receive(&mut self, _: SocketId, _: usize, _: &mut ReceiveBatch) -> io::Result<usize> {
-        Ok(0)
-    }
-
-    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
-        self.0.transmit(batch)
-    }
-
-    fn wait(&mut self, _: Option<Instant>) -> io::Result<Wake> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    fn counters(&self, socket: SocketId) -> SocketCounters {
-        self.0.counters(socket)
     }
 }

@@ -21,7 +21,6 @@ use super::rehearsal::StoredState;
 use crate::client::Operator;
 use crate::config::{ClusterConfig, Durability};
 use crate::node::StartError;
-use crate::system::build;
 
 /// Name of the stamp in the node's data directory. The file is hidden, so that it does not count as
 /// data of the node.
@@ -76,7 +75,7 @@ impl Stamp {
             return Ok(None);
         }
         // Another executable with the same schemas may lack a migration, or restore differently.
-        let text = format!("{:016x} {:016x}\n", versions.own().fingerprint(), build::id());
+        let text = format!("{:016x} {:016x}\n", versions.own().fingerprint(), hovercraft_platform::process::build_id());
         Ok(Some(Self { path: config.node_dir(node)?.join(STAMP), text }))
     }
 

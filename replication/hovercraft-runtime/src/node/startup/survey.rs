@@ -6,16 +6,17 @@
 //! own greeting at the same address (`process::watch`), so one connection tells the two apart.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use hovercraft_core::start::{Account, Answer};
+use mio::net::TcpListener;
+use mio::{Events, Interest, Poll, Token, Waker};
 use r2p2::Address;
 use r2p2_seal::{Secret, WallTime, is_equal};
 use r2p2_udp::wall_time;
-use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use socket2::{Domain, Protocol, Socket, Type};
 
 /// First bytes of an account. The last of them is the version of this format.
 const MAGIC: [u8; 4] = *b"HCL\x01";
@@ -52,36 +53,50 @@ fn verify(bytes: &[u8], secrets: &[Secret], now: WallTime) -> Option<Account> {
     (is_new && secrets.iter().any(|secret| is_equal(&expected(secret), tag))).then(|| Account::parse(account))?
 }
 
-/// Thread that sends an account to every process that connects. Dropping this value ends it.
+/// Thread that sends an account to every process that connects. Dropping this value ends it and
+/// closes its port, because a running node must never answer that it waits.
 pub(super) struct Answering {
-    listener: Arc<TcpListener>,
+    stop: Waker,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Answering {
     pub(super) fn start(address: Address, account: &Account, secrets: &[Secret]) -> io::Result<Self> {
-        let listener = Arc::new(TcpListener::bind(address)?);
-        let (shared, account, secrets) = (Arc::clone(&listener), account.clone(), secrets.to_vec());
+        const LISTENER: Token = Token(0);
+        const STOP: Token = Token(1);
+        let (mut listener, mut poll) = (TcpListener::bind(address.into())?, Poll::new()?);
+        poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
+        let stop = Waker::new(poll.registry(), STOP)?;
+        let (account, secrets) = (account.clone(), secrets.to_vec());
         let work = move || {
+            let mut events = Events::with_capacity(2);
+            let mut timeout = None;
             loop {
-                match shared.accept() {
+                let polled = poll.poll(&mut events, timeout);
+                let has_failed = polled.is_err_and(|error| error.kind() != ErrorKind::Interrupted);
+                if has_failed || events.iter().any(|event| event.token() == STOP) {
+                    return;
+                }
+                // One event may stand for several connections.
+                timeout = Some(Duration::ZERO);
+                match listener.accept() {
                     // The send buffer of a new connection has room for an account.
                     Ok((mut stream, _)) => _ = stream.write_all(&sign(&account, &secrets, wall_time())),
                     Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::ConnectionAborted) => {}
-                    Err(_) => return,
+                    Err(_) => timeout = None,
                 }
             }
         };
         let thread = thread::Builder::new().name("survey".to_owned()).spawn(work)?;
-        Ok(Self { listener, thread: Some(thread) })
+        Ok(Self { stop, thread: Some(thread) })
     }
 }
 
 impl Drop for Answering {
     fn drop(&mut self) {
-        // This ends the call of `accept` with an error.
-        let is_shut = SockRef::from(&*self.listener).shutdown(Shutdown::Both).is_ok();
-        if let Some(thread) = self.thread.take().filter(|_| is_shut) {
+        // It fails only if the thread has ended and has closed its poller.
+        _ = self.stop.wake();
+        if let Some(thread) = self.thread.take() {
             _ = thread.join();
         }
     }
@@ -106,8 +121,10 @@ fn connect(source: IpAddr, to: Address) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to.into()), Type::STREAM, Some(Protocol::TCP))?;
     // The system chooses if this node has no such address, as behind NAT or with the other family.
     _ = socket.bind(&SocketAddr::new(source, 0).into());
-    socket.connect_timeout(&SocketAddr::from(to).into(), TIMEOUT)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
+    // macOS reports an error if the member has already sent its account and closed its side.
+    let connected = socket.connect_timeout(&SocketAddr::from(to).into(), TIMEOUT);
+    connected.or_else(|error| socket.peer_addr().map(drop).map_err(|_| error))?;
     Ok(socket.into())
 }
 
@@ -121,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_waiting_node_answers_until_it_stops() {
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port();
+        let free = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port();
         let at = Address::v4(Ipv4Addr::LOCALHOST, free);
         let addresses = Addresses { peers: at, requests: at, group_requests: None };
         let members = Membership::of_voters([(MemberId::new(NodeId(7), Incarnation(1)), addresses)]);

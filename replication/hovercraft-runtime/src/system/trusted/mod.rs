@@ -23,6 +23,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use hovercraft_platform::file::{Access, hidden_access};
 use writers::{is_open_to_others, is_trusted_user};
 
 /// Maximum number of symbolic links in a path, as in Linux.
@@ -69,6 +70,14 @@ pub enum Untrusted {
         /// Id of its group.
         group: u32,
     },
+    /// Something other than owner and permissions may let other users in.
+    #[error("another user may have access to {}, because {why}, or use another path", path.display())]
+    Hidden {
+        /// The file or directory.
+        path: PathBuf,
+        /// The reason and its remedy.
+        why: &'static str,
+    },
 }
 
 impl From<Untrusted> for io::Error {
@@ -96,6 +105,10 @@ pub fn check(path: &Path) -> io::Result<bool> {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
             found => found?,
         };
+        // macOS shows a pipe that the caller has handed over itself, where Linux has a link to it.
+        if reached == Path::new("/dev/fd") && found.file_type().is_fifo() {
+            return Ok(true);
+        }
         inspect(&next, &found)?;
         // In a user namespace, root and all other users may appear as one. Any of them can add an
         // entry to a sticky directory.
@@ -141,7 +154,11 @@ fn check_mode(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
     if is_open_to_others(path, found) {
         return Err(Untrusted::Writable { path: shown(path), mode: found.mode() & 0o7777, group: found.gid() });
     }
-    Ok(())
+    check_hidden(path, Access::Write)
+}
+
+fn check_hidden(path: &Path, access: Access) -> Result<(), Untrusted> {
+    hidden_access(path, access).map_or(Ok(()), |why| Err(Untrusted::Hidden { path: shown(path), why }))
 }
 
 /// Returns a path in the form for messages, in which `.` would say too little.
@@ -192,6 +209,17 @@ pub fn open(path: &Path) -> io::Result<File> {
     if check(path)? { File::open(path) } else { Err(io::Error::from_raw_os_error(libc::ENOENT)) }
 }
 
+/// Opens a trusted file that has secrets. The caller still checks its permissions with
+/// [`is_secret`].
+///
+/// # Errors
+/// As for [`open`], also if other users may read the file in spite of its permissions.
+pub fn open_secret(path: &Path) -> io::Result<File> {
+    let file = open(path)?;
+    check_hidden(path, Access::Read)?;
+    Ok(file)
+}
+
 /// Whether the permissions of a file keep other users from reading it.
 pub fn is_secret(file: &Metadata) -> bool {
     // Kubernetes and systemd hand secrets over as read-only files of root that a group may read.
@@ -214,7 +242,7 @@ pub fn read_to_string(path: &Path) -> io::Result<String> {
 /// A sentence that names the file.
 pub fn read_credentials(path: &Path, has_secrets: bool) -> Result<String, String> {
     let unreadable = |error: io::Error| format!("cannot read {}: {error}", path.display());
-    let file = open(path).map_err(unreadable)?;
+    let file = if has_secrets { open_secret(path) } else { open(path) }.map_err(unreadable)?;
     let metadata = file.metadata().map_err(unreadable)?;
     if has_secrets && !is_secret(&metadata) {
         return Err(format!(

@@ -24,8 +24,10 @@ impl Shared {
 
     /// The component that `action` refuses.
     fn culprit<T>(&self, action: impl Fn(&Path) -> io::Result<T>, name: &str) -> Option<String> {
-        let (Untrusted::Owner { path, .. } | Untrusted::Link { path, .. } | Untrusted::Writable { path, .. }) =
-            action(&self.0.join(name)).err()?.downcast().unwrap();
+        let (Untrusted::Owner { path, .. }
+        | Untrusted::Link { path, .. }
+        | Untrusted::Writable { path, .. }
+        | Untrusted::Hidden { path, .. }) = action(&self.0.join(name)).err()?.downcast().unwrap();
         Some(path.strip_prefix(&self.0).unwrap().display().to_string())
     }
 }

@@ -1,13 +1,15 @@
 //! Decides from its owner, group and permissions whether another user can write to a file.
 
-use std::ffi::CString;
 use std::fs::{self, Metadata};
-use std::mem::MaybeUninit;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use hovercraft_platform::file::{is_read_only, may_have_posix_acl};
+
 use super::own_uid;
+
+/// The permission with which new files in a directory get the group of that directory.
+const SET_GROUP_ID: u32 = 0o2000;
 
 /// Whether a user is this one or root. In a user namespace root has another id, which is that of the
 /// owner of `/`.
@@ -19,7 +21,7 @@ pub(super) fn is_trusted_user(uid: u32) -> bool {
 pub(super) fn is_open_to_others(path: &Path, found: &Metadata) -> bool {
     let by_all = found.mode() & 0o002 != 0;
     // With an access control list, the bits of the group stand for every user that the list names.
-    let by_group = || found.mode() & 0o020 != 0 && (has_acl(path) || !is_own_group(path, found));
+    let by_group = || found.mode() & 0o020 != 0 && (may_have_posix_acl(path) || !is_own_group(path, found));
     (by_all || by_group()) && !is_volume_of_container(path, found)
 }
 
@@ -30,7 +32,7 @@ fn is_own_group(path: &Path, found: &Metadata) -> bool {
     // pod (`fsGroup`), and marks the directories so that new files inherit that group.
     let is_of_container = || {
         let directory = if found.is_dir() { path } else { crate::storage::parent(path) };
-        let is_inherited = fs::metadata(directory).is_ok_and(|found| found.mode() & libc::S_ISGID != 0);
+        let is_inherited = fs::metadata(directory).is_ok_and(|found| found.mode() & SET_GROUP_ID != 0);
         gid == 0 || is_member(gid) && (gid == own_uid() || is_inherited && is_in_pod())
     };
     is_private(gid, &users, &groups, is_trusted_user).unwrap_or_else(is_of_container)
@@ -80,19 +82,4 @@ fn is_volume_of_container(path: &Path, found: &Metadata) -> bool {
 /// Whether this process runs in Kubernetes, which sets this variable in every container.
 fn is_in_pod() -> bool {
     std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
-}
-
-fn is_read_only(path: &Path) -> bool {
-    let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return false };
-    let mut found = MaybeUninit::<libc::statvfs>::uninit();
-    // SAFETY: the path ends with a zero byte, and a successful call has filled the structure.
-    unsafe {
-        libc::statvfs(path.as_ptr(), found.as_mut_ptr()) == 0 && found.assume_init().f_flag & libc::ST_RDONLY != 0
-    }
-}
-
-fn has_acl(path: &Path) -> bool {
-    let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return true };
-    // SAFETY: both names end with a zero byte. With length 0 the call only returns a length.
-    unsafe { libc::getxattr(path.as_ptr(), c"system.posix_acl_access".as_ptr(), std::ptr::null_mut(), 0) > 0 }
 }

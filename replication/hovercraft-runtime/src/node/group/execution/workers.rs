@@ -6,13 +6,13 @@ use std::thread::{self, JoinHandle};
 
 use hovercraft_core::applier::{Applier, Job, Route, Step, Ticket, Work, poll_time};
 use hovercraft_core::id::NodeId;
+use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::{Clock, TransmitBatch};
 
 use super::OnPanic;
 use crate::metrics::telemetry::{Recorder, Timeline};
 use crate::node::NodeError;
 use crate::node::handoff::JobQueue;
-use crate::node::priority::run_in_background;
 use crate::node::process::REQUESTS;
 
 /// Default for the maximum number of workers on a machine with so many cores.
@@ -177,7 +177,7 @@ impl Workers {
         let (queue, wake) = (Arc::clone(&self.queue), Arc::clone(&self.wake));
         let (clock, count_max) = (self.clock, self.count_max);
         let work = move || {
-            run_in_background();
+            set_priority(Priority::Background);
             while let Some(mut job) = queue.take(polling(clock, count_max)) {
                 job.run();
                 if queue.finish(job) {

@@ -50,7 +50,8 @@ const WAKE_UP: Token = Token(1);
 /// A process of a member: the member and the boot id of the process.
 pub(super) type PeerProcess = (MemberId, u64);
 
-/// Counters of the watching thread. The thread cannot log: see [`super::descriptors`].
+/// Counters of the watching thread. The thread cannot log, because it may have its own table of
+/// file descriptors.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     /// Connections whose peers have identified themselves.

@@ -9,10 +9,10 @@
 //! When a process is killed, Linux first frees its memory and then closes its files. With 150 MiB
 //! of memory, that delays the close by 17 ms. But the threads of the process end one by one, and
 //! only the last one frees the memory. So the connections belong to this thread alone, which has
-//! nothing else to do and ends quickly ([`descriptors`]).
+//! nothing else to do and ends quickly. That needs
+//! the datapath `linux`, whose waker uses one known descriptor.
 
 mod connections;
-mod descriptors;
 mod hello;
 
 use std::io::{self, Write};
@@ -31,10 +31,9 @@ use hello::Hello;
 use hovercraft_core::id::{GroupId, MemberId};
 use hovercraft_core::membership::Membership;
 
+use hovercraft_platform::thread::{run_soon, unshare_descriptors};
 use r2p2_seal::Secret;
 use r2p2_udp::{Clock, Waker};
-
-use crate::node::priority::run_soon;
 
 /// Maximum number of ended processes that wait for the network thread. If there are more, the node
 /// detects them by their silence.
@@ -76,7 +75,11 @@ impl Watch {
         let (wake_up_there, counts) = (Arc::clone(&thread_wake_up), Arc::clone(&counters));
         let work = move || {
             run_soon(realtime);
-            descriptors::unshare(&[wake_up_there.as_fd(), waker.as_fd()]);
+            if let Some(event) = waker.descriptor() {
+                // SAFETY: this thread uses only these two descriptors and those that it opens, and
+                // never logs.
+                unsafe { unshare_descriptors(&[wake_up_there.as_fd(), event]) };
+            }
             let hello = Hello { group, member: me, boot_id };
             let tell = |ended: PeerProcess| {
                 counts.ended.fetch_add(1, Ordering::Relaxed);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hovercraft_core::id::{Incarnation, NodeId};
 use hovercraft_core::membership::Addresses;
-use r2p2_udp::{SocketOptions, UdpDatapath};
+use r2p2_udp::{Datapath, Provider, Setup, SocketOptions};
 
 use super::hello::HELLO_LEN;
 use super::*;
@@ -29,15 +29,15 @@ fn group(addresses: &[Address]) -> Membership {
     Membership::of_voters((1..).zip(addresses).map(|(id, peers)| (member(id), at(*peers))))
 }
 
-fn watch(id: u16, addresses: &[Address]) -> (Watch, UdpDatapath) {
+fn watch(id: u16, addresses: &[Address]) -> (Watch, Box<dyn Datapath>) {
     watch_with(id, addresses, Vec::new())
 }
 
-fn watch_with(id: u16, addresses: &[Address], secrets: Vec<Secret>) -> (Watch, UdpDatapath) {
+fn watch_with(id: u16, addresses: &[Address], secrets: Vec<Secret>) -> (Watch, Box<dyn Datapath>) {
     let clock = Clock::new();
-    let mut builder = UdpDatapath::builder(clock);
-    builder.socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
-    let sockets = builder.build().unwrap();
+    let mut setup = Setup::new(clock);
+    setup.add_socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
+    let sockets = Provider::default().open(setup).unwrap();
     let address = addresses[usize::from(id - 1)];
     let mut watch = Watch::spawn(
         (GROUP, member(id), u64::from(id) * 100),

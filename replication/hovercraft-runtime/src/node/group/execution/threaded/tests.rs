@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::{Address, Digest, Instant};
-use r2p2_udp::datapath::Datapath;
-use r2p2_udp::{SocketOptions, UdpDatapath};
+use r2p2_udp::{Provider, Setup, SocketOptions};
 
 use super::*;
 use crate::config::{ClusterConfig, LocalPorts};
@@ -106,9 +105,9 @@ fn a_panic_outside_the_service_stops_the_node() {
 
 fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
     let clock = Clock::new();
-    let mut builder = UdpDatapath::builder(clock);
-    builder.socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
-    let sockets = Sockets::plain(builder.build().unwrap());
+    let mut setup = Setup::new(clock);
+    setup.add_socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
+    let sockets = Sockets::plain(Provider::default().open(setup).unwrap(), clock);
     let config = ClusterConfig::local(1, &LocalPorts::default());
     let answers = sockets.answers(&config, &config.nodes[0], None);
     let applier = Applier::new(Gated { gate }, ApplierConfig::new(NodeId(1)));

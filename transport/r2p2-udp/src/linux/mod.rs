@@ -1,30 +1,43 @@
-//! A [`Datapath`] with the kernel's UDP sockets (Linux). It batches system calls, adapts its
-//! waiting, and counts every loss.
+//! The datapath `linux`: UDP sockets with batched system calls. It adapts its waiting, and counts
+//! every loss.
 
-mod builder;
+mod alarm;
+mod poller;
+mod runs;
+mod sender;
+mod sleeper;
+mod socket;
+mod spin;
+mod sys;
 #[cfg(test)]
 mod tests;
 
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use r2p2::{Address, Instant};
 
-use crate::datapath::{Capabilities, Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake, cut};
+use self::poller::Poller;
+use self::runs::cut;
+use self::sender::Sockets;
+use self::sleeper::Sleeper;
+use self::socket::LinuxSocket;
+use self::spin::Spin;
+use crate::datapath::{
+    Datapath, ReceiveBatch, Sender, Setup, SetupError, SocketCounters, SocketId, TransmitBatch, Wake, Waker,
+};
 use crate::losses::Losses;
-use crate::poller::Poller;
-use crate::socket::Socket;
-use crate::spin::Spin;
-use crate::waker::{Sleeper, Waker};
-use crate::{BufferSizes, Clock, Sender, sys, wall_time};
+use crate::socket::{RECEIVE_ERRORS_MAX, is_forbidden};
+use crate::{Clock, wall_time};
 
-pub use builder::Builder;
+pub(crate) use sys::forbidden_call;
 
-/// Datapath with the kernel's UDP sockets.
 #[derive(Debug)]
-pub struct UdpDatapath {
-    sender: Sender,
+pub(crate) struct Linux {
+    sockets: Arc<Sockets>,
+    clock: Clock,
     sleeper: Sleeper,
     /// Poller for every socket, followed by the sleeper's event.
     poller: Poller,
@@ -37,62 +50,31 @@ pub struct UdpDatapath {
     losses: Losses,
 }
 
-impl UdpDatapath {
-    /// Creates a builder. Deadlines are instants of `clock`.
-    pub fn builder(clock: Clock) -> Builder {
-        Builder::new(clock)
-    }
-
-    /// Returns the clock of the deadlines.
-    pub fn clock(&self) -> Clock {
-        self.sender.clock
-    }
-
-    /// Returns a handle with which other threads end a [`Datapath::wait`].
-    pub fn waker(&self) -> Waker {
-        self.sleeper.waker()
-    }
-
-    /// Returns a handle with which other threads transmit on the same sockets.
-    pub fn sender(&self) -> Sender {
-        self.sender.clone()
-    }
-
-    /// Returns the number of sockets. Their ids start at 0.
-    pub fn socket_count(&self) -> usize {
-        self.sender.sockets.len()
-    }
-
-    /// Returns whether the socket may be readable. It is `false` only if the last wait found the
-    /// socket empty. A caller that waits before every turn, with a past deadline if work is left,
-    /// can skip such sockets.
-    pub fn readable(&self, socket: SocketId) -> bool {
-        assert!(socket.0 < self.socket_count(), "the socket belongs to this datapath");
-        self.poller.readable(socket.0)
-    }
-
-    /// Sets whether datagrams on this socket may wait until another event ends the wait. They then
-    /// do not wake the thread, and the socket always counts as [`readable`](Self::readable). This
-    /// applies only while the thread does not spin, because a spinning thread receives them without
-    /// a wake-up.
-    pub fn defer(&mut self, socket: SocketId, deferred: bool) {
-        let fd = self.sender.sockets[socket.0].fd();
-        self.poller.ignore(socket.0, fd, deferred && self.spin.is_paused());
-    }
-
-    /// Returns the file descriptor of a socket, for programs whose own event loop waits for it.
-    pub fn descriptor(&self, socket: SocketId) -> BorrowedFd<'_> {
-        self.sender.sockets[socket.0].fd()
-    }
-
-    /// Returns the address to which a socket is bound.
-    pub fn local_address(&self, socket: SocketId) -> Address {
-        self.sender.sockets[socket.0].local
-    }
-
-    /// Returns the sizes of a socket's kernel buffers.
-    pub fn buffers(&self, socket: SocketId) -> BufferSizes {
-        self.sender.sockets[socket.0].buffers
+impl Linux {
+    /// Opens the datapath. Its time to spin adapts, down to zero, and is zero on a single core.
+    /// Only with [`Duration::MAX`] does it never block, which suits dedicated cores.
+    pub(crate) fn open(setup: Setup) -> Result<Self, SetupError> {
+        if let Some(call) = forbidden_call() {
+            return Err(SetupError::Forbidden(call));
+        }
+        let (clock, spin) = (setup.clock(), setup.spin());
+        let sockets = setup.into_sockets().into_iter().map(|(socket, options)| LinuxSocket::new(socket, options));
+        let sockets = sockets.collect::<Result<Vec<_>, _>>()?;
+        let sleeper = Sleeper::new().map_err(SetupError::system("create an eventfd"))?;
+        let poller = Poller::new(sockets.iter().map(LinuxSocket::fd).chain([sleeper.fd()]))
+            .map_err(SetupError::system("add the sockets to an epoll instance"))?;
+        Ok(Self {
+            places: vec![sys::RECEIVE_MAX; sockets.len()],
+            // A socket may have received datagrams before, but not before the clock has started.
+            emptied: vec![Instant::ZERO; sockets.len()],
+            sockets: Arc::new(Sockets::new(sockets, clock)),
+            clock,
+            sleeper,
+            poller,
+            spin: Spin::new(if spin < Duration::MAX && is_on_one_core() { Duration::ZERO } else { spin }),
+            heads: Vec::with_capacity(sys::RECEIVE_MAX),
+            losses: Losses::default(),
+        })
     }
 
     fn wait_until(&mut self, start: Instant, deadline: Option<Instant>) -> io::Result<Wake> {
@@ -109,14 +91,14 @@ impl UdpDatapath {
                 Ok(false) | Err(_) => {}
             }
             std::hint::spin_loop();
-            now = self.clock().now();
+            now = self.clock.now();
         }
 
         if !self.sleeper.fall_asleep() {
             self.poller.forget();
             return Ok(Wake::Woken);
         }
-        match self.poller.wait(self.clock(), now, deadline) {
+        match self.poller.wait(self.clock, now, deadline) {
             Ok(true) => Ok(self.awake()),
             Ok(false) if self.sleeper.awake(false) => Ok(Wake::Woken),
             Ok(false) => Ok(Wake::Deadline),
@@ -129,24 +111,18 @@ impl UdpDatapath {
         }
     }
 
-    /// Returns the optional features that the kernel supports on all sockets.
-    pub fn capabilities(&self) -> Capabilities {
-        let sockets = &self.sender.sockets;
-        let kernel_drops = sockets.iter().all(|socket| sys::kernel_drops(socket.fd()).is_ok());
-        Capabilities { segmentation_offload: sockets.iter().all(Socket::has_runs), kernel_drops }
-    }
-
     /// Returns the reason for the end of a wait that found an event.
     fn awake(&self) -> Wake {
-        let event = self.poller.readable(self.socket_count());
+        let event = self.poller.readable(self.sockets.all().len());
         if self.sleeper.awake(event) { Wake::Woken } else { Wake::Readable }
     }
 }
 
-impl Datapath for UdpDatapath {
+impl Datapath for Linux {
     fn receive(&mut self, id: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
-        let socket = &self.sender.sockets[id.0];
-        let counters = &socket.counters;
+        let socket = &self.sockets.all()[id.0];
+        let counters = socket.plain().counters();
+        let datagram_max = socket.plain().datagram_max();
         let mut taken = 0;
         let mut errors = 0;
         while taken < budget {
@@ -157,8 +133,7 @@ impl Datapath for UdpDatapath {
                 Err(error) => match error.raw_os_error() {
                     Some(libc::EAGAIN) => break,
                     Some(libc::EBADF | libc::ENOTSOCK | libc::EFAULT | libc::EINVAL) => return Err(error),
-                    // The error concerns a datagram sent earlier (its port is closed), or the
-                    // kernel lacks memory.
+                    _ if is_forbidden(&error) => return Err(io::Error::other(SetupError::Forbidden("recvmmsg"))),
                     _ => {
                         tracing::trace!(socket = id.0, %error, "the kernel reported an error on receiving");
                         counters.receive_errors.add(1);
@@ -171,14 +146,14 @@ impl Datapath for UdpDatapath {
                 },
             }
             let (mut received, mut bytes, mut truncated) = (0, 0, 0);
-            let (now, time_of_day) = (self.sender.clock.now(), wall_time());
+            let (now, time_of_day) = (self.clock.now(), wall_time());
             for (i, &sys::Head { from, len, segment, arrived }) in self.heads.iter().enumerate() {
                 let Some(from) = from else {
                     counters.receive_errors.add(1);
                     taken += 1;
                     continue;
                 };
-                if segment.is_none() && len > socket.datagram_max {
+                if segment.is_none() && len > datagram_max {
                     // The datagram is dropped now and not at the end of the batch. Otherwise a
                     // sender of many long datagrams could occupy much memory.
                     (taken, truncated) = (taken + 1, truncated + 1);
@@ -188,7 +163,7 @@ impl Datapath for UdpDatapath {
                 let kept = batch.keep(start + i * sys::BUFFER_LEN, len);
                 for datagram in cut(len, segment) {
                     taken += 1;
-                    if datagram.len() > socket.datagram_max {
+                    if datagram.len() > datagram_max {
                         truncated += 1;
                         continue;
                     }
@@ -213,20 +188,49 @@ impl Datapath for UdpDatapath {
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
-        self.sender.transmit(batch)
+        self.sockets.transmit(batch)
     }
 
     fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
-        let start = self.clock().now();
-        self.losses.report(start, &self.sender.sockets);
+        let start = self.clock.now();
+        self.losses.report(start, self.sockets.all().iter().map(|socket| (socket.plain(), socket.counters())));
         let wake = self.wait_until(start, deadline)?;
-        let waited = self.clock().now().since(start);
+        let waited = self.clock.now().since(start);
         self.spin.learn(waited, wake != Wake::Deadline);
         Ok(wake)
     }
 
+    fn waker(&self) -> Waker {
+        self.sleeper.waker()
+    }
+
+    fn sender(&self) -> Arc<dyn Sender> {
+        self.sockets.clone()
+    }
+
+    fn local_address(&self, socket: SocketId) -> Address {
+        self.sockets.all()[socket.0].plain().local()
+    }
+
     fn counters(&self, socket: SocketId) -> SocketCounters {
-        self.sender.counters(socket)
+        self.sockets.all()[socket.0].counters()
+    }
+
+    fn readable(&self, socket: SocketId) -> bool {
+        self.poller.readable(socket.0)
+    }
+
+    /// Has no effect while the thread spins, because it then receives without a wake-up.
+    fn defer(&mut self, socket: SocketId, deferred: bool) {
+        self.poller.ignore(socket.0, self.sockets.all()[socket.0].fd(), deferred && self.spin.is_paused());
+    }
+
+    fn descriptor(&self, socket: SocketId) -> Option<BorrowedFd<'_>> {
+        Some(self.sockets.all()[socket.0].fd())
+    }
+
+    fn advice(&self) -> Option<String> {
+        self.sockets.all().iter().find_map(|socket| socket.plain().buffers().advice())
     }
 }
 
@@ -243,9 +247,6 @@ fn monotonic(arrived: u64, (now, time_of_day): (Instant, u64), emptied: Instant)
 /// Time by which a stamp may precede the last read. The kernel stamps a datagram before it queues it,
 /// and this thread may be preempted between a read and its look at the clock.
 const STAMP_SLACK: Duration = Duration::from_millis(20);
-
-/// Limit on the errors skipped in one receive, so that the caller regains control.
-const RECEIVE_ERRORS_MAX: usize = 16;
 
 /// Returns whether this thread has only one core. Then no sender on this machine can run while it
 /// spins.

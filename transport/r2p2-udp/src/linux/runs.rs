@@ -2,6 +2,9 @@
 //! takes as one buffer. The kernel splits the buffer as late as possible, and never if the receiver
 //! is on the same machine and accepts runs.
 
+use std::num::NonZeroUsize;
+use std::ops::Range;
+
 use r2p2::Address;
 
 use crate::datapath::{DATAGRAM_MAX, Outgoing};
@@ -125,6 +128,16 @@ fn bucket(to: Address) -> usize {
     (mixed >> (u64::BITS - BUCKETS.ilog2())) as usize
 }
 
+/// Returns the ranges of the datagrams in a received buffer of `len` bytes. Each datagram is
+/// `segment` bytes long, and the last may be shorter. `None` means that the buffer has one
+/// datagram.
+pub(super) fn cut(len: usize, segment: Option<NonZeroUsize>) -> impl Iterator<Item = Range<usize>> {
+    // An empty buffer is one empty datagram.
+    let whole = len.max(1);
+    let segment = segment.map_or(whole, NonZeroUsize::get);
+    (0..whole).step_by(segment).map(move |start| start..len.min(start.saturating_add(segment)))
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
@@ -208,5 +221,19 @@ mod tests {
         static ZEROS: [u8; DATAGRAM_MAX] = [0; DATAGRAM_MAX];
         let to = Address::v4(Ipv4Addr::LOCALHOST, 1 + to);
         Outgoing { socket: SocketId(0), to, packet: Bytes::from_static(&ZEROS[..len]) }
+    }
+
+    proptest! {
+        #[test]
+        fn the_ranges_of_a_run_cover_the_buffer(len in 0_usize..70_000, segment in 0_usize..70_000) {
+            let pieces: Vec<_> = cut(len, NonZeroUsize::new(segment)).collect();
+            let (last, full) = pieces.split_last().expect("every buffer has a datagram");
+            prop_assert_eq!(pieces[0].start, 0);
+            prop_assert_eq!(last.end, len);
+            prop_assert!(pieces.windows(2).all(|two| two[0].end == two[1].start));
+            prop_assert!(full.iter().all(|piece| piece.len() == segment));
+            prop_assert!(segment == 0 || last.len() <= segment);
+            prop_assert!(len == 0 || !last.is_empty());
+        }
     }
 }

@@ -7,8 +7,9 @@ use std::time::Duration;
 use libc::epoll_event;
 use r2p2::Instant;
 
-use crate::alarm::{Alarm, Limit};
-use crate::{Clock, sys};
+use super::alarm::{Alarm, Limit};
+use super::sys;
+use crate::Clock;
 
 /// Number under which epoll reports the timer.
 const TIMER: u64 = u64::MAX;

@@ -3,11 +3,15 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use libc::{c_int, c_void, epoll_event, pollfd};
 
-use super::result::{EPOLL_PWAIT2, Optional, check};
+use super::result::{check, is_refusal};
+
+/// Whether the system has refused `epoll_pwait2`, which saves one call in each wait.
+static LACKS_EPOLL_PWAIT2: AtomicBool = AtomicBool::new(false);
 
 /// Waits until `fd` has one of `events`, for at most `timeout`.
 pub(crate) fn poll(fd: BorrowedFd<'_>, events: i16, timeout: Option<Duration>) -> io::Result<()> {
@@ -58,7 +62,7 @@ pub(crate) fn unwatch(epoll: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<(
 pub(crate) fn wait(epoll: BorrowedFd<'_>, events: &mut [epoll_event], timeout: Option<Duration>) -> io::Result<usize> {
     let max = c_int::try_from(events.len()).unwrap_or(c_int::MAX);
     // On 32-bit targets the kernel's timespec for this call differs from the C library's.
-    let is_usable = cfg!(target_pointer_width = "64") && !EPOLL_PWAIT2.is_forbidden();
+    let is_usable = cfg!(target_pointer_width = "64") && !LACKS_EPOLL_PWAIT2.load(Ordering::Relaxed);
     if timeout != Some(Duration::ZERO) && is_usable {
         let time = timeout.map(timespec);
         let time = time.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
@@ -78,7 +82,14 @@ pub(crate) fn wait(epoll: BorrowedFd<'_>, events: &mut [epoll_event], timeout: O
         };
         match check(result as c_int) {
             // Linux before 5.11 lacks the call.
-            Err(error) if Optional::is_refusal(&error) => EPOLL_PWAIT2.forbid(),
+            Err(error) if is_refusal(&error) => {
+                if !LACKS_EPOLL_PWAIT2.swap(true, Ordering::Relaxed) {
+                    tracing::warn!(
+                        "this system does not permit the call epoll_pwait2, so slower ones are used; permit it in the \
+                         profile of the sandbox (seccomp)"
+                    );
+                }
+            }
             known => return known,
         }
     }

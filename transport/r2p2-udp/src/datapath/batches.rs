@@ -1,119 +1,24 @@
-//! The trait [`Datapath`] with its batches and counters. Implementations are the UDP sockets of the
-//! kernel ([`crate::UdpDatapath`]) and the fault injector around another datapath
-//! ([`crate::fault`]).
-//!
-//! A datapath does not interpret datagrams, and never reorders transmitted datagrams to the same
-//! receiver. To send consensus traffic first, transmit it in a batch of its own.
+//! Batches of received datagrams, and of datagrams to send.
 
-use std::io;
-use std::num::NonZeroUsize;
+use std::fmt::Debug;
 use std::ops::Range;
 
 use bytes::Bytes;
 use r2p2::{Address, Instant};
 
-/// Largest UDP payload over IPv4, in bytes.
-pub const DATAGRAM_MAX: usize = 65_507;
+use super::SocketId;
 
-/// Batched, non-blocking I/O on a fixed set of sockets.
-///
-/// A driver loop calls `receive` for every socket, passes the datagrams on, and calls `transmit`
-/// with the results. If no work is left, it calls `wait` with the next deadline. `wait` is
-/// level-triggered: it returns immediately while any socket is readable. Therefore the loop must
-/// read every socket, or it spins.
-///
-/// Every method panics if a [`SocketId`] does not belong to this datapath.
-pub trait Datapath {
-    /// Appends datagrams that wait on `socket` to `batch`, without blocking. Stops after `budget`
-    /// datagrams or when none are left. If several datagrams arrive in one buffer, all of them are
-    /// taken, so the result may exceed `budget`.
-    ///
-    /// Returns the number of datagrams taken from the socket. If it is less than `budget`, the
-    /// socket is empty. Some of them may not be in `batch`: those larger than the socket's
-    /// `datagram_max`, and those lost by a fault injector. They are counted.
-    ///
-    /// # Errors
-    /// If the socket is no longer usable.
-    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize>;
+/// Memory of a datapath with one received datagram, such as a frame that a network card has
+/// written. See [`ReceiveBatch::lend`].
+pub trait Buffer: Debug + Send {
+    /// Returns the UDP payload.
+    fn bytes(&self) -> &[u8];
 
-    /// Sends every datagram of `batch` and leaves it empty. Datagrams to the same receiver keep
-    /// their order.
-    ///
-    /// Delivery is not guaranteed. If a datagram cannot be sent (send buffer full for too long, no
-    /// route, port closed), it is counted, and the remaining datagrams are still sent.
-    ///
-    /// # Errors
-    /// If a socket is no longer usable. The batch is empty in this case too.
-    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()>;
+    /// Returns the same bytes for decryption in place.
+    fn bytes_mut(&mut self) -> &mut [u8];
 
-    /// Blocks until a socket is readable, another thread uses the waker, or `deadline` has passed.
-    /// Without a deadline it may block forever.
-    ///
-    /// It may also return early, for instance after a signal handler ran. The result is then
-    /// [`Wake::Woken`].
-    ///
-    /// # Errors
-    /// If the system cannot wait for the sockets.
-    fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake>;
-
-    /// Returns the counters of one socket.
-    fn counters(&self, socket: SocketId) -> SocketCounters;
-}
-
-/// Index of a socket in a datapath, in the order of creation.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct SocketId(pub usize);
-
-/// Reason why [`Datapath::wait`] returned.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wake {
-    /// At least one socket is readable.
-    Readable,
-    /// Another thread used the waker. Sockets may be readable too, which the next `wait` reports.
-    Woken,
-    /// The deadline has passed and no event has occurred.
-    Deadline,
-}
-
-/// Features of UDP sockets that not every kernel has.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Capabilities {
-    /// Several datagrams to one receiver (a *run*) are sent and received as one buffer.
-    pub segmentation_offload: bool,
-    /// [`SocketCounters::datagrams_dropped_kernel`] is meaningful.
-    pub kernel_drops: bool,
-}
-
-r2p2::counters! {
-    /// Counters of one socket, in datagrams unless stated otherwise.
-    pub struct SocketCounters;
-
-    /// Datagrams delivered to the caller.
-    received_datagrams,
-    /// Bytes of UDP payload delivered to the caller.
-    received_bytes,
-    /// Buffers received. A run of datagrams arrives in one buffer.
-    received_buffers,
-    /// Datagrams not delivered because they were larger than the socket's `datagram_max`.
-    datagrams_dropped_too_long,
-    /// Datagrams that the kernel dropped because the receive buffer was full or the checksum was
-    /// wrong. A run that arrived as one buffer counts once, so the true number may be higher.
-    datagrams_dropped_kernel,
-    /// Errors reported by the kernel on receiving. Most of them concern datagrams sent earlier.
-    receive_errors,
-    /// Datagrams passed to the kernel.
-    transmitted_datagrams,
-    /// Bytes of UDP payload passed to the kernel.
-    transmitted_bytes,
-    /// Buffers passed to the kernel. A run of datagrams is one buffer.
-    transmitted_buffers,
-    /// Runs that the kernel refused. Their datagrams were sent one by one.
-    runs_split,
-    /// Datagrams not sent because the send buffer stayed full.
-    datagrams_dropped_send_buffer_full,
-    /// Errors reported by the kernel on sending, such as no route, port closed, or datagram too
-    /// large.
-    transmit_errors,
+    /// Ends the loan. A datapath that keeps the box for its next datagram never allocates.
+    fn give_back(self: Box<Self>) {}
 }
 
 /// One datagram in a [`ReceiveBatch`].
@@ -123,13 +28,14 @@ pub struct Received<'a> {
     pub socket: SocketId,
     /// Address of the sender.
     pub from: Address,
-    /// Time at which it has arrived in its socket, if the datapath knows that.
+    /// Time at which it has arrived in its socket, if the datapath knows that. Clients then slow
+    /// down before a queue in this socket overflows.
     pub arrived: Option<Instant>,
     /// The UDP payload.
     pub bytes: &'a [u8],
 }
 
-/// Received datagrams in one block of memory, which later batches reuse.
+/// Received datagrams, in lent buffers or in one block of memory that later batches reuse.
 ///
 /// The memory grows on demand and never shrinks. Its size is a few times the bytes received between
 /// two calls of `clear`, plus the space for one more system call. Only pages that contained
@@ -139,13 +45,16 @@ pub struct ReceiveBatch {
     arena: Vec<u8>,
     used: usize,
     datagrams: Vec<Slot>,
+    lent: Vec<Box<dyn Buffer>>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct Slot {
     socket: SocketId,
     from: Address,
     arrived: Option<Instant>,
+    /// Index of the lent buffer that has the bytes, or `None` if the arena has them.
+    lent: Option<u32>,
     start: usize,
     len: usize,
 }
@@ -156,10 +65,18 @@ impl ReceiveBatch {
         Self::default()
     }
 
-    /// Removes the datagrams and keeps the memory.
+    /// Removes the datagrams, gives the lent buffers back, and keeps the other memory.
+    #[inline]
     pub fn clear(&mut self) {
+        if !self.lent.is_empty() {
+            self.give_back();
+        }
         self.datagrams.clear();
         self.used = 0;
+    }
+
+    fn give_back(&mut self) {
+        self.lent.drain(..).for_each(Buffer::give_back);
     }
 
     /// Returns the number of datagrams.
@@ -178,17 +95,27 @@ impl ReceiveBatch {
             socket: slot.socket,
             from: slot.from,
             arrived: slot.arrived,
-            bytes: &self.arena[slot.start..slot.start + slot.len],
+            bytes: &slot.lent.map_or(&self.arena[..], |index| self.lent[index as usize].bytes())
+                [slot.start..slot.start + slot.len],
         })
     }
 
-    /// Appends a copy of a datagram. This is for datapaths that do not receive into the batch's
-    /// memory.
+    /// Appends a datagram without copying it. `arrived` is as in [`Received`].
+    ///
+    /// The buffer is [given back](Buffer::give_back) when the batch is cleared or dropped. Callers
+    /// do that before they wait, and copy what they need for longer.
+    pub fn lend(&mut self, socket: SocketId, from: Address, arrived: Option<Instant>, buffer: Box<dyn Buffer>) {
+        let (lent, len) = (Some(self.lent.len() as u32), buffer.bytes().len());
+        self.lent.push(buffer);
+        self.datagrams.push(Slot { socket, from, arrived, lent, start: 0, len });
+    }
+
+    /// Appends a copy of a datagram whose time of arrival is unknown.
     pub fn push(&mut self, socket: SocketId, from: Address, bytes: &[u8]) {
         self.push_received(Received { socket, from, arrived: None, bytes });
     }
 
-    /// Appends a copy of a datagram from another batch.
+    /// Appends a copy of a datagram.
     pub fn push_received(&mut self, Received { socket, from, arrived, bytes }: Received<'_>) {
         let start = self.used;
         self.spare(bytes.len())[..bytes.len()].copy_from_slice(bytes);
@@ -198,19 +125,21 @@ impl ReceiveBatch {
 
     /// Passes the datagrams from number `first` on to `open`, which may change their bytes. It
     /// returns the range that remains of a datagram, or `None` to remove it.
-    pub fn filter(&mut self, first: usize, mut open: impl FnMut(SocketId, Address, &mut [u8]) -> Option<Range<usize>>) {
-        let (arena, mut number) = (&mut self.arena, 0);
-        self.datagrams.retain_mut(|slot| {
-            number += 1;
-            if number <= first {
-                return true;
-            }
-            let bytes = &mut arena[slot.start..slot.start + slot.len];
-            let Some(range) = open(slot.socket, slot.from, bytes) else { return false };
+    pub(crate) fn filter(
+        &mut self,
+        first: usize,
+        mut open: impl FnMut(SocketId, Address, &mut [u8]) -> Option<Range<usize>>,
+    ) {
+        let mut kept = first;
+        for number in first..self.datagrams.len() {
+            let slot = self.datagrams[number];
+            let memory = slot.lent.map_or(&mut self.arena[..], |index| self.lent[index as usize].bytes_mut());
+            let Some(range) = open(slot.socket, slot.from, &mut memory[slot.start..][..slot.len]) else { continue };
             assert!(range.end <= slot.len, "the remaining range lies within the datagram");
-            (slot.start, slot.len) = (slot.start + range.start, range.len());
-            true
-        });
+            self.datagrams[kept] = Slot { start: slot.start + range.start, len: range.len(), ..slot };
+            kept += 1;
+        }
+        self.datagrams.truncate(kept);
     }
 
     /// Returns the offset of the free memory.
@@ -249,23 +178,19 @@ impl ReceiveBatch {
 
     /// Adds a datagram that consists of kept bytes.
     pub(crate) fn record(&mut self, socket: SocketId, from: Address, arrived: Option<Instant>, place: Range<usize>) {
-        self.datagrams.push(Slot { socket, from, arrived, start: place.start, len: place.len() });
+        self.datagrams.push(Slot { socket, from, arrived, lent: None, start: place.start, len: place.len() });
+    }
+}
+
+impl Drop for ReceiveBatch {
+    fn drop(&mut self) {
+        self.clear();
     }
 }
 
 /// Length limit in bytes for moving. Moving a longer datagram costs more than leaving it, because
 /// it fills its pages anyway.
 const MOVED_MAX: usize = 4096;
-
-/// Returns the ranges of the datagrams in a received buffer of `len` bytes. Each datagram is
-/// `segment` bytes long, and the last may be shorter. `None` means that the buffer has one
-/// datagram.
-pub(crate) fn cut(len: usize, segment: Option<NonZeroUsize>) -> impl Iterator<Item = Range<usize>> {
-    // An empty buffer is one empty datagram.
-    let whole = len.max(1);
-    let segment = segment.map_or(whole, NonZeroUsize::get);
-    (0..whole).step_by(segment).map(move |start| start..len.min(start.saturating_add(segment)))
-}
 
 /// One datagram in a [`TransmitBatch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -274,7 +199,7 @@ pub struct Outgoing {
     pub socket: SocketId,
     /// Address of the receiver.
     pub to: Address,
-    /// The UDP payload.
+    /// The UDP payload. A datapath may keep it until its hardware has read it.
     pub packet: Bytes,
 }
 
@@ -320,6 +245,11 @@ impl TransmitBatch {
         self.datagrams.clear();
     }
 
+    /// Removes all datagrams, and returns them in the order in which they were added.
+    pub fn drain(&mut self) -> impl Iterator<Item = Outgoing> {
+        self.datagrams.drain(..)
+    }
+
     /// Completes the responses among the datagrams, which leave `now`; see [`r2p2::wire::stamp`].
     pub fn stamp(&mut self, now: Instant) {
         for Outgoing { packet, .. } in &mut self.datagrams {
@@ -341,8 +271,7 @@ impl TransmitBatch {
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
-
-    use proptest::prelude::*;
+    use std::sync::mpsc;
 
     use super::*;
 
@@ -401,18 +330,37 @@ mod tests {
         assert_eq!(contents, expected);
     }
 
-    proptest! {
-        #[test]
-        fn the_ranges_of_a_run_cover_the_buffer(len in 0_usize..70_000, segment in 0_usize..70_000) {
-            let pieces: Vec<_> = cut(len, NonZeroUsize::new(segment)).collect();
-            let (last, full) = pieces.split_last().expect("every buffer has a datagram");
-            prop_assert_eq!(pieces[0].start, 0);
-            prop_assert_eq!(last.end, len);
-            prop_assert!(pieces.windows(2).all(|two| two[0].end == two[1].start));
-            prop_assert!(full.iter().all(|piece| piece.len() == segment));
-            prop_assert!(segment == 0 || last.len() <= segment);
-            prop_assert!(len == 0 || !last.is_empty());
+    #[test]
+    fn a_lent_buffer_is_changed_in_place_and_given_back_once() {
+        #[derive(Debug)]
+        struct Frame([u8; 4], mpsc::Sender<[u8; 4]>);
+        impl Buffer for Frame {
+            fn bytes(&self) -> &[u8] {
+                &self.0
+            }
+            fn bytes_mut(&mut self) -> &mut [u8] {
+                &mut self.0
+            }
+            fn give_back(self: Box<Self>) {
+                self.1.send(self.0).expect("the pool exists");
+            }
         }
+        let (pool, returned) = mpsc::channel();
+        let mut batch = ReceiveBatch::new();
+        batch.lend(A, address(1), None, Box::new(Frame([1; 4], pool.clone())));
+        batch.push(A, address(2), &[2; 4]);
+        batch.lend(A, address(3), None, Box::new(Frame([3; 4], pool.clone())));
+        batch.lend(A, address(4), None, Box::new(Frame([4; 4], pool.clone())));
+        batch.filter(0, |_, from, bytes| {
+            bytes[1] = 9;
+            (from != address(3)).then_some(1..3)
+        });
+        assert!(batch.iter().map(|received| received.bytes).eq([[9, 1], [9, 2], [9, 4]]));
+        assert_eq!(returned.try_recv().ok(), None);
+        batch.clear();
+        batch.lend(A, address(5), None, Box::new(Frame([5; 4], pool)));
+        drop(batch);
+        assert!(returned.iter().eq([[1, 9, 1, 1], [3, 9, 3, 3], [4, 9, 4, 4], [5; 4]]));
     }
 
     #[test]

@@ -2,23 +2,18 @@
 
 use std::ffi::{c_int, c_void};
 use std::slice;
-use std::sync::LazyLock;
+
+use crate::process::checksum;
 
 /// Type of the ELF note with the GNU build id.
 const NT_GNU_BUILD_ID: u32 = 3;
 
-/// The id of the executable or library that contains this code. It is equal for all copies of the
-/// file, on any machine.
-///
-/// It is the start of the GNU build id, which `file` prints. If the linker has written none, it is
-/// a checksum of the code and the constants, which takes a few milliseconds once.
+/// Returns the start of the GNU build id of the executable or library that contains this code. If
+/// the linker has written none, returns a checksum of the code and the constants.
 pub(crate) fn id() -> u64 {
-    static ID: LazyLock<u64> = LazyLock::new(|| {
-        let segments = own_segments();
-        let of_kind = |kind| segments.iter().filter(move |segment| segment.0 == kind).map(|segment| segment.1);
-        of_kind(libc::PT_NOTE).find_map(in_notes).unwrap_or_else(|| checksum(of_kind(libc::PT_LOAD)))
-    });
-    *ID
+    let segments = own_segments();
+    let of_kind = |kind| segments.iter().filter(move |segment| segment.0 == kind).map(|segment| segment.1);
+    of_kind(libc::PT_NOTE).find_map(in_notes).unwrap_or_else(|| checksum(of_kind(libc::PT_LOAD)))
 }
 
 /// The type of an ELF segment, and its bytes in memory.
@@ -69,16 +64,6 @@ fn in_notes(mut notes: &[u8]) -> Option<u64> {
         }
         notes = rest;
     }
-}
-
-/// The total length of `parts` in the upper half, and their CRC in the lower half.
-fn checksum<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {
-    let (mut crc, mut len) = (crc32fast::Hasher::new(), 0);
-    for part in parts {
-        crc.update(part);
-        len += part.len() as u64;
-    }
-    len << 32 | u64::from(crc.finalize())
 }
 
 #[cfg(test)]

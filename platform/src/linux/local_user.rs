@@ -1,12 +1,9 @@
-//! Finds the user at the other end of a TCP connection on loopback. Every user of a machine can
-//! connect there, so the address alone proves nothing.
+//! Finds the user at the other end of a TCP connection on loopback.
 
 use std::io::Read;
 use std::net::{IpAddr, SocketAddr};
 
 use socket2::{Domain, Protocol, Socket, Type};
-
-use crate::trusted::own_uid;
 
 /// Type of request and answer in sock_diag(7).
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -16,11 +13,14 @@ const REQUEST_LEN: u32 = 72;
 const UID_AT: usize = 80;
 const INODE_AT: usize = 84;
 
-/// Returns whether a process of this user, or of root, has opened the connection from `peer` to
-/// `local`. `false` unless both are loopback addresses, and if the kernel does not say.
-pub fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
+pub(crate) fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
     let is_local = [local, peer].iter().all(|address| address.ip().to_canonical().is_loopback());
     is_local && owner(peer, local).is_some_and(|uid| uid == 0 || uid == own_uid())
+}
+
+fn own_uid() -> u32 {
+    // SAFETY: geteuid has no preconditions and cannot fail.
+    unsafe { libc::geteuid() }
 }
 
 /// The user who owns the socket at `source` that is connected to `destination`. A search of

@@ -1,8 +1,7 @@
 //! Waking the network thread from another thread.
 
-use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::fmt;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
 #[cfg(all(loom, test))]
@@ -10,92 +9,63 @@ use loom::sync::atomic::{AtomicU8, Ordering};
 #[cfg(not(all(loom, test)))]
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use crate::sys;
-
-/// Handle for ending the [`wait`](crate::datapath::Datapath::wait) of a
-/// [`UdpDatapath`](crate::UdpDatapath) from any thread.
+/// Handle for ending the [`wait`](super::Datapath::wait) of a datapath from any thread.
 ///
-/// First put the work for the network thread into a queue, then call [`wake`](Self::wake). No
+/// First put the work for the waiting thread into a queue, then call [`wake`](Self::wake). No
 /// wake-up is lost: if the thread is not waiting, its next wait returns immediately. Several
-/// wake-ups may end a single wait. A wake-up needs a system call only if the thread is blocked.
-#[derive(Clone, Debug)]
-pub struct Waker {
-    shared: Arc<Shared>,
-}
-
-#[derive(Debug)]
-struct Shared {
-    state: WakeState,
-    event: File,
-}
+/// wake-ups may end a single wait.
+#[derive(Clone)]
+pub struct Waker(Arc<dyn Signal>);
 
 impl Waker {
+    /// Creates a waker that calls `wake`. The function must not block for long, and may be called
+    /// after its datapath is gone. Busy threads call it often, so it should make a system call only
+    /// if the other thread is blocked.
+    pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
+        Self(Arc::new(wake))
+    }
+
+    pub(crate) fn of(signal: Arc<dyn Signal>) -> Self {
+        Self(signal)
+    }
+
     /// Ends the current or the next wait of the thread.
     pub fn wake(&self) {
-        if self.shared.state.notify() {
-            // The write fails only if the event's counter is full. The event is readable then too,
-            // which is sufficient.
-            let _ = (&self.shared.event).write(&1_u64.to_ne_bytes());
-        }
+        self.0.wake();
+    }
+
+    /// Returns the only file descriptor that a wake-up uses, or `None` if it may use any. A thread
+    /// must know that before it closes its copies of all other descriptors.
+    pub fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        self.0.descriptor()
     }
 }
 
-impl AsFd for Waker {
-    /// Returns the event's descriptor. A process that closes inherited descriptors in a thread
-    /// needs it to keep this one open.
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.shared.event.as_fd()
+impl fmt::Debug for Waker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Waker")
     }
 }
 
-/// The waiting side of a [`Waker`].
-#[derive(Debug)]
-pub(super) struct Sleeper {
-    shared: Arc<Shared>,
+/// The part of a [`Waker`] that depends on the datapath.
+pub(crate) trait Signal: Send + Sync {
+    fn wake(&self);
+
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        None
+    }
 }
 
-impl Sleeper {
-    pub(super) fn new() -> io::Result<Self> {
-        Ok(Self { shared: Arc::new(Shared { state: WakeState::new(), event: sys::event_file()? }) })
-    }
-
-    pub(super) fn waker(&self) -> Waker {
-        Waker { shared: Arc::clone(&self.shared) }
-    }
-
-    /// Returns the descriptor that becomes readable on a wake-up during sleep.
-    pub(super) fn fd(&self) -> BorrowedFd<'_> {
-        self.shared.event.as_fd()
-    }
-
-    /// Consumes a pending wake-up. Returns whether there was one.
-    pub(super) fn take(&self) -> bool {
-        self.shared.state.take()
-    }
-
-    /// Announces that the thread will block. If a wake-up is pending, consumes it and returns
-    /// `false`.
-    pub(super) fn fall_asleep(&self) -> bool {
-        self.shared.state.fall_asleep()
-    }
-
-    /// Ends the sleep and returns whether a wake-up occurred. `readable` tells whether the event
-    /// was readable.
-    pub(super) fn awake(&self, readable: bool) -> bool {
-        let notified = self.shared.state.take();
-        if readable {
-            // The notifier may write to the event only after the wake-up was consumed. A later wait
-            // then returns once without a reason.
-            let _ = (&self.shared.event).read(&mut [0; 8]);
-        }
-        notified || readable
+impl<F: Fn() + Send + Sync> Signal for F {
+    fn wake(&self) {
+        self();
     }
 }
 
 /// State shared by waiter and notifier. `AWAKE`: no wake-up is pending. `ASLEEP`: the next notifier
 /// must write to the event. `NOTIFIED`: the waiter must check its queues.
 #[derive(Debug)]
-struct WakeState(AtomicU8);
+pub(crate) struct WakeState(AtomicU8);
 
 const AWAKE: u8 = 0;
 const ASLEEP: u8 = 1;
@@ -104,22 +74,25 @@ const NOTIFIED: u8 = 2;
 // All operations modify the same atomic variable, so they have a total order. The notifier's
 // release and the waiter's acquire make everything visible that was queued before the notification.
 impl WakeState {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(AtomicU8::new(AWAKE))
     }
 
     /// Records a wake-up. Returns whether the caller must write to the event.
-    fn notify(&self) -> bool {
+    pub(crate) fn notify(&self) -> bool {
         self.0.swap(NOTIFIED, Ordering::AcqRel) == ASLEEP
     }
 
-    fn take(&self) -> bool {
+    /// Consumes a pending wake-up, and ends a sleep. Returns whether there was a wake-up.
+    pub(crate) fn take(&self) -> bool {
         // The relaxed load avoids taking the cache line exclusively in every iteration of a
         // spinning waiter.
         self.0.load(Ordering::Relaxed) != AWAKE && self.0.swap(AWAKE, Ordering::AcqRel) == NOTIFIED
     }
 
-    fn fall_asleep(&self) -> bool {
+    /// Announces that the thread will block. If a wake-up is pending, consumes it and returns
+    /// `false`.
+    pub(crate) fn fall_asleep(&self) -> bool {
         if self.0.compare_exchange(AWAKE, ASLEEP, Ordering::AcqRel, Ordering::Acquire).is_ok() {
             return true;
         }
@@ -153,21 +126,6 @@ mod tests {
         assert!(!state.notify());
         assert!(!state.fall_asleep(), "a wake-up is pending");
         assert!(state.fall_asleep(), "the pending wake-up was consumed");
-    }
-
-    #[test]
-    fn a_late_write_causes_one_spurious_wake_up() {
-        let sleeper = Sleeper::new().expect("an eventfd can be created");
-        let waker = sleeper.waker();
-        assert!(sleeper.fall_asleep());
-        assert!(sleeper.shared.state.notify());
-        assert!(sleeper.awake(false), "notified before the write");
-        let _ = (&waker.shared.event).write(&1_u64.to_ne_bytes());
-        assert!(sleeper.fall_asleep());
-        assert!(sleeper.awake(true));
-        assert!(sleeper.fall_asleep());
-        assert!(!sleeper.awake(false));
-        assert!((&sleeper.shared.event).read(&mut [0; 8]).is_err(), "the event was read");
     }
 }
 

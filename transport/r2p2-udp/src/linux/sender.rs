@@ -2,77 +2,46 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::Duration;
 
 use r2p2::{Address, Instant};
-use socket2::SockRef;
 
-use crate::datapath::{Outgoing, SocketCounters, SocketId, TransmitBatch};
-use crate::runs::{Run, Runs, WINDOW, all_of};
-use crate::socket::Socket;
-use crate::{Clock, sys};
+use super::runs::{Run, Runs, WINDOW, all_of};
+use super::socket::LinuxSocket;
+use super::sys;
+use crate::Clock;
+use crate::datapath::{Outgoing, Sender, SocketId, TransmitBatch};
+use crate::socket::TRANSMIT_WAIT;
 
-/// Handle for transmitting on the sockets of a [`UdpDatapath`](crate::UdpDatapath) from any thread.
-/// The apply thread uses it to answer clients from the port that received their requests.
-///
-/// Clones and the datapath share the sockets, which stay open until all of them are dropped.
-#[derive(Clone, Debug)]
-pub struct Sender {
-    pub(super) sockets: Arc<[Socket]>,
-    pub(super) clock: Clock,
-    pub(super) transmit_wait: Duration,
+/// The sockets of a datapath. They stay open until it and all its senders are dropped.
+#[derive(Debug)]
+pub(super) struct Sockets {
+    all: Vec<LinuxSocket>,
+    clock: Clock,
 }
 
-impl Sender {
-    /// Like [`Datapath::transmit`](crate::datapath::Datapath::transmit): sends every datagram and
-    /// leaves the batch empty.
-    ///
-    /// # Errors
-    /// If a socket is no longer usable.
-    ///
-    /// # Panics
-    /// If a socket does not belong to the datapath.
-    pub fn transmit(&self, batch: &mut TransmitBatch) -> io::Result<()> {
-        let result = transmit_all(batch, &mut Kernel { sender: self, give_up: None });
+impl Sockets {
+    pub(super) fn new(all: Vec<LinuxSocket>, clock: Clock) -> Self {
+        Self { all, clock }
+    }
+
+    pub(super) fn all(&self) -> &[LinuxSocket] {
+        &self.all
+    }
+}
+
+impl Sender for Sockets {
+    fn transmit(&self, batch: &mut TransmitBatch) -> io::Result<()> {
+        let result = transmit_all(batch, &mut Kernel { sockets: self, give_up: None });
         batch.clear();
         result
     }
 
-    /// Sets the source of all datagrams of a socket that is bound to all addresses. It must be an
-    /// address of this host. With `None` the routes choose.
-    ///
-    /// # Panics
-    /// If the socket does not belong to the datapath.
-    pub fn set_source(&self, socket: SocketId, source: Option<IpAddr>) {
-        if let Ok(mut present) = self.sockets[socket.0].source.lock() {
-            *present = source;
-        }
+    fn set_source(&self, socket: SocketId, source: Option<IpAddr>) {
+        self.all[socket.0].plain().set_source(source);
     }
 
-    /// Sets the DSCP (RFC 2474) of all later datagrams of a socket, from 0 to 63. It is 0 at first.
-    ///
-    /// # Errors
-    /// If the system refuses the option.
-    ///
-    /// # Panics
-    /// If the socket does not belong to the datapath.
-    pub fn set_dscp(&self, socket: SocketId, dscp: u8) -> io::Result<()> {
-        let socket = &self.sockets[socket.0];
-        let (fd, class) = (socket.fd(), u32::from(dscp) << 2);
-        if socket.local.ip().is_ipv6() {
-            SockRef::from(&fd).set_tclass_v6(class)?;
-        }
-        // An IPv6 socket uses this option for its IPv4 destinations.
-        SockRef::from(&fd).set_tos_v4(class)
-    }
-
-    /// Returns the counters of one socket.
-    ///
-    /// # Panics
-    /// If the socket does not belong to the datapath.
-    pub fn counters(&self, socket: SocketId) -> SocketCounters {
-        self.sockets[socket.0].counters()
+    fn set_dscp(&self, socket: SocketId, dscp: u8) -> io::Result<()> {
+        self.all[socket.0].plain().set_dscp(dscp)
     }
 }
 
@@ -219,62 +188,44 @@ impl Refusal {
     }
 }
 
-/// Returns what to do if datagrams are refused with this error.
-fn remedy(error: &io::Error) -> &'static str {
-    match error.raw_os_error() {
-        Some(libc::EPERM | libc::EACCES) => "a firewall of this machine forbids them (`nft list ruleset`)",
-        Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::ENETDOWN | libc::ENODEV | libc::EADDRNOTAVAIL) => {
-            "check the interfaces and routes of this machine (`ip addr`, `ip route get ADDRESS`)"
-        }
-        Some(libc::EMSGSIZE) => "they are longer than the interface permits; set a lower `limits.packet_max`",
-        Some(libc::ENOBUFS | libc::ENOMEM) => "the system is out of memory for the network",
-        _ => "check the address in the configuration",
-    }
-}
-
 /// The system calls, used for one batch.
 struct Kernel<'a> {
-    sender: &'a Sender,
+    sockets: &'a Sockets,
     /// End of the waiting time for this batch, set by its first wait.
     give_up: Option<Instant>,
 }
 
 impl Backend for Kernel<'_> {
     fn segment_max(&self, socket: SocketId) -> usize {
-        self.sender.sockets[socket.0].segment_max()
+        self.sockets.all[socket.0].segment_max()
     }
 
     fn send(&mut self, socket: SocketId, runs: &Runs<'_>) -> io::Result<usize> {
-        let socket = &self.sender.sockets[socket.0];
-        let source = socket.source.lock().ok().and_then(|source| *source);
-        sys::send(socket.fd(), runs, source)
+        let socket = &self.sockets.all[socket.0];
+        sys::send(socket.fd(), runs, socket.plain().source())
     }
 
     fn wait_writable(&mut self, socket: SocketId) -> bool {
-        let Sender { sockets, clock, transmit_wait } = self.sender;
+        let Sockets { all, clock } = self.sockets;
         let now = clock.now();
-        let give_up = *self.give_up.get_or_insert(now + *transmit_wait);
+        let give_up = *self.give_up.get_or_insert(now + TRANSMIT_WAIT);
         let left = give_up.since(now);
         if left.is_zero() {
             return false;
         }
         // The result does not matter: the next attempt to send shows whether there is room, and the
         // time limit applies in any case.
-        let _ = sys::poll(sockets[socket.0].fd(), libc::POLLOUT, Some(left));
+        let _ = sys::poll(all[socket.0].fd(), libc::POLLOUT, Some(left));
         true
     }
 
     fn refused(&mut self, socket: SocketId, to: Address, error: &io::Error) {
-        let socket = &self.sender.sockets[socket.0];
-        if socket.refusals.lock().is_ok_and(|mut refusals| refusals.occurs(self.sender.clock.now())) {
-            let from = socket.local;
-            tracing::warn!(%from, %to, %error, "datagrams to this address cannot be sent; {}", remedy(error));
-        }
+        self.sockets.all[socket.0].plain().refused(self.sockets.clock.now(), to, error);
     }
 
     fn count(&mut self, socket: SocketId, what: Sent) {
-        let socket = &self.sender.sockets[socket.0];
-        let counters = &socket.counters;
+        let socket = &self.sockets.all[socket.0];
+        let counters = socket.plain().counters();
         match what {
             Sent::Transmitted { datagrams, bytes, buffers } => {
                 counters.transmitted_datagrams.add(datagrams);
@@ -299,7 +250,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::{SocketOptions, UdpDatapath};
+    use crate::SocketOptions;
 
     const A: SocketId = SocketId(0);
     const B: SocketId = SocketId(1);
@@ -316,19 +267,6 @@ mod tests {
         transmit_all(&batch(&[(A, 3), (B, 2), (A, WINDOW + 1)]), &mut script).expect("the socket is usable");
         assert_eq!(script.calls, [(A, 1), (B, 1), (A, 1), (A, 1)]);
         assert!(script.sent.iter().map(|&number| usize::from(number)).eq(0..5 + WINDOW + 1));
-    }
-
-    #[test]
-    fn a_dscp_is_the_upper_six_bits_of_the_type_of_service() {
-        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback has a free port");
-        let same = socket.try_clone().expect("a descriptor is free");
-        let mut builder = UdpDatapath::builder(Clock::new());
-        let id = builder.socket(socket, SocketOptions::default());
-        let sender = builder.build().expect("the options are valid").sender();
-        for (dscp, class) in [(36, 0x90), (0, 0)] {
-            sender.set_dscp(id, dscp).expect("the option needs no privilege");
-            assert_eq!(SockRef::from(&same).tos_v4().ok(), Some(class));
-        }
     }
 
     #[test]
@@ -423,20 +361,14 @@ mod tests {
 
     #[test]
     fn waiting_for_room_has_a_time_limit() {
-        for wait in [Duration::ZERO, Duration::from_micros(200)] {
-            let mut builder = UdpDatapath::builder(Clock::new());
-            builder.transmit_wait(wait);
-            let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
-            let a = builder.socket(bind(), SocketOptions::default());
-            let b = builder.socket(bind(), SocketOptions::default());
-            let sender = builder.build().expect("the sockets are valid").sender();
-            let mut kernel = Kernel { sender: &sender, give_up: None };
-            // The buffers have room, so each wait returns immediately. If the kernel reported
-            // "full" nevertheless, the sender would retry until the time limit.
-            while kernel.wait_writable(a) {}
-            assert!(!kernel.wait_writable(b), "the time limit applies to the whole batch");
-            assert!(sender.clock.now() >= kernel.give_up.expect("the first wait sets the limit"));
-        }
+        let open = |_| LinuxSocket::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
+        let sockets = Sockets::new([A, B].map(open).map(Result::unwrap).into(), Clock::new());
+        let mut kernel = Kernel { sockets: &sockets, give_up: None };
+        // The buffers have room, so each wait returns immediately. If the kernel reported "full"
+        // nevertheless, the sender would retry until the time limit.
+        while kernel.wait_writable(A) {}
+        assert!(!kernel.wait_writable(B), "the time limit applies to the whole batch");
+        assert!(sockets.clock.now() >= kernel.give_up.expect("the first wait sets the limit"));
     }
 
     /// Returns a batch of numbered datagrams, with the given number on each socket.

@@ -10,8 +10,8 @@ use libc::{c_int, cmsghdr, iovec, mmsghdr, sockaddr_in, sockaddr_in6, socklen_t}
 use r2p2::Address;
 use socket2::SockRef;
 
-use super::result::{Optional, RECVMMSG, SENDMMSG, check};
-use crate::runs::{Runs, WINDOW};
+use super::result::{check, is_refusal};
+use crate::linux::runs::{Runs, WINDOW};
 
 /// Limit on the buffers received by one system call. A higher limit would save little, because the
 /// call itself then takes only a few per cent of the time.
@@ -56,30 +56,16 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
     }
 
     let received = loop {
-        let result = if RECVMMSG.is_forbidden() {
-            one_by_one(&mut messages[..count], |message| {
-                // SAFETY: the message was initialised above, and everything that it points to
-                // outlives the call; see below.
-                unsafe { libc::recvmsg(fd.as_raw_fd(), message, libc::MSG_DONTWAIT) }
-            })
-        } else {
-            // SAFETY: the first `count` messages were initialised above. Each points to its own
-            // name, part and control message, which outlive the call. Each part is a separate chunk
-            // of `buffer`, which is mutably borrowed. There is no timeout.
-            check(unsafe {
-                libc::recvmmsg(
-                    fd.as_raw_fd(),
-                    messages.as_mut_ptr().cast(),
-                    count as _,
-                    libc::MSG_DONTWAIT as _,
-                    std::ptr::null_mut(),
-                )
-            })
-        };
+        // SAFETY: the first `count` messages were initialised above. Each points to its own name,
+        // part and control message, which outlive the call. Each part is a separate chunk of
+        // `buffer`, which is mutably borrowed. There is no timeout.
+        let result = check(unsafe {
+            let (messages, flags) = (messages.as_mut_ptr().cast(), libc::MSG_DONTWAIT as _);
+            libc::recvmmsg(fd.as_raw_fd(), messages, count as _, flags, std::ptr::null_mut())
+        });
         match result {
             Ok(received) => break received,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) if Optional::is_refusal(&error) && !RECVMMSG.is_forbidden() => RECVMMSG.forbid(),
             Err(error) => return Err(error),
         }
     };
@@ -146,49 +132,23 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
     if count == 0 {
         return Ok(0);
     }
-    if !SENDMMSG.is_forbidden() {
-        // SAFETY: the first `count` messages were initialised above. Each points to its own name,
-        // parts and optional control message, which were initialised and outlive the call. Each
-        // part points to bytes that are borrowed for longer than the call, and the kernel only
-        // reads them.
-        let result = check(unsafe {
-            libc::sendmmsg(fd.as_raw_fd(), messages.as_mut_ptr().cast(), count as _, libc::MSG_DONTWAIT as _)
-        });
-        match result {
-            Err(error) if Optional::is_refusal(&error) => {}
-            known => return known,
-        }
-    }
-    let result = one_by_one(&mut messages[..count], |message| {
-        // SAFETY: the message was initialised above, and everything that it points to outlives the
-        // call; see above.
-        unsafe { libc::sendmsg(fd.as_raw_fd(), message, libc::MSG_DONTWAIT) }
-    });
-    // A firewall refuses datagrams with the same error as a sandbox refuses calls. Only a datagram
-    // that is accepted now shows that it was the call.
-    if result.is_ok() && !SENDMMSG.is_forbidden() {
-        SENDMMSG.forbid();
-    }
-    result
+    // SAFETY: the first `count` messages were initialised above. Each points to its own name, parts
+    // and optional control message, which were initialised and outlive the call. Each part points
+    // to bytes that are borrowed for longer than the call, and the kernel only reads them.
+    check(unsafe { libc::sendmmsg(fd.as_raw_fd(), messages.as_mut_ptr().cast(), count as _, libc::MSG_DONTWAIT as _) })
 }
 
-/// Calls `transfer` for each message, as the batched calls of the kernel do: returns the number of
-/// successful calls, or the error of the first one.
-fn one_by_one(
-    messages: &mut [MaybeUninit<mmsghdr>],
-    mut transfer: impl FnMut(&mut libc::msghdr) -> isize,
-) -> io::Result<usize> {
-    for (count, message) in messages.iter_mut().enumerate() {
-        // SAFETY: the caller has initialised all messages.
-        let message = unsafe { message.assume_init_mut() };
-        let len = transfer(&mut message.msg_hdr);
-        if len < 0 {
-            let error = io::Error::last_os_error();
-            return if count > 0 { Ok(count) } else { Err(error) };
+/// Returns the name of a batched call that a sandbox forbids, or that the kernel lacks.
+pub(crate) fn forbidden_call() -> Option<&'static str> {
+    // A permitted call fails with another error, because there is no such descriptor.
+    let is_forbidden = |result| check(result).is_err_and(|error| is_refusal(&error));
+    // SAFETY: neither call gets a message or a timeout.
+    unsafe {
+        if is_forbidden(libc::recvmmsg(-1, std::ptr::null_mut(), 0, 0, std::ptr::null_mut())) {
+            return Some("recvmmsg");
         }
-        message.msg_len = len as _;
+        is_forbidden(libc::sendmmsg(-1, std::ptr::null_mut(), 0, 0)).then_some("sendmmsg")
     }
-    Ok(messages.len())
 }
 
 /// Control message with the length of the datagrams in a run.

@@ -1,0 +1,47 @@
+//! Files on Linux.
+
+use std::ffi::CString;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use crate::check;
+
+pub(crate) fn create_unnamed(directory: &Path) -> io::Result<File> {
+    File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory)
+}
+
+pub(crate) fn drop_cache(file: &File, offsets: Range<u64>) {
+    let len = libc::off_t::try_from(offsets.end.saturating_sub(offsets.start));
+    // A length of 0 would mean the whole rest of the file.
+    let (Ok(from), Ok(len @ 1..)) = (offsets.start.try_into(), len) else { return };
+    // Pages that the system reads ahead would be dropped and read again by the next call.
+    for advice in [libc::POSIX_FADV_RANDOM, libc::POSIX_FADV_DONTNEED] {
+        // SAFETY: the descriptor is open, and the call accesses no memory.
+        unsafe { libc::posix_fadvise(file.as_raw_fd(), from, len, advice) };
+    }
+}
+
+pub(crate) fn check_overwrites_in_place(file: &File) -> io::Result<()> {
+    // SAFETY: the structure consists of integers.
+    let mut about: libc::statfs = unsafe { std::mem::zeroed() };
+    // SAFETY: the descriptor is open, and the call writes only to the structure.
+    check(unsafe { libc::fstatfs(file.as_raw_fd(), &raw mut about) })?;
+    let is_known = [libc::EXT4_SUPER_MAGIC, libc::XFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&about.f_type);
+    if is_known { Ok(()) } else { Err(io::ErrorKind::Unsupported.into()) }
+}
+
+pub(crate) fn prepare_for_writing(pages: &mut [u8]) -> io::Result<()> {
+    // SAFETY: the memory is borrowed, and this advice does not change its contents.
+    check(unsafe { libc::madvise(pages.as_mut_ptr().cast(), pages.len(), libc::MADV_POPULATE_WRITE) })
+}
+
+pub(crate) fn has_posix_acl(path: &Path) -> bool {
+    let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return true };
+    // SAFETY: both names end with a zero byte. With length 0 the call only returns a length.
+    unsafe { libc::getxattr(path.as_ptr(), c"system.posix_acl_access".as_ptr(), std::ptr::null_mut(), 0) > 0 }
+}

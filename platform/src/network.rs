@@ -1,0 +1,139 @@
+//! Options of sockets, the users behind connections, and network namespaces.
+
+use std::fs::File;
+use std::io;
+use std::mem::offset_of;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::fd::BorrowedFd;
+use std::time::Duration;
+
+use socket2::{InterfaceIndexOrAddress, Socket};
+
+use crate::needs_linux;
+
+/// Names of the system's limits on the receive buffer and on the send buffer, for `sysctl`.
+pub const BUFFER_LIMITS: [&str; 2] = match cfg!(target_os = "linux") {
+    true => ["net.core.rmem_max", "net.core.wmem_max"],
+    false => ["kern.ipc.maxsockbuf"; 2],
+};
+
+/// Factor by which the sizes that a socket reports exceed those that were set. Linux doubles them
+/// for its own bookkeeping.
+pub const BUFFER_OVERSTATEMENT: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
+
+/// Returns the values of [`BUFFER_LIMITS`] in bytes, or `None` if the system hides them.
+pub fn buffer_limits() -> Option<[usize; 2]> {
+    prefer_linux!(network::buffer_limits());
+    None
+}
+
+/// Returns the name of an interface for joining and leaving an IPv4 group. macOS would ignore the
+/// index, and use the interface of the default route.
+pub fn multicast_interface(index: u32, address: Ipv4Addr) -> InterfaceIndexOrAddress {
+    if crate::has_linux() { InterfaceIndexOrAddress::Index(index) } else { InterfaceIndexOrAddress::Address(address) }
+}
+
+/// Keeps the multicast that only other sockets of this machine have joined away from a socket. Only
+/// Linux would deliver it.
+///
+/// # Errors
+/// If the system refuses the option.
+pub fn receive_only_joined_groups(socket: &Socket, is_ipv4: bool) -> io::Result<()> {
+    // Linux needs this with fallbacks too, to behave like the other systems.
+    #[cfg(target_os = "linux")]
+    return if is_ipv4 { socket.set_multicast_all_v4(false) } else { socket.set_multicast_all_v6(false) };
+    #[cfg(not(target_os = "linux"))]
+    {
+        _ = (socket, is_ipv4);
+        Ok(())
+    }
+}
+
+/// Makes the system close a TCP connection whose peer takes no bytes for this long, because it does
+/// not read or has vanished. POSIX has no such option, so Linux uses its own with fallbacks too.
+///
+/// # Errors
+/// If the system refuses, and on every system but Linux and macOS.
+pub fn limit_write_stalls(socket: BorrowedFd<'_>, limit: Duration) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    return socket2::SockRef::from(&socket).set_tcp_user_timeout(Some(limit));
+    #[cfg(target_os = "macos")]
+    return crate::macos::limit_write_stalls(socket, limit);
+    #[cfg(not(any(target_os = "linux", target_os = "macos")))]
+    {
+        _ = (socket, limit);
+        Err(needs_linux("a time limit for TCP"))
+    }
+}
+
+/// Returns the control message for `sendmsg` that makes `source` the address from which a datagram
+/// is sent (RFC 3542 §6.1, and its counterpart for IPv4). Linux and macOS both know it.
+pub fn source_control(source: IpAddr) -> Vec<u8> {
+    fn place<T>(octets: &[u8], at: usize) -> Vec<u8> {
+        let mut value = vec![0; size_of::<T>()];
+        value[at..][..octets.len()].copy_from_slice(octets);
+        value
+    }
+    let (level, kind, value) = match source {
+        IpAddr::V4(ip) => {
+            let at = offset_of!(libc::in_pktinfo, ipi_spec_dst);
+            (libc::IPPROTO_IP, libc::IP_PKTINFO, place::<libc::in_pktinfo>(&ip.octets(), at))
+        }
+        IpAddr::V6(ip) => {
+            let at = offset_of!(libc::in6_pktinfo, ipi6_addr);
+            (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, place::<libc::in6_pktinfo>(&ip.octets(), at))
+        }
+    };
+    // SAFETY: the macros only compute lengths, and a header consists of integers. The message has
+    // room for the header.
+    unsafe {
+        let mut header: libc::cmsghdr = std::mem::zeroed();
+        (header.cmsg_len, header.cmsg_level, header.cmsg_type) = (libc::CMSG_LEN(value.len() as _) as _, level, kind);
+        let mut message = vec![0; libc::CMSG_SPACE(value.len() as _) as usize];
+        message.as_mut_ptr().cast::<libc::cmsghdr>().write_unaligned(header);
+        message[libc::CMSG_LEN(0) as usize..][..value.len()].copy_from_slice(&value);
+        message
+    }
+}
+
+/// Returns the longest IP packet that a connected socket can send without fragments, in bytes, or
+/// `None` if the system does not tell.
+pub fn path_mtu(socket: &UdpSocket) -> Option<usize> {
+    prefer_linux!(network::path_mtu(socket));
+    _ = socket;
+    None
+}
+
+/// Creates a socket that sends whole IPv4 packets and receives nothing.
+///
+/// # Errors
+/// Without root or the capability `CAP_NET_RAW`, and on every system but Linux.
+pub fn raw_socket() -> io::Result<UdpSocket> {
+    prefer_linux!(network::raw_socket());
+    Err(needs_linux("a raw socket"))
+}
+
+/// Returns whether [`is_own_connection`] can ever be true on this system.
+pub fn knows_users_of_connections() -> bool {
+    crate::has_linux()
+}
+
+/// Returns whether a process of this user, or of root, has opened the TCP connection from `peer` to
+/// `local`. Every user of a machine can connect on loopback, so the address alone proves nothing.
+///
+/// The result is `false` unless both are loopback addresses, and if the system does not tell.
+pub fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
+    prefer_linux!(local_user::is_own_connection(local, peer));
+    _ = (local, peer);
+    false
+}
+
+/// Moves the calling thread into the network namespace of this open file, or else into a new one.
+///
+/// # Errors
+/// Without the capability `CAP_SYS_ADMIN`, and on every system but Linux.
+pub fn enter_namespace(namespace: Option<&File>) -> io::Result<()> {
+    prefer_linux!(network::enter_namespace(namespace));
+    _ = namespace;
+    Err(needs_linux("a network namespace"))
+}

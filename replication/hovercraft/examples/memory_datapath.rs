@@ -1,0 +1,329 @@
+//! A datapath outside HovercRaft's crates: network cards and a switch in the memory of one process.
+//! It has the shape of a driver that bypasses the kernel. Each card has a pool of frames, which it
+//! lends to its thread, and no datagram passes a socket.
+//!
+//! `cargo run -p hovercraft --example memory_datapath` runs the conformance suite, and then three
+//! nodes and a client on it.
+
+use std::collections::VecDeque;
+use std::error::Error;
+use std::io;
+use std::net::{IpAddr, UdpSocket};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixDatagram;
+use std::sync::{Arc, Condvar, Mutex, OnceLock, Weak};
+use std::time::Duration;
+
+use hovercraft::config::{Address, LocalPorts};
+use hovercraft::datapath::*;
+use hovercraft::{Class, Client, ClusterConfig, Context, Instant, NodeId, Outcome, QueryContext, Service};
+use serde::{Deserialize, Serialize};
+
+/// Number of free frames that a card keeps.
+const POOL_MAX: usize = 1024;
+/// Bytes that a frame takes of a receive buffer in addition to its payload. So empty datagrams fill
+/// a queue too.
+const FRAME_COST: usize = 64;
+
+/// The switch: all cards of this process.
+static CARDS: Mutex<Vec<Weak<Card>>> = Mutex::new(Vec::new());
+
+/// Memory for one datagram, which returns to the pool of its card.
+#[derive(Debug)]
+struct Frame {
+    payload: Vec<u8>,
+    card: Weak<Card>,
+}
+
+impl Buffer for Frame {
+    fn bytes(&self) -> &[u8] {
+        &self.payload
+    }
+
+    fn bytes_mut(&mut self) -> &mut [u8] {
+        &mut self.payload
+    }
+
+    fn give_back(self: Box<Self>) {
+        let Some(card) = self.card.upgrade() else { return };
+        let mut state = card.state.lock().unwrap();
+        if state.pool.len() < POOL_MAX {
+            state.pool.push(self);
+        }
+    }
+}
+
+/// The receive queue of one socket.
+#[derive(Debug)]
+struct Queue {
+    options: SocketOptions,
+    frames: VecDeque<(Address, Instant, Box<Frame>)>,
+    bytes: usize,
+    counters: SocketCounters,
+}
+
+/// The hardware: everything that the owner of a datapath shares with other threads.
+#[derive(Debug)]
+struct Card {
+    clock: Clock,
+    addresses: Vec<Address>,
+    state: Mutex<State>,
+    interrupt: Condvar,
+    /// For each socket that an event loop watches: two ends of a channel, which holds a byte while
+    /// the socket has datagrams.
+    doorbells: Vec<OnceLock<(UnixDatagram, UnixDatagram)>>,
+    /// They keep other programs from taking the ports. A real driver also serves them, for the
+    /// clients on its own machine.
+    _sockets: Vec<UdpSocket>,
+}
+
+#[derive(Debug)]
+struct State {
+    queues: Vec<Queue>,
+    #[expect(clippy::vec_box, reason = "a lent frame is a box, and keeping it saves an allocation")]
+    pool: Vec<Box<Frame>>,
+    is_woken: bool,
+}
+
+impl Card {
+    /// Writes a datagram into a frame, as a real card does by DMA.
+    fn deliver(self: &Arc<Self>, socket: usize, from: Address, payload: &[u8]) {
+        let State { queues, pool, .. } = &mut *self.state.lock().unwrap();
+        let queue = &mut queues[socket];
+        if queue.bytes >= queue.options.receive_buffer {
+            queue.counters.datagrams_dropped_kernel += 1;
+            return;
+        }
+        let mut frame =
+            pool.pop().unwrap_or_else(|| Box::new(Frame { payload: Vec::new(), card: Arc::downgrade(self) }));
+        payload.clone_into(&mut frame.payload);
+        if let Some((button, _)) = self.doorbells[socket].get().filter(|_| queue.frames.is_empty()) {
+            _ = button.send(&[0]);
+        }
+        queue.bytes += payload.len() + FRAME_COST;
+        queue.frames.push_back((from, self.clock.now(), frame));
+        self.interrupt.notify_one();
+    }
+}
+
+impl Sender for Card {
+    fn transmit(&self, batch: &mut TransmitBatch) -> io::Result<()> {
+        let cards: Vec<_> = CARDS.lock().unwrap().iter().filter_map(Weak::upgrade).collect();
+        for Outgoing { socket, to, packet } in batch.drain() {
+            let is_valid = packet.len() <= DATAGRAM_MAX && to.port() != 0;
+            {
+                let counters = &mut self.state.lock().unwrap().queues[socket.0].counters;
+                if !is_valid {
+                    counters.transmit_errors += 1;
+                    continue;
+                }
+                counters.transmitted_datagrams += 1;
+                counters.transmitted_buffers += 1;
+                counters.transmitted_bytes += packet.len() as u64;
+            }
+            // All members of a multicast group are bound to its address, so it needs no other rule.
+            for card in &cards {
+                for (receiver, _) in card.addresses.iter().enumerate().filter(|(_, address)| **address == to) {
+                    card.deliver(receiver, self.addresses[socket.0], &packet);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// This switch connects only sockets that are bound to one address.
+    fn set_source(&self, _: SocketId, _: Option<IpAddr>) {}
+}
+
+/// The driver of one card.
+#[derive(Debug)]
+struct Memory(Arc<Card>);
+
+impl Memory {
+    fn open(setup: Setup) -> Result<Self, SetupError> {
+        let clock = setup.clock();
+        let (sockets, options): (Vec<_>, Vec<_>) = setup.into_sockets().into_iter().unzip();
+        let addresses = sockets.iter().map(|socket| socket.local_addr().map(Address::from)).collect::<Result<_, _>>();
+        let addresses = addresses.map_err(SetupError::system("read the address of a socket"))?;
+        let queue = |options| Queue { options, frames: VecDeque::new(), bytes: 0, counters: SocketCounters::default() };
+        let state = State { queues: options.into_iter().map(queue).collect(), pool: Vec::new(), is_woken: false };
+        let doorbells = sockets.iter().map(|_| OnceLock::new()).collect();
+        let card = Card {
+            clock,
+            addresses,
+            doorbells,
+            state: Mutex::new(state),
+            interrupt: Condvar::new(),
+            _sockets: sockets,
+        };
+        let card = Arc::new(card);
+        let mut cards = CARDS.lock().unwrap();
+        cards.retain(|card| card.strong_count() > 0);
+        cards.push(Arc::downgrade(&card));
+        Ok(Self(card))
+    }
+}
+
+impl Datapath for Memory {
+    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+        let queue = &mut self.0.state.lock().unwrap().queues[socket.0];
+        let taken = budget.min(queue.frames.len());
+        for (from, arrived, frame) in queue.frames.drain(..taken) {
+            let len = frame.payload.len();
+            queue.bytes -= len + FRAME_COST;
+            if len > queue.options.datagram_max {
+                queue.counters.datagrams_dropped_too_long += 1;
+                continue;
+            }
+            queue.counters.received_datagrams += 1;
+            queue.counters.received_buffers += 1;
+            queue.counters.received_bytes += len as u64;
+            batch.lend(socket, from, Some(arrived), frame);
+        }
+        if let Some((_, bell)) = self.0.doorbells[socket.0].get().filter(|_| queue.frames.is_empty()) {
+            _ = bell.recv(&mut [0]);
+        }
+        Ok(taken)
+    }
+
+    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
+        self.0.transmit(batch)
+    }
+
+    fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
+        let mut state = self.0.state.lock().unwrap();
+        loop {
+            if std::mem::take(&mut state.is_woken) {
+                return Ok(Wake::Woken);
+            }
+            if state.queues.iter().any(|queue| !queue.frames.is_empty()) {
+                return Ok(Wake::Readable);
+            }
+            state = match deadline.map(|deadline| deadline.since(self.0.clock.now())) {
+                Some(Duration::ZERO) => return Ok(Wake::Deadline),
+                Some(left) => self.0.interrupt.wait_timeout(state, left).unwrap().0,
+                None => self.0.interrupt.wait(state).unwrap(),
+            };
+        }
+    }
+
+    fn waker(&self) -> Waker {
+        let card = Arc::downgrade(&self.0);
+        Waker::new(move || {
+            if let Some(card) = card.upgrade() {
+                card.state.lock().unwrap().is_woken = true;
+                card.interrupt.notify_one();
+            }
+        })
+    }
+
+    fn sender(&self) -> Arc<dyn Sender> {
+        self.0.clone()
+    }
+
+    fn local_address(&self, socket: SocketId) -> Address {
+        self.0.addresses[socket.0]
+    }
+
+    fn counters(&self, socket: SocketId) -> SocketCounters {
+        self.0.state.lock().unwrap().queues[socket.0].counters
+    }
+
+    fn descriptor(&self, socket: SocketId) -> Option<BorrowedFd<'_>> {
+        let (button, bell) = UnixDatagram::pair().ok()?;
+        button.set_nonblocking(true).and(bell.set_nonblocking(true)).ok()?;
+        Some(self.0.doorbells[socket.0].get_or_init(|| (button, bell)).1.as_fd())
+    }
+}
+
+fn provider() -> Provider {
+    Provider::new("memory", Memory::open)
+}
+
+/// The service knows nothing of datapaths.
+#[derive(Default, Serialize, Deserialize)]
+struct Counter(u64);
+
+impl Service for Counter {
+    type Request = u64;
+    type Reply = u64;
+    type Event = ();
+
+    fn classify(_: &u64) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, amount: u64, _: &mut Context<'_>) -> u64 {
+        self.0 += amount;
+        self.0
+    }
+
+    fn query(&self, _: u64, _: &QueryContext) -> u64 {
+        self.0
+    }
+}
+
+/// Returns the configuration of three nodes that use the datapath.
+fn configure() -> Result<ClusterConfig, Box<dyn Error>> {
+    provider().register();
+    let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
+    config.datapath = "memory".to_owned();
+    let name = format!("memory-datapath-{}-{}", std::process::id(), config.nodes[0].peers.port());
+    config.runtime_dir = Some(std::env::temp_dir().join(name));
+    config.client.operation_timeout_ms = 60_000;
+    Ok(config)
+}
+
+/// Counts to 1000 in a cluster, and stops the leader on the way.
+fn count(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
+    let start = |id| hovercraft::start(config, NodeId(id), "counter", Counter::default());
+    let mut nodes = vec![start(1)?, start(2)?, start(3)?];
+    let mut client = Client::<Counter>::connect(&config.client_options())?;
+    for expected in 1..=1000 {
+        assert_eq!(client.write(&1), Outcome::Ok(expected));
+        if expected >= 500 && nodes.len() == 3 {
+            nodes.iter().position(|node| node.is_leader()).map(|leader| nodes.remove(leader));
+        }
+    }
+    drop((client, nodes));
+    Ok(std::fs::remove_dir_all(config.runtime_dir())?)
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    for check in Suite::new(provider()).run()? {
+        println!("passed: {check}");
+    }
+    count(&configure()?)?;
+    println!("three nodes have counted to 1000, and have lost their leader on the way");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_datapath_conforms_and_runs_a_cluster() {
+        main().unwrap();
+    }
+
+    /// A user's program starts these roles as commands, which cannot share this memory.
+    #[test]
+    fn network_roles_and_apply_threads_use_the_datapath() {
+        let mut config = configure().unwrap();
+        config.mode = hovercraft::config::Mode::HovercraftPlusPlus;
+        config.threads = hovercraft::config::Threads::Two;
+        let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().into();
+        config.gateway = Some(hovercraft::config::GatewaySection { address, ..Default::default() });
+        let roles = [
+            hovercraft_runtime::roles::aggregator(std::slice::from_ref(&config)).unwrap(),
+            hovercraft_runtime::roles::gateway(&config).unwrap(),
+        ];
+        count(&config).unwrap();
+        let cards: Vec<_> = CARDS.lock().unwrap().iter().filter_map(Weak::upgrade).collect();
+        for role in &roles {
+            let card = cards.iter().find(|card| card.addresses.first() == Some(&role.address())).unwrap();
+            assert!(card.state.lock().unwrap().queues[0].counters.transmitted_datagrams > 0, "{}", role.name());
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Wake-ups through an eventfd.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
+
+use super::sys;
+use crate::datapath::{Signal, WakeState, Waker};
+
+#[derive(Debug)]
+struct Shared {
+    state: WakeState,
+    event: File,
+}
+
+impl Signal for Shared {
+    fn wake(&self) {
+        if self.state.notify() {
+            // The write fails only if the event's counter is full. The event is readable then too,
+            // which is sufficient.
+            let _ = (&self.event).write(&1_u64.to_ne_bytes());
+        }
+    }
+
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.event.as_fd())
+    }
+}
+
+/// The waiting side of a [`Waker`].
+#[derive(Debug)]
+pub(super) struct Sleeper {
+    shared: Arc<Shared>,
+}
+
+impl Sleeper {
+    pub(super) fn new() -> io::Result<Self> {
+        Ok(Self { shared: Arc::new(Shared { state: WakeState::new(), event: sys::event_file()? }) })
+    }
+
+    pub(super) fn waker(&self) -> Waker {
+        Waker::of(self.shared.clone())
+    }
+
+    /// Returns the descriptor that becomes readable on a wake-up during sleep.
+    pub(super) fn fd(&self) -> BorrowedFd<'_> {
+        self.shared.event.as_fd()
+    }
+
+    /// Consumes a pending wake-up. Returns whether there was one.
+    pub(super) fn take(&self) -> bool {
+        self.shared.state.take()
+    }
+
+    /// Announces that the thread will block. If a wake-up is pending, consumes it and returns
+    /// `false`.
+    pub(super) fn fall_asleep(&self) -> bool {
+        self.shared.state.fall_asleep()
+    }
+
+    /// Ends the sleep and returns whether a wake-up occurred. `readable` tells whether the event
+    /// was readable.
+    pub(super) fn awake(&self, readable: bool) -> bool {
+        let notified = self.shared.state.take();
+        if readable {
+            // The notifier may write to the event only after the wake-up was consumed. A later wait
+            // then returns once without a reason.
+            let _ = (&self.shared.event).read(&mut [0; 8]);
+        }
+        notified || readable
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_write_causes_one_spurious_wake_up() {
+        let sleeper = Sleeper::new().expect("an eventfd can be created");
+        assert!(sleeper.fall_asleep());
+        assert!(sleeper.shared.state.notify());
+        assert!(sleeper.awake(false), "notified before the write");
+        let _ = (&sleeper.shared.event).write(&1_u64.to_ne_bytes());
+        assert!(sleeper.fall_asleep());
+        assert!(sleeper.awake(true));
+        assert!(sleeper.fall_asleep());
+        assert!(!sleeper.awake(false));
+        assert!((&sleeper.shared.event).read(&mut [0; 8]).is_err(), "the event was read");
+    }
+}

@@ -1,0 +1,167 @@
+//! The datapaths of this program, by their names.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::datapath::{Datapath, Setup, SetupError};
+use crate::portable;
+
+type Open = dyn Fn(Setup) -> Result<Box<dyn Datapath>, SetupError> + Send + Sync;
+
+/// The providers that the program has added.
+static REGISTERED: Mutex<Vec<Provider>> = Mutex::new(Vec::new());
+
+/// A kind of [`Datapath`]: its name in a configuration, and a function that opens one.
+///
+/// | name | is |
+/// |---|---|
+/// | `linux` | UDP sockets with batched system calls, segmentation offload and epoll |
+/// | `portable` | UDP sockets with one system call for each datagram |
+/// | `auto` | `linux` where it exists and is permitted, otherwise `portable` |
+#[derive(Clone)]
+pub struct Provider {
+    name: &'static str,
+    open: Arc<Open>,
+}
+
+impl Provider {
+    /// Name of the [default](Self::default).
+    pub const AUTO: &str = "auto";
+    /// Name of the datapath that only Linux has.
+    pub const LINUX: &str = "linux";
+    /// Name of the datapath that every system has.
+    pub const PORTABLE: &str = "portable";
+    /// The names that no program can [register](Self::register).
+    pub const BUILT_IN: [&str; 3] = [Self::AUTO, Self::LINUX, Self::PORTABLE];
+
+    /// Creates a provider. A process calls `open` once for each node, network role and client, from
+    /// any thread. A node has clients of its own, to join its group and for its metrics.
+    pub fn new<D: Datapath + 'static>(
+        name: &'static str,
+        open: impl Fn(Setup) -> Result<D, SetupError> + Send + Sync + 'static,
+    ) -> Self {
+        Self { name, open: Arc::new(move |setup| Ok(Box::new(open(setup)?))) }
+    }
+
+    /// Makes the name valid in all configurations that this process reads from now on. It replaces
+    /// an earlier provider of the same name.
+    ///
+    /// # Panics
+    /// If the name is [built in](Self::BUILT_IN).
+    pub fn register(self) {
+        assert!(!Self::BUILT_IN.contains(&self.name), "the datapath `{}` is built in; choose another name", self.name);
+        let mut all = registered();
+        all.retain(|other| other.name != self.name);
+        all.push(self);
+    }
+
+    /// Returns the built-in or registered provider of this name.
+    ///
+    /// # Errors
+    /// If this process has none.
+    pub fn named(name: &str) -> Result<Self, UnknownDatapath> {
+        if name == Self::AUTO {
+            return Ok(Self::default());
+        }
+        let mut all: Vec<Self> = Self::linux().into_iter().chain([Self::portable()]).collect();
+        all.extend(registered().iter().cloned());
+        all.iter().find(|provider| provider.name == name).cloned().ok_or_else(|| UnknownDatapath {
+            name: name.to_owned(),
+            known: [Self::AUTO].into_iter().chain(all.iter().map(Self::name)).collect(),
+        })
+    }
+
+    /// Returns the name, which is never `auto`.
+    pub fn name(&self) -> &'static str {
+        self.name
+    }
+
+    /// Opens a datapath.
+    ///
+    /// # Errors
+    /// If an option is invalid or a system call fails. A buffer smaller than requested is not an
+    /// error; see [`Datapath::advice`].
+    pub fn open(&self, setup: Setup) -> Result<Box<dyn Datapath>, SetupError> {
+        setup.validate()?;
+        (self.open)(setup)
+    }
+
+    fn portable() -> Self {
+        Self::new(Self::PORTABLE, portable::Portable::open)
+    }
+
+    fn linux() -> Option<Self> {
+        #[cfg(target_os = "linux")]
+        if hovercraft_platform::has_linux() {
+            return Some(Self::new(Self::LINUX, crate::linux::Linux::open));
+        }
+        None
+    }
+}
+
+impl Default for Provider {
+    /// Returns the provider that `auto` stands for on this system.
+    fn default() -> Self {
+        #[cfg(target_os = "linux")]
+        if hovercraft_platform::has_linux()
+            && let Some(call) = crate::linux::forbidden_call()
+        {
+            static WARNING: std::sync::Once = std::sync::Once::new();
+            return Self::new(Self::PORTABLE, move |setup| {
+                WARNING.call_once(|| tracing::warn!("using a slower datapath: {}", SetupError::Forbidden(call)));
+                portable::Portable::open(setup)
+            });
+        }
+        Self::linux().unwrap_or_else(Self::portable)
+    }
+}
+
+impl fmt::Debug for Provider {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Provider").field(&self.name).finish()
+    }
+}
+
+fn registered() -> MutexGuard<'static, Vec<Provider>> {
+    REGISTERED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The error for a name that no [`Provider`] of this process has.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "datapath = \"{name}\" does not exist in this program on this system; choose one of {}. Each process may have its \
+     own value",
+    known.join(", ")
+)]
+pub struct UnknownDatapath {
+    name: String,
+    known: Vec<&'static str>,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, UdpSocket};
+
+    use super::*;
+    use crate::{Clock, DATAGRAM_MAX, SocketOptions};
+
+    #[test]
+    fn a_name_is_known_once_it_is_registered() {
+        let error = Provider::named("own").expect_err("it is not registered").to_string();
+        assert!(error.contains("\"own\" does not exist") && error.contains("auto, ") && error.contains("portable"));
+        Provider::new("own", portable::Portable::open).register();
+        assert_eq!(Provider::named("own").map(|provider| provider.name()), Ok("own"));
+        let best = if hovercraft_platform::has_linux() { "linux" } else { "portable" };
+        assert_eq!(Provider::named("auto").map(|provider| provider.name()), Ok(best));
+    }
+
+    #[test]
+    fn invalid_lengths_are_refused() {
+        for (datagram_max, is_valid) in [(0, false), (1, true), (DATAGRAM_MAX, true), (DATAGRAM_MAX + 1, false)] {
+            let mut setup = Setup::new(Clock::new());
+            let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
+            setup.add_socket(socket, SocketOptions { datagram_max, ..SocketOptions::default() });
+            assert_eq!(Provider::default().open(setup).is_ok(), is_valid, "{datagram_max}");
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The part of a datapath that wrappers change.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::datapath::{Datapath, ReceiveBatch, Sender, SocketId, TransmitBatch};
+
+/// Receives and transmits as a [`Datapath`] does. Encryption and injected faults wrap this, and
+/// leave waiting to the datapath itself.
+pub trait Queues {
+    /// See [`Datapath::receive`]. A wrapper may remove and repeat datagrams of the batch.
+    ///
+    /// # Errors
+    /// If the socket is no longer usable.
+    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize>;
+
+    /// See [`Datapath::transmit`].
+    ///
+    /// # Errors
+    /// If a socket is no longer usable.
+    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()>;
+}
+
+impl Queues for Box<dyn Datapath> {
+    #[inline]
+    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+        (**self).receive(socket, budget, batch)
+    }
+
+    #[inline]
+    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
+        (**self).transmit(batch)
+    }
+}
+
+/// A sender receives nothing.
+impl Queues for Arc<dyn Sender> {
+    fn receive(&mut self, _: SocketId, _: usize, _: &mut ReceiveBatch) -> io::Result<usize> {
+        Ok(0)
+    }
+
+    #[inline]
+    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
+        (**self).transmit(batch)
+    }
+}
