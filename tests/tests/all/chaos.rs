@@ -94,7 +94,7 @@ fn a_panic_is_reported_and_the_files_are_kept() {
             .any(|what| what.as_str().is_some_and(|what| what.contains("n2") && what.contains("panicked")))
     );
     assert!(String::from_utf8_lossy(&output.stderr).contains(&directory), "the output names the directory");
-    for name in ["events.log", "report.txt", "report.json", "node-1.log", "cluster.toml"] {
+    for name in ["events.log", "report.txt", "report.json", "node-1.log", "n1.toml", "clients.toml"] {
         assert!(fs::exists(format!("{directory}/{name}")).expect("the path can be checked"), "{name} is missing");
     }
     assert_eq!(processes(&directory), 0);
