@@ -1,6 +1,6 @@
 //! Measures writes to the key-value store from many tasks that share one `AsyncClient`.
 //!
-//! `cargo bench -p hovercraft-apps --bench tasks` uses 1000 tasks; append `-- 100` for 100.
+//! `cargo bench -p hovercraft-cli --bench tasks` uses 1000 tasks; append `-- 100` for 100.
 //!
 //! The three nodes run in this process, with keys. Rounds with and without bundles alternate, and
 //! the medians count.

@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use hovercraft::Class;
+use hovercraft_bench::measure::chart::{self, Labels, Line};
+use hovercraft_bench::measure::statistics::median;
 use hovercraft_platform::thread::own_time;
 use hovercraft_runtime::node::handoff::JobQueue;
-use measure::chart::{self, Labels, Line};
-use measure::statistics::median;
 use r2p2_udp::Clock;
 use rand::Rng;
 use rand::rngs::SmallRng;

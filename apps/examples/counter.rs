@@ -11,7 +11,7 @@
 use std::error::Error;
 
 use hovercraft::{NodeId, node};
-use hovercraft_apps::counter::{Counter, Request};
+use hovercraft_cli::counter::{Counter, Request};
 use hovercraft_runtime::client::{Client, Outcome, status};
 use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use hovercraft::config::{ClusterConfig, FanOut, LocalPorts};
 use hovercraft::node::{Role, RunningNode};
 use hovercraft::{NodeId, start};
-use hovercraft_apps::counter::Counter;
+use hovercraft_cli::counter::Counter;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hovercraft::service::{Bytes, Bytewise, Needs, Parallel, ParallelMachine, Reply, StateMachine};
 use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
+use hovercraft_core::service::BoxError;
 
 /// A request. Padding after it makes requests of any size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -118,7 +119,7 @@ impl StateMachine for Partition {
         self.writes.to_be_bytes().to_vec()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.writes = u64::from_be_bytes(snapshot.try_into().map_err(|_| "a synthetic state is 8 bytes")?);
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! `cargo bench -p measure --bench instructions` counts the instructions that the hot pieces
-//! execute. Other programs cannot disturb this figure. It is compared with
+//! `cargo bench -p hovercraft-bench --bench instructions` counts the instructions that the hot
+//! pieces execute. Other programs cannot disturb this figure. It is compared with
 //! `bench/instructions.toml`: more than 5 % above is a failure. With another compiler than the
 //! recorded one the limit is 25 %, because that compiler may generate more instructions for the
 //! same code.
@@ -69,8 +69,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
         found.insert(piece.name.to_owned(), now);
     }
     if arguments.iter().any(|argument| argument == "--write") {
-        let note =
-            "# Instructions per repetition, written by `cargo bench -p measure --bench instructions -- --write`.\n";
+        let note = "# Instructions per repetition, written by `cargo bench -p hovercraft-bench --bench instructions -- --write`.\n";
         let written = Written { compiler, instructions: found };
         std::fs::write(FILE, format!("{note}{}", toml::to_string(&written)?))?;
         println!("results written to {}", Path::new(FILE).display());

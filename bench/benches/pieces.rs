@@ -1,5 +1,5 @@
-//! `cargo bench -p measure --bench pieces` measures time and allocations of the hot pieces. An
-//! argument selects pieces by name.
+//! `cargo bench -p hovercraft-bench --bench pieces` measures time and allocations of the hot
+//! pieces. An argument selects pieces by name.
 
 #![allow(missing_docs, reason = "a program")]
 

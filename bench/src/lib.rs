@@ -1,31 +1,174 @@
-//! Load generation, latency measurement, and statistics that decide whether a result is valid.
-//!
-//! `hovercraft bench` drives this crate. The deciding modules are sans-IO: they take time, seeds
-//! and samples as arguments.
-//! - [`arrivals`] and [`load`] decide when each operation is sent.
-//! - [`workload`] and [`popularity`] decide what each operation requests.
-//! - [`latencies`] and [`samples`] hold the measured values.
-//! - [`statistics`] and [`verdict`] decide whether a run is valid.
-//! - [`knee`] chooses the next rate to measure.
-//! - [`outage`] computes how a fault affected clients.
-//!
-//! The other modules do I/O: [`generator`], [`floor`] and [`tcp`] own sockets and threads,
-//! [`machine`] describes the machine, and [`chart`] draws SVG.
-//!
-//! This crate prints nothing, and leaves it to the caller to choose what a result is compared with.
+//! `hovercraft bench`: measures latency, throughput and the cost of an operation. Module
+//! [`measure`] decides whether a result is statistically valid; the other modules are the commands
+//! around it.
 
-pub mod arrivals;
-pub mod chart;
-pub mod floor;
-pub mod generator;
-pub mod knee;
-pub mod latencies;
-pub mod load;
-pub mod machine;
-pub mod outage;
-pub mod popularity;
-pub mod samples;
-pub mod statistics;
-pub mod tcp;
-pub mod verdict;
+mod cgroups;
+mod compare;
+mod curve;
+mod etcd;
+mod failover;
+mod floor;
+mod load;
+pub mod measure;
+mod peers;
+mod placement;
+mod progress;
+mod run;
+mod scale;
+mod servers;
+mod soak;
+mod spread;
+mod state;
+mod system;
+mod trial;
 pub mod workload;
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use crate::measure::chart::ChartError;
+use crate::measure::machine::Machine;
+use clap::Subcommand;
+use hovercraft_program::output::{Failure, tell};
+use hovercraft_runtime::trusted;
+use serde_json::{Value, json};
+
+use self::workload::{WorkloadOptions, Workloads, workloads};
+
+/// Measure latency, throughput and the cost per operation.
+///
+/// Percentiles are printed only if the run passes statistical checks: the system kept up with the
+/// offered load, was in a steady state, and the samples are independent. A run that fails a check
+/// is repeated; if it keeps failing, it is reported as unusable, with the reasons.
+/// docs/measuring.md explains every figure.
+#[derive(clap::Args, Debug)]
+struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    Run(run::Args),
+    Curve(curve::Args),
+    Compare(compare::Args),
+    Scale(scale::Args),
+    Failover(failover::Args),
+    Floor(floor::Args),
+    Soak(soak::Args),
+    State(state::Args),
+}
+
+/// Returns the command `bench` for these workloads.
+///
+/// # Panics
+/// If it is called a second time in this process.
+pub fn command(all: Workloads) -> hovercraft_program::Command {
+    all.install();
+    // Without a workload, `bench` explains that if it is used, but is not advertised.
+    hovercraft_program::Command::new("bench", |args| run(&args))
+        .adapted(|bench| bench.hide(workloads().iter().next().is_none()).mut_subcommands(hide_unread))
+}
+
+/// Hides the options that no workload of this program reads.
+fn hide_unread(command: clap::Command) -> clap::Command {
+    let options = <WorkloadOptions as clap::Args>::augment_args(clap::Command::new(""));
+    command.mut_args(|arg| {
+        let is_option = options.get_arguments().any(|option| option.get_id() == arg.get_id());
+        if is_option && !workloads().has_option(arg.get_id().as_str()) { arg.hide(true) } else { arg }
+    })
+}
+
+fn run(args: &Args) -> Result<ExitCode, Failure> {
+    match &args.command {
+        Command::Run(args) => run::run(args),
+        Command::Curve(args) => curve::run(args),
+        Command::Compare(args) => compare::run(args),
+        Command::Scale(args) => scale::run(args),
+        Command::Failover(args) => failover::run(args),
+        Command::Floor(args) => floor::run(args),
+        Command::Soak(args) => soak::run(args),
+        Command::State(args) => state::run(args),
+    }
+}
+
+/// JSON document of a `bench` command: command line, version and machine, then `results`.
+fn document(machine: &Machine, results: Value) -> Value {
+    json!({
+        "command": std::env::args().collect::<Vec<_>>().join(" "),
+        "version": env!("CARGO_PKG_VERSION"),
+        "machine": machine,
+        "results": results,
+    })
+}
+
+/// Writes a result as `<name>.json`, and its chart as `<name>.svg` if that could be drawn.
+fn save(directory: &Path, name: &str, document: &Value, chart: Result<String, ChartError>) -> Result<(), Failure> {
+    write(&directory.join(format!("{name}.json")), &format!("{document:#}\n"))?;
+    match chart {
+        Ok(svg) => write(&directory.join(format!("{name}.svg")), &svg)?,
+        Err(error) => tell(format_args!("cannot draw the chart: {error}")),
+    }
+    Ok(())
+}
+
+/// Creates the directory for a result, so that a wrong path shows before a long measurement.
+fn prepare(directory: &Path) -> Result<(), Failure> {
+    trusted::create_directory(directory)
+        .map_err(|error| Failure::new(format!("cannot create {}: {error}", directory.display())))
+}
+
+/// Writes a file, and creates its directory if needed. The file is replaced atomically: a
+/// concurrent reader sees either the old or the new content.
+fn write(path: &Path, text: &str) -> Result<(), Failure> {
+    let write = || {
+        if let Some(directory) = path.parent() {
+            trusted::create_directory(directory)?;
+        }
+        let new = path.with_extension("new");
+        trusted::write(&new, text)?;
+        std::fs::rename(&new, path)
+    };
+    write().map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
+}
+
+/// Parses a duration in seconds, such as `0.5` or `5`; at most one day.
+fn parse_seconds(text: &str) -> Result<Duration, String> {
+    let seconds = text.parse::<f64>().ok().filter(|seconds| (0.0..=86_400.0).contains(seconds));
+    Ok(Duration::from_secs_f64(seconds.ok_or("expected seconds from 0 to 86400, such as 5 or 0.5")?))
+}
+
+/// Parses a rate in operations per second, such as `500`, `20k` or `1.5M`.
+fn parse_rate(text: &str) -> Result<f64, String> {
+    let (number, unit) = match text.strip_suffix(['k', 'K']) {
+        Some(number) => (number, 1e3),
+        None => text.strip_suffix('M').map_or((text, 1.0), |number| (number, 1e6)),
+    };
+    let rate = number.parse::<f64>().ok().map(|number| number * unit).filter(|rate| (1.0..=1e9).contains(rate));
+    rate.ok_or_else(|| "expected operations per second from 1 to 1000M, such as 500, 20k or 1.5M".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_definition_is_valid() {
+        <Args as clap::Args>::augment_args(clap::Command::new("bench")).debug_assert();
+    }
+
+    #[test]
+    fn rates_and_durations_are_parsed() {
+        assert_eq!(parse_rate("500"), Ok(500.0));
+        assert_eq!(parse_rate("20k"), Ok(20_000.0));
+        assert_eq!(parse_rate("1.5M"), Ok(1_500_000.0));
+        assert_eq!(parse_seconds("0.5"), Ok(Duration::from_millis(500)));
+        for wrong in ["", "x", "-1", "0", "NaN", "k"] {
+            assert!(parse_rate(wrong).is_err(), "{wrong}");
+        }
+        for wrong in ["", "x", "-1", "NaN", "1e9"] {
+            assert!(parse_seconds(wrong).is_err(), "{wrong}");
+        }
+    }
+}

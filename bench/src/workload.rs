@@ -1,266 +1,256 @@
-//! Operations that a load consists of, independent of their encoding.
+//! Workloads of `bench`: [`Workload`].
 
+use std::sync::OnceLock;
+
+use crate::measure::workload::ServiceTime;
+use clap::builder::{PossibleValue, PossibleValuesParser};
+use hovercraft_core::service::BoxError;
+use hovercraft_program::any_app::{AnyApp, Draw};
+use hovercraft_program::catalog::catalog;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::popularity::{Keys, Popularity, THETA_DEFAULT};
+#[doc(no_inline)]
+pub use crate::measure::generator::{Ended, Request, Requests};
 
-/// Distribution of the computing time of a synthetic operation, in microseconds.
-#[derive(Clone, Copy, PartialEq, Debug, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ServiceTime {
-    /// The same time for every operation.
-    Fixed {
-        /// Time in µs.
-        us: f64,
-    },
-    /// Exponentially distributed.
-    Exponential {
-        /// Mean in µs.
-        us: f64,
-    },
-    /// Mostly short, sometimes long.
-    Bimodal {
-        /// Short time in µs.
-        us: f64,
-        /// Long time in µs.
-        long_us: f64,
-        /// Share of long operations, from 0 to 1.
-        share: f64,
-    },
-}
+/// A kind of operations for `bench`.
+pub trait Workload: Send + Sync {
+    /// Value of `--workload` that selects it.
+    fn name(&self) -> &str;
 
-impl ServiceTime {
-    /// Draws the time of one operation in µs.
-    pub fn draw(self, rng: &mut SmallRng) -> f64 {
-        match self {
-            Self::Fixed { us } => us,
-            Self::Exponential { us } => -us * (1.0 - rng.random::<f64>()).ln(),
-            Self::Bimodal { us, long_us, share } => {
-                if rng.random::<f64>() < share {
-                    long_us
-                } else {
-                    us
-                }
-            }
-        }
+    /// One sentence for the help.
+    fn about(&self) -> &str;
+
+    /// Names of the fields of [`WorkloadOptions`] that it reads. The help shows only options that a
+    /// workload of the program reads.
+    fn options(&self) -> &'static [&'static str] {
+        &[]
     }
 
-    /// The class of an operation that has drawn this time: `long` above the mean, else `short`. A
-    /// fixed time has no classes.
-    pub fn class_of(self, us: f64) -> Option<&'static str> {
-        (!matches!(self, Self::Fixed { .. })).then_some(if us > self.mean() { "long" } else { "short" })
-    }
-
-    /// Mean of the distribution in µs.
-    pub fn mean(self) -> f64 {
-        match self {
-            Self::Fixed { us } | Self::Exponential { us } => us,
-            Self::Bimodal { us, long_us, share } => us * (1.0 - share) + long_us * share,
-        }
-    }
-}
-
-/// Shares of the kinds of operations on records.
-#[derive(Clone, Copy, PartialEq, Debug, Default, serde::Serialize)]
-pub struct Mix {
-    /// Share of reads of a single record.
-    pub read: f64,
-    /// Share of writes to existing records.
-    pub update: f64,
-    /// Share of writes that create a record.
-    pub insert: f64,
-    /// Share of reads of several consecutive records.
-    pub scan: f64,
-    /// Share of operations that read a record and then write it.
-    pub read_modify_write: f64,
-}
-
-/// One operation on records.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Operation {
-    /// Read the record with this number.
-    Read(u64),
-    /// Write the record with this number.
-    Write(u64),
-    /// Starting at a record, read a number of consecutive records.
-    Scan(u64, u64),
-    /// Read the record with this number, then write it.
-    ReadModifyWrite(u64),
-}
-
-/// Core workloads of YCSB.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ycsb {
-    /// 50 % reads, 50 % updates, Zipf.
-    A,
-    /// 95 % reads, 5 % updates, Zipf.
-    B,
-    /// 100 % reads, Zipf.
-    C,
-    /// 95 % reads of the latest records, 5 % inserts.
-    D,
-    /// 95 % scans of up to 100 records, 5 % inserts, Zipf.
-    E,
-    /// 50 % reads, 50 % read-modify-write, Zipf.
-    F,
-}
-
-/// Maximum number of records per scan in YCSB.
-pub const SCAN_MAX: u64 = 100;
-
-impl Ycsb {
-    /// Shares of the kinds of operations.
-    pub fn mix(self) -> Mix {
-        let none = Mix::default();
-        match self {
-            Self::A => Mix { read: 0.5, update: 0.5, ..none },
-            Self::B => Mix { read: 0.95, update: 0.05, ..none },
-            Self::C => Mix { read: 1.0, ..none },
-            Self::D => Mix { read: 0.95, insert: 0.05, ..none },
-            Self::E => Mix { scan: 0.95, insert: 0.05, ..none },
-            Self::F => Mix { read: 0.5, read_modify_write: 0.5, ..none },
-        }
-    }
-
-    /// Popularity of records.
-    pub fn popularity(self) -> Popularity {
-        match self {
-            Self::D => Popularity::Latest { theta: THETA_DEFAULT },
-            _ => Popularity::Zipf { theta: THETA_DEFAULT },
-        }
-    }
-}
-
-/// A stream of operations on records.
-#[derive(Debug)]
-pub struct Operations {
-    mix: Mix,
-    keys: Keys,
-    rng: SmallRng,
-    /// New records get every `step`-th number, so that no two streams create the same record.
-    first_new: u64,
-    step: u64,
-    inserted: u64,
-}
-
-impl Operations {
-    /// Creates stream number `part` of `parts` over `records` records.
+    /// Checks the options. The command calls this first, on the main thread.
     ///
-    /// # Panics
-    /// If `records` is 0, or `part` is not less than `parts`.
-    pub fn new(mix: Mix, popularity: Popularity, records: u64, seed: u64, part: u64, parts: u64) -> Self {
-        assert!(part < parts, "part {part} of {parts} does not exist");
-        Self {
-            mix,
-            keys: Keys::new(popularity, records),
-            rng: SmallRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ part),
-            first_new: records + part,
-            step: parts,
-            inserted: 0,
-        }
+    /// # Errors
+    /// What is wrong with them.
+    fn prepare(&self, _: &WorkloadOptions) -> Result<(), BoxError> {
+        Ok(())
     }
 
-    /// Draws the next operation.
-    pub fn draw(&mut self) -> Operation {
-        let Mix { read, update, insert, scan, read_modify_write } = self.mix;
-        let all = read + update + insert + scan + read_modify_write;
-        let dice = self.rng.random::<f64>() * all;
-        if dice < read {
-            Operation::Read(self.choose())
-        } else if dice < read + update {
-            Operation::Write(self.choose())
-        } else if dice < read + update + insert {
-            self.inserted += 1;
-            let number = self.keys.insert();
-            Operation::Write(self.record(number))
-        } else if dice < read + update + insert + scan {
-            let first = self.choose();
-            Operation::Scan(first, self.rng.random_range(1..=SCAN_MAX))
-        } else {
-            Operation::ReadModifyWrite(self.choose())
-        }
+    /// Creates the request stream of one thread of the load.
+    fn requests(&self, options: &WorkloadOptions, part: Part) -> Box<dyn Requests>;
+
+    /// Creates the requests with which a thread writes its part of the records before the load.
+    /// `None` if the workload needs no records.
+    fn fill(&self, _: &WorkloadOptions, _: Part) -> Option<Box<dyn Requests>> {
+        None
     }
 
-    /// Random generator of the stream, for the content of operations.
-    pub fn rng(&mut self) -> &mut SmallRng {
-        &mut self.rng
+    /// Describes the operations in a few words.
+    fn describe(&self, _: &WorkloadOptions) -> String {
+        self.name().to_owned()
+    }
+}
+
+/// One thread of a load.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Part {
+    /// Number of the thread, from 0.
+    pub number: u64,
+    /// Number of threads.
+    pub parts: u64,
+    /// Number of clients of all threads.
+    pub clients: u64,
+    /// Seed of the whole load.
+    pub seed: u64,
+}
+
+impl Part {
+    /// A seed for the random numbers of this thread.
+    pub fn own_seed(&self) -> u64 {
+        self.seed.wrapping_mul(0x2545_f491_4f6c_dd1d) ^ self.number
+    }
+}
+
+/// Options that describe single operations. Each workload reads some of them.
+#[derive(clap::Args, Clone, Debug)]
+#[non_exhaustive]
+pub struct WorkloadOptions {
+    /// Size of a synthetic request in bytes, at least 9.
+    #[arg(long, value_name = "BYTES", default_value_t = WorkloadOptions::DEFAULT.request_size, help_heading = "Load")]
+    pub request_size: usize,
+    /// Size of a synthetic reply in bytes.
+    #[arg(long, value_name = "BYTES", default_value_t = WorkloadOptions::DEFAULT.reply_size, help_heading = "Load")]
+    pub reply_size: u32,
+    /// Computing time of a synthetic operation in µs, 0 to 100000: `10`, `exp:10` (exponential with
+    /// this mean), or `bimodal:1,100,10%` (10 % take 100 µs, the others 1 µs).
+    #[arg(long, value_name = "TIME", value_parser = parse_service_time, default_value = "0", help_heading = "Load")]
+    #[doc(hidden)]
+    pub service_time: ServiceTime,
+    /// Share of operations that are reads, such as 50% or 0.5. The ycsb workloads define their own
+    /// share.
+    #[arg(long, value_name = "SHARE", value_parser = parse_whole_share, default_value = "0", help_heading = "Load")]
+    pub reads: f64,
+    /// Number of records that the service is filled with, 1 to 10000000.
+    #[arg(long, value_name = "N", default_value_t = WorkloadOptions::DEFAULT.records, value_parser = clap::value_parser!(u64).range(1..=RECORDS_MAX), help_heading = "Load")]
+    pub records: u64,
+    /// Size of a value in bytes, at most 61440 [default: 24; 1000 for ycsb].
+    #[arg(long, value_name = "BYTES", help_heading = "Load")]
+    pub value_size: Option<usize>,
+}
+
+/// Maximum number of records that are written before a run.
+const RECORDS_MAX: u64 = 10_000_000;
+/// Size of a value without `--value-size`, in bytes.
+const VALUE_SIZE: usize = 24;
+
+impl Default for WorkloadOptions {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
+}
+
+impl WorkloadOptions {
+    /// The options of an empty command line.
+    pub(crate) const DEFAULT: Self = Self {
+        request_size: 24,
+        reply_size: 8,
+        service_time: ServiceTime::Fixed { us: 0.0 },
+        reads: 0.0,
+        records: 10_000,
+        value_size: None,
+    };
+
+    /// Size of a value in bytes.
+    pub fn value_len(&self) -> usize {
+        self.value_size.unwrap_or(VALUE_SIZE)
+    }
+}
+
+/// The workloads of a program.
+#[derive(Default)]
+pub struct Workloads {
+    /// Name of the workload that `bench` uses without `--workload`. With `None` it is the first.
+    pub default: Option<String>,
+    /// Every workload, after the name of the service that executes it.
+    pub of_apps: Vec<(String, Box<dyn Workload>)>,
+}
+
+/// The workloads of this process. The parser of `--workload` needs them before any command runs.
+static WORKLOADS: OnceLock<Workloads> = OnceLock::new();
+
+/// Returns the workloads of this process.
+pub(crate) fn workloads() -> &'static Workloads {
+    // Unit tests run without a program.
+    WORKLOADS.get_or_init(Workloads::default)
+}
+
+impl Workloads {
+    /// Makes these the workloads of this process.
+    pub(crate) fn install(self) {
+        assert!(WORKLOADS.set(self).is_ok(), "a process runs one program");
     }
 
-    fn choose(&mut self) -> u64 {
-        let number = self.keys.choose(&mut self.rng);
-        self.record(number)
+    /// Returns all workloads, each with the service that executes it.
+    pub(crate) fn iter(&'static self) -> impl Iterator<Item = (&'static AnyApp, &'static dyn Workload)> {
+        self.of_apps.iter().filter_map(|(app, workload)| Some((catalog().find_app(app)?, &**workload)))
     }
 
-    /// Global number of the record that this stream knows as `number`. Records that the stream
-    /// created are numbered apart from those of other streams.
-    fn record(&self, number: u64) -> u64 {
-        let old = self.keys.records() - self.inserted;
-        if number < old { number } else { self.first_new + (number - old) * self.step }
+    /// Returns the parser of `--workload`.
+    pub(crate) fn names(&'static self) -> PossibleValuesParser {
+        PossibleValuesParser::new(
+            self.iter().map(|(_, workload)| PossibleValue::new(workload.name()).help(workload.about())),
+        )
+    }
+
+    /// Returns the name of the workload that is used without `--workload`.
+    pub(crate) fn default_name(&'static self) -> Option<&'static str> {
+        self.default.as_deref().or_else(|| self.iter().next().map(|(_, workload)| workload.name()))
+    }
+
+    /// Returns whether any workload reads the option with this name.
+    pub(crate) fn has_option(&'static self, name: &str) -> bool {
+        self.iter().any(|(_, workload)| workload.options().contains(&name))
+    }
+}
+
+/// The workload `requests`: the random requests that a program draws for its service.
+pub struct Drawn(pub Draw);
+
+impl Workload for Drawn {
+    fn name(&self) -> &str {
+        "requests"
+    }
+
+    fn about(&self) -> &str {
+        "Random requests, drawn by this program"
+    }
+
+    fn requests(&self, _: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
+        let rng = SmallRng::seed_from_u64(part.own_seed());
+        Box::new(Stream { draw: self.0.clone(), rng, clients: part.clients })
+    }
+}
+
+struct Stream {
+    draw: Draw,
+    rng: SmallRng,
+    clients: u64,
+}
+
+impl Requests for Stream {
+    fn draw(&mut self) -> Request {
+        let client = self.rng.random_range(0..self.clients.max(1));
+        let (kind, body) = (self.draw)(&mut self.rng, client);
+        Request { kind, body, then: None }
+    }
+}
+
+/// Parses a share, which may be 100 %.
+fn parse_whole_share(text: &str) -> Result<f64, String> {
+    if matches!(text.trim(), "1" | "100%") { Ok(1.0) } else { hovercraft_program::command::parse_share(text) }
+}
+
+fn parse_service_time(text: &str) -> Result<ServiceTime, String> {
+    let number = |text: &str| {
+        let number = text.trim().parse::<f64>().ok().filter(|number| (0.0..=100_000.0).contains(number));
+        number.ok_or_else(|| format!("{text:?} is not a time in µs from 0 to 100000"))
+    };
+    match text.split_once(':') {
+        None => Ok(ServiceTime::Fixed { us: number(text)? }),
+        Some(("fixed", us)) => Ok(ServiceTime::Fixed { us: number(us)? }),
+        Some(("exp", us)) => Ok(ServiceTime::Exponential { us: number(us)? }),
+        Some(("bimodal", rest)) => match rest.split(',').collect::<Vec<_>>()[..] {
+            [us, long_us, share] => Ok(ServiceTime::Bimodal {
+                us: number(us)?,
+                long_us: number(long_us)?,
+                share: hovercraft_program::command::parse_share(share)?,
+            }),
+            _ => Err("expected bimodal:SHORT,LONG,SHARE, such as bimodal:1,100,10%".to_owned()),
+        },
+        Some(_) => Err("expected a time such as 10, exp:10 or bimodal:1,100,10%".to_owned()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     #[test]
-    fn shares_of_each_ycsb_mix_add_up_to_one() {
-        for workload in [Ycsb::A, Ycsb::B, Ycsb::C, Ycsb::D, Ycsb::E, Ycsb::F] {
-            let Mix { read, update, insert, scan, read_modify_write } = workload.mix();
-            let all = read + update + insert + scan + read_modify_write;
-            assert!((all - 1.0_f64).abs() < 1e-12, "{workload:?}");
+    fn service_times_are_parsed() {
+        assert_eq!(parse_service_time("0"), Ok(ServiceTime::Fixed { us: 0.0 }));
+        assert_eq!(parse_service_time("exp:2.5"), Ok(ServiceTime::Exponential { us: 2.5 }));
+        assert_eq!(
+            parse_service_time("bimodal:1,100,10%"),
+            Ok(ServiceTime::Bimodal { us: 1.0, long_us: 100.0, share: 0.1 })
+        );
+        for wrong in ["", "x", "-1", "exp", "exp:", "bimodal:1,2", "bimodal:1,2,100%", "uniform:3"] {
+            assert!(parse_service_time(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn operations_have_the_shares_of_the_mix() {
-        let mut stream = Operations::new(Ycsb::B.mix(), Ycsb::B.popularity(), 1000, 3, 0, 1);
-        let writes = (0..10_000).filter(|_| matches!(stream.draw(), Operation::Write(_))).count();
-        // 500 expected; four standard deviations are 87.
-        assert!((413..=587).contains(&writes), "{writes}");
-    }
-
-    #[test]
-    fn streams_insert_distinct_records_and_read_only_their_own() {
-        let mix = Mix { insert: 0.5, read: 0.5, ..Mix::default() };
-        let mut seen = Vec::new();
-        for part in 0..2 {
-            let mut stream = Operations::new(mix, Ycsb::D.popularity(), 10, 3, part, 2);
-            let mut written = BTreeSet::new();
-            for _ in 0..1000 {
-                match stream.draw() {
-                    Operation::Write(record) => assert!(record >= 10 && written.insert(record)),
-                    Operation::Read(record) => assert!(record < 10 || written.contains(&record)),
-                    other => panic!("{other:?} is not in the mix"),
-                }
-            }
-            seen.push(written);
-        }
-        assert!(seen[0].is_disjoint(&seen[1]));
-    }
-
-    #[test]
-    fn only_mixed_service_times_have_classes() {
-        let bimodal = ServiceTime::Bimodal { us: 1.0, long_us: 1000.0, share: 0.01 };
-        for time in [bimodal, ServiceTime::Exponential { us: 10.0 }] {
-            assert_eq!([1.0, 1000.0].map(|us| time.class_of(us)), [Some("short"), Some("long")]);
-        }
-        assert_eq!(ServiceTime::Fixed { us: 3.0 }.class_of(3.0), None);
-    }
-
-    #[test]
-    fn drawn_service_times_have_the_stated_mean() {
-        let mut rng = SmallRng::seed_from_u64(5);
-        for time in [
-            ServiceTime::Fixed { us: 3.0 },
-            ServiceTime::Exponential { us: 10.0 },
-            ServiceTime::Bimodal { us: 1.0, long_us: 100.0, share: 0.1 },
-        ] {
-            let mean = (0..100_000).map(|_| time.draw(&mut rng)).sum::<f64>() / 1e5;
-            assert!((mean / time.mean() - 1.0).abs() < 0.05, "{time:?}: {mean}");
-        }
+    fn a_whole_share_may_be_100_percent() {
+        assert_eq!(parse_whole_share("100%"), Ok(1.0));
+        assert_eq!(parse_whole_share("75%"), Ok(0.75));
+        assert!(parse_whole_share("101%").is_err());
     }
 }

@@ -7,6 +7,8 @@ ARG CARGO_OPTIONS="--profile fastest --features opentelemetry"
 # With --build-arg REDIS=yes the image also has Debian's redis-server and redis-cli.
 ARG REDIS=
 RUN [ -z "$REDIS" ] || { apt-get update && apt-get install --yes --no-install-recommends redis-server; }
+# The commit that `hovercraft --version` names: --build-arg HOVERCRAFT_COMMIT=$(git rev-parse HEAD)
+ARG HOVERCRAFT_COMMIT=
 WORKDIR /source
 COPY . .
 RUN cargo build --locked --bin "$PROGRAM" $CARGO_OPTIONS \

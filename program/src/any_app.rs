@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use history::subject::Subject;
 use hovercraft_core::service::{Descriptor, Introduction};
 use hovercraft_core::{Class, NodeId, StateMachine};
 use hovercraft_runtime::client::{ClientOptions, Kind};
@@ -10,7 +11,6 @@ use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::node::{self, RunningNode, StartError, StoredState, TrialService};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use subject::Subject;
 
 use crate::checked::CheckedLoad;
 use crate::checked::recorded::Recorded;

@@ -135,6 +135,7 @@ impl Connection {
             ),
             Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => overloaded(),
             Outcome::NotExecuted(NotExecuted::Refused(reason)) => refused(&reason),
+            Outcome::NotExecuted(other) => refused(&format!("{other:?}")),
             Outcome::Expired => Failure::new("the session of this client has expired: the outcome is unknown")
                 .means("The command may or may not have been executed.")
                 .todo(LOOK),

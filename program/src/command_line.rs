@@ -3,16 +3,21 @@
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
+use std::sync::OnceLock;
 
 use clap::ArgMatches;
+use hovercraft_core::Format;
 
 use crate::catalog::{CATALOG, Catalog, catalog};
 use crate::naming::{self, program_name};
 use crate::output::{self, Failure};
-use crate::{call, cluster, demo, doctor, key, node, processes, roles, status, up, versions};
+use crate::{call, cluster, demo, doctor, key, manual, node, processes, roles, status, up, versions};
 
 /// Name and version of this library, as `--version` prints them.
 const LIBRARY: &str = concat!("HovercRaft ", env!("CARGO_PKG_VERSION"));
+
+/// All commands of this process. They are set once, when the program starts.
+static COMMANDS: OnceLock<Vec<Command>> = OnceLock::new();
 
 type Run = Box<dyn Fn(&ArgMatches) -> Result<ExitCode, Failure> + Send + Sync>;
 
@@ -85,6 +90,7 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
         optional("bench"),
     ];
     all.append(&mut additional);
+    all.extend([Command::new("completions", manual::completions), Command::new("manual", manual::pages)]);
     all
 }
 
@@ -95,12 +101,12 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
 /// # Panics
 /// If a program already runs in this process.
 pub fn run(name: String, mut catalog: Catalog, arguments: Vec<OsString>) -> ExitCode {
-    let commands = all_commands(std::mem::take(&mut catalog.commands));
+    let commands = COMMANDS.get_or_init(|| all_commands(std::mem::take(&mut catalog.commands)));
     assert!(CATALOG.set(catalog).is_ok(), "a process runs one program");
     naming::set_program_name(name);
     processes::die_with_parent();
-    let result = match definition(&commands).try_get_matches_from(arguments) {
-        Ok(matches) => dispatch(&commands, &matches),
+    let result = match definition(commands).try_get_matches_from(arguments) {
+        Ok(matches) => dispatch(commands, &matches),
         Err(message) => Ok(explain_usage(&message)),
     };
     #[cfg(feature = "opentelemetry")]
@@ -115,13 +121,22 @@ fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Fail
     (command.run)(matches)
 }
 
-/// Returns the command line of this program.
+/// Returns the command line of the program that runs.
+pub(crate) fn own_definition() -> clap::Command {
+    definition(COMMANDS.get().map_or(&[], Vec::as_slice))
+}
+
+/// Returns the command line of a program with these commands.
 fn definition(commands: &[Command]) -> clap::Command {
     let catalog = catalog();
     let version = catalog.version.as_ref().map_or_else(String::new, |version| format!("{version} "));
+    let version = format!("{version}({LIBRARY}, {})", Format::NEWEST);
+    let layouts = hovercraft_core::LAYOUTS.iter().chain(&hovercraft_runtime::storage::LAYOUTS);
+    let layouts: Vec<String> = layouts.map(|(name, number)| format!("{name} {number}")).collect();
     let mut command = clap::Command::new(program_name())
         // clap wants a text that lives as long as the process.
-        .version(&*format!("{version}({LIBRARY})").leak())
+        .long_version(&*format!("{version}\nlayouts: {}", layouts.join(", ")).leak())
+        .version(&*version.leak())
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands(commands.iter().map(Command::definition));

@@ -26,6 +26,7 @@ pub mod health;
 mod key;
 pub mod local;
 pub mod logging;
+mod manual;
 pub mod naming;
 pub mod node;
 #[cfg(feature = "opentelemetry")]

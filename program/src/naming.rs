@@ -8,11 +8,12 @@ use std::borrow::Cow;
 use std::sync::OnceLock;
 
 /// The commands of every program, and those that only `hovercraft` has.
-const COMMANDS: [&str; 18] = [
+const COMMANDS: [&str; 20] = [
     "aggregator",
     "bench",
     "call",
     "cluster",
+    "completions",
     "demo",
     "doctor",
     "gateway",
@@ -20,6 +21,7 @@ const COMMANDS: [&str; 18] = [
     "key",
     "kv",
     "lock",
+    "manual",
     "new",
     "node",
     "record",

@@ -135,9 +135,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             Ok(()) => return Ok(ExitCode::SUCCESS),
             // The next start joins as a new member.
             Err(NodeError::Stopped(StopReason::OldCopy { .. })) => {}
-            Err(NodeError::Stopped(reason @ (StopReason::Misfit(_) | StopReason::ChangedReplies(_)))) => {
-                return Err(Failure::misfit(format!("node {id} stopped: {reason}")));
-            }
+            Err(error) if error.is_misfit() => return Err(Failure::misfit(format!("node {id} stopped: {error}"))),
             Err(error) if error.is_damage() && repairs.len() < REPAIRS_MAX => {
                 tracing::warn!(node = id, %error, "the node starts again to repair its data. Check the disk");
                 repairs.push(clock.now());

@@ -1,11 +1,11 @@
 //! Services that a program can run, with requests that people can write: [`Runnable`].
 
 use bytes::Bytes;
+use history::subject::Subject;
 use hovercraft_core::Service;
 use hovercraft_core::service::{Bytewise, Introduction, StateMachine, Valuewise, decode, encode, with_key};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use subject::Subject;
 
 use crate::schema;
 
@@ -15,39 +15,47 @@ use crate::schema;
 /// the compiler finds it.
 pub trait Runnable<Kind>: Subject<Kind> {
     /// Media type of requests and replies in the form that people and programs can read.
+    #[doc(hidden)]
     const MEDIA_TYPE: &'static str;
 
     /// Parses a request that a person has written.
     ///
     /// # Errors
     /// A sentence that says what is wrong with it.
+    #[doc(hidden)]
     fn parse(text: &[u8]) -> Result<Bytes, String>;
 
     /// Writes a request in the same form. `None` for bytes.
+    #[doc(hidden)]
     fn show_request(request: &[u8]) -> Option<String>;
 
     /// Returns a reply in a form that people and programs can read.
     ///
     /// # Errors
     /// The bytes are not a reply of this service.
+    #[doc(hidden)]
     fn show_reply(reply: &Bytes) -> Result<Bytes, String>;
 
     /// Returns a message of the service in the same form.
     ///
     /// # Errors
     /// The bytes are not a message of this service.
+    #[doc(hidden)]
     fn show_event(event: &Bytes) -> Result<Bytes, String>;
 
     /// Adds an idempotency key to an encoded request. `None` if the service has no such keys.
+    #[doc(hidden)]
     fn with_key(request: &[u8], key: &str) -> Option<Bytes>;
 
     /// Returns the types that a client of the service exchanges; none for bytes.
     ///
     /// # Errors
     /// A sentence that names a type which the encoding cannot carry.
+    #[doc(hidden)]
     fn introduction() -> Result<Introduction, String>;
 
     /// JSON schemas of requests, replies and events.
+    #[doc(hidden)]
     fn schemas() -> [Value; 3];
 }
 

@@ -6,9 +6,9 @@ use std::thread;
 use std::time::Duration;
 
 use hovercraft_core::node::{Histogram, PeerStatus, StatusReport};
+use hovercraft_multicast::{CounterValue, RoleStatus};
 use hovercraft_runtime::client::{self, ClientOptions, StatusError};
 use hovercraft_runtime::config::ClusterConfig;
-use network_roles::{CounterValue, RoleStatus};
 use r2p2::Address;
 use serde_json::{Value, json};
 
@@ -282,7 +282,9 @@ pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -
         None if newest.is_upgrade_held => "; an operator holds the next change".to_owned(),
         None => String::new(),
     };
-    Some(format!("version {} of {} is in force{since}{next}", newest.version_in_force, newest.service))
+    let format =
+        if newest.format_in_force > 1 { format!(" with format {}", newest.format_in_force) } else { String::new() };
+    Some(format!("version {} of {} is in force{format}{since}{next}", newest.version_in_force, newest.service))
 }
 
 /// Name of the counter of sent replies.

@@ -123,6 +123,7 @@ impl DurabilityArg {
     }
 }
 
+#[doc(hidden)]
 impl From<DurabilityArg> for Durability {
     fn from(durability: DurabilityArg) -> Self {
         match durability {
@@ -133,6 +134,7 @@ impl From<DurabilityArg> for Durability {
     }
 }
 
+#[doc(hidden)]
 impl From<ModeArg> for Mode {
     fn from(mode: ModeArg) -> Self {
         match mode {
@@ -144,6 +146,7 @@ impl From<ModeArg> for Mode {
     }
 }
 
+#[doc(hidden)]
 impl From<FanOutArg> for FanOut {
     fn from(fan_out: FanOutArg) -> Self {
         match fan_out {

@@ -1,8 +1,8 @@
 //! Goodput, latency and fairness under overload.
 //!
 //! ```text
-//! cargo bench -p simulator --bench overload
-//! cargo bench -p simulator --bench overload -- 200c,100us,x3 10000c,50ms
+//! cargo bench -p hovercraft-simulator --bench overload
+//! cargo bench -p hovercraft-simulator --bench overload -- 200c,100us,x3 10000c,50ms
 //! ```
 //!
 //! The bench runs the real cores in virtual time; see [`simulator::overload`]. Three nodes need
@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
-use network_roles::gateway::GatewayConfig;
+use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::Kind;
 use r2p2::congestion::TARGET_DELAY;
 use simulator::overload::{Measurement, Setup, Trial};

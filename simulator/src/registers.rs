@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 
 /// A request to [`Registers`]. All numbers are unsigned. An unset register has the value 0.
@@ -133,10 +134,10 @@ impl StateMachine for Registers {
         pairs.into_flattened().into_flattened()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let pairs = snapshot.chunks_exact(16);
         if !pairs.remainder().is_empty() {
-            return Err(format!("malformed snapshot: {} bytes are not a multiple of 16", snapshot.len()));
+            return Err(format!("malformed snapshot: {} bytes are not a multiple of 16", snapshot.len()).into());
         }
         *self = Self::default();
         for pair in pairs {

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use hovercraft_apps::kv::checked;
+use hovercraft_cli::kv::checked;
 use hovercraft_program::checked::{CheckedLoad, Clients, Plan, Progress, Record};
 use hovercraft_runtime::client::ClientOptions;
 use r2p2_udp::Clock;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::service::{
-    Bytewise, Needs, Parallel, ParallelMachine, Parts, Reply, StateMachine, decode, encode, partition_of,
+    BoxError, Bytewise, Needs, Parallel, ParallelMachine, Parts, Reply, StateMachine, decode, encode, partition_of,
 };
 use hovercraft_core::table::ByteTable;
 use hovercraft_core::{Class, ClientId, Context, Instant, QueryContext, SessionEnd};
@@ -263,12 +263,12 @@ impl StateMachine for Partition {
         [&SNAPSHOT_MAGIC[..], &SNAPSHOT_VERSION.to_be_bytes(), &encode(self)].concat()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let parts = snapshot.strip_prefix(SNAPSHOT_MAGIC).and_then(<[u8]>::split_first_chunk);
         let (version, state) = parts.ok_or("this is not a snapshot of the key-value store")?;
         match u32::from_be_bytes(*version) {
-            SNAPSHOT_VERSION => decode(state).map(|restored| *self = restored),
-            version => Err(format!("the snapshot has version {version}, this program reads {SNAPSHOT_VERSION}")),
+            SNAPSHOT_VERSION => Ok(decode(state).map(|restored| *self = restored)?),
+            version => Err(format!("the snapshot has version {version}, this program reads {SNAPSHOT_VERSION}").into()),
         }
     }
 }

@@ -150,7 +150,7 @@ fn the_error_for_a_newer_snapshot_names_its_version() {
     let mut newer = kv.snapshot();
     let at = newer.windows(8).position(|bytes| bytes == SNAPSHOT_MAGIC).unwrap() + 8;
     newer[at..at + 4].copy_from_slice(&4_u32.to_be_bytes());
-    let error = kv.restore(&newer).unwrap_err();
+    let error = kv.restore(&newer).unwrap_err().to_string();
     assert!(error.contains("version 4, this program reads 3"), "{error}");
     assert_eq!(pairs(&kv).len(), 1, "a rejected snapshot changes nothing");
 }

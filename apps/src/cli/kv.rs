@@ -361,7 +361,7 @@ impl Store {
                         ))
                         .todo(SCAN));
                 }
-                None => {}
+                Some(_) | None => {}
             }
         }
         Ok(ExitCode::SUCCESS)

@@ -13,7 +13,8 @@ use std::process::ExitCode;
 
 use bytes::Bytes;
 use hovercraft::command::Failure;
-use hovercraft::{App, CounterRequests, Program};
+use hovercraft::{App, Program};
+use hovercraft_program::any_app::CounterRequests;
 
 use crate::counter::Counter;
 use crate::kv::{Kv, Request, Response};
@@ -51,7 +52,7 @@ pub fn main() -> ExitCode {
     let program = program.simulation(simulator::swarm::registers());
     let program = program
         .about(ABOUT)
-        .version(env!("CARGO_PKG_VERSION"))
+        .version(concat!(env!("CARGO_PKG_VERSION"), ", commit ", env!("HOVERCRAFT_COMMIT")))
         .example("demo", "kill the leader under load and check the results")
         .example("up", "run 3 nodes on this machine until Ctrl-C")
         .example("kv set greeting hello", "in a second terminal")
@@ -86,8 +87,9 @@ fn with_redis(program: Program) -> Program {
     fn why() -> String {
         hovercraft_platform::needs_linux("the service `redis`").to_string()
     }
-    let app =
-        App::new(REDIS, Counter::default).about("Your own redis-server; only on Linux").prepare(|_, _| Err(why()));
+    let app = App::new(REDIS, Counter::default)
+        .about("Your own redis-server; only on Linux")
+        .prepare(|_, _| Err(why().into()));
     program.app(app).command("redis", |_: Ignored| Err(Failure::usage(why())))
 }
 

@@ -17,18 +17,14 @@ const FILES: [(&str, &str); 5] = [
     (".gitignore", "/target\n"),
 ];
 
-/// The repository from which this program was built.
-const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-
 /// Create a project with a replicated service of your own.
 ///
 /// The project has a service with typed requests, its tests, and a program with all commands that
-/// `hovercraft` has. HovercRaft is not published yet, so the project refers to the repository by
-/// its path.
+/// `hovercraft` has. It depends on the version of HovercRaft that this program has.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft new book\n  \
-        hovercraft new book --hovercraft ../hovercraft")]
+        hovercraft new book --from-path ../hovercraft")]
 pub(super) struct Args {
     /// Name of the project and of its program: lower-case letters, digits, `-` and `_`.
     #[arg(value_parser = parse_name)]
@@ -36,13 +32,13 @@ pub(super) struct Args {
     /// Directory of the project [default: a new one with its name].
     #[arg(long, value_name = "DIRECTORY")]
     path: Option<PathBuf>,
-    /// Repository of HovercRaft [default: the one from which this program was built].
-    #[arg(long, value_name = "DIRECTORY", default_value = REPOSITORY, hide_default_value = true)]
-    hovercraft: PathBuf,
+    /// Depend on this checkout of HovercRaft, and not on the package from the registry.
+    #[arg(long, value_name = "DIRECTORY")]
+    from_path: Option<PathBuf>,
 }
 
 pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
-    let library = library(&args.hovercraft)?;
+    let dependency = dependency(args.from_path.as_deref())?;
     let path = args.path.unwrap_or_else(|| args.name.clone().into());
     let cannot = |what: &Path, error: std::io::Error| Failure::new(format!("cannot write {}: {error}", what.display()));
     if fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some()) {
@@ -53,29 +49,27 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
         let file = path.join(name);
         let directory = file.parent().unwrap_or(&path);
         trusted::create_directory(directory).map_err(|error| cannot(directory, error))?;
-        trusted::write(&file, fill(text, &args.name, &library)).map_err(|error| cannot(&file, error))?;
+        trusted::write(&file, fill(text, &args.name, &dependency)).map_err(|error| cannot(&file, error))?;
     }
     say(format_args!("created {}; start with:\n\n  cd {0}\n  cargo run -- up", path.display()));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Path of the library in the repository.
-fn library(repository: &Path) -> Result<String, Failure> {
-    let path = repository.join("replication/hovercraft");
+/// The value of the dependency `hovercraft` in the manifest: a version, or a path in `checkout`.
+fn dependency(checkout: Option<&Path>) -> Result<String, Failure> {
+    let Some(checkout) = checkout else { return Ok(concat!('"', env!("CARGO_PKG_VERSION"), '"').to_owned()) };
+    let path = checkout.join("replication/hovercraft");
     let found = path.canonicalize().ok().filter(|path| path.join("Cargo.toml").is_file());
-    let found = found.as_deref().and_then(Path::to_str).map(str::to_owned);
-    found.ok_or_else(|| {
+    let found = found.as_deref().and_then(Path::to_str).ok_or_else(|| {
         Failure::usage(format!("there is no HovercRaft at {}", path.display()))
-            .means("HovercRaft is not published yet, so a project needs the path of its repository.")
-            .todo("Clone the repository, and add --hovercraft DIRECTORY.")
-    })
+            .todo("Give --from-path the root directory of a checkout.")
+    })?;
+    Ok(format!("{{ path = \"{}\" }}", found.replace('\\', "\\\\").replace('"', "\\\"")))
 }
 
-/// Replaces the name of the project and the path of the library.
-fn fill(text: &str, name: &str, library: &str) -> String {
-    let library = library.replace('\\', "\\\\").replace('"', "\\\"");
-    let text = text.replace("book", name).replace("Book", &type_name(name));
-    text.replace("{hovercraft}", &library)
+/// Replaces the name of the project, and the dependency on HovercRaft.
+fn fill(text: &str, name: &str, dependency: &str) -> String {
+    text.replace("book", name).replace("Book", &type_name(name)).replace("{hovercraft}", dependency)
 }
 
 /// Name of the service's type: `order-book` becomes `OrderBook`.
@@ -112,7 +106,7 @@ mod tests {
     #[test]
     fn the_project_has_the_name_everywhere() {
         for (_, text) in FILES {
-            let filled = fill(text, "order-shelf", "/src/hovercraft");
+            let filled = fill(text, "order-shelf", "\"0.1.0\"");
             assert!(!filled.to_lowercase().contains("book") && !filled.contains("{hovercraft}"), "{filled}");
         }
         let (name, main) = FILES[2];

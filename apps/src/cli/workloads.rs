@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
+use hovercraft_bench::measure::popularity::{Popularity, THETA_DEFAULT};
+use hovercraft_bench::measure::workload::{Mix, Operation, Operations, ServiceTime, Ycsb};
+use hovercraft_core::service::BoxError;
 use hovercraft_platform::thread;
 use hovercraft_runtime::client::Kind;
-use measure::popularity::{Popularity, THETA_DEFAULT};
-use measure::workload::{Mix, Operation, Operations, ServiceTime, Ycsb};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
@@ -36,10 +37,10 @@ impl Workload for SyntheticLoad {
         &["request_size", "reply_size", "service_time", "reads"]
     }
 
-    fn prepare(&self, options: &WorkloadOptions) -> Result<(), String> {
+    fn prepare(&self, options: &WorkloadOptions) -> Result<(), BoxError> {
         let least = synthetic::REQUEST_LEN;
         if options.request_size < least {
-            return Err(format!("--request-size is too small: a synthetic request has at least {least} bytes"));
+            return Err(format!("--request-size is too small: a synthetic request has at least {least} bytes").into());
         }
         // Measured now, while the machine has nothing else to do.
         units_per_us();
@@ -135,9 +136,9 @@ impl Workload for KvLoad {
         &["reads", "records", "value_size"]
     }
 
-    fn prepare(&self, options: &WorkloadOptions) -> Result<(), String> {
+    fn prepare(&self, options: &WorkloadOptions) -> Result<(), BoxError> {
         if self.value_len(options) > kv::VALUE_MAX {
-            return Err(format!("--value-size is too large: a value has at most {} bytes", kv::VALUE_MAX));
+            return Err(format!("--value-size is too large: a value has at most {} bytes", kv::VALUE_MAX).into());
         }
         Ok(())
     }

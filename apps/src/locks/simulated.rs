@@ -170,8 +170,8 @@ impl Actor {
                 Event::Message { body, .. } => {
                     self.claim.handle_event(now, &decode(&body).expect("the event is valid"))
                 }
-                Event::Missed { .. } | Event::Unreadable { .. } | Event::SessionEnded => self.claim.check(now),
                 Event::ContactLost { .. } => {}
+                _ => self.claim.check(now),
             }
         }
         if self.released.is_some() {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Work};
 use hovercraft_core::config::Timing;
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{
     Addresses, Class, Context, Destination, Incarnation, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Output,
     QueryContext, Reply, StateMachine, UnixTime,
@@ -63,8 +64,8 @@ impl StateMachine for Counter {
     fn snapshot(&self) -> Vec<u8> {
         self.0.to_be_bytes().to_vec()
     }
-    fn restore(&mut self, _: &[u8]) -> Result<(), String> {
-        Err("this group takes no snapshots".to_owned())
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        Err("this group takes no snapshots".into())
     }
 }
 

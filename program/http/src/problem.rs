@@ -110,6 +110,7 @@ impl Problem {
             Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
                 Self::new(StatusCode::CONFLICT, "the cluster refuses the request", reason)
             }
+            Outcome::NotExecuted(other) => Self::unavailable("the request was not executed", format!("{other:?}")),
             Outcome::TooLarge { limit } => Self::too_long(format!("the cluster accepts {limit} bytes")),
             Outcome::ServiceError(message) if message == KEY_REUSED => {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, "idempotency key reused", KEY_REUSED)

@@ -222,6 +222,7 @@ impl Session {
                 let obstacle = self.client.obstacle();
                 return Err(if matches!(obstacle, Obstacle::Key(_)) { End::Lost(obstacle) } else { End::ByCluster });
             }
+            _ => {}
         }
         Ok(())
     }

@@ -1,7 +1,9 @@
 //! A service that records its calls, so that a copy can execute them again.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use hovercraft_core::service::{AgreedClock, History, Reply, SessionEnd, StateMachine, UnixTime, decode, encode};
+use hovercraft_core::service::{
+    AgreedClock, BoxError, History, Reply, SessionEnd, StateMachine, UnixTime, decode, encode,
+};
 use hovercraft_core::{Class, ClientId, Context, QueryContext};
 use r2p2::Instant;
 use serde::{Deserialize, Serialize};
@@ -170,7 +172,7 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
         encode(&(&self.executed, self.machine.snapshot())).into()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let (executed, machine): (_, Vec<u8>) = decode(snapshot)?;
         self.executed = executed;
         self.machine.restore(&machine)

@@ -126,7 +126,7 @@ impl Replay {
         for operation in history.operations() {
             let (Some(ret), Some(reply)) = (operation.ret, &operation.output) else { continue };
             let (kind, request) = &operation.input;
-            let decoded: Result<(Place, Vec<u8>), String> = decode(reply);
+            let decoded: Result<(Place, Vec<u8>), _> = decode(reply);
             let (Some((_, number, _)), Ok((place, reply))) = (split(request), decoded) else {
                 judgement.reason.get_or_insert_with(|| format!("a reply of {} bytes is malformed", reply.len()));
                 continue;
@@ -214,7 +214,7 @@ impl Replay {
 mod tests {
     use std::sync::Arc;
 
-    use hovercraft_core::service::{Effects, Reply, StateMachine};
+    use hovercraft_core::service::{BoxError, Effects, Reply, StateMachine};
     use hovercraft_core::{Class, Context, QueryContext};
 
     use super::*;
@@ -238,7 +238,7 @@ mod tests {
         fn snapshot(&self) -> Vec<u8> {
             self.0.to_be_bytes().to_vec()
         }
-        fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
             self.0 = u64::from_be_bytes(snapshot.try_into().map_err(|_| "a sum has 8 bytes")?);
             Ok(())
         }

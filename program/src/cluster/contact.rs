@@ -58,6 +58,7 @@ pub(super) fn no_leader() -> Failure {
         .todo("Run `hovercraft doctor`, start the nodes that are down, and repeat the command.")
 }
 
+#[doc(hidden)]
 impl From<OperatorError> for Failure {
     /// Adds to an error what it means and what to do.
     fn from(error: OperatorError) -> Self {

@@ -103,7 +103,7 @@ fn configuration(config: &ClusterConfig) -> Vec<Finding> {
     let mut findings =
         vec![Severity::Ok.of(CHECK, format!("{nodes}, mode {mode}, durability {}", config.durability.name()))];
     findings.extend(config.warnings().iter().map(|warning| Advice.of(CHECK, warning)));
-    if config.durability == Durability::Memory {
+    if config.durability == Durability::Memory && !config.accepts_memory && config.memory_warning().is_none() {
         let finding = Advice.of(CHECK, "the data is lost if a majority of the nodes stops");
         findings.push(finding.todo("Set durability = \"sync\" and `data_dir` to keep it."));
     }

@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use fan_out::Route;
+use hovercraft_multicast::fan_out::Route;
 use hovercraft_runtime::config::{ClusterConfig, FanOut, NodeEntry};
 use r2p2::wire::BASE_PACKET_MAX;
 use r2p2_udp::{BufferSizes, Clock, Provider, Setup, SetupError, SocketOptions};

@@ -37,7 +37,7 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
         let rules = [diverged, halted, slow_disk, full_disk, damaged_disk, clock_jump, clock, wrong_key];
         findings.extend(rules.iter().filter_map(|rule| rule(node)));
         findings.extend(missed_requests(interval, node));
-        findings.extend(interval.leader().and_then(|_| behind(node)));
+        findings.extend(interval.leader().and_then(|leader| outdated(leader, node).or_else(|| behind(node))));
     }
     let roles = interval.roles.iter().filter(|(_, answer)| answer.is_none()).map(|(name, _)| format!("the {name}"));
     findings.extend(interval.silent.iter().map(|id| format!("n{id}")).chain(roles).map(|name| {
@@ -50,7 +50,9 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
             .of("NodeDown", format!("n{id} has lost its state and has not joined again"))
             .todo(format!("Read its log, and start it. If it is gone for good, run `hovercraft cluster remove {id}`."))
     }));
-    findings.extend([elections, overload, slow_operations, upgrade].iter().filter_map(|rule| rule(interval)));
+    findings.extend(
+        [elections, overload, slow_operations, upgrade, unused_aggregator].iter().filter_map(|rule| rule(interval)),
+    );
     // Under overload operations are slow, and nodes fetch requests that a full queue has dropped.
     if overload(interval).is_some() {
         findings.retain(|finding| !matches!(finding.check, "PacketLoss" | "OperationsSlow"));
@@ -123,6 +125,27 @@ fn halted(node: &Activity) -> Option<Finding> {
         format!("Read the log. If all nodes have panicked, run `hovercraft cluster skip {index}`.")
     };
     Some(Critical.of("ServiceHalted", what).todo(todo))
+}
+
+/// Finds a node that has missed the change of the format. It may not understand the leader any
+/// more, and then cannot learn of the change.
+fn outdated(leader: &StatusReport, node: &Activity) -> Option<Finding> {
+    let (has, needed) = (node.now.program_format, leader.format_in_force);
+    (1..needed).contains(&has).then(|| {
+        let what = format!("n{} has a program of format {has}, but format {needed} is in force", node.now.node);
+        Warning.of("NodeBehind", what).todo("Restart it with the program of the other nodes.")
+    })
+}
+
+/// Finds an aggregator that runs, but does not answer the leader.
+fn unused_aggregator(interval: &Interval) -> Option<Finding> {
+    let runs = interval.roles.iter().any(|(name, answer)| *name == "aggregator" && answer.is_some());
+    let [unanswered, confirmed, late] = ["unanswered", "confirmed", "confirmed_late"]
+        .map(|end| interval.increase(&format!("node.aggregator_arms_{end}")));
+    (runs && unanswered > 0 && confirmed + late == 0).then(|| {
+        let todo = "Check that it has the program and the keys of the nodes, and that the leader reaches it.";
+        Advice.of("aggregator", "the aggregator does not answer the leader, which works without it").todo(todo)
+    })
 }
 
 fn behind(node: &Activity) -> Option<Finding> {
@@ -319,6 +342,18 @@ mod tests {
             |all: &mut Interval| all.nodes.iter_mut().zip([7, 7, 8]).for_each(|(node, id)| node.now.cluster = id);
         assert_eq!(causes(split), ["TwoClusters"]);
         assert_eq!(causes(|all| all.silent.push(all.nodes.remove(0).now.node)), ["NodeDown"]);
+    }
+
+    #[test]
+    fn programs_that_have_missed_a_change_of_the_format_are_named() {
+        let missed = |all: &mut Interval| (all.nodes[0].now.format_in_force, all.nodes[2].now.program_format) = (2, 1);
+        assert_eq!(causes(missed), ["NodeBehind"]);
+        let unanswered = |all: &mut Interval, answer| {
+            all.roles.push(("aggregator", answer));
+            all.nodes[0].now.counters = vec![CounterValue { name: "node.aggregator_arms_unanswered".into(), value: 1 }];
+        };
+        assert_eq!(causes(|all| unanswered(all, Some(0))), ["aggregator"]);
+        assert_eq!(causes(|all| unanswered(all, None)), ["NodeDown"]);
     }
 
     #[test]

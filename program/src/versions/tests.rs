@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::service::{Migration, Reply, StateMachine};
+use history::subject::Subject;
+use hovercraft_core::service::{BoxError, Migration, Reply, StateMachine};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
 use serde::{Deserialize, Serialize};
-use subject::Subject;
 
 use super::*;
 
@@ -352,7 +352,7 @@ fn a_state_machine_may_write_other_snapshots_but_must_read_the_old_ones() {
         fn snapshot(&self) -> Vec<u8> {
             u64::from(self.0).to_le_bytes()[..WRITES].to_vec()
         }
-        fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
             self.0 = u32::from_le_bytes(*snapshot.first_chunk().filter(|_| snapshot.len() >= READS).ok_or("short")?);
             Ok(())
         }

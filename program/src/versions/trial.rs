@@ -5,10 +5,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use history::subject::{Subject, Value, shorten};
 use hovercraft_core::StateMachine;
 use hovercraft_core::service::{Descriptor, Fit, Machine, Reply, Versions};
 use rand::rngs::SmallRng;
-use subject::{Subject, Value, shorten};
 
 use super::recording::{Fact, Step, fingerprint, time};
 use crate::output::to_hex;

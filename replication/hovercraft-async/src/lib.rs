@@ -66,8 +66,9 @@ const FEED_BYTES: usize = 2 * INBOX_BYTES;
 /// complete as [`Outcome::Unknown`], and those that wait as [`NotExecuted::NeverSent`].
 ///
 /// ```no_run
-/// use hovercraft_async::AsyncClient;
-/// use hovercraft_runtime::config::ClusterConfig;
+/// # mod hovercraft { pub use {hovercraft_async as client, hovercraft_runtime::config::ClusterConfig}; }
+/// use hovercraft::ClusterConfig;
+/// use hovercraft::client::AsyncClient;
 ///
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let client = AsyncClient::<bytes::Bytes>::connect(&ClusterConfig::default().client_options())?;
@@ -260,9 +261,9 @@ impl Feed {
                 self.bytes += Self::cost(&event);
                 self.events.push_back(event);
             }
-            Event::Message { .. } | Event::Unreadable { .. } => self.missed += 1,
             Event::Missed { count } => self.missed += count,
             Event::SessionEnded => self.has_session_ended = true,
+            _ => self.missed += 1,
         }
         self.wake();
     }

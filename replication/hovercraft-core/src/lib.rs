@@ -52,6 +52,7 @@ pub mod storage;
 pub mod table;
 
 pub use config::{Limits, Mode, NodeConfig, Timing};
+pub use hovercraft_multicast::Format;
 pub use id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
 pub use log::settings::{Settings, Skip};
 pub use membership::{Addresses, Membership};
@@ -61,3 +62,6 @@ pub use service::{
     Class, ClientId, Context, IntoStateMachine, QueryContext, Reply, Service, SessionEnd, SnapshotView, StateMachine,
     TooManyTimers, UnixTime,
 };
+
+/// Names and version numbers of the layouts of messages and state that this program writes.
+pub const LAYOUTS: [(&str, u16); 2] = [("messages", message::VERSION as u16), ("state", applier::frozen::VERSION)];

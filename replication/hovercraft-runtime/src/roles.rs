@@ -1,14 +1,14 @@
 //! Starts the network roles of a configuration: gateway, router and aggregator
-//! ([`network_roles::shell`]).
+//! ([`hovercraft_multicast::shell`]).
 
 use std::net::UdpSocket;
 
-use fan_out::{Attachment, SenderError};
-use network_roles::Role;
-use network_roles::aggregator::{Aggregator, AggregatorConfig, GroupConfig};
-use network_roles::gateway::Gateway;
-use network_roles::router::Router;
-use network_roles::shell::{self, RoleError, RoleOptions, RoleStopper, RunningRole};
+use hovercraft_multicast::Role;
+use hovercraft_multicast::aggregator::{Aggregator, AggregatorConfig, GroupConfig};
+use hovercraft_multicast::fan_out::{Attachment, SenderError};
+use hovercraft_multicast::gateway::Gateway;
+use hovercraft_multicast::router::Router;
+use hovercraft_multicast::shell::{self, RoleError, RoleOptions, RoleStopper, RunningRole};
 use r2p2::Address;
 use r2p2_seal::{GuardConfig, SocketRole};
 use r2p2_udp::{Clock, Provider, SocketOptions};
@@ -47,7 +47,7 @@ pub enum RoleStartError {
     PeerSender(SenderError),
     /// The aggregator cannot receive from the nodes' multicast group.
     #[error("`peer_group`: {0}")]
-    Join(#[from] fan_out::JoinError),
+    Join(#[from] hovercraft_multicast::fan_out::JoinError),
     /// The mode has no aggregator.
     #[error("mode = \"{mode}\" has no aggregator; set mode = \"hovercraft++\" to use one")]
     NoAggregator {

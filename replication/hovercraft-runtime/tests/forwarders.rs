@@ -7,14 +7,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, Mode, NodeId, QueryContext, Reply, StateMachine};
+use hovercraft_multicast::RoleStatus;
 use hovercraft_runtime::client::{self, Client, ClientOptions, Kind, Outcome, PipelinedClient};
 use hovercraft_runtime::config::{
     ClusterConfig, FanOut, GatewaySection, LocalPorts, RouterChoice, RouterSection, Threads,
 };
 use hovercraft_runtime::node::{self, RunningNode};
 use hovercraft_runtime::roles::{self, RoleStartError};
-use network_roles::RoleStatus;
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, MessageType, Packet, Policy};
@@ -339,7 +340,7 @@ impl StateMachine for Sum {
         self.0.to_be_bytes().to_vec()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.0 = u64::from_be_bytes(snapshot.try_into().map_err(|_| "the snapshot does not have eight bytes")?);
         Ok(())
     }

@@ -15,7 +15,7 @@ use hovercraft_core::storage::StorageError;
 use super::codec;
 
 /// Version of the format that this program writes.
-const VERSION: u16 = 2;
+pub(super) const VERSION: u16 = 2;
 
 const HEAD_LEN: usize = 22;
 const CHECKSUM_LEN: usize = 8;

@@ -50,3 +50,7 @@ pub use identity::Identity;
 pub use reader::DiskJournal;
 pub use safety::Safety;
 pub use store::DiskStorage;
+
+/// Names and version numbers of the layouts of files that this program writes.
+pub const LAYOUTS: [(&str, u16); 3] =
+    [("identity", identity::VERSION), ("journal", record::VERSION), ("snapshot file", archive::format::VERSION)];

@@ -309,7 +309,7 @@ mod tests {
 
     /// A user's program starts these roles as commands, which cannot share this memory.
     #[test]
-    fn network_roles_and_apply_threads_use_the_datapath() {
+    fn hovercraft_multicast_and_apply_threads_use_the_datapath() {
         let mut config = configure().unwrap();
         config.mode = hovercraft::config::Mode::HovercraftPlusPlus;
         config.threads = hovercraft::config::Threads::Two;

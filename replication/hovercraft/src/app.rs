@@ -4,8 +4,10 @@ use std::marker::PhantomData;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-#[cfg(feature = "bench")]
+use history::subject::Subject;
 use hovercraft_bench::workload::{Drawn, Workload};
+#[cfg(feature = "bench")]
+use hovercraft_core::service::BoxError;
 use hovercraft_program::any_app::{CounterRequests, FrontEnd};
 use hovercraft_program::checked::CheckedLoad;
 use hovercraft_program::health::Finding;
@@ -16,7 +18,6 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 #[cfg(feature = "sim")]
 use simulator::Simulation;
-use subject::Subject;
 
 use crate::program::Program;
 
@@ -97,11 +98,11 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// Sets a function that acquires the resources of a new copy of the service, such as another
     /// process. If it returns an error, the node reports that and does not start.
     #[must_use]
-    pub fn prepare(mut self, prepare: fn(&mut S, &ClusterConfig) -> Result<(), String>) -> Self {
+    pub fn prepare(mut self, prepare: fn(&mut S, &ClusterConfig) -> Result<(), BoxError>) -> Self {
         let new = Arc::clone(&self.new);
         self.app.set_create(move |config| {
             let mut service = new();
-            prepare(&mut service, config).map(|()| service)
+            prepare(&mut service, config).map(|()| service).map_err(|error| error.to_string())
         });
         self
     }
@@ -109,6 +110,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// Sets a function that checks what the service needs of a machine. `doctor` shows its findings
     /// on the machines of the nodes.
     #[must_use]
+    #[doc(hidden)]
     pub fn examine(mut self, examine: fn() -> Vec<Finding>) -> Self {
         self.app.examine = examine;
         self
@@ -118,6 +120,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// `--config FILE --listen ADDRESS`. `client` gets the TCP port, and returns the command line
     /// that `up` suggests.
     #[must_use]
+    #[doc(hidden)]
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
         self.app.front_end = Some(FrontEnd { command, client });
         self
@@ -134,6 +137,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// Sets the load of `demo`, with a check of its own. `new` gets the number of operations that
     /// all clients together keep in flight.
     #[must_use]
+    #[doc(hidden)]
     pub fn checked<L: CheckedLoad + 'static>(mut self, new: impl Fn(usize) -> L + Send + Sync + 'static) -> Self {
         self.app.set_checked(Box::new(move |in_flight| Box::new(new(in_flight))));
         self
@@ -141,6 +145,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Sets the counter that `bench failover` increments. The argument is the name of the counter.
     #[must_use]
+    #[doc(hidden)]
     pub fn counter(mut self, counter: fn(&str) -> CounterRequests) -> Self {
         self.app.counter = Some(counter);
         self

@@ -1,4 +1,26 @@
 //! Configuration of a group: [`ClusterConfig`], which is read from a TOML file or built in code.
+//!
+//! Later releases add fields. So begin with an existing value, and change only those that you need:
+//!
+//! ```
+//! use hovercraft::config::{ClusterConfig, ConfigError, Durability, FanOut, LocalPorts, Mode};
+//!
+//! let mut config = ClusterConfig {
+//!     mode: Mode::HovercraftPlusPlus,
+//!     fan_out: FanOut::Unicast,
+//!     durability: Durability::Sync,
+//!     data_dir: Some("/var/lib/shelf".into()),
+//!     ..ClusterConfig::local(5, &LocalPorts::from_base(9000))
+//! };
+//! config.limits.request_max = 1 << 20;
+//! config.nodes[0].metrics = Some("127.0.0.1:9409".parse()?);
+//! config.validate()?;
+//! assert_eq!(ClusterConfig::parse(&config.to_toml())?.limits, config.limits);
+//!
+//! let misspelt = ClusterConfig::parse("durabilty = 'sync'");
+//! assert!(matches!(misspelt, Err(ConfigError::UnknownKey { .. })));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 #[doc(inline)]
 pub use hovercraft_core::config::Mode;

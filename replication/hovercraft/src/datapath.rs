@@ -3,6 +3,26 @@
 //! Implement [`Datapath`] and [`Sender`], pass the [`Suite`], and [register](Provider::register) a
 //! [`Provider`] before the program reads its configuration. The key `datapath` then accepts its
 //! name. docs/datapaths.md explains the steps, and `examples/memory_datapath.rs` takes them.
+//!
+//! This is how the suite and a node use a datapath:
+//!
+//! ```no_run
+//! use hovercraft::datapath::{Clock, Provider, ReceiveBatch, Setup, SocketOptions, Suite, TransmitBatch};
+//!
+//! let provider = Provider::named(Provider::PORTABLE)?;
+//! Suite::new(provider.clone()).without_multicast().run()?;
+//!
+//! let mut setup = Setup::new(Clock::new());
+//! let socket = setup.add_socket(std::net::UdpSocket::bind("127.0.0.1:0")?, SocketOptions::default());
+//! let mut datapath = provider.open(setup)?;
+//!
+//! let (mut sent, mut received) = (TransmitBatch::new(), ReceiveBatch::new());
+//! sent.push(socket, datapath.local_address(socket), "to myself".into());
+//! datapath.transmit(&mut sent)?;
+//! datapath.wait(None)?;
+//! datapath.receive(socket, 16, &mut received)?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 #[doc(inline)]
 pub use r2p2_udp::conformance::{Failures, Suite};

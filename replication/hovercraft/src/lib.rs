@@ -69,6 +69,10 @@
 //! # drop(nodes); Ok(()) }
 //! ```
 //!
+//! # Stability
+//! The items in this documentation follow semantic versioning. Hidden items are internal, and so
+//! are the crates on which this one depends. docs/compatibility.md has the whole promise.
+//!
 //! # Features
 //! | feature | brings |
 //! |---|---|
@@ -86,6 +90,8 @@
 #[cfg(feature = "program")]
 mod app;
 pub mod client;
+#[cfg(feature = "program")]
+pub mod command;
 pub mod config;
 pub mod datapath;
 pub mod node;
@@ -96,6 +102,8 @@ pub mod service;
 pub mod simulator;
 #[cfg(feature = "program")]
 mod versions;
+#[cfg(feature = "bench")]
+pub mod workload;
 
 /// The crate whose random numbers [`App::requests`] uses.
 #[cfg(feature = "program")]
@@ -107,9 +115,6 @@ pub use self::{app::App, program::Program, program::main, versions::check_versio
 pub use client::{Client, Outcome};
 #[doc(inline)]
 pub use config::ClusterConfig;
-#[cfg(feature = "bench")]
-#[doc(inline)]
-pub use hovercraft_bench::workload;
 #[doc(inline)]
 pub use hovercraft_core::service::Migration;
 #[doc(inline)]
@@ -118,6 +123,6 @@ pub use hovercraft_core::table::{MigratingTable, Table};
 pub use hovercraft_core::{Class, ClientId, Context, Instant, NodeId, QueryContext, Service, SessionEnd, UnixTime};
 #[cfg(feature = "program")]
 #[doc(inline)]
-pub use hovercraft_program::{Runnable, any_app::CounterRequests, checked, command, health::Finding, health::Severity};
+pub use hovercraft_program::Runnable;
 #[doc(inline)]
 pub use node::start;

@@ -5,13 +5,101 @@
 //! | some requests take 50 µs or more | [`ParallelService`], beside `Service` |
 //! | requests have their own encoding | [`StateMachine`] instead |
 //! | both apply | [`ParallelMachine`], beside `StateMachine` |
+//!
+//! A [`StateMachine`] with its pairs on disk, and a test without a cluster:
+//!
+//! ```
+//! use hovercraft::service::{BoxError, ByteTable, Bytes, Effects, Reply, StateMachine, decode, encode};
+//! use hovercraft::{Class, Context, QueryContext};
+//!
+//! /// A set of names. `+name` adds one, and `?name` asks for one.
+//! #[derive(Default)]
+//! struct Names(ByteTable);
+//!
+//! impl StateMachine for Names {
+//!     fn classify(request: &[u8]) -> Class {
+//!         if request.starts_with(b"?") { Class::Read } else { Class::Write }
+//!     }
+//!     fn apply(&mut self, _: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+//!         match request.strip_prefix(b"+") {
+//!             Some(name) => _ = self.0.put(name, b""),
+//!             None => reply.refuse("a request begins with + or ?"),
+//!         }
+//!     }
+//!     fn query(&self, _: &QueryContext, request: &Bytes, reply: &mut Reply) {
+//!         reply.write(if self.0.get(&request[1..]).is_some() { b"yes" } else { b"no" });
+//!     }
+//!     fn snapshot(&self) -> Vec<u8> {
+//!         encode(&self.0).into()
+//!     }
+//!     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+//!         self.0 = decode(snapshot)?;
+//!         Ok(())
+//!     }
+//! }
+//!
+//! let (mut names, mut effects, mut reply) = (Names::default(), Effects::default(), Reply::new(100));
+//! names.apply(&mut Context::new(QueryContext::at(1), &mut effects), &"+ada".into(), &mut reply);
+//! names.query(&QueryContext::at(1), &"?ada".into(), &mut reply);
+//! assert_eq!(reply.as_bytes(), b"yes");
+//! ```
+//!
+//! A [`ParallelService`] with sessions. Requests for different rooms run at once:
+//!
+//! ```
+//! use std::collections::BTreeMap;
+//! use std::time::Duration;
+//!
+//! use hovercraft::service::{Needs, Parallel, ParallelService, partition_of};
+//! use hovercraft::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
+//!
+//! /// The client that has booked each room.
+//! #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! struct Rooms(BTreeMap<String, Option<ClientId>>);
+//!
+//! impl Service for Rooms {
+//!     type Request = String;
+//!     type Reply = bool;
+//!     type Event = ();
+//!
+//!     fn classify(_: &String) -> Class {
+//!         Class::Write
+//!     }
+//!     fn apply(&mut self, room: String, context: &mut Context) -> bool {
+//!         *self.0.entry(room).or_insert(context.client()) == context.client()
+//!     }
+//!     fn query(&self, room: String, _: &QueryContext) -> bool {
+//!         self.0.contains_key(&room)
+//!     }
+//!     fn session_closed(&mut self, client: ClientId, _: SessionEnd, _: &mut Context) {
+//!         self.0.retain(|_, owner| *owner != Some(client));
+//!     }
+//! }
+//!
+//! impl ParallelService for Rooms {
+//!     const PARTITIONS: usize = 8;
+//!
+//!     fn cost(_: &String) -> Duration {
+//!         Duration::from_micros(100)
+//!     }
+//!     fn needs(room: &String) -> Needs {
+//!         Needs::one(partition_of(room))
+//!     }
+//! }
+//!
+//! let service = Parallel::<Rooms>::default();
+//! assert_eq!(service.iter().count(), 8);
+//! ```
+//!
+//! docs/parallel.md has requests across partitions, and docs/tables.md a
+//! [`MigratingTable`](crate::MigratingTable).
 
 #[doc(no_inline)]
 pub use bytes::Bytes;
 #[doc(inline)]
 pub use hovercraft_core::service::{
-    AgreedClock, Bytewise, Descriptor, Effects, History, Interface, IntoStateMachine, Introduction, Message, Migration,
-    Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Partitions, Parts, Reply, SnapshotView,
+    AgreedClock, BoxError, Bytewise, DecodeError, Descriptor, Effects, History, Interface, IntoStateMachine, Message,
+    Migration, Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Parts, Reply, SnapshotView,
     StateMachine, TIMERS_MAX, Timers, TooManyTimers, Typed, Valuewise, decode, encode, partition_of,
 };
 

@@ -29,6 +29,30 @@
 //!     .invariant(|counter| counter.0 < 1_000_000)
 //!     .runs(3);
 //! ```
+//!
+//! A [`Model`] is a second, simple description of the service. [`Check::model`] demands that it
+//! explains every reply:
+//!
+//! ```
+//! use hovercraft::simulator::Model;
+//!
+//! struct Sum;
+//!
+//! impl Model for Sum {
+//!     type Op = u64;
+//!     type Ret = u64;
+//!     type State = u64;
+//!
+//!     fn init() -> u64 {
+//!         0
+//!     }
+//!     fn step(sum: &u64, amount: &u64, reply: Option<&u64>) -> Option<u64> {
+//!         Some(sum + amount).filter(|next| reply.is_none_or(|reply| reply == next))
+//!     }
+//! }
+//!
+//! assert_eq!(Sum::step(&1, &2, Some(&4)), None);
+//! ```
 
 #[doc(inline)]
 pub use history::linearizability::{Leaves, Model};

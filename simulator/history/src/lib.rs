@@ -1,9 +1,10 @@
 //! Operations as clients saw them: a [`History`] of [`Operation`]s, recorded while a system runs
-//! and checked afterwards for [`linearizability`].
+//! and checked afterwards for [`linearizability`]. Module [`subject`] draws the requests.
 //!
 //! The simulator, `demo` and the tests with real processes all use this crate. It does no I/O.
 
 pub mod linearizability;
+pub mod subject;
 
 use r2p2::Instant;
 

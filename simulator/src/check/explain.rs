@@ -4,7 +4,7 @@
 use std::fmt::Write;
 
 use bytes::Bytes;
-use subject::{Difference, Value, shorten};
+use history::subject::{Difference, Value, shorten};
 
 use super::executed::{Action, Answer, Call, Done, Executed, Finding, Place, Replica};
 use super::plan::{Age, Plan};

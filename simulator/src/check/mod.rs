@@ -74,9 +74,9 @@ use history::linearizability::{self, Model, Verdict as Linearizability};
 use r2p2::client::{Kind as RequestKind, Outcome};
 use rand::rngs::SmallRng;
 
+pub use history::subject::{Subject, Value};
 pub use hovercraft_core::service::{Bytewise, Valuewise};
 pub use plan::SimulatedClient;
-pub use subject::{Subject, Value};
 
 use operation::Operation;
 use plan::{Build, Generator, Invariant, Plan, Texts};
@@ -378,12 +378,14 @@ impl<S: Subject<Kind>, Kind> From<&Check<S, Kind>> for Simulation {
 
 impl Simulation {
     /// Executes a run.
+    #[doc(hidden)]
     pub fn run(&self, case: &Case) -> Report {
         self.run_options(&case.options(), None).0
     }
 
     /// Executes a run and records it, with the last `datagrams_max` datagrams. A run that panics
     /// before its cluster exists has no recording.
+    #[doc(hidden)]
     pub fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>) {
         let Texts { request, reply, .. } = self.0.of_run(&case.options()).new.texts;
         let recording = RecordingConfig { datagrams_max, request, reply, ..RecordingConfig::default() };
@@ -392,6 +394,7 @@ impl Simulation {
 
     /// Returns whether equal seeds are known to give equal runs. Otherwise a run may have to be
     /// repeated until it fails again.
+    #[doc(hidden)]
     pub fn is_deterministic(&self) -> bool {
         self.0.is_deterministic
     }

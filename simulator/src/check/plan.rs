@@ -4,11 +4,11 @@ use std::fmt::Write;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use history::subject::{Value, shorten};
 use hovercraft_core::Class;
 use hovercraft_core::service::{Fit, Machine, Versions};
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
-use subject::{Value, shorten};
 
 use super::executed::{Action, Answer, Call, Done, Executed};
 use super::operation::Operation;

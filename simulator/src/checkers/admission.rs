@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use network_roles::credit::RpcId;
-use network_roles::gateway::GatewayConfig;
+use hovercraft_multicast::credit::RpcId;
+use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::reassembly::COPY_AGE_MAX;
 use r2p2::wire::{Feedback, Header, MessageType, Nodes, Packet, Policy, Receipt, SEAL_TAG_LEN};
 use r2p2::{Address, Instant};

@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use network_roles::To;
-use network_roles::credit::RpcId;
-use network_roles::router::{Choice, Router, RouterConfig};
+use hovercraft_multicast::To;
+use hovercraft_multicast::credit::RpcId;
+use hovercraft_multicast::router::{Choice, Router, RouterConfig};
 use r2p2::wire::{Answered, Feedback, Header, MessageType, Packet};
 use r2p2::{Address, Instant};
 
@@ -139,7 +139,7 @@ impl Routing {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use network_roles::Role;
+    use hovercraft_multicast::Role;
     use r2p2::Forwarder;
     use r2p2::feedback::Outbox;
     use r2p2::message::{MessageHead, write_packets};

@@ -3,7 +3,7 @@
 use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{Class, LogIndex, MemberId, Membership, NodeId, Term};
-use network_roles::credit::RpcId;
+use hovercraft_multicast::credit::RpcId;
 use r2p2::{Address, Digest, Instant};
 use thiserror::Error;
 

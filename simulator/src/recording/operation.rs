@@ -45,6 +45,7 @@ pub(super) fn outcome(outcome: &Outcome, reply: fn(&[u8]) -> String) -> String {
         Outcome::NotExecuted(NotExecuted::NeverSent) => "not executed: never sent".to_owned(),
         Outcome::NotExecuted(NotExecuted::Key(_)) => "not executed: key refused".to_owned(),
         Outcome::NotExecuted(NotExecuted::Refused(reason)) => format!("not executed: {reason}"),
+        Outcome::NotExecuted(other) => format!("not executed: {other:?}"),
         Outcome::Unknown => "unknown".to_owned(),
         Outcome::Expired => "session expired".to_owned(),
         Outcome::ClusterReplaced => "another cluster has replaced this one".to_owned(),

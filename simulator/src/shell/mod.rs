@@ -63,12 +63,15 @@ pub(crate) fn find(simulation: &Simulation, swarm: u64, count: u64) -> Option<Fa
 
 /// A failed run of a swarm.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Failure {
     /// Number of runs up to the failed one.
     pub runs: u64,
     /// Report of the failed run.
+    #[doc(hidden)]
     pub first: Report,
     /// The smallest run with the same failure.
+    #[doc(hidden)]
     pub shrunk: Shrunk,
     /// The page with a diagram of the smallest run, if it could be written.
     pub page: Option<PathBuf>,

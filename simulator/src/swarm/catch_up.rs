@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::message::PIECE_LEN;
+use hovercraft_core::service::BoxError;
 use hovercraft_core::snapshot::CHUNK_LEN;
 use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use r2p2::client::{Kind, Outcome, Route};
@@ -294,7 +295,7 @@ impl StateMachine for Ballast {
         vec![1; self.0]
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> std::result::Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> std::result::Result<(), BoxError> {
         self.0 = snapshot.len();
         Ok(())
     }

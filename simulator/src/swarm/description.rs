@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use network_roles::gateway::GatewayConfig;
-use network_roles::router::RouterConfig;
+use hovercraft_multicast::gateway::GatewayConfig;
+use hovercraft_multicast::router::RouterConfig;
 
 use super::faults;
 use super::options::Options;

@@ -419,7 +419,7 @@ fn no_leaks(world: &World) -> Result {
             return Err(format!("n{id} still has {len} {what} although nothing is left to do"));
         }
     }
-    match world.gateway().map(network_roles::gateway::Gateway::in_flight) {
+    match world.gateway().map(hovercraft_multicast::gateway::Gateway::in_flight) {
         Some(credits) if credits > 0 => Err(format!("{credits} credits did not return to the gateway")),
         _ => Ok(()),
     }

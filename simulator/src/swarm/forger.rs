@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use hovercraft_core::message::{AggCommit, AppendAck, Envelope, Message};
-use network_roles::credit::RpcId;
+use hovercraft_multicast::credit::RpcId;
 use r2p2::Address;
 use r2p2::wire::{Feedback, Header, NodeAddresses, Packet, write_feedback, write_nodes};
 use rand::Rng;

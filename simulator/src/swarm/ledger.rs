@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::service::{decode, encode};
+use hovercraft_core::service::{BoxError, decode, encode};
 use hovercraft_core::snapshot::CHUNK_LEN;
 use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachine};
 use r2p2::Instant;
@@ -99,8 +99,8 @@ impl StateMachine for Ledger {
         [&[0; CHUNK_LEN][..], &encode(self)[..]].concat()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
-        *self = decode(snapshot.get(CHUNK_LEN..).unwrap_or_default()).map_err(|error| error.to_string())?;
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        *self = decode(snapshot.get(CHUNK_LEN..).unwrap_or_default())?;
         Ok(())
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use hovercraft_core::requests::repliers::ReplierChoice;
 use hovercraft_core::{Mode, Timing};
-use network_roles::gateway::GatewayConfig;
-use network_roles::router::{Choice, RouterConfig};
+use hovercraft_multicast::gateway::GatewayConfig;
+use hovercraft_multicast::router::{Choice, RouterConfig};
 use r2p2::client::{ActsFor, Route};
 use r2p2::wire::Policy;
 

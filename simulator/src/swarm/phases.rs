@@ -140,10 +140,15 @@ fn observed_world(options: &Options, mut config: WorldConfig, plan: &Arc<Plan>, 
         let introduction = |number| plan.build(age_of_client(options, number)).versions().own().introduction().emit();
         config.introductions = (0..config.clients).map(introduction).collect();
     }
+    // In half of the upgrades to a new version, the new program also has a new release of
+    // HovercRaft.
+    let is_raised = plan.old.as_ref().is_some_and(|old| old.version() < plan.new.version());
+    let has_next_format = is_raised && rand::Rng::random(&mut crate::streams::stream(options.seed, "format", 0));
     let program = |age: Age| {
         let (build, plan, logs) = (plan.build(age), plan.clone(), logs.clone());
         let make = Box::new(move |id| Box::new(Observed::new(plan.clone(), age, &logs, id)) as _);
-        Program::erased(make, build.versions().clone(), build.classifier())
+        let program = Program::erased(make, build.versions().clone(), build.classifier());
+        if has_next_format && age == Age::New { program.with_next_format() } else { program }
     };
     World::with_programs(config, plan.ages().iter().copied().map(program).collect())
 }
@@ -281,6 +286,7 @@ fn judge_run(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use hovercraft_core::service::BoxError;
     use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 
     use super::*;
@@ -312,7 +318,7 @@ mod tests {
             self.0.snapshot()
         }
 
-        fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
             self.0.restore(snapshot)
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hovercraft_core::{Mode, Term};
-use network_roles::gateway::Gateway;
+use hovercraft_multicast::gateway::Gateway;
 use r2p2::Instant;
 
 use super::injector::Injector;

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::service::{Needs, Parallel, ParallelMachine, Parts, decode, encode};
+use hovercraft_core::service::{BoxError, Needs, Parallel, ParallelMachine, Parts, decode, encode};
 use hovercraft_core::{Class, ClientId, Context, Mode, QueryContext, Reply, SessionEnd, StateMachine};
 use r2p2::client::Kind;
 use rand::Rng;
@@ -304,11 +304,11 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
         snapshot
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.is_padded = snapshot.len() > PADDING;
         let state = &snapshot[..snapshot.len() - if self.is_padded { PADDING } else { 0 }];
         let registers: Vec<u8>;
-        (registers, self.witness, self.rows) = decode(state).map_err(|error| error.to_string())?;
+        (registers, self.witness, self.rows) = decode(state)?;
         self.registers.restore(&registers)
     }
 }

@@ -373,6 +373,8 @@ impl Workload {
             Outcome::Expired
             | Outcome::Unknown
             | Outcome::NotExecuted(NotExecuted::NeverSent | NotExecuted::Overloaded | NotExecuted::Key(_)) => false,
+            // A new reason needs a rule here.
+            Outcome::NotExecuted(_) => true,
         };
         if is_wrong {
             self.invalid_answer.get_or_insert_with(|| {

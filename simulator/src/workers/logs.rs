@@ -10,7 +10,9 @@ use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Part, Work};
 use hovercraft_core::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use hovercraft_core::log::upkeep::{SessionUpdate, Upkeep};
-use hovercraft_core::service::{Introduction, Needs, Parallel, ParallelService, Parts, Typed, encode, with_key};
+use hovercraft_core::service::{
+    BoxError, Introduction, Needs, Parallel, ParallelService, Parts, Typed, encode, with_key,
+};
 use hovercraft_core::{Class, ClientId, Context, NodeId, QueryContext, Reply, Service, SessionEnd, StateMachine};
 use r2p2::wire::Session;
 use r2p2::{Address, Instant};
@@ -361,7 +363,7 @@ impl StateMachine for Eager {
         Vec::new()
     }
 
-    fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
         Ok(())
     }
 }

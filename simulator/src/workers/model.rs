@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Job, Part, Route, Step, Work, poll_time};
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
-use hovercraft_core::service::{Bytewise, Needs, Parallel, ParallelMachine};
+use hovercraft_core::service::{BoxError, Bytewise, Needs, Parallel, ParallelMachine};
 use hovercraft_core::{Class, Context, NodeId, QueryContext, Reply, StateMachine};
 use r2p2::wire::Session;
 use r2p2::{Address, Instant};
@@ -32,7 +32,7 @@ pub struct Costs {
 }
 
 impl Costs {
-    /// The costs in docs/performance.md, as `cargo bench -p hovercraft-apps --bench workers` has
+    /// The costs in docs/performance.md, as `cargo bench -p hovercraft-cli --bench workers` has
     /// measured them.
     pub const RECORDED: Self = Self {
         entry: Duration::from_nanos(475),
@@ -268,7 +268,7 @@ impl StateMachine for Timed {
         Vec::new()
     }
 
-    fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
         Ok(())
     }
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::session::SessionLimits;
 use hovercraft_core::{GroupId, Membership, NodeConfig};
-use network_roles::aggregator::{AggregatorConfig, GroupConfig};
-use network_roles::gateway::GatewayConfig;
-use network_roles::router::RouterConfig;
+use hovercraft_multicast::aggregator::{AggregatorConfig, GroupConfig};
+use hovercraft_multicast::gateway::GatewayConfig;
+use hovercraft_multicast::router::RouterConfig;
 use r2p2::client::ClientConfig;
 
 use super::addresses::{PEER_GROUP, aggregator_address, gateway_address, member, peer_address};

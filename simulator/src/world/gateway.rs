@@ -1,9 +1,9 @@
 //! The gateway or the router, to which clients send instead of the nodes.
 
 use bytes::Bytes;
-use network_roles::gateway::{Gateway, GatewayConfig};
-use network_roles::router::{Router, RouterConfig};
-use network_roles::{Output, Role, To};
+use hovercraft_multicast::gateway::{Gateway, GatewayConfig};
+use hovercraft_multicast::router::{Router, RouterConfig};
+use hovercraft_multicast::{Output, Role, To};
 use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;

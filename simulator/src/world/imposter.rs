@@ -9,8 +9,8 @@ use hovercraft_core::message::{
     AppendAck, Armed, ENVELOPE_LEN, Envelope, Installed, Message, NUMBER_MAX, Refusal, Refused,
 };
 use hovercraft_core::{GroupId, Incarnation, MemberId, Node, NodeId};
-use network_roles::Role;
-use network_roles::aggregator::{Aggregator, Counters};
+use hovercraft_multicast::Role;
+use hovercraft_multicast::aggregator::{Aggregator, Counters};
 
 use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;

@@ -62,10 +62,10 @@ use hovercraft_core::start::{Answer, Origin, Refusal, Startup, Write};
 use hovercraft_core::{
     ClusterId, Destination, Incarnation, LogIndex, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime,
 };
-use network_roles::aggregator::Aggregator;
-use network_roles::gateway::Gateway;
-use network_roles::router::Router;
-use network_roles::{Output as RoleOutput, Role as _, To};
+use hovercraft_multicast::aggregator::Aggregator;
+use hovercraft_multicast::gateway::Gateway;
+use hovercraft_multicast::router::Router;
+use hovercraft_multicast::{Output as RoleOutput, Role as _, To};
 use r2p2::server::Via;
 use r2p2::{Address, Instant};
 use r2p2_seal::WallTime;

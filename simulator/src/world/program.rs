@@ -46,6 +46,13 @@ impl Program {
         Self { make, versions, classify }
     }
 
+    /// Makes this a program of a made-up later release, which knows the next format. Its layouts
+    /// are those of the present format, so it shows only how a cluster agrees on the change.
+    #[must_use]
+    pub fn with_next_format(self) -> Self {
+        Self { versions: Arc::new(self.versions.with_format(self.versions.own().format().next())), ..self }
+    }
+
     /// Returns the versions of the service that the program can execute.
     pub fn versions(&self) -> &Arc<Versions> {
         &self.versions

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use hovercraft_core::Addresses;
 use hovercraft_core::client::{Endpoint, KeyChange};
-use network_roles::message::{MEMBERS_MAX, is_for_aggregator, may_come_from_aggregator};
+use hovercraft_multicast::message::{MEMBERS_MAX, is_for_aggregator, may_come_from_aggregator};
 use r2p2::server::Via;
 use r2p2::wire::ClientKey;
 use r2p2::{Address, Instant};

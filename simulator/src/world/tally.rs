@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hovercraft_core::Node;
 use hovercraft_core::applier::Applier;
-use network_roles::aggregator::Counters;
+use hovercraft_multicast::aggregator::Counters;
 use r2p2::client::ClientCounters;
 use r2p2_seal::GuardCounters;
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::common::{call, cluster_of, converge, converged, drain, jitter};
 use bytes::Bytes;
 use hovercraft_core::config::Mode;
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use r2p2::client::{Kind, Outcome, Ticket};
 use r2p2::message::write_packets;
@@ -192,7 +193,7 @@ impl StateMachine for Verbose {
     fn snapshot(&self) -> Vec<u8> {
         Vec::new()
     }
-    fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::common::{Cluster, call, cluster_of, converge, kind_of};
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
-use network_roles::gateway::GatewayConfig;
+use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::Outcome;
 use simulator::registers::Request;
 use simulator::swarm::{self, Options, Verdict};

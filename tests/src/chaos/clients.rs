@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hovercraft_apps::kv::checked::{Load, Mix, Shares};
+use hovercraft_cli::kv::checked::{Load, Mix, Shares};
 use hovercraft_program::checked::{CheckedLoad, Clients, Plan, Progress};
 use hovercraft_runtime::client::ClientOptions;
 use r2p2_udp::Clock;

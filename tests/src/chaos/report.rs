@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use hovercraft_apps::kv::checked::Findings;
+use hovercraft_cli::kv::checked::Findings;
 use serde_json::{Value, json};
 
 use super::leaders::Leaders;

@@ -10,7 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use history::linearizability::kv::{KeyOp, Op, Ret};
-use hovercraft_apps::kv::checked::{self, Finding, Findings, KvHistory};
+use hovercraft_cli::kv::checked::{self, Finding, Findings, KvHistory};
 use hovercraft_program::checked::{Clients, Record};
 use hovercraft_runtime::client::{ClientOptions, Operator};
 use hovercraft_runtime::config::ClusterConfig;

@@ -2,6 +2,7 @@
 
 use hovercraft::service::{Bytes, Reply, StateMachine};
 use hovercraft::{Class, Context, QueryContext};
+use hovercraft_core::service::BoxError;
 use hovercraft_runtime::client::{Client, Outcome};
 use hovercraft_runtime::config::{ClusterConfig, LocalPorts};
 use hovercraft_runtime::node;
@@ -53,7 +54,7 @@ impl StateMachine for Stamp {
         vec![self.state]
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.state = *snapshot.first().ok_or("the snapshot is empty")?;
         Ok(())
     }

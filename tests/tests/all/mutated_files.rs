@@ -6,7 +6,7 @@ use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use hovercraft_apps::kv::Kv;
+use hovercraft_cli::kv::Kv;
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::snapshot::Archive;
 use hovercraft_core::storage::Storage;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::thread;
 
-use hovercraft_apps::kv::Request;
+use hovercraft_cli::kv::Request;
 use hovercraft_runtime::client::{ClientOptions, Kind, Outcome, PipelinedClient};
 use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::create_cluster;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hovercraft_apps::kv::{Request, Response};
+use hovercraft_cli::kv::{Request, Response};
 use hovercraft_core::{Mode, NodeId};
 use hovercraft_runtime::client::{Client, Kind, Outcome, PipelinedClient};
 use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};

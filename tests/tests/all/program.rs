@@ -84,12 +84,28 @@ fn a_new_project_never_replaces_files() {
     let path = scratch.path("shelf");
     let created = run(["new", "shelf", "--path", &path]);
     assert!(created.good().contains("cargo run"), "{created:?}");
+    let by_version = format!("hovercraft = \"{}\"\n", env!("CARGO_PKG_VERSION"));
     let manifest = fs::read_to_string(format!("{path}/Cargo.toml")).expect("the file exists");
-    assert!(manifest.contains("name = \"shelf\"") && manifest.contains("/replication/hovercraft\""), "{manifest}");
+    assert!(manifest.contains("name = \"shelf\"") && manifest.contains(&by_version), "{manifest}");
     let main = fs::read_to_string(format!("{path}/src/main.rs")).expect("the file exists");
     assert!(main.contains("hovercraft::main(\"shelf\", Shelf::default)"), "{main}");
 
     assert!(run(["new", "shelf", "--path", &path]).bad(2).contains("not empty"));
-    let nowhere = run(["new", "shelf", "--path", &scratch.path("other"), "--hovercraft", "/nonexistent"]);
-    assert!(nowhere.bad(2).contains("not published yet"), "{nowhere:?}");
+    let nowhere = run(["new", "shelf", "--path", &scratch.path("other"), "--from-path", "/nonexistent"]);
+    assert!(nowhere.bad(2).contains("there is no HovercRaft"), "{nowhere:?}");
+    run(["new", "shelf", "--path", &scratch.path("other"), "--from-path", &root().to_string_lossy()]).good();
+    let manifest = fs::read_to_string(scratch.path("other/Cargo.toml")).expect("the file exists");
+    assert!(manifest.contains("/replication/hovercraft\" }"), "{manifest}");
+}
+
+#[test]
+fn every_program_has_completions_and_manual_pages_under_its_own_name() {
+    let scratch = Scratch::new();
+    let directory = PathBuf::from(scratch.path("man1"));
+    assert!(run_book(scratch.path("").as_ref(), ["completions", "bash"]).good().contains("complete -F _book"));
+    run_book(scratch.path("").as_ref(), ["manual", &scratch.path("man1")]).good();
+    let page = fs::read_to_string(directory.join("book-cluster-backup.1")).expect("the page exists");
+    assert!(page.contains("book cluster backup") && !page.contains("hovercraft cluster"), "{page}");
+    let version = run(["--version"]);
+    assert!(version.good().contains(", commit ") && version.good().contains("journal "), "{version:?}");
 }

@@ -7,12 +7,12 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fan_out::TTL_DEFAULT;
-use hovercraft_apps::kv::Request;
+use hovercraft_cli::kv::Request;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::message::{Envelope, Message, Vote};
 use hovercraft_core::{GroupId, Incarnation, MemberId, NodeId};
+use hovercraft_multicast::fan_out::TTL_DEFAULT;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use hovercraft_runtime::keys::create_client;
 use hovercraft_runtime::metrics::{MetricsServer, Subject};

@@ -5,8 +5,8 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fan_out::TTL_DEFAULT;
-use hovercraft_apps::kv::{Request, Response};
+use hovercraft_cli::kv::{Request, Response};
+use hovercraft_multicast::fan_out::TTL_DEFAULT;
 use hovercraft_runtime::config::{ClusterConfig, LocalPorts};
 use r2p2::Address;
 use system_tests::{HANG, Up, counter, fresh_directory, multicast_works, until};

@@ -73,6 +73,7 @@ impl<D: Queues> Queues for Guarded<D> {
     }
 }
 
+#[doc(hidden)]
 impl Outbound for Outgoing {
     fn route(&self) -> (usize, Address) {
         (self.socket.0, self.to)

@@ -21,6 +21,7 @@ pub trait Queues {
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()>;
 }
 
+#[doc(hidden)]
 impl Queues for Box<dyn Datapath> {
     #[inline]
     fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {

@@ -34,7 +34,7 @@ macro_rules! counters {
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
         $vis struct $Counters {
             $($(#[doc = $doc])* $vis $name: u64,)*
-            $($($(#[doc = $more_doc])* $vis $more: $More,)*)?
+            $($($(#[doc = $more_doc])* #[doc(hidden)] $vis $more: $More,)*)?
         }
 
         impl $Counters {

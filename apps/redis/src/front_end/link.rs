@@ -342,7 +342,7 @@ impl Link {
                     tracing::warn!(user = self.user, "this front end has lost the cluster: {obstacle}");
                     format!("{UNKNOWN} ({obstacle})")
                 }
-                (Event::Missed { .. } | Event::Unreadable { .. } | Event::SessionEnded, _) => UNKNOWN.to_owned(),
+                _ => UNKNOWN.to_owned(),
             };
             tracing::warn!("messages of the cluster are lost; closing the connections that wait for any");
             self.pieces = None;
@@ -422,6 +422,7 @@ fn load(part: &Part) -> Load {
 
 #[cfg(test)]
 mod tests {
+    use hovercraft_core::service::BoxError;
     use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
     use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 
@@ -477,7 +478,7 @@ mod tests {
             Vec::new()
         }
 
-        fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+        fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
             Ok(())
         }
     }

@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hovercraft_core::service::{
-    Class, ClientId, Context, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine, decode, encode,
+    BoxError, Class, ClientId, Context, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine, decode, encode,
 };
 use hovercraft_runtime::config::ClusterConfig;
 
@@ -191,7 +191,7 @@ impl StateMachine for Redis {
         bytes
     }
 
-    fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), BoxError> {
         self.restore_from(&mut snapshot)
     }
 
@@ -200,14 +200,13 @@ impl StateMachine for Redis {
         Box::new(View { state: self.state.clone(), dump })
     }
 
-    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
-        let text = |error: io::Error| error.to_string();
-        let ([state_len, _], mut state) = (read_head(from).map_err(text)?, Vec::new());
-        from.take(state_len).read_to_end(&mut state).map_err(text)?;
+    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
+        let ([state_len, _], mut state) = (read_head(from)?, Vec::new());
+        from.take(state_len).read_to_end(&mut state)?;
         self.state = decode(&state)?;
-        self.state.import.staged_mut().restore(from).map_err(text)?;
+        self.state.import.staged_mut().restore(from)?;
         self.in_flight.get_mut().clear();
-        self.server().borrow_mut().restore(from, self.state.setup()).map_err(text)
+        Ok(self.server().borrow_mut().restore(from, self.state.setup())?)
     }
 }
 

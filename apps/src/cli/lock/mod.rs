@@ -315,8 +315,8 @@ impl Holder {
                     self.claim.handle_event(now, &decode(&body).map_err(|_| other_service())?);
                 }
                 Some(Event::Unreadable { .. }) => return Err(other_service()),
-                Some(Event::Missed { .. } | Event::SessionEnded) => self.claim.check(now),
                 Some(Event::ContactLost { silence }) => _ = self.silent_since.get_or_insert(now - silence),
+                Some(_) => self.claim.check(now),
                 None => {}
             }
             return Ok(());

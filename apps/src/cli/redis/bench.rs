@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Stdio};
 use std::time::Duration;
 
+use hovercraft_bench::measure::chart::{self, Labels, Line};
+use hovercraft_bench::measure::generator::Observer;
+use hovercraft_bench::measure::tcp::closed_loop;
+use hovercraft_bench::measure::workload::Ycsb;
 use hovercraft_platform::process::{children, processor_time};
 use hovercraft_program::command::say;
 use hovercraft_program::processes::Process;
-use measure::chart::{self, Labels, Line};
-use measure::generator::Observer;
-use measure::tcp::closed_loop;
-use measure::workload::Ycsb;
 use serde_json::Value;
 
 use super::ycsb::{self, LIBRARY, Load, Workload};

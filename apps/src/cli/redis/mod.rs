@@ -10,8 +10,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use hovercraft::{App, Finding, Program, Severity};
+use hovercraft::{App, Program};
 use hovercraft_program::command::{ClusterArgs, Failure, StopSignals, say, start_logging};
+use hovercraft_program::health::{Finding, Severity};
 use hovercraft_redis::{FrontEnd, Options, Redis, configure, password};
 use hovercraft_runtime::client::ClientOptions;
 
@@ -20,7 +21,7 @@ pub(super) fn add(program: Program) -> Program {
     let app = App::new(super::REDIS, Redis::default)
         .about("Your own redis-server or valkey-server, for Redis clients")
         .configure(configure)
-        .prepare(Redis::start)
+        .prepare(|redis, config| Ok(redis.start(config)?))
         .examine(sandbox)
         .front_end("redis", |port| format!("redis-cli -p {port}"));
     program.app(app).command("redis", run)

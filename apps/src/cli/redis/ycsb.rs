@@ -2,9 +2,9 @@
 
 use std::io::Write as _;
 
-use measure::popularity::Popularity;
-use measure::tcp::RequestProtocol;
-use measure::workload::{Mix, Operation, Operations, Ycsb};
+use hovercraft_bench::measure::popularity::Popularity;
+use hovercraft_bench::measure::tcp::RequestProtocol;
+use hovercraft_bench::measure::workload::{Mix, Operation, Operations, Ycsb};
 
 const RECORDS: u64 = 10_000;
 const RECORD_LEN: usize = 1000;

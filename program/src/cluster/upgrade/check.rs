@@ -65,6 +65,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     } else {
         lines.extend([format!("the version changes from {from} to {to} when all members run this program"), clients]);
     }
+    let format_changes = own.format() != in_force.format();
+    if format_changes {
+        lines.push(format!("{} replaces {} when all members run this program", own.format(), in_force.format()));
+    }
     lines.extend(match (args.backup.is_some(), from == to) {
         (true, true) => Some("the state loads".to_owned()),
         (true, false) => Some(format!("the state loads, and its change to version {to} succeeds")),
@@ -79,6 +83,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         "version_in_force": from,
         "program_version": to,
         "version_changes": from != to,
+        "format_changes": format_changes,
         "old_clients_work": keep_working,
         "warning": doubt,
         "state_checked": args.backup.is_some(),

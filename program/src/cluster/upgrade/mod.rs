@@ -20,8 +20,9 @@ pub(super) const UPGRADE_FAILED: &str = "executes nothing, because the service h
 /// Show, hold or release the change of the service's version; check a new program.
 ///
 /// The version changes by itself, at one log entry, when all members run the same newer program.
-/// Until then each node can go back to the old program. Without a subcommand, this shows the
-/// version in force, the program of each member, and what the change waits for.
+/// So does the format of HovercRaft's messages and files. Until then each node can go back to the
+/// old program. Without a subcommand, this shows the version in force, the program of each member,
+/// and what the change waits for.
 #[derive(clap::Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = "Exit code 1 if no node answers, or there is no leader.\n\n\
@@ -63,7 +64,7 @@ enum Command {
 struct Release {
     /// Change the version now, although this node is down. All other members must run the same
     /// newer program, and be a majority. The node stays a member, and needs the new program when it
-    /// returns. Can be repeated, and needs no hold.
+    /// returns. Can be repeated. It works with or without a hold.
     #[arg(long, value_name = "NODE", value_parser = parse_node, value_delimiter = ',')]
     without: Vec<NodeId>,
     #[command(flatten)]
@@ -112,16 +113,22 @@ fn newest(overview: &Overview) -> Option<&StatusReport> {
 /// Whether a member is known to need no version before the one in force, not even after a restart.
 fn has_left_previous(overview: &Overview, status: Option<&StatusReport>) -> bool {
     status.zip(newest(overview)).is_some_and(|(status, newest)| {
-        status.version_in_force == newest.version_in_force && !status.needs_previous_version
+        (status.version_in_force, status.format_in_force) == (newest.version_in_force, newest.format_in_force)
+            && !status.needs_previous_version
     })
 }
 
 fn to_text(overview: &Overview) -> String {
-    let mut table = Table::new(&["node", "program", "fingerprint", "in force"]);
+    let mut table = Table::new(&["node", "program", "fingerprint", "in force", "knows format"]);
     for (node, status) in nodes(overview) {
         let cells = status.map_or(vec!["unreachable".to_owned()], |status| {
             let (program, in_force) = (status.program_version, status.version_in_force);
-            vec![format!("v{program}"), format!("#{:016x}", status.program_fingerprint), format!("v{in_force}")]
+            vec![
+                format!("v{program}"),
+                format!("#{:016x}", status.program_fingerprint),
+                format!("v{in_force}"),
+                status.program_format.to_string(),
+            ]
         });
         table.row([node.to_string()].into_iter().chain(cells));
     }
@@ -147,6 +154,7 @@ fn to_json(overview: &Overview) -> Value {
             "node": node.0,
             "reachable": status.is_some(),
             "program_version": status.map(|status| status.program_version),
+            "program_format": status.map(|status| status.program_format),
             "fingerprint": status.map(|status| format!("{:016x}", status.program_fingerprint)),
             "version_in_force": status.map(|status| status.version_in_force),
             "needs_previous_version": !has_left_previous(overview, status),
@@ -156,6 +164,7 @@ fn to_json(overview: &Overview) -> Value {
     json!({
         "service": newest.map(|status| &status.service),
         "version_in_force": newest.map(|status| status.version_in_force),
+        "format_in_force": newest.map(|status| status.format_in_force),
         "since": newest.map(|status| status.version_since),
         "held": newest.map(|status| status.is_upgrade_held),
         "waits": newest.and_then(|status| status.upgrade_waits.as_ref()),

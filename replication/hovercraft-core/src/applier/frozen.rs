@@ -26,6 +26,7 @@ use r2p2::Instant;
 
 use super::failure::{RestoreError, catch};
 use super::numbering::Numbering;
+use super::replicated::Replicated;
 use super::unacknowledged::Unacknowledged;
 use crate::id::LogIndex;
 use crate::log::settings::Settings;
@@ -37,7 +38,7 @@ use crate::table::stream::{self, Destination, Image};
 use crate::table::{ByteTable, scope};
 
 /// Version of the snapshot format.
-const VERSION: u16 = 7;
+pub(crate) const VERSION: u16 = 7;
 /// The version before bundles. Its backups are valid snapshots of the present format.
 const PREVIOUS_VERSION: u16 = 6;
 
@@ -159,11 +160,11 @@ impl Head {
     /// safe.
     ///
     /// It refuses a snapshot that ends before the entry at `applied_min`, or has a version that
-    /// `service` does not fit.
+    /// the program of `replicated` does not fit.
     pub(super) fn read(
         (version, from): (u16, &mut dyn Read),
         applied_min: LogIndex,
-        service: &dyn Machine,
+        replicated: &Replicated,
     ) -> Result<Self, RestoreError> {
         use SnapshotError as Bad;
         if version != VERSION && version != PREVIOUS_VERSION {
@@ -180,7 +181,7 @@ impl Head {
         }
         let settings = Settings::parse(&read_section(from, SECTION_SETTINGS)?);
         let settings = settings.ok_or(Bad::Damaged("the settings cannot be read"))?;
-        service.versions(settings.service.name()).map_err(RestoreError::Service)?.check(&settings.service)?;
+        replicated.check_fit(&settings.service)?;
         let sessions = SessionTable::restore(settings.sessions, &read_section(from, SECTION_SESSIONS)?)?;
         let (clock, timers, unacknowledged) = parse_pending(&read_section(from, SECTION_PENDING)?)?;
         let mut hashes = io::Cursor::new(read_section(from, SECTION_HASHES)?);

@@ -686,7 +686,7 @@ impl Applier {
         (version, from): (u16, &mut dyn Read),
     ) -> Result<(), RestoreError> {
         assert!(!self.health.is_broken(), "an applier cannot go on after an error");
-        let mut head = Head::read((version, from), self.applied(), self.service())?;
+        let mut head = Head::read((version, from), self.applied(), &self.replicated)?;
         if matches!(self.tables, Destination::Nowhere) && !tables.is_empty() {
             head.hash = None;
         }

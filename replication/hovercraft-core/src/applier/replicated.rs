@@ -345,6 +345,14 @@ impl Replicated {
         Ok(())
     }
 
+    /// Checks that this program can execute the version and the format of a snapshot.
+    pub(super) fn check_fit(&self, in_force: &Descriptor) -> Result<(), RestoreError> {
+        // The simulator makes up later programs, and states their format in the configuration.
+        let format = self.initial.1.service.format().max(crate::Format::NEWEST);
+        let versions = self.service.versions(in_force.name()).map_err(RestoreError::Service)?;
+        Ok(versions.with_format(format).check(in_force)?)
+    }
+
     /// Tells the service about the version that a log entry sets. The error is that of its
     /// migration.
     pub(super) fn change_version(&mut self, to: &Descriptor) -> Result<(), String> {
@@ -618,7 +626,7 @@ mod tests {
         Box::new(original.freeze((0, 0))).write(&mut bytes).unwrap();
         let from = &mut &bytes[..];
         let (tables, version) = frozen::read_tables(from, &Default::default()).unwrap();
-        restored.restore(Head::read((version, from), 0, original.service()).unwrap(), (tables, from)).unwrap();
+        restored.restore(Head::read((version, from), 0, &original).unwrap(), (tables, from)).unwrap();
         assert_eq!((restored.digest(), restored.agenda()), (original.digest(), original.agenda()));
         assert!(restored.agenda().has_messages && restored.agenda().due == DUE && restored.check().is_ok());
         restored.reset().unwrap();

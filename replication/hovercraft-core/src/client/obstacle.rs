@@ -11,6 +11,7 @@ const RECENT: Duration = Duration::from_secs(3);
 
 /// Reason why a client gets no replies. The message says what the client has seen, and what to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Obstacle {
     /// The nodes refuse the client's key.
     #[error(transparent)]

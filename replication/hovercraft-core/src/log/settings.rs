@@ -41,8 +41,8 @@ pub struct Settings {
     /// The version of the service that is in force. Its number is 0 before the first entry that
     /// sets it.
     pub service: Arc<Descriptor>,
-    /// Index of the entry that has changed the version of the service last; 0 if the cluster began
-    /// with this version.
+    /// Index of the entry that has changed the version of the service or the format last; 0 if the
+    /// cluster began with both.
     pub version_since: LogIndex,
     /// Whether an operator holds the next change of the version back (protocol.md §7.11).
     pub is_upgrade_held: bool,

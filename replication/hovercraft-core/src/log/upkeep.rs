@@ -1,7 +1,7 @@
 //! The contents of an upkeep entry, by which the leader keeps time and sessions (protocol.md §5.9).
 
 use bytes::{Buf, BufMut, Bytes};
-use network_roles::message::NUMBER_MAX;
+use hovercraft_multicast::message::NUMBER_MAX;
 use r2p2::Address;
 
 use crate::service::{SessionEnd, UnixTime};

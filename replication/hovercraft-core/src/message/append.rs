@@ -1,7 +1,7 @@
 //! The Append message, which carries entries from the leader to its followers.
 
 use bytes::Bytes;
-use network_roles::message::{AppendHead, Reader, Writer};
+use hovercraft_multicast::message::{AppendHead, Reader, Writer};
 
 use super::MessageError;
 use crate::id::{LogIndex, Term};

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use network_roles::message::{Reader, Writer};
+use hovercraft_multicast::message::{Reader, Writer};
 use r2p2::Digest;
 
 use super::MessageError;

@@ -1,6 +1,6 @@
 //! The byte of the envelope that names the kind of a message (protocol.md §4).
 
-pub(super) use network_roles::message::kind::{AGG_COMMIT, APPEND, APPEND_ACK, ARM, ARMED};
+pub(super) use hovercraft_multicast::message::kind::{AGG_COMMIT, APPEND, APPEND_ACK, ARM, ARMED};
 
 pub(super) const HEARTBEAT: u8 = 3;
 pub(super) const COMMIT_NOTICE: u8 = 4;

@@ -1,6 +1,6 @@
 //! The answer of a member that was found at a new address (protocol.md §7.14).
 
-use network_roles::message::{Reader, Writer};
+use hovercraft_multicast::message::{Reader, Writer};
 use r2p2::Address;
 
 use super::MessageError;

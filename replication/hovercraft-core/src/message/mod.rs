@@ -3,7 +3,7 @@
 //!
 //! Every message is the body of one R2P2 message of type RAFT_MSG. It starts with an [`Envelope`],
 //! and the rest depends on its kind. The layouts that the aggregator and the gateway also read are
-//! in [`network_roles::message`].
+//! in [`hovercraft_multicast::message`].
 //!
 //! Parsing never panics, and never allocates more than the length of the message. The meaning of
 //! the messages is implemented in [`crate::node`].
@@ -21,12 +21,12 @@ use r2p2::wire::Packet;
 
 pub use append::{Append, AppendEntries, AppendEntry};
 pub use bodies::{Bodies, Fetch, FetchItem, Hint, ITEMS_MAX, PIECE_LEN, Piece};
-pub use located::Located;
-use network_roles::message::Reader;
-pub use network_roles::message::{
+use hovercraft_multicast::message::Reader;
+pub use hovercraft_multicast::message::{
     APPEND_LEN, AggCommit, AppendAck, Arm, ArmMember, Armed, ENVELOPE_LEN, Envelope, Figures, MessageError, NUMBER_MAX,
     Reject, VERSION,
 };
+pub use located::Located;
 pub use repair::{Holding, RepairFetch, RepairReply};
 pub use snapshot::{Behind, CHUNKS_MAX, Installed, Receiving, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 

@@ -1,7 +1,7 @@
 //! Messages with which a node replaces entries that its disk has lost (protocol.md §7.5).
 
 use bytes::Bytes;
-use network_roles::message::{Reader, Writer};
+use hovercraft_multicast::message::{Reader, Writer};
 
 use super::{MessageError, PIECE_LEN};
 use crate::id::{LogIndex, Term};

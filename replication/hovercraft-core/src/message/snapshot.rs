@@ -2,7 +2,7 @@
 //! (protocol.md §7.4).
 
 use bytes::Bytes;
-use network_roles::message::{Reader, Writer};
+use hovercraft_multicast::message::{Reader, Writer};
 
 use super::MessageError;
 use crate::id::{LogIndex, Term};

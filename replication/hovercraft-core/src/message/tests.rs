@@ -212,6 +212,7 @@ fn any_message() -> impl Strategy<Value = Message> {
                 epoch,
                 clock,
                 version,
+                format: crate::Format::new(clock as u8 % 64 + 1).unwrap(),
                 fingerprint: clock.rotate_left(3),
                 heartbeat,
                 of_copy,

@@ -380,13 +380,19 @@ impl Changes<'_> {
         Some(Change::Propose(self.settings_entry(&next, leader)))
     }
 
-    /// Changes to the version of this program, and ends a hold. The caller has checked that the
-    /// members can follow.
+    /// Changes to the version and the format of this program, and ends a hold. The caller has
+    /// checked that the members can follow.
     pub(super) fn upgrade(&self) -> Result<Change, CommandError> {
         let (current, versions) = (self.raft().settings(), &self.config.service);
         // This node is about to stop at the settings in force, if it does not fit them.
         versions.check(&current.service).map_err(|_| CommandError::NotNow)?;
-        let (service, version_since) = (Arc::clone(versions.own()), self.raft().log().last() + 1);
+        // Without a new version no replica tells its service about the entry, so the schemas must
+        // stay.
+        let service = match versions.version() > current.service_version() {
+            true => Arc::clone(versions.own()),
+            false => Arc::new(current.service.with_format(versions.own().format())),
+        };
+        let version_since = self.raft().log().last() + 1;
         self.settings(&Settings { service, version_since, is_upgrade_held: false, ..current.clone() })
     }
 
@@ -412,7 +418,7 @@ impl Changes<'_> {
             return Err(CommandError::CannotRelease(released.to_string()));
         }
         if !membership.is_quorum(|id| !upgrade.waits_for(id.node())) {
-            let why = format!("no majority has a program of version {}", upgrade.version());
+            let why = format!("no majority has a program of {}", upgrade.target());
             return Err(CommandError::CannotRelease(why));
         }
         self.upgrade()
@@ -532,7 +538,7 @@ impl Changes<'_> {
     /// The settings with which this node begins a new cluster.
     fn first_settings(&self) -> Settings {
         let limits = &self.config.limits;
-        let service = Arc::clone(self.config.service.own());
+        let service = Arc::new(self.config.service.own().with_format(crate::Format::OLDEST));
         Settings {
             service,
             reply_max: limits.reply_max,

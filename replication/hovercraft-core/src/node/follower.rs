@@ -662,6 +662,7 @@ impl Follower {
             tag: 0,
             clock: time.stated_clock(now),
             version: self.config.service.version(),
+            format: self.config.service.own().format(),
             fingerprint: if execution.agrees_to_upgrade() { self.fingerprint } else { 0 },
             heartbeat: self.term.heartbeat_ack_due,
             of_copy: self.term.heartbeat_ack_due && !self.term.heard_group,

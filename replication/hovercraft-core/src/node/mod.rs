@@ -156,7 +156,7 @@ use crate::storage::{Journal, MemoryJournal, StorageError, Stored, StoredRecord}
 pub use changes::CommandError;
 pub use clocks::CLOCK_JUMP_MAX;
 pub use histogram::Histogram;
-pub use network_roles::CounterValue;
+pub use hovercraft_multicast::CounterValue;
 pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
 pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub use status::{Bottleneck, Difference, ElectionStatus, LAG_MAX, PeerStatus, Queue, StatusReport};

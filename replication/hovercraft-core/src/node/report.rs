@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use network_roles::CounterValue;
+use hovercraft_multicast::CounterValue;
 use r2p2::Instant;
 
 use super::bodies::Bodies;
@@ -66,6 +66,8 @@ impl Report<'_> {
             program_version: own.version(),
             program_fingerprint: own.fingerprint(),
             version_in_force: if is_alone { own.version() } else { settings.service_version() },
+            program_format: own.format().number().into(),
+            format_in_force: if is_alone { own } else { &settings.service }.format().number().into(),
             version_since: settings.version_since,
             is_upgrade_held: settings.is_upgrade_held,
             needs_previous_version: restarts_from < settings.version_since,

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use network_roles::CounterValue;
+use hovercraft_multicast::CounterValue;
 
 use super::histogram::Histogram;
 use crate::config::Program;
@@ -162,7 +162,7 @@ pub struct StatusReport {
     /// Version of the service in the committed settings; 0 if the node knows none yet.
     #[prost(uint32, tag = "132")]
     pub version_in_force: u32,
-    /// Index of the entry that has changed to that version; 0 if the cluster began with it.
+    /// Index of the entry that has changed the version or the format last; 0 if none has.
     #[prost(uint64, tag = "133")]
     pub version_since: u64,
     /// Whether an operator holds the next change of the version back.
@@ -175,6 +175,12 @@ pub struct StatusReport {
     /// Why the version does not change although a member has a newer program. Only a leader knows.
     #[prost(string, optional, tag = "136")]
     pub upgrade_waits: Option<String>,
+    /// Number of the latest [format](crate::Format) that this node's program knows.
+    #[prost(uint32, tag = "137")]
+    pub program_format: u32,
+    /// Number of the format in the committed settings.
+    #[prost(uint32, tag = "138")]
+    pub format_in_force: u32,
     /// The [name](Bottleneck::name) of the resource that limits an overloaded group. Only a leader
     /// or an unreplicated node knows.
     #[prost(string, optional, tag = "140")]

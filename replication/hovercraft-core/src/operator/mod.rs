@@ -479,7 +479,8 @@ impl<T: Transport> Operator<T> {
     /// The errors of [`Operator::carry_out`].
     pub async fn release_upgrade(&mut self, without: &[NodeId], patience: Duration) -> Result<(), OperatorError> {
         let is_done = |leader: &StatusReport| {
-            let has_changed = leader.version_in_force >= leader.program_version;
+            let has_changed =
+                leader.version_in_force >= leader.program_version && leader.format_in_force >= leader.program_format;
             !leader.is_upgrade_held && (has_changed || without.is_empty() && leader.upgrade_waits.is_some())
         };
         self.settle(&AdminCommand::Release { without: without.to_vec() }, patience, is_done).await

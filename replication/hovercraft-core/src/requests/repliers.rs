@@ -28,6 +28,7 @@ const WORK_MAX: Duration = Duration::from_millis(50);
 /// How the leader chooses the replier among the eligible nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum ReplierChoice {
     /// The node with the shortest queue, if that has room (join bounded shortest queue).
     #[default]

@@ -16,7 +16,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::codec::{decode, decode_first, decode_request, encode, encode_into};
+use super::BoxError;
+use super::codec::{DecodeError, decode, decode_first, decode_request, encode, encode_into};
 use super::idempotency::IdempotencyTable;
 use super::schema::{Mapping, NewVariants, Rules, compare, decode_older, encode_older, is_older};
 use super::version::Schemas;
@@ -64,8 +65,8 @@ impl<S: Service> Typed<S> {
     /// Decodes a [snapshot](StateMachine::snapshot) of the service's own version.
     ///
     /// # Errors
-    /// A sentence that says what is wrong with the bytes.
-    pub fn from_snapshot(snapshot: &[u8]) -> Result<Self, String> {
+    /// If the bytes are no such snapshot.
+    pub fn from_snapshot(snapshot: &[u8]) -> Result<Self, DecodeError> {
         decode(snapshot).map(|(keys, service)| Self(service, keys, InForce::Own))
     }
 
@@ -265,9 +266,9 @@ impl<S: Service> StateMachine for Typed<S> {
         Box::new(Written(self.write_state()))
     }
 
-    fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), BoxError> {
         if let InForce::Previous(previous) = &mut self.2 {
-            return previous.restore_from(&mut snapshot);
+            return Ok(previous.restore_from(&mut snapshot)?);
         }
         let (keys, state) = decode_first(snapshot)?;
         self.0 = if let InForce::Older(older) = &self.2 { decode_older(state, &older.state)? } else { decode(state)? };
@@ -291,11 +292,11 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
+    fn upgrade(&mut self, to: &Descriptor) -> Result<(), BoxError> {
         if let InForce::Previous(previous) = &mut self.2
             && to.version() <= previous.version()
         {
-            return previous.upgrade(to);
+            return Ok(previous.upgrade(to)?);
         }
         match std::mem::take(&mut self.2) {
             InForce::Previous(previous) => self.migrate(previous, to.name())?,
@@ -446,7 +447,7 @@ mod tests {
         assert!(reply.failed() && !reply.refused(), "another copy may be ordered as a write");
     }
 
-    fn copy_of_garbage() -> Result<(), String> {
+    fn copy_of_garbage() -> Result<(), BoxError> {
         Typed::<Stock>::default().restore(&[1, 255])
     }
 }

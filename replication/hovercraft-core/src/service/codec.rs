@@ -33,14 +33,34 @@ pub(super) fn encode_into<T: Serialize>(value: &T, reply: &mut Reply) {
     }
 }
 
+/// The error of [`decode`]. Its text names the type, and says what is wrong with the bytes.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct DecodeError(String);
+
+#[doc(hidden)]
+impl From<DecodeError> for String {
+    fn from(error: DecodeError) -> Self {
+        error.0
+    }
+}
+
 /// Decodes a value, which must take up all bytes.
 ///
 /// # Errors
-/// A sentence that names the type and says what is wrong.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    match decode_first(bytes)? {
+/// If the bytes are no value of the type, or if further bytes follow it.
+///
+/// ```
+/// # use hovercraft_core as hovercraft;
+/// use hovercraft::service::{decode, encode};
+///
+/// assert_eq!(decode(&encode(&("bolt", 3u32))), Ok(("bolt".to_owned(), 3u32)));
+/// assert!(decode::<u8>(&[1, 2]).is_err());
+/// ```
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    match decode_first(bytes).map_err(DecodeError)? {
         (value, []) => Ok(value),
-        (_, rest) => Err(format!("{} bytes follow a complete {}", rest.len(), name::<T>())),
+        (_, rest) => Err(DecodeError(format!("{} bytes follow a complete {}", rest.len(), name::<T>()))),
     }
 }
 

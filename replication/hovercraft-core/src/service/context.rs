@@ -276,6 +276,7 @@ impl<E> Deref for Context<'_, E> {
 
 /// Reason why the session of a client has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum SessionEnd {
     /// The client has ended it.
     Closed,

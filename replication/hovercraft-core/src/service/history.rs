@@ -41,6 +41,7 @@ impl History {
     /// Its first token is the time of day in microseconds. Tokens grow by one for each operation,
     /// which on average is slower than the time of day. So it is greater than all tokens that were lost.
     #[must_use]
+    #[doc(hidden)]
     pub fn next(self, index: u64, now: Instant, date: UnixTime) -> Self {
         let by_clock = if mutated!(TokensIgnoreClock) { 0 } else { micros(date).saturating_add(self.lead) };
         Self { first_index: index, first_token: by_clock.max(self.token(index)), began: now, ..self }
@@ -48,6 +49,7 @@ impl History {
 
     /// Replaces the shortest wait of [`earlier_leases_end`](Self::earlier_leases_end), in seconds.
     #[must_use]
+    #[doc(hidden)]
     pub const fn with_lease_wait_s(self, lease_wait_s: u64) -> Self {
         Self { lease_wait_s, ..self }
     }
@@ -75,6 +77,7 @@ impl History {
     }
 
     /// Whether the entry at `index` is the first one of this history.
+    #[doc(hidden)]
     pub const fn begins_at(&self, index: u64) -> bool {
         self.first_index == index
     }

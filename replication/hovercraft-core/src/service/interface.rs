@@ -1,5 +1,6 @@
 //! The types that clients exchange with a service: [`Interface`].
 
+use crate::service::BoxError;
 use bytes::Bytes;
 
 use super::Introduction;
@@ -24,6 +25,7 @@ pub trait Interface: 'static {
     ///
     /// # Errors
     /// A sentence that names a type which the encoding cannot carry.
+    #[doc(hidden)]
     fn introduction() -> Result<Introduction, String> {
         Ok(Introduction::default())
     }
@@ -34,14 +36,14 @@ pub trait Interface: 'static {
     /// Decodes a reply.
     ///
     /// # Errors
-    /// A sentence that says what is wrong with the bytes.
-    fn decode_reply(reply: Bytes) -> Result<Self::Reply, String>;
+    /// An error that says what is wrong with the bytes.
+    fn decode_reply(reply: Bytes) -> Result<Self::Reply, BoxError>;
 
     /// Decodes an event.
     ///
     /// # Errors
-    /// A sentence that says what is wrong with the bytes.
-    fn decode_event(event: Bytes) -> Result<Self::Event, String>;
+    /// An error that says what is wrong with the bytes.
+    fn decode_event(event: Bytes) -> Result<Self::Event, BoxError>;
 }
 
 impl<S: Service> Interface for S {
@@ -57,12 +59,12 @@ impl<S: Service> Interface for S {
         encode(request)
     }
 
-    fn decode_reply(reply: Bytes) -> Result<S::Reply, String> {
-        decode(&reply)
+    fn decode_reply(reply: Bytes) -> Result<S::Reply, BoxError> {
+        Ok(decode(&reply)?)
     }
 
-    fn decode_event(event: Bytes) -> Result<S::Event, String> {
-        decode(&event)
+    fn decode_event(event: Bytes) -> Result<S::Event, BoxError> {
+        Ok(decode(&event)?)
     }
 }
 
@@ -75,11 +77,11 @@ impl Interface for Bytes {
         Self::copy_from_slice(request)
     }
 
-    fn decode_reply(reply: Self) -> Result<Self, String> {
+    fn decode_reply(reply: Self) -> Result<Self, BoxError> {
         Ok(reply)
     }
 
-    fn decode_event(event: Self) -> Result<Self, String> {
+    fn decode_event(event: Self) -> Result<Self, BoxError> {
         Ok(event)
     }
 }

@@ -119,7 +119,7 @@ impl<M: StateMachine> Machine for Adapter<M> {
     }
 
     fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
-        self.0.upgrade(to)
+        self.0.upgrade(to).map_err(|error| error.to_string())
     }
 
     fn classifier(&self) -> fn(u32, &[u8]) -> Class {
@@ -163,7 +163,7 @@ impl<M: StateMachine> Machine for Adapter<M> {
     }
 
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
-        self.0.restore_from(from)
+        self.0.restore_from(from).map_err(|error| error.to_string())
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {

@@ -31,7 +31,7 @@ use std::io::{self, Read, Write};
 use bytes::Bytes;
 
 pub use adapter::Typed;
-pub use codec::{KEY_LEN_MAX, Message, decode, encode};
+pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, encode};
 pub(crate) use context::Caller;
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
 pub use history::History;
@@ -48,6 +48,10 @@ pub use timers::{TIMERS_MAX, Timers, TooManyTimers};
 pub use typed::{Bytewise, IntoStateMachine, Service, Valuewise};
 pub use version::{DESCRIPTOR_LEN_MAX, Descriptor, Fit, Introduction, Migration, Misfit, Versions};
 pub use wall_clock::{AgreedClock, UnixTime};
+
+/// Any error that a service returns to HovercRaft, which reports its text. `?` converts every error
+/// type to it, and `.into()` converts a text.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A deterministic state machine whose requests and replies are bytes. Every node of a group runs
 /// one copy of it.
@@ -221,9 +225,9 @@ pub trait StateMachine: Send + 'static {
     /// has the log entries it needs.
     ///
     /// # Errors
-    /// A sentence that says what is wrong with the bytes. The node stops and reports it, so the
+    /// An error that says what is wrong with the bytes. The node stops and reports it, so the
     /// state may be anything afterwards. A panic counts as an error too.
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String>;
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError>;
 
     /// Returns a view of the whole state as it is now. Another thread writes it to the disk while
     /// the service continues.
@@ -245,9 +249,9 @@ pub trait StateMachine: Send + 'static {
     /// # Errors
     /// As for [`restore`](Self::restore). Errors of `from` may be returned in any form: the node
     /// keeps the original error and reports that one.
-    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
+    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
         let mut snapshot = Vec::new();
-        from.read_to_end(&mut snapshot).map_err(|error| error.to_string())?;
+        from.read_to_end(&mut snapshot)?;
         self.restore(&snapshot)
     }
 
@@ -265,9 +269,9 @@ pub trait StateMachine: Send + 'static {
     /// the version into force, so it must be deterministic.
     ///
     /// # Errors
-    /// A sentence that says what is wrong. It counts as a panic: no node executes anything behind
+    /// An error that says what is wrong. It counts as a panic: no node executes anything behind
     /// that entry until it has a corrected program.
-    fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
+    fn upgrade(&mut self, to: &Descriptor) -> Result<(), BoxError> {
         let _ = to;
         Ok(())
     }
@@ -293,6 +297,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns the partitions of a [`Parallel`] service, which the node lends to worker threads.
     /// Only a wrapper around such a service overrides this method, to pass the call on.
+    #[doc(hidden)]
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         None
     }

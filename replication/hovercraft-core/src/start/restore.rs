@@ -5,7 +5,7 @@
 //! later backup may even be the worthless one. So [`latest`] chooses only within one history.
 
 use bytes::Bytes;
-use network_roles::message::NUMBER_MAX;
+use hovercraft_multicast::message::NUMBER_MAX;
 
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId, Term};
 use crate::membership::Membership;

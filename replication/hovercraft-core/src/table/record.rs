@@ -75,7 +75,7 @@ impl Record {
         {
             return Err(StorageError::Version { found, known: FORMAT });
         }
-        let record: Self = decode(&bytes).map_err(StorageError::Damaged)?;
+        let record: Self = decode(&bytes).map_err(|error| StorageError::Damaged(error.into()))?;
         if record.owner != owner {
             return Err(StorageError::Damaged("it belongs to the journal of another node".to_owned()));
         }

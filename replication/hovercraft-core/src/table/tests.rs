@@ -12,7 +12,7 @@ use crate::NodeId;
 use crate::applier::failure::catch;
 use crate::applier::{Applier, ApplierConfig, Frozen};
 use crate::service::schema::{Rules, Schema, compare};
-use crate::service::{Class, Context, Effects, IntoStateMachine, QueryContext, Service, SnapshotView, Typed};
+use crate::service::{BoxError, Class, Context, Effects, IntoStateMachine, QueryContext, Service, SnapshotView, Typed};
 use crate::snapshot::{ArchiveEvent, SnapshotWanted};
 use crate::storage::StorageError;
 
@@ -354,8 +354,9 @@ impl crate::StateMachine for Lazy {
         Box::new(Self(self.0.clone()))
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
-        crate::service::decode(snapshot).map(|table| self.0 = table)
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.0 = crate::service::decode(snapshot)?;
+        Ok(())
     }
 }
 

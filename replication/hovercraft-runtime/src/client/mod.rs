@@ -35,7 +35,7 @@ mod status;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
-use fan_out::{Group, SenderError};
+use hovercraft_multicast::fan_out::{Group, SenderError};
 use r2p2::Address;
 use r2p2::client::{ClientConfig, Route};
 use r2p2_seal::Guard;
@@ -73,18 +73,22 @@ pub struct ClientOptions {
     /// The types that the client exchanges. A client of a [`Service`](hovercraft_core::Service)
     /// sets them itself. One that encodes such values as bytes uses
     /// [`with_interface`](Self::with_interface).
+    #[doc(hidden)]
     pub interface: Introduction,
     /// Nodes and the addresses at which each receives requests for itself alone. One running node
     /// is enough: the client learns the other members from it, and later changes too.
     pub nodes: Vec<(NodeId, Address)>,
     /// Destination of requests for the whole group. If it is a list of node addresses, it changes
     /// with the members.
+    #[doc(hidden)]
     pub group: Group,
     /// Whether `group` is the nodes themselves, or a gateway or router whose address is fixed.
+    #[doc(hidden)]
     pub frontend: Frontend,
     /// Number of networks that multicast may cross, including the local one.
     pub ttl: u32,
     /// Host names behind the addresses. The client looks them up again when requests time out.
+    #[doc(hidden)]
     pub names: Names,
     /// Longest datagram of a request, in bytes of UDP payload; at least 512.
     pub packet_max: usize,
@@ -120,6 +124,7 @@ pub struct ClientOptions {
     /// Time for which a waiting client polls for replies before it blocks.
     pub spin: Duration,
     /// Where the client finds its key. The client reads the file again when it is replaced.
+    #[doc(hidden)]
     pub keys: KeySource,
     /// Whether the client keeps its old key for as long as that keeps a session with
     /// [`session_expiry`](Self::session_expiry) alive. A session belongs to the name of a key, so a
@@ -155,6 +160,7 @@ impl ClientOptions {
     ///
     /// # Errors
     /// [`ConnectError::Types`] if the encoding cannot carry them.
+    #[doc(hidden)]
     pub fn with_interface<S: Interface>(&self) -> Result<Self, ConnectError> {
         let own = S::introduction().map_err(ConnectError::Types)?;
         Ok(Self {
@@ -165,6 +171,7 @@ impl ClientOptions {
 
     /// Returns a client core like the one in [`PipelinedClient`], for programs with sockets of
     /// their own, such as a load generator.
+    #[doc(hidden)]
     pub fn endpoint(&self, seed: u64) -> Endpoint {
         Endpoint::new(self.core(), self.contacts(), seed)
     }
@@ -174,6 +181,7 @@ impl ClientOptions {
     ///
     /// # Errors
     /// Why there is none, and what to do about it.
+    #[doc(hidden)]
     pub fn socket(&self) -> Result<UdpSocket, SenderError> {
         let all = self.nodes.iter().map(|(_, at)| at).chain(self.group.receivers());
         let mut ips = all.filter(|at| !host::is_placeholder(**at)).map(Address::ip);
@@ -194,6 +202,7 @@ impl ClientOptions {
     ///
     /// # Errors
     /// Why the key file cannot be used.
+    #[doc(hidden)]
     pub fn guard(&self) -> Result<Option<Guard>, KeyError> {
         self.keys.load()?.map(|keys| keys.client(self.frontend_address()).map(Guard::new)).transpose()
     }
@@ -287,29 +296,23 @@ pub fn decode_reply<S: Interface>(outcome: Outcome) -> Outcome<S::Reply> {
 /// Decodes a message of the service. One that this program cannot read becomes
 /// [`Event::Unreadable`].
 pub fn decode_event<S: Interface>(event: Event) -> Event<S::Event> {
-    match event {
-        Event::Message { number, body } => match S::decode_event(body) {
-            Ok(body) => Event::Message { number, body },
-            Err(reason) => Event::Unreadable { number, reason },
-        },
-        Event::Missed { count } => Event::Missed { count },
-        Event::Unreadable { number, reason } => Event::Unreadable { number, reason },
-        Event::SessionEnded => Event::SessionEnded,
-        Event::ContactLost { silence } => Event::ContactLost { silence },
-    }
+    event.decoded(|body| S::decode_event(body).map_err(|error| error.to_string()))
 }
 
 /// Reason why a client cannot be created.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ConnectError {
     /// The encoding cannot carry a type of the service. Contains which one, and why.
     #[error("{0}")]
     Types(String),
     /// The key file cannot be used.
     #[error(transparent)]
+    #[doc(hidden)]
     Key(#[from] KeyError),
     /// No socket can send to the group.
     #[error(transparent)]
+    #[doc(hidden)]
     Sender(#[from] SenderError),
     /// The socket cannot be configured.
     #[error(transparent)]

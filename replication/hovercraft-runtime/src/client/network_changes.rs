@@ -8,8 +8,8 @@ use std::net::UdpSocket;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use fan_out::Attachment;
 use hovercraft_core::client::Endpoint;
+use hovercraft_multicast::fan_out::Attachment;
 use r2p2::{Address, Instant};
 
 use super::ClientOptions;

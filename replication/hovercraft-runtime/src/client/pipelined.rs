@@ -25,8 +25,9 @@ use super::{ClientOptions, ConnectError, complete, decode_event};
 /// other has completed.
 ///
 /// ```no_run
-/// use hovercraft_runtime::client::{Kind, PipelinedClient};
-/// use hovercraft_runtime::config::ClusterConfig;
+/// # use hovercraft_runtime as hovercraft;
+/// use hovercraft::client::{Kind, PipelinedClient};
+/// use hovercraft::config::ClusterConfig;
 /// use std::time::Duration;
 ///
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -175,6 +176,7 @@ impl<S: Interface> PipelinedClient<S> {
     }
 
     /// Counters of the search for the group's members.
+    #[doc(hidden)]
     pub fn search_counters(&self) -> &SearchCounters {
         self.connection.core().search_counters()
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hovercraft_core::admin::AdminReply;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::StatusReport;
-use network_roles::RoleStatus;
+use hovercraft_multicast::RoleStatus;
 use prost::Message as _;
 use r2p2::Address;
 use r2p2::client::{Outcome, SubmitError};
@@ -62,6 +62,7 @@ fn ask(mut client: Connection, options: &ClientOptions, address: Address) -> Res
 
 /// Reason why there is no status report.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum StatusError {
     /// The configuration does not list the node.
     #[error(

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use fan_out::{Group, Interface, Route, TTL_DEFAULT};
 use hovercraft_core::applier::ApplierConfig;
 use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::{GroupId, MemberId, NodeId};
@@ -14,9 +13,10 @@ use hovercraft_core::membership::Membership;
 use hovercraft_core::requests::repliers::ReplierChoice;
 use hovercraft_core::service::History;
 use hovercraft_core::session::SessionLimits;
-use network_roles::aggregator;
-use network_roles::gateway::GatewayConfig;
-use network_roles::router::RouterConfig;
+use hovercraft_multicast::aggregator;
+use hovercraft_multicast::fan_out::{Group, Interface, Route, TTL_DEFAULT};
+use hovercraft_multicast::gateway::GatewayConfig;
+use hovercraft_multicast::router::RouterConfig;
 use r2p2::Address;
 use r2p2::client::ClientConfig;
 use r2p2::wire::{BASE_PACKET_MAX, HEADER_LEN, PAYLOAD_MAX};
@@ -48,7 +48,7 @@ const LOOK_UP_PATIENCE: Duration = Duration::from_secs(12);
 section! {
     /// Configuration of a group: its nodes, their addresses and how they work.
     ///
-    /// Each public field but `names` is a field or a table of the configuration file; see the
+    /// Each field but `accepts_memory` is a field or a table of the configuration file; see the
     /// [module](super). The default is three nodes on this machine, at the default ports.
     pub struct ClusterConfig as config {
         /// Failures that an acknowledged write survives: with `memory` the end of a minority of
@@ -134,8 +134,13 @@ section! {
         /// The nodes.
         #[serde(deserialize_with = "super::node_entry::list_or_name")]
         pub nodes: Vec<NodeEntry> = (0..3).map(|index| LocalPorts::default().node(index)).collect();
+        /// Whether the file states `durability = "memory"`. Otherwise the nodes of such a cluster
+        /// on several machines warn at each start.
+        #[serde(skip)]
+        pub accepts_memory: bool = false;
         /// The host names behind the addresses.
         #[serde(skip)]
+        #[doc(hidden)]
         pub names: Names = Names::default();
     }
 }
@@ -155,6 +160,7 @@ pub enum FanOut {
 /// Failures that an acknowledged write survives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum Durability {
     /// A majority holds the write in memory. A node that stops loses its data and must not return
     /// under the same identity.
@@ -181,6 +187,7 @@ impl Durability {
 /// Threads that a node uses for the network and for executing requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum Threads {
     /// [`Threads::Two`] if this machine has at least four cores, otherwise [`Threads::One`].
     #[default]
@@ -232,6 +239,7 @@ impl ClusterConfig {
     /// # Errors
     /// As for [`load`](Self::load), after `patience` if the reason is a host name.
     #[expect(clippy::disallowed_methods, reason = "no event tells that a name server knows a name")]
+    #[doc(hidden)]
     pub fn load_for_node(path: &Path, node: NodeId, patience: Duration) -> Result<Self, ConfigError> {
         let clock = Clock::new();
         let end = clock.now() + patience;
@@ -312,6 +320,7 @@ impl ClusterConfig {
         // line.
         let mut config: Self = toml::from_str(text).map_err(|error| ConfigError::Syntax(Box::new(error)))?;
         config.names = names;
+        config.accepts_memory = config.durability == Durability::Memory && table.contains_key("durability");
         if let Some(name) = &config.names.discovery {
             (config.nodes, config.names.nodes) =
                 discovery::nodes(name, config.initial_nodes, &config.names).map_err(ConfigError::LookUp)?;
@@ -336,7 +345,11 @@ impl ClusterConfig {
     /// [`ClusterConfig::validate`] rejects such numbers.
     pub fn to_toml(&self) -> String {
         let value = |config: &Self| Value::try_from(config).expect("a valid configuration can be written as TOML");
-        let (file, mut defaults) = (value(self), value(&Self::default()));
+        let (mut file, mut defaults) = (value(self), value(&Self::default()));
+        // A copy of this file on other machines must not count as a choice of `memory`.
+        if let Value::Table(file) = &mut file {
+            file.retain(|name, _| name != "durability" || self.durability != Durability::Memory || self.accepts_memory);
+        }
         // The file states the addresses of all processes, also those that are the default.
         if let Value::Table(defaults) = &mut defaults {
             defaults.retain(|name, _| name != "nodes" && (name != "aggregator" || self.aggregator().is_none()));
@@ -428,7 +441,21 @@ impl ClusterConfig {
                 self.faults.duplicate * 100.0,
             ));
         }
+        warnings.extend(self.memory_warning());
         warnings
+    }
+
+    /// The warning for a cluster on several machines that keeps its data only in memory, unless its
+    /// file asks for that.
+    #[doc(hidden)]
+    pub fn memory_warning(&self) -> Option<String> {
+        let mut hosts = self.nodes.iter().map(|entry| entry.peers.ip()).filter(|ip| !ip.is_loopback());
+        let is_spread = self.names.discovery.is_some() || hosts.next().is_some_and(|first| hosts.any(|ip| ip != first));
+        (is_spread && self.durability == Durability::Memory && !self.accepts_memory).then(|| {
+            "this cluster keeps its data only in memory, and loses it if a majority of the nodes stops; set durability = \
+             \"sync\" and `data_dir` to keep it, or durability = \"memory\" to accept that"
+                .to_owned()
+        })
     }
 
     fn validate_datapath(&self) -> Result<(), ConfigError> {
@@ -606,6 +633,7 @@ impl ClusterConfig {
     }
 
     /// Returns the error for a node that the configuration does not list.
+    #[doc(hidden)]
     pub fn no_such_node(&self, node: NodeId) -> ConfigError {
         ConfigError::NoSuchNode { node: node.0, known: self.nodes.iter().map(|entry| entry.id).collect() }
     }
@@ -624,6 +652,7 @@ impl ClusterConfig {
 
     /// Where the processes of this configuration find their key: the file `key_file`, or `key` in
     /// the data directory of a durable cluster, or `key` in the runtime directory.
+    #[doc(hidden)]
     pub fn key_source(&self) -> KeySource {
         if self.insecure {
             return KeySource::Insecure;
@@ -646,27 +675,32 @@ impl ClusterConfig {
     }
 
     /// Destination of client requests for all nodes.
+    #[doc(hidden)]
     pub fn request_fan_out(&self) -> Group {
         self.group_at(self.request_group, |entry| entry.group_requests.or(Some(entry.requests)))
     }
 
     /// Destination of messages that nodes send to all nodes.
+    #[doc(hidden)]
     pub fn peer_fan_out(&self) -> Group {
         self.group_at(self.peer_group, |entry| Some(entry.peers))
     }
 
     /// Address of the aggregator, or `None` if the mode has none.
+    #[doc(hidden)]
     pub fn aggregator(&self) -> Option<Address> {
         (self.mode == Mode::HovercraftPlusPlus).then_some(self.aggregator.address)
     }
 
     /// Address of the gateway or router to which clients send instead of to the nodes.
+    #[doc(hidden)]
     pub fn frontend(&self) -> Option<Address> {
         self.gateway.map(|gateway| gateway.address).or(self.router.as_ref().map(|router| router.address))
     }
 
     /// Addresses of the gateway and router. Nodes accept the client address that a request from
     /// there names, and send feedback about answered requests there.
+    #[doc(hidden)]
     pub fn forwarders(&self) -> Vec<Address> {
         let gateway = self.gateway.map(|gateway| gateway.address);
         let router = self.router.as_ref().map(|router| router.address);
@@ -678,9 +712,13 @@ impl ClusterConfig {
     ///
     /// # Errors
     /// Why multicast does not work here, and what to do about it.
-    pub fn fan_out_works(&self) -> Result<(), fan_out::ProbeError> {
+    #[doc(hidden)]
+    pub fn fan_out_works(&self) -> Result<(), hovercraft_multicast::fan_out::ProbeError> {
         match self.fan_out {
-            FanOut::Auto => fan_out::probe(&self.request_fan_out(), fan_out::PROBE_PATIENCE),
+            FanOut::Auto => hovercraft_multicast::fan_out::probe(
+                &self.request_fan_out(),
+                hovercraft_multicast::fan_out::PROBE_PATIENCE,
+            ),
             FanOut::Unicast => Ok(()),
         }
     }
@@ -739,6 +777,7 @@ impl ClusterConfig {
 /// The configurations of nodes, clients and network roles.
 impl ClusterConfig {
     /// Initial members of the group: all nodes without `join = true`.
+    #[doc(hidden)]
     pub fn first_membership(&self) -> Membership {
         let first = self.nodes.iter().filter(|entry| !entry.join);
         Membership::of_voters(first.map(|entry| (entry.member(), entry.addresses())))
@@ -748,6 +787,7 @@ impl ClusterConfig {
     ///
     /// `boot_id` is drawn at random for each store, or for each process without a store.
     /// `membership` is the one with which the member's log begins.
+    #[doc(hidden)]
     pub fn node_config(&self, me: MemberId, boot_id: u64, membership: Membership) -> NodeConfig {
         // Behind a router, each node is a group of its own.
         let alone = self.mode == Mode::Unreplicated && self.router.is_some();
@@ -776,6 +816,7 @@ impl ClusterConfig {
     }
 
     /// Configuration of a node's applier.
+    #[doc(hidden)]
     pub fn applier_config(&self, node: NodeId) -> ApplierConfig {
         ApplierConfig {
             packet_max: self.client_packet_max(),
@@ -847,6 +888,7 @@ impl ClusterConfig {
     ///
     /// The aggregator must also receive the messages that nodes send to all nodes
     /// ([`ClusterConfig::peer_fan_out`]). Without multicast, the nodes send it a copy of them.
+    #[doc(hidden)]
     pub fn aggregated_group(&self) -> aggregator::GroupConfig {
         aggregator::GroupConfig {
             group: GroupId(self.group),
@@ -856,6 +898,7 @@ impl ClusterConfig {
     }
 
     /// Configuration of the gateway core, or `None` without a gateway.
+    #[doc(hidden)]
     pub fn gateway_config(&self) -> Option<GatewayConfig> {
         let section = self.gateway?;
         Some(GatewayConfig {
@@ -868,6 +911,7 @@ impl ClusterConfig {
     }
 
     /// Configuration of the router core, or `None` without a router.
+    #[doc(hidden)]
     pub fn router_config(&self) -> Option<RouterConfig> {
         let (section, default) = (self.router.as_ref()?, RouterConfig::default());
         Some(RouterConfig {
@@ -882,6 +926,7 @@ impl ClusterConfig {
     }
 
     /// Time for which idle threads poll for work before they block.
+    #[doc(hidden)]
     pub fn spin(&self) -> Duration {
         Duration::from_micros(self.spin_us)
     }

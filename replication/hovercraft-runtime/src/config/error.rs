@@ -3,13 +3,14 @@
 use std::io;
 use std::path::PathBuf;
 
-use fan_out::GroupError;
+use hovercraft_multicast::fan_out::GroupError;
 use r2p2::Address;
 
 use super::node_entry::NODES_MAX;
 
 /// Reason why a configuration cannot be used. Every message names the key, its value and a remedy.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error(
@@ -25,6 +26,7 @@ pub enum ConfigError {
     },
     /// Another user can change the file, or the path to it.
     #[error("the configuration cannot be trusted: {0}")]
+    #[doc(hidden)]
     Untrusted(crate::trusted::Untrusted),
     /// The contents of a file are invalid.
     #[error("{}: {error}", path.display())]
@@ -36,6 +38,7 @@ pub enum ConfigError {
     },
     /// The text is not TOML, or a value has the wrong type.
     #[error("the configuration cannot be parsed:\n{0}")]
+    #[doc(hidden)]
     Syntax(Box<toml::de::Error>),
     /// The key does not exist.
     #[error(
@@ -131,6 +134,7 @@ pub enum ConfigError {
     },
     /// The multicast group is invalid.
     #[error("{field}: {error}")]
+    #[doc(hidden)]
     Group {
         /// Key of the group's address.
         field: &'static str,

@@ -32,7 +32,7 @@ pub use crate::network::host::look_up;
 pub use crate::network::resolver::within as limit_look_ups;
 pub use cluster::{ClusterConfig, Durability, FanOut, Threads};
 pub use error::ConfigError;
-pub use network_roles::router::Choice as RouterChoice;
+pub use hovercraft_multicast::router::Choice as RouterChoice;
 pub use node_entry::{NODES_MAX, NodeEntry};
 pub use ports::LocalPorts;
 pub use r2p2::Address;

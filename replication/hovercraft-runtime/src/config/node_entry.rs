@@ -84,6 +84,7 @@ impl From<NodeEntry> for NodeSection {
     }
 }
 
+#[doc(hidden)]
 impl TryFrom<NodeSection> for NodeEntry {
     type Error = String;
 
@@ -141,11 +142,13 @@ impl NodeEntry {
     }
 
     /// Addresses that the membership records for the node.
+    #[doc(hidden)]
     pub fn addresses(&self) -> Addresses {
         Addresses { peers: self.peers, requests: self.requests, group_requests: self.group_requests }
     }
 
     /// Address at which the node opens the socket that others reach at `address`.
+    #[doc(hidden)]
     pub fn local(&self, address: Address) -> Address {
         let Some(listen) = self.listen else { return address };
         let shift = if listen.port() == 0 { 0 } else { listen.port().wrapping_sub(self.requests.port()) };
@@ -153,6 +156,7 @@ impl NodeEntry {
     }
 
     /// Raft identity of the node in a new group: its id and the first incarnation.
+    #[doc(hidden)]
     pub fn member(&self) -> MemberId {
         MemberId::new(self.node(), Incarnation(1))
     }

@@ -8,8 +8,8 @@ use hovercraft_core::log::Retention;
 use hovercraft_core::log::settings::LEASE_WAIT_S_MAX;
 use hovercraft_core::requests::unordered::UnorderedLimits;
 use hovercraft_core::session::{REPLY_COST, SessionLimits};
-use network_roles::gateway::GatewayConfig;
-use network_roles::router::{Choice, RouterConfig};
+use hovercraft_multicast::gateway::GatewayConfig;
+use hovercraft_multicast::router::{Choice, RouterConfig};
 use r2p2::Address;
 use r2p2_udp::{DATAGRAM_MAX, SocketOptions};
 

@@ -368,3 +368,19 @@ fn listening_and_advertised_addresses_are_separate() {
         assert!(node(keys).unwrap_err().to_string().contains(advice), "{keys}");
     }
 }
+
+#[test]
+fn memory_on_several_machines_is_a_warning_unless_the_file_asks_for_it() {
+    let warns = |keys: &str, hosts: [&str; 3]| {
+        let node =
+            |(id, host)| format!("[[nodes]]\nid = {id}\nrequests = '{host}:74{id}0'\npeers = '{host}:74{id}1'\n");
+        let nodes: String = (1..).zip(hosts).map(node).collect();
+        let config = ClusterConfig::parse(&format!("key_file = 'key'\nfan_out = 'unicast'\n{keys}\n{nodes}")).unwrap();
+        assert_eq!(ClusterConfig::parse(&config.to_toml()).unwrap().warnings(), config.warnings());
+        config.warnings().iter().any(|warning| warning.contains("only in memory"))
+    };
+    let several = ["192.0.2.1", "192.0.2.2", "192.0.2.2"];
+    assert!(warns("", several));
+    assert!(!warns("durability = 'memory'", several) && !warns("durability = 'os'\ndata_dir = '/data'", several));
+    assert!(!warns("", ["192.0.2.1"; 3]) && !warns("", ["127.0.0.1", "127.0.0.2", "127.0.0.3"]));
+}

@@ -23,7 +23,7 @@ mod watch;
 use std::path::{Path, PathBuf};
 
 use hovercraft_core::snapshot::SnapshotInfo;
-use network_roles::message::{is_for_aggregator, may_come_from_aggregator};
+use hovercraft_multicast::message::{is_for_aggregator, may_come_from_aggregator};
 use r2p2::wire::ClientKey;
 use r2p2::{Address, DigestKey};
 use r2p2_seal::{

@@ -33,8 +33,8 @@ use std::time::Duration;
 
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::{CounterValue, StatusReport};
+use hovercraft_multicast::RoleStatus;
 use mio::{Poll, Waker};
-use network_roles::RoleStatus;
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
@@ -240,8 +240,8 @@ mod tests {
     use std::io::{Read, Write};
     use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 
-    use network_roles::gateway::{Gateway, GatewayConfig};
-    use network_roles::shell::{self, RoleOptions};
+    use hovercraft_multicast::gateway::{Gateway, GatewayConfig};
+    use hovercraft_multicast::shell::{self, RoleOptions};
     use r2p2_udp::Clock;
 
     use super::*;

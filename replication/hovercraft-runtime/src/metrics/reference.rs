@@ -9,10 +9,10 @@ use std::sync::LazyLock;
 
 use hovercraft_core::applier::ApplierCounters;
 use hovercraft_core::node;
-use network_roles::credit::CreditsCounters;
-use network_roles::gateway::{GatewayCounters, GatewayGauges};
-use network_roles::router::{RouterCounters, RouterGauges, WorkerGauges};
-use network_roles::{aggregator, shell};
+use hovercraft_multicast::credit::CreditsCounters;
+use hovercraft_multicast::gateway::{GatewayCounters, GatewayGauges};
+use hovercraft_multicast::router::{RouterCounters, RouterGauges, WorkerGauges};
+use hovercraft_multicast::{aggregator, shell};
 use r2p2::feedback::InboxCounters;
 use r2p2::server::ServerCounters;
 use r2p2_seal::GuardCounters;
@@ -189,7 +189,8 @@ mod tests {
 # Metrics
 
 Every metric of nodes, gateways, routers and aggregators. How to read them:
-[operating](operating.md#metrics). All have the label `group`, and `node` or `role`.
+[operating](operating.md#metrics). All have the label `group`, and `node` or `role`. Only those that
+[compatibility.md](compatibility.md#metrics) lists are stable; all others are internal.
 
 `hovercraft status --counters` prints the same values as `part.name`. There, the value of another
 label is the end of the name: `node.requests_refused_full` is

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use hovercraft_core::node::{Bottleneck, Histogram, StatusReport};
-use network_roles::RoleStatus;
+use hovercraft_multicast::RoleStatus;
 
 use super::counters::{NodeGauges, OverloadGauges, PeerGauges};
 use super::reference::{MICROSECONDS, REFERENCE};

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::mpsc::SyncSender;
 
-use network_roles::shell::Location;
+use hovercraft_multicast::shell::Location;
 use r2p2::Address;
 
 use super::host;

@@ -2,13 +2,14 @@
 
 use std::io;
 
-use fan_out::{JoinError, SenderError};
 use hovercraft_core::applier::{ApplyPanic, RestoreError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::service::Misfit;
+use hovercraft_core::session::SnapshotError;
 use hovercraft_core::start::NotJoined;
 use hovercraft_core::storage::StorageError;
+use hovercraft_multicast::fan_out::{JoinError, SenderError};
 use r2p2_udp::SetupError;
 
 use super::startup::{BootMarkerError, DataMisfit};
@@ -20,18 +21,22 @@ use crate::network::bind::BindError;
 
 /// Reason why a node cannot be started. Every message says what to do.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum StartError {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The key file cannot be used.
     #[error(transparent)]
+    #[doc(hidden)]
     Key(#[from] KeyError),
     /// A socket cannot be opened at its configured address.
     #[error(transparent)]
+    #[doc(hidden)]
     Bind(#[from] BindError),
     /// The node cannot receive from a multicast group.
     #[error("`{field}`: {error}")]
+    #[doc(hidden)]
     Join {
         /// Key of the group in the configuration.
         field: &'static str,
@@ -40,6 +45,7 @@ pub enum StartError {
     },
     /// The node cannot send to a multicast group.
     #[error("`{field}`: {error}")]
+    #[doc(hidden)]
     Sender {
         /// Key of the group in the configuration.
         field: &'static str,
@@ -54,27 +60,34 @@ pub enum StartError {
     Types(String),
     /// The program cannot execute the service that the running cluster has in force.
     #[error("{0}")]
+    #[doc(hidden)]
     Misfit(Misfit),
     /// The program cannot execute a version of the service that the node's stored data contains.
     #[error(transparent)]
+    #[doc(hidden)]
     Data(#[from] DataMisfit),
     /// The program is another one than at the last start, and cannot load the node's snapshot.
     #[error("cannot restore the service from a snapshot: {0}. No file was changed; start the previous program again")]
+    #[doc(hidden)]
     Restore(RestoreError),
     /// The sockets cannot be configured.
     #[error(transparent)]
     Setup(#[from] SetupError),
     /// The members of the group did not add the node.
     #[error(transparent)]
+    #[doc(hidden)]
     JoinGroup(#[from] JoinGroupError),
     /// The node cannot create its boot marker.
     #[error(transparent)]
+    #[doc(hidden)]
     BootMarker(#[from] BootMarkerError),
     /// The node's stored data cannot be used.
     #[error("cannot use the node's stored data: {0}")]
+    #[doc(hidden)]
     Storage(#[from] StorageError),
     /// The node's metrics cannot be served.
     #[error(transparent)]
+    #[doc(hidden)]
     Metrics(#[from] MetricsError),
     /// The system does not permit another thread.
     #[error("cannot start a thread: {0}; check the limit on processes (`ulimit -u`)")]
@@ -85,7 +98,8 @@ impl StartError {
     /// Whether only another program can start the node, so that a repeated start fails again.
     pub fn is_misfit(&self) -> bool {
         match self {
-            Self::Types(_) | Self::Misfit(_) | Self::Data(_) => true,
+            Self::Types(_) | Self::Misfit(_) | Self::Data(_) | Self::Storage(StorageError::Version { .. }) => true,
+            Self::Restore(RestoreError::Snapshot(SnapshotError::Version { .. })) => true,
             Self::Restore(error) => !matches!(error, RestoreError::Read(_) | RestoreError::Snapshot(_)),
             _ => false,
         }
@@ -110,16 +124,20 @@ pub enum JoinGroupError {
 
 /// Reason why a node stopped without being asked to.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum NodeError {
     /// The service panicked while it executed a write. It would do so on every replica.
     #[error(transparent)]
+    #[doc(hidden)]
     Apply(#[from] ApplyPanic),
     /// The service cannot be restored from a snapshot. The archive has verified the snapshot, so
     /// either the service cannot read its own format, or the nodes have different configurations.
     #[error("cannot restore the service from a snapshot: {0}")]
+    #[doc(hidden)]
     Restore(#[from] RestoreError),
     /// The protocol does not permit the node to continue.
     #[error(transparent)]
+    #[doc(hidden)]
     Stopped(#[from] StopReason),
     /// The node can no longer send or receive.
     #[error("the node's sockets have failed: {0}; either the system is out of resources or this is a bug")]
@@ -135,6 +153,16 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    /// Whether only another program can continue with the node's data and its cluster.
+    pub fn is_misfit(&self) -> bool {
+        matches!(
+            self,
+            Self::Stopped(StopReason::Misfit(_) | StopReason::ChangedReplies(_))
+                | Self::Stopped(StopReason::Storage(StorageError::Version { .. }))
+                | Self::Restore(RestoreError::Snapshot(SnapshotError::Version { .. }))
+        )
+    }
+
     /// Whether the node has needed data that its disk has damaged. Start the node again: it then
     /// gets that data from the other members.
     pub fn is_damage(&self) -> bool {

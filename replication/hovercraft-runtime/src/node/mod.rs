@@ -12,7 +12,7 @@
 //! #     fn apply(&mut self, _: &mut Context, _: &Bytes, _: &mut Reply) { self.0 += 1 }
 //! #     fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
 //! #     fn snapshot(&self) -> Vec<u8> { Vec::new() }
-//! #     fn restore(&mut self, _: &[u8]) -> Result<(), String> { Ok(()) }
+//! #     fn restore(&mut self, _: &[u8]) -> Result<(), hovercraft_core::service::BoxError> { Ok(()) }
 //! # }
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let config = ClusterConfig::default();
@@ -112,6 +112,9 @@ fn start_machine(
 ) -> Result<RunningNode, StartError> {
     // `rehearse` repeats the steps that can fail, so a new one belongs there too.
     let entry = startup::own_entry(config, node)?;
+    if let Some(warning) = config.memory_warning() {
+        tracing::warn!(%node, "{warning}");
+    }
     let versions = startup::versions_of(name, &*service)?;
     let stamp = Stamp::new(config, node, &versions)?;
     // No socket is open yet, so no datagram grows old during this check.

@@ -73,6 +73,7 @@ impl RunningNode {
     }
 
     /// Returns a handle that tells a watchdog whether the node hangs.
+    #[doc(hidden)]
     pub fn pulse(&self) -> Pulse {
         Pulse { role_watch: self.role_watch.clone(), stopper: self.stopper(), turns: 0 }
     }

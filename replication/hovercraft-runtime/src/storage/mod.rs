@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use hovercraft_core::storage::StorageError;
+pub use hovercraft_storage::LAYOUTS;
 use hovercraft_storage::directory;
 pub(crate) use hovercraft_storage::directory::{OLD_COPY, is_of_volume, parent};
 use hovercraft_storage::file_system::Files;

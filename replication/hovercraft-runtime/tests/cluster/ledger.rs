@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex};
 
 use bytes::Bytes;
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 
 use crate::harness::GUARD;
@@ -63,8 +64,8 @@ impl StateMachine for Ledger {
         lines.flatten().collect()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
-        let lines = std::str::from_utf8(snapshot).map_err(|error| error.to_string())?.lines();
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        let lines = std::str::from_utf8(snapshot)?.lines();
         let pairs =
             lines.map(|line| line.rsplit_once(' ').and_then(|(name, number)| Some((name, number.parse().ok()?))));
         let pairs = pairs.map(|pair| pair.map(|(name, number)| (Bytes::copy_from_slice(name.as_bytes()), number)));

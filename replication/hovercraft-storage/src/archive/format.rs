@@ -24,7 +24,7 @@ use crate::file_system::{Access, File, Files};
 
 const MAGIC: &[u8; 8] = b"hcraftsn";
 /// Version of the format that this program writes.
-pub(super) const VERSION: u16 = 1;
+pub(crate) const VERSION: u16 = 1;
 
 pub(super) const HEADER_LEN: usize = 40;
 const TRAILER_LEN: usize = SnapshotInfo::LEN + 8;

@@ -4,7 +4,7 @@
 //! final name, which consists of index and id, and the directory is synced after that. Opening an
 //! archive removes such unfinished files.
 
-mod format;
+pub(crate) mod format;
 #[cfg(test)]
 mod tests;
 mod writer;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, StateMachine};
 
 use crate::Registers;
@@ -126,7 +127,7 @@ impl<const VERSION: u32> StateMachine for Service<VERSION> {
         self.registers.snapshot()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.registers.restore(snapshot)
     }
 }

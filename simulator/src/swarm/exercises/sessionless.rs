@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::Mode;
-use network_roles::gateway::GatewayConfig;
-use network_roles::router::RouterConfig;
+use hovercraft_multicast::gateway::GatewayConfig;
+use hovercraft_multicast::router::RouterConfig;
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, MessageType, Policy, write_ack, write_drop};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hovercraft_core::Mode;
 use hovercraft_core::client::{AROUND_GATEWAY_AFTER, Event};
-use network_roles::gateway::GatewayConfig;
+use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::Route;
 use rand::Rng;
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, Node, QueryContext, Reply, StateMachine};
 use r2p2::client::{Completion, Kind, Outcome};
 use r2p2::wire::BUNDLE_MAX;
@@ -42,7 +43,7 @@ impl StateMachine for Fragile {
         self.0.snapshot()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.0.restore(snapshot)
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use r2p2::client::Outcome;
 use simulator::registers::Request::{self, Add, Get, Set};
@@ -234,7 +235,7 @@ impl StateMachine for Wide {
     fn snapshot(&self) -> Vec<u8> {
         self.0.snapshot()
     }
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.0.restore(snapshot)
     }
 }

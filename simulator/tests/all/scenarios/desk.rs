@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::client::Event;
-use hovercraft_core::service::{Typed, decode, encode};
+use hovercraft_core::service::{BoxError, Typed, decode, encode};
 use hovercraft_core::{
     Class, ClientId, Context, QueryContext, Reply, Service, SessionEnd, StateMachine, Timing, UnixTime,
 };
@@ -192,7 +192,7 @@ impl StateMachine for Hashed {
         self.0.snapshot()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.0.restore(snapshot)
     }
 }

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use simulator::registers::Request::{Add, Get};
 use simulator::world::Program;
@@ -217,7 +218,7 @@ impl StateMachine for Buggy {
         self.registers.snapshot()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.registers.restore(snapshot)
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::Mode;
 use hovercraft_core::message::{Envelope, Message};
-use network_roles::message::{is_for_aggregator, may_come_from_aggregator};
+use hovercraft_multicast::message::{is_for_aggregator, may_come_from_aggregator};
 use r2p2::DigestKey;
 use r2p2_seal::{Accepted, Batch, Guard, GuardConfig, KeyName, Purpose, Secret, Source};
 use simulator::registers::Request::{Add, Get};

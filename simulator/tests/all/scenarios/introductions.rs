@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::service::{Introduction, Migration, Service, Typed, decode, encode};
+use hovercraft_core::service::{BoxError, Introduction, Migration, Service, Typed, decode, encode};
 use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use r2p2::client::{Kind, NotExecuted, Outcome};
 use serde::{Deserialize, Serialize};
@@ -225,7 +225,7 @@ impl StateMachine for Picky {
         Vec::new()
     }
 
-    fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use network_roles::gateway::GatewayConfig;
+use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::server::Via;
 use simulator::registers::Request::{Add, Get};
 use simulator::{Party, Scenario};

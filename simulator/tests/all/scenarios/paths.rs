@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
-use network_roles::gateway::GatewayConfig;
+use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::{Kind, Outcome};
 use simulator::registers::Request::{Add, Get};
 use simulator::world::Nat;

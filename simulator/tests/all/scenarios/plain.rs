@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use network_roles::gateway::GatewayConfig;
+use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, MessageType, Policy, write_ack, write_drop};

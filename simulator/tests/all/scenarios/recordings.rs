@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use network_roles::gateway::GatewayConfig;
+use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::{NotExecuted, Outcome};
 use simulator::registers::Request::{Add, Get};
 use simulator::world::{client_address, request_address};

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::node::{ChangedReplies, StatusReport, StopReason};
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachine};
 use r2p2::wire::{Header, Packet};
 use simulator::registers::Request::{Add, Get};
@@ -339,7 +340,7 @@ impl<const VERSION: u32> StateMachine for Scaling<VERSION> {
         self.registers.snapshot()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.registers.restore(snapshot)
     }
 }

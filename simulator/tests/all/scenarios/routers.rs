@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use network_roles::router::RouterConfig;
+use hovercraft_multicast::router::RouterConfig;
 use r2p2::wire::Policy;
 use simulator::Scenario;
 use simulator::registers::Request::Add;

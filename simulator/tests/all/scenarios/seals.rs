@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use network_roles::gateway::GatewayConfig;
+use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::client::Kind;
 use simulator::registers::Request;
 use simulator::world::Rotation;

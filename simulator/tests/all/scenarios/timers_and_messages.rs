@@ -320,9 +320,9 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
                         assert_eq!(number, session.len() as u64, "seed {seed}, client {client}");
                     }
                     Event::Missed { count } => panic!("seed {seed}: client {client} has missed {count} messages"),
-                    Event::Unreadable { .. } => unreachable!("the client takes bytes"),
                     Event::SessionEnded => taken.push(Vec::new()),
                     Event::ContactLost { .. } => {}
+                    other => unreachable!("the client takes bytes, but got {other:?}"),
                 }
             }
             let last = ClientId(world.client(client).core().session().expect("the session is open"));

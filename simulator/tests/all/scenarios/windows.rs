@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::message::PIECE_LEN;
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use r2p2::client::{Kind, Outcome};
 use simulator::overload::{self, Experiment, Pace};
@@ -31,7 +32,7 @@ impl StateMachine for Ballast {
         vec![1; self.0]
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.0 = snapshot.len();
         Ok(())
     }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hovercraft_core::service::{Needs, ParallelService};
+use hovercraft_core::service::{BoxError, Needs, ParallelService};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 
@@ -325,7 +325,7 @@ pub(super) mod bytewise {
             u64::from(self.0).to_le_bytes()[..LEN].to_vec()
         }
 
-        fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
             let count = snapshot.first_chunk().filter(|_| snapshot.len() <= LEN_MAX);
             self.0 = u32::from_le_bytes(*count.ok_or_else(|| format!("{} bytes are no counter", snapshot.len()))?);
             Ok(())

@@ -8,6 +8,7 @@ use crate::common::{config_of, kind_of};
 use bytes::Bytes;
 use history::History;
 use history::linearizability::{BUDGET_DEFAULT, Model, check};
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachine};
 use r2p2::Instant;
 use r2p2::client::{Outcome, Ticket};
@@ -69,7 +70,7 @@ impl<const VERSION: u32> StateMachine for Versioned<VERSION> {
         self.registers.snapshot()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.registers.restore(snapshot)
     }
 }

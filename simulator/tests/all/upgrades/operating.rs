@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::node::{CommandError, StatusReport, StopReason};
-use hovercraft_core::service::{DESCRIPTOR_LEN_MAX, Message, Migration, Versions, decode, encode};
+use hovercraft_core::service::{BoxError, DESCRIPTOR_LEN_MAX, Message, Migration, Versions, decode, encode};
 use hovercraft_core::{Class, Context, IntoStateMachine, Mode, NodeId, QueryContext, Reply, Service, StateMachine};
 use r2p2::client::{Kind, Outcome};
 use serde::{Deserialize, Serialize};
@@ -82,6 +82,8 @@ const V2_WITH_OTHER_EVENTS: usize = 1;
 const V2_THAT_FAILS: usize = 2;
 const V2: usize = 3;
 const V3: usize = 4;
+const V1_OF_NEXT_RELEASE: usize = 5;
+const V2_OF_NEXT_RELEASE: usize = 6;
 
 /// Several election timeouts, and many ticks in which a leader could change the version.
 const A_WHILE: Duration = Duration::from_millis(100);
@@ -107,6 +109,8 @@ impl Cluster {
             program::<Amounts<2, true>>(),
             program::<Amounts<2>>(),
             program::<Amounts<3>>(),
+            program::<Sum>().with_next_format(),
+            program::<Amounts<2>>().with_next_format(),
         ];
         let mut cluster = Self { world: World::with_programs(config, programs), durable, sum: 0 };
         cluster.world.elect();
@@ -366,7 +370,7 @@ impl StateMachine for Verbose {
         self.0.snapshot()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.0.restore(snapshot)
     }
 }
@@ -389,4 +393,83 @@ fn the_longest_descriptor_is_replicated_whatever_the_limit_on_requests_is() {
         world.restart_with(follower, 0);
         assert!(world.node(follower).unwrap().consensus().settings().is_upgrade_held);
     }
+}
+
+/// The formats in force on all nodes.
+fn formats(cluster: &mut Cluster) -> [u32; 3] {
+    cluster.world.run_for(A_WHILE);
+    cluster.add();
+    [1, 2, 3].map(|id| cluster.status(id).format_in_force)
+}
+
+#[test]
+fn the_format_changes_when_all_members_know_the_next_one_and_each_can_go_back_until_then() {
+    for (seed, durable) in [(0, true), (1, false)] {
+        let mut cluster = Cluster::new(seed, durable);
+        cluster.install(&[1, 2], V1_OF_NEXT_RELEASE);
+        cluster.assert_waits("format 2 waits: n3 has a program of format 1");
+        cluster.command(|node, now| node.hold_upgrade(now));
+        cluster.install(&[3], V1_OF_NEXT_RELEASE);
+        cluster.assert_waits("format 2 waits: an operator holds it");
+        (1..=3).for_each(|id| _ = cluster.world.take_snapshot(id));
+        cluster.install(&[1, 2, 3], V1);
+        assert_eq!(formats(&mut cluster), [1; 3]);
+
+        cluster.install(&[3, 2, 1], V1_OF_NEXT_RELEASE);
+        cluster.command(|node, now| node.release_upgrade(now, &[]));
+        assert_eq!(formats(&mut cluster), [2; 3]);
+        cluster
+            .wait_until(|world| (1..=3).all(|id| !world.node(id).unwrap().status(world.now()).needs_previous_version));
+        cluster.install(&[1, 2, 3], V2_OF_NEXT_RELEASE);
+        cluster.assert_reaches(2);
+        assert_eq!(formats(&mut cluster), [2; 3]);
+    }
+}
+
+#[test]
+fn a_program_of_an_earlier_release_refuses_the_next_format() {
+    use hovercraft_core::Format;
+    use hovercraft_core::node::StopReason;
+    use hovercraft_core::service::Misfit;
+
+    let mut cluster = Cluster::new(2, true);
+    cluster.install(&[1, 2, 3], V1_OF_NEXT_RELEASE);
+    assert_eq!(formats(&mut cluster), [2; 3]);
+    let misfit = Misfit::UnknownFormat { has: Format::NEWEST, needed: Format::NEWEST.next() };
+    for program in [V1, V2] {
+        cluster.world.restart_with(3, program);
+        cluster.wait_until(|world| world.host(3).stopped().is_some());
+        assert_eq!(cluster.world.host(3).stopped(), Some(&StopReason::Misfit(misfit.clone())));
+    }
+    cluster.install(&[3], V1_OF_NEXT_RELEASE);
+    assert_eq!(formats(&mut cluster), [2; 3]);
+}
+
+#[test]
+fn the_format_changes_without_a_member_that_the_operator_names() {
+    let mut cluster = Cluster::new(3, true);
+    cluster.install(&[1, 2], V1_OF_NEXT_RELEASE);
+    cluster.world.kill(3);
+    cluster.leader();
+    cluster.command(|node, now| node.release_upgrade(now, &[NodeId(3)]));
+    assert_eq!(cluster.leader().format_in_force, 2);
+    cluster.world.restart_with(3, V1);
+    cluster.wait_until(|world| world.host(3).stopped().is_some());
+    cluster.install(&[3], V1_OF_NEXT_RELEASE);
+    assert_eq!(formats(&mut cluster), [2; 3]);
+}
+
+#[test]
+fn a_leader_of_the_next_release_founds_a_cluster_that_earlier_programs_can_use() {
+    let leaders = (0..4).map(|seed| {
+        let mut config = config_of(seed, 3);
+        config.node.durable = true;
+        let program = || Program::new(|| Sum::default().into_state_machine());
+        let mut world = World::with_programs(config, vec![program(), program().with_next_format()]);
+        (1..=2).for_each(|id| world.restart_with(id, 1));
+        let leader = world.elect();
+        assert_eq!(formats(&mut Cluster { world, durable: true, sum: 0 }), [1; 3]);
+        leader
+    });
+    assert!(leaders.min() < Some(3), "no leader had the next release");
 }

@@ -10,7 +10,8 @@ use std::{fs, thread};
 
 use hovercraft::service::{Bytes, Reply, StateMachine};
 use hovercraft::{Class, Context, QueryContext};
-use hovercraft_apps::kv::Request;
+use hovercraft_cli::kv::Request;
+use hovercraft_core::service::BoxError;
 use hovercraft_runtime::client::{Kind, PipelinedClient};
 use hovercraft_runtime::config::{ClusterConfig, Durability, LocalPorts, Threads};
 use hovercraft_runtime::node::{self, RunningNode};
@@ -180,7 +181,7 @@ impl StateMachine for Flawed {
         self.count.to_be_bytes().into()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         self.count = u64::from_be_bytes(snapshot.try_into().map_err(|_| "not a count")?);
         Ok(())
     }

@@ -25,6 +25,7 @@ pub enum Route {
 /// The callers for which a client acts. A service identifies a caller by its session, so callers
 /// that must not share locks or messages must not share a session that the service sees.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub enum ActsFor {
     /// The client's own program. When a session has ended, the next operation opens another one.
     #[default]

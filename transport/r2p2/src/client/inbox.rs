@@ -11,6 +11,7 @@ use crate::wire::{INBOX_BYTES, MESSAGE_COST, Receipt};
 ///
 /// `M` is the type of the message. This client returns bytes, and layers above it may decode them.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Event<M = Bytes> {
     /// A message.
     Message {
@@ -47,6 +48,23 @@ pub enum Event<M = Bytes> {
         /// Time since the last confirmation of the session.
         silence: Duration,
     },
+}
+
+impl<M> Event<M> {
+    /// Converts the body of a message. If `decode` fails, the event becomes [`Event::Unreadable`].
+    #[doc(hidden)]
+    pub fn decoded<T>(self, decode: impl FnOnce(M) -> Result<T, String>) -> Event<T> {
+        match self {
+            Self::Message { number, body } => match decode(body) {
+                Ok(body) => Event::Message { number, body },
+                Err(reason) => Event::Unreadable { number, reason },
+            },
+            Self::Missed { count } => Event::Missed { count },
+            Self::Unreadable { number, reason } => Event::Unreadable { number, reason },
+            Self::SessionEnded => Event::SessionEnded,
+            Self::ContactLost { silence } => Event::ContactLost { silence },
+        }
+    }
 }
 
 /// Orders the messages of a session, and keeps them until the application takes them.

@@ -125,6 +125,7 @@ impl<R> Outcome<R> {
 
 /// Reason why an operation was certainly not executed.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum NotExecuted {
     /// A server or gateway dropped its only copy. Happens only without sessions, because with a
     /// session the client retries after a DROP.
@@ -143,6 +144,7 @@ pub enum NotExecuted {
 
 /// Reason why the servers refuse the key of a client. The message says what to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+#[non_exhaustive]
 pub enum KeyRefusal {
     /// The key is past its date of expiry.
     #[error("the key of this client has expired; ask an operator for a new one")]

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use super::*;
-use crate::service::SessionEnd;
+use crate::service::{BoxError, SessionEnd};
 
 /// Writes down when it is called. A request `timer ID MS` sets a timer, `tell ID TEXT` sends a
 /// message.
@@ -51,8 +51,8 @@ impl StateMachine for Diary {
         self.0.borrow().clone().into_bytes()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
-        *self.0.get_mut() = String::from_utf8(snapshot.to_vec()).map_err(|error| error.to_string())?;
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        *self.0.get_mut() = String::from_utf8(snapshot.to_vec())?;
         Ok(())
     }
 }

@@ -21,7 +21,7 @@ use crate::id::ClusterId;
 use crate::log::entry::identity;
 use crate::log::settings::Skip;
 use crate::log::upkeep::SessionUpdate;
-use crate::service::{Class, ClientId, Context, StateMachine};
+use crate::service::{BoxError, Class, ClientId, Context, StateMachine};
 use crate::session::mix_bytes;
 
 /// A service that appends to a text, and panics or fails on demand.
@@ -66,8 +66,8 @@ impl StateMachine for Text {
         self.text.clone().into_bytes()
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
-        self.text = String::from_utf8(snapshot.to_vec()).map_err(|error| error.to_string())?;
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.text = String::from_utf8(snapshot.to_vec())?;
         match self.text.as_str() {
             "unrestorable" => return Err("the state is invalid".into()),
             "unspeakable" => std::panic::panic_any(7),

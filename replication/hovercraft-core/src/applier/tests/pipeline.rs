@@ -5,7 +5,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::service::SessionEnd;
+use crate::service::{BoxError, SessionEnd};
 use crate::session::mix;
 
 #[test]
@@ -116,7 +116,7 @@ impl StateMachine for Remote {
         self.history.to_be_bytes().to_vec()
     }
 
-    fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
         unreachable!("the test restores nothing")
     }
 }

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use crate::service::BoxError;
 use r2p2::Digest;
 
 use super::*;
@@ -86,7 +87,7 @@ impl StateMachine for Piecewise {
         panic!("this service has a view")
     }
 
-    fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
         panic!("this service reads from a reader")
     }
 
@@ -94,7 +95,7 @@ impl StateMachine for Piecewise {
         Box::new(Pieces(self.state.clone()))
     }
 
-    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
+    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
         self.state.clear();
         let mut piece = [0; 999];
         for _ in 0..self.reads {

@@ -1,5 +1,5 @@
 //! Mode `hovercraft++`: followers acknowledge to the aggregator, which answers with one message for
-//! the whole group (protocol.md §8). [`network_roles::aggregator`] is the other side.
+//! the whole group (protocol.md §8). [`hovercraft_multicast::aggregator`] is the other side.
 //!
 //! # The leader
 //! The leader arms the aggregator after its election, and again whenever it may and the aggregator

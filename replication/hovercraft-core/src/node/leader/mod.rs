@@ -168,10 +168,11 @@ impl Leader {
     ///
     /// The service classifies requests in the version that is in force. Without one, or with a
     /// later one than this program has, the leader cannot classify them. In the latter case the
-    /// node stops when it executes the version entry.
+    /// node stops when it executes the version entry. The same holds for a later format.
     pub(super) fn may_order(&self, replica: &Replica, peers: &Peers) -> bool {
         peers.has_own_settings(replica.raft())
             && replica.raft().settings().service_version() <= self.config.service.version()
+            && replica.raft().settings().service.format() <= self.config.service.own().format()
             && replica.is_term_safe()
     }
 
@@ -496,7 +497,7 @@ impl Leader {
         let own = (self.config.me.node(), Some(Offer { fingerprint, ..self.program }));
         let awaited = raft.membership().awaited.iter().filter(|_| !mutated!(AwaitedNodeLeftBehind));
         let members = [own].into_iter().chain(self.replicator.programs(now)).chain(awaited.map(|node| (*node, None)));
-        Upgrade::find(settings.service_version(), settings.is_upgrade_held, members)
+        Upgrade::find(&settings.service, settings.is_upgrade_held, members)
     }
 
     /// Returns whether the version can change now. Otherwise logs what the change waits for, if

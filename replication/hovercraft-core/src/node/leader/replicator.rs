@@ -290,7 +290,7 @@ impl Replicator {
         // replier meanwhile.
         follower.applied = ack.applied;
         if ack.version > 0 {
-            follower.program = Some(Offer { version: ack.version, fingerprint: ack.fingerprint });
+            follower.program = Some(Offer { version: ack.version, format: ack.format, fingerprint: ack.fingerprint });
         }
         // Once a follower's log is known to match up to some index, a rejection only means that
         // entries behind that index are missing. The leader repeats them from there. If Raft saw

@@ -1,19 +1,21 @@
-//! Whether the version of the service can change (protocol.md §7.11).
+//! Whether the version of the service, or the format, can change (protocol.md §7.11).
 //!
-//! Each acknowledgement states the program of its sender as an [`Offer`]. The version changes only
-//! when all members run the same newer program, so that each of them can execute the new version,
-//! and all mean the same schemas by its number.
+//! Each acknowledgement states the program of its sender as an [`Offer`]. Both change only when
+//! all members run the same newer program. So each member can execute the new version and read the
+//! new format, and all mean the same schemas by the number of the version.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
+use crate::Format;
 use crate::id::NodeId;
 use crate::service::Descriptor;
 
-/// The version of the service that the program of a member offers.
+/// The version of the service, and the format, that the program of a member offers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Offer {
     pub(crate) version: u32,
+    pub(crate) format: Format,
     /// [`Descriptor::fingerprint`] of the service; 0 while the member checks the replay of its log,
     /// and agrees to no change.
     pub(crate) fingerprint: u64,
@@ -21,7 +23,7 @@ pub(crate) struct Offer {
 
 impl Offer {
     pub(crate) fn of(service: &Descriptor) -> Self {
-        Self { version: service.version(), fingerprint: service.fingerprint() }
+        Self { version: service.version(), format: service.format(), fingerprint: service.fingerprint() }
     }
 }
 
@@ -34,29 +36,41 @@ pub(crate) struct Upgrade {
     /// The members that lack that program, each with its own; `None` for a silent member.
     lacking: BTreeMap<NodeId, Option<Offer>>,
     is_held: bool,
+    /// Whether the newest program keeps the version in force, and has only a later format.
+    keeps_version: bool,
 }
 
 impl Upgrade {
-    /// Compares the programs of all `members`; `None` if none is newer than the version `in_force`.
+    /// Compares the programs of all `members`; `None` if none is newer than the one `in_force`.
     pub(super) fn find(
-        in_force: u32,
+        in_force: &Descriptor,
         is_held: bool,
         members: impl Iterator<Item = (NodeId, Option<Offer>)> + Clone,
     ) -> Option<Self> {
         let newer = members.clone().filter_map(|(node, program)| Some((node, program?)));
-        let newer = newer.filter(|(_, program)| program.version > in_force);
-        let newest = newer.min_by_key(|(_, program)| std::cmp::Reverse((program.version, program.fingerprint != 0)))?;
+        let newer =
+            newer.filter(|(_, program)| program.version > in_force.version() || program.format > in_force.format());
+        let newest = newer.min_by_key(|(_, program)| {
+            std::cmp::Reverse((program.version, program.format, program.fingerprint != 0))
+        })?;
         let is_same = |program: Offer| {
             let has_schemas = program.fingerprint == newest.1.fingerprint || mutated!(SchemasNotCompared);
-            program.version == newest.1.version && program.fingerprint != 0 && has_schemas
+            (program.version, program.format) == (newest.1.version, newest.1.format)
+                && program.fingerprint != 0
+                && has_schemas
         };
         let lacking = members.filter(|(_, program)| !program.is_some_and(is_same)).collect();
-        Some(Self { newest, lacking, is_held })
+        Some(Self { newest, lacking, is_held, keeps_version: newest.1.version <= in_force.version() })
     }
 
     /// The version of the newest program.
     pub(crate) fn version(&self) -> u32 {
         self.newest.1.version
+    }
+
+    /// The target of the change: "version 2", or "format 2" if the version stays.
+    pub(crate) fn target(&self) -> String {
+        if self.keeps_version { self.newest.1.format.to_string() } else { format!("version {}", self.version()) }
     }
 
     /// Whether the leader may propose the change. It has the newest program itself then.
@@ -81,6 +95,9 @@ impl fmt::Display for Upgrade {
         let (first, version) = (self.newest.0, self.version());
         let members = self.lacking.iter().map(|(node, program)| match program {
             None => format!("{node} does not answer"),
+            Some(other) if other.version == version && other.format != self.newest.1.format => {
+                format!("{node} has a program of {}", other.format)
+            }
             Some(other) if other.version == version && other.fingerprint == 0 => {
                 format!("{node} is still replaying its log, or has halted or diverged")
             }
@@ -91,7 +108,7 @@ impl fmt::Display for Upgrade {
         });
         let reasons: Vec<String> =
             self.is_held.then(|| "an operator holds it".to_owned()).into_iter().chain(members).collect();
-        write!(f, "the change to version {version} waits: {}", reasons.join("; "))
+        write!(f, "the change to {} waits: {}", self.target(), reasons.join("; "))
     }
 }
 
@@ -99,26 +116,33 @@ impl fmt::Display for Upgrade {
 mod tests {
     use super::*;
 
-    const V1: Option<Offer> = Some(Offer { version: 1, fingerprint: 10 });
-    const V2: Option<Offer> = Some(Offer { version: 2, fingerprint: 20 });
-    const OTHER_V2: Option<Offer> = Some(Offer { version: 2, fingerprint: 21 });
-    const REPLAYING: Option<Offer> = Some(Offer { version: 2, fingerprint: 0 });
-    const V3: Option<Offer> = Some(Offer { version: 3, fingerprint: 30 });
+    const V1: Option<Offer> = Some(Offer { version: 1, format: Format::FIRST, fingerprint: 10 });
+    const V2: Option<Offer> = Some(Offer { version: 2, format: Format::FIRST, fingerprint: 20 });
+    const OTHER_V2: Option<Offer> = Some(Offer { version: 2, format: Format::FIRST, fingerprint: 21 });
+    const REPLAYING: Option<Offer> = Some(Offer { version: 2, format: Format::FIRST, fingerprint: 0 });
+    const V3: Option<Offer> = Some(Offer { version: 3, format: Format::FIRST, fingerprint: 30 });
+    const NEXT: Option<Offer> = Some(Offer { version: 1, format: Format::FIRST.next(), fingerprint: 11 });
 
     fn find(programs: [Option<Offer>; 3], is_held: bool) -> Option<Upgrade> {
-        Upgrade::find(1, is_held, (1..).map(NodeId).zip(programs))
+        Upgrade::find(
+            &Descriptor::bytewise("book", 1).with_format(Format::FIRST),
+            is_held,
+            (1..).map(NodeId).zip(programs),
+        )
     }
 
     #[test]
     fn the_version_changes_only_when_all_members_have_the_same_newer_program() {
         assert_eq!(find([V1, V1, None], true), None);
-        assert!(find([V2; 3], false).unwrap().is_ready());
+        assert!(find([V2; 3], false).unwrap().is_ready() && find([NEXT; 3], false).unwrap().is_ready());
         for (programs, is_held, reason) in [
             ([V2; 3], true, "version 2 waits: an operator holds it"),
             ([V1, V2, V2], false, "version 2 waits: n1 has a program of version 1"),
             ([V2, V2, None], false, "version 2 waits: n3 does not answer"),
             ([V2, OTHER_V2, V2], false, "version 2 waits: n2 has a program of version 2 with other schemas than n1"),
             ([REPLAYING, V2, V2], false, "version 2 waits: n1 is still replaying its log, or has halted or diverged"),
+            ([NEXT, V1, NEXT], false, "format 2 waits: n2 has a program of format 1"),
+            ([NEXT, V2, NEXT], false, "version 2 waits: n1 has a program of version 1; n3 has a program of version 1"),
             ([V2, V3, V3], false, "version 3 waits: n1 has a program of version 2"),
         ] {
             let upgrade = find(programs, is_held).unwrap();

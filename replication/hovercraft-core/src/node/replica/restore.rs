@@ -119,7 +119,8 @@ impl Restoration {
     /// Appends `records` as long as each is the [needed](Self::needed) one. Returns their number.
     ///
     /// # Errors
-    /// [`StorageError::Damaged`] if no node can have written a record.
+    /// [`StorageError::Damaged`] if no node can have written a record, and
+    /// [`StorageError::Version`] if a later release may have.
     pub(crate) fn append(&mut self, now: Instant, records: &[StoredRecord]) -> Result<usize, StorageError> {
         let first = self.log().last() + 1;
         for record in records {
@@ -134,7 +135,7 @@ impl Restoration {
                     "entry {index} has term {term}, but follows one of term {before}; the node is in term {current}"
                 )));
             }
-            let record = LogRecord::of_stored(now, index, record.clone())?;
+            let record = LogRecord::of_stored(now, index, record.clone()).map_err(|error| self.explain(error))?;
             let Restored { log, sessionless, written } = &mut self.restored;
             if record.entry.is_request() && record.entry.request.session.is_none() {
                 sessionless.ordered(now, &record.entry);
@@ -147,6 +148,13 @@ impl Restoration {
             self.restored.log.compact(committed, &self.config.limits.retention);
         }
         Ok((self.log().last() + 1 - first) as usize)
+    }
+
+    /// The error for a record that cannot be parsed. Behind the change to a format that this
+    /// program does not know, that is no damage.
+    fn explain(&self, damage: StorageError) -> StorageError {
+        let [found, known] = [&self.log().settings().service, self.config.service.own()].map(|it| it.format().number());
+        if found > known { StorageError::Version { found: found.into(), known: known.into() } } else { damage }
     }
 
     /// Gives up all entries that are still needed.

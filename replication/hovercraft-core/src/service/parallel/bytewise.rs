@@ -12,8 +12,8 @@ use r2p2::Instant;
 
 use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing, restore_timer};
 use crate::service::{
-    Bytewise, Class, ClientId, Context, Descriptor, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine,
-    Timers, Versions,
+    BoxError, Bytewise, Class, ClientId, Context, Descriptor, QueryContext, Reply, SessionEnd, SnapshotView,
+    StateMachine, Timers, Versions,
 };
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
 
@@ -117,7 +117,7 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
         to
     }
 
-    fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), BoxError> {
         self.restore_from(&mut snapshot)
     }
 
@@ -125,7 +125,7 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
         Box::new(Views(self.parts.present().map(|of| (of.timers.clone(), of.state.view())).collect()))
     }
 
-    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
+    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
         check_count(read_number(from)? as usize, M::PARTITIONS)?;
         for number in 0..M::PARTITIONS as u64 {
             let (state, timers) = self.parts.partition_mut(number).exclusive();
@@ -135,7 +135,7 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
             read_end(&mut blocks)?;
             self.follow_across(number);
         }
-        read_end(from)
+        Ok(read_end(from)?)
     }
 
     fn versions(name: &str) -> Result<Versions, String> {
@@ -146,7 +146,7 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
         (0..M::PARTITIONS as u64).for_each(|number| self.parts.partition_mut(number).exclusive().0.follow(in_force));
     }
 
-    fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
+    fn upgrade(&mut self, to: &Descriptor) -> Result<(), BoxError> {
         (0..M::PARTITIONS as u64).try_for_each(|number| self.parts.partition_mut(number).exclusive().0.upgrade(to))
     }
 

@@ -79,6 +79,7 @@ pub trait Loan: Any + Send {
 /// Gives [`Parallel`] one interface to a [`ParallelService`](super::ParallelService) and a
 /// [`ParallelMachine`](super::ParallelMachine). The markers `Valuewise` and `Bytewise` implement
 /// it.
+#[doc(hidden)]
 pub trait Layer<S>: Sized + 'static {
     /// Number of partitions.
     const COUNT: usize;
@@ -94,6 +95,7 @@ pub trait Layer<S>: Sized + 'static {
     fn execute(on: &mut Parallel<S, Self>, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
 }
 
+#[doc(hidden)]
 impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> {
     fn cost(&self, request: &[u8]) -> Duration {
         Kind::cost(request)

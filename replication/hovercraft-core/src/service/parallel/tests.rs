@@ -6,7 +6,7 @@ use bytes::Bytes;
 use r2p2::Instant;
 
 use super::{Needs, Parallel, ParallelMachine, ParallelService, Partitions, Parts};
-use crate::service::{Bytewise, Class, Context, Effects, QueryContext, Reply, Service, StateMachine, Typed};
+use crate::service::{BoxError, Bytewise, Class, Context, Effects, QueryContext, Reply, Service, StateMachine, Typed};
 
 const DUE: Instant = Instant::from_nanos(500);
 const ID: u64 = 7;
@@ -27,7 +27,7 @@ fn a_snapshot_is_refused_if_a_timer_declares_impossible_partitions() {
     for partitions in [0b1_0010, 0b1011, 0b1000] {
         let mut damaged = snapshot.clone();
         damaged[last_byte] = partitions;
-        let error = Parallel::<Fired, Bytewise>::default().restore(&damaged).unwrap_err();
+        let error = Parallel::<Fired, Bytewise>::default().restore(&damaged).unwrap_err().to_string();
         assert!(error.contains("invalid partitions"), "{error}");
     }
 }
@@ -102,7 +102,7 @@ impl StateMachine for Fired {
         Vec::new()
     }
 
-    fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
         Ok(())
     }
 }

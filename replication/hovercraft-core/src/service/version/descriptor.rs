@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Introduction;
+use crate::Format;
 use crate::service::schema::{Rules, Schema, Shape, Variant, compare};
 use crate::service::{Service, encode};
 use crate::session::mix_bytes;
@@ -16,6 +17,9 @@ use crate::session::mix_bytes;
 /// Maximum length of an encoded [`Descriptor`] or [`Introduction`] in bytes. A field or a variant
 /// takes about 4 bytes beside its name.
 pub const DESCRIPTOR_LEN_MAX: usize = 48 << 10;
+
+/// Precedes the number of a format in an encoded descriptor. No text of an engine has this byte.
+const FORMAT_FOLLOWS: u8 = 0xff;
 
 /// The name and the version of a service, and for a [`Service`] the schemas of its types.
 ///
@@ -34,6 +38,10 @@ pub struct Descriptor {
     /// other fields, so it adds nothing to the descriptors of services without one.
     #[serde(skip)]
     engine: String,
+    /// The format of HovercRaft's own messages and files. It is here because it changes by the same
+    /// rules as the version. It precedes the engine in the encoding, unless it is the first one.
+    #[serde(skip)]
+    format: Format,
 }
 
 /// The schemas of a [`Service`].
@@ -50,8 +58,9 @@ pub(super) const MESSAGES: [(&str, Rules); 3] =
 
 impl Descriptor {
     /// Describes a [`StateMachine`](crate::StateMachine), which has no schemas.
+    #[doc(hidden)]
     pub fn bytewise(name: &str, version: u32) -> Self {
-        Self { name: name.to_owned(), version, ..Self::default() }
+        Self { name: name.to_owned(), version, format: Format::NEWEST, ..Self::default() }
     }
 
     /// Describes a service. The error names a type that the encoding cannot carry.
@@ -63,8 +72,22 @@ impl Descriptor {
 
     /// This descriptor with another version.
     #[must_use]
+    #[doc(hidden)]
     pub fn with_version(&self, version: u32) -> Self {
         Self { version, ..self.clone() }
+    }
+
+    /// This descriptor with another format.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_format(&self, format: Format) -> Self {
+        Self { format, ..self.clone() }
+    }
+
+    /// The format in force, or for a program the latest one that it knows.
+    #[doc(hidden)]
+    pub fn format(&self) -> Format {
+        self.format
     }
 
     pub(in crate::service) fn with_partitions(self, partitions: usize) -> Self {
@@ -104,11 +127,13 @@ impl Descriptor {
     }
 
     /// Whether the descriptor has schemas, as that of a [`Service`] does.
+    #[doc(hidden)]
     pub fn is_typed(&self) -> bool {
         self.schemas.is_some()
     }
 
     /// The variants of the request type; none unless that is an enum.
+    #[doc(hidden)]
     pub fn request_variants(&self) -> &[Variant] {
         match self.schemas.as_ref().map(|schemas| schemas.request().shape(Schema::ROOT)) {
             Some(Shape::Enum(_, variants)) => variants,
@@ -118,6 +143,7 @@ impl Descriptor {
 
     /// A warning if the change from `older` to this version adds a field to the state that may lack
     /// a default.
+    #[doc(hidden)]
     pub fn doubt(&self, older: &Self) -> Option<String> {
         let (old, new) = (older.schemas().filter(|_| !self.migrates(older.version))?, self.schemas()?);
         let mapping = compare(old.state(), new.state(), Rules::State).ok()?;
@@ -130,25 +156,34 @@ impl Descriptor {
     }
 
     /// A hash of the whole descriptor.
+    #[doc(hidden)]
     pub fn fingerprint(&self) -> u64 {
         mix_bytes(&self.emit())
     }
 
     /// The introduction of a client that was built with this version, and states the name.
+    #[doc(hidden)]
     pub fn introduction(&self) -> Introduction {
         Introduction::new(self.schemas.as_ref().map(|schemas| schemas.messages.clone())).named(&self.name)
     }
 
     /// Encodes the descriptor with postcard. Equal descriptors give equal bytes.
+    #[doc(hidden)]
     pub fn emit(&self) -> Bytes {
-        [&encode(self), self.engine.as_bytes()].concat().into()
+        let format: &[u8] = if self.format == Format::FIRST { &[] } else { &[FORMAT_FOLLOWS, self.format.number()] };
+        [&encode(self), format, self.engine.as_bytes()].concat().into()
     }
 
     /// Decodes a descriptor. Any bytes are safe.
+    #[doc(hidden)]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        let (descriptor, engine) =
+        let (descriptor, rest) =
             postcard::take_from_bytes(Some(bytes).filter(|it| it.len() <= DESCRIPTOR_LEN_MAX)?).ok()?;
-        Some(Self { engine: str::from_utf8(engine).ok()?.to_owned(), ..descriptor })
+        let (format, engine) = match rest {
+            [FORMAT_FOLLOWS, number @ 2..=u8::MAX, engine @ ..] => (Format::new(*number)?, engine),
+            engine => (Format::FIRST, engine),
+        };
+        Some(Self { format, engine: str::from_utf8(engine).ok()?.to_owned(), ..descriptor })
     }
 }
 

@@ -290,3 +290,16 @@ fn a_node_with_another_engine_does_not_fit_and_the_error_names_both() {
     let error = on("Redis 8.8").check(&in_force).unwrap_err().to_string();
     assert!(error.contains("Redis 7.0") && error.contains("Redis 8.8"), "{error}");
 }
+
+#[test]
+fn a_later_format_survives_the_encoding_and_the_first_one_takes_no_bytes() {
+    use crate::Format;
+
+    let first = Descriptor::bytewise("book", 1).with_engine("Redis 7.0").with_format(Format::FIRST);
+    let last = first.with_format(Format::new(64).unwrap());
+    assert_eq!([&first, &last].map(|one| Descriptor::parse(&one.emit())), [Some(first.clone()), Some(last.clone())]);
+    assert_eq!(first.emit(), b"\x04book\x01\0\0\0Redis 7.0"[..]);
+    for number in [0, 1, 65] {
+        assert_eq!(Descriptor::parse(&[b"\x04book\x01\0\0\0\xff", &[number][..]].concat()), None);
+    }
+}

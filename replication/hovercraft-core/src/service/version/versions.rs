@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{DESCRIPTOR_LEN_MAX, Descriptor};
+use crate::Format;
 use crate::service::Service;
 use crate::service::schema::compare;
 
@@ -52,6 +53,17 @@ pub enum Misfit {
         has: u32,
         /// The version in force.
         needed: u32,
+    },
+    /// A later release of HovercRaft has brought its format into force.
+    #[error(
+        "the cluster has changed to {needed} of HovercRaft, but this program knows only up to {has}. Start the same \
+         program as on the other nodes: an upgraded cluster never goes back to an earlier format"
+    )]
+    UnknownFormat {
+        /// The latest format of this program.
+        has: Format,
+        /// The format in force.
+        needed: Format,
     },
     /// The program has extended a type, and has kept its version.
     #[error(
@@ -157,6 +169,12 @@ impl Versions {
         Self { contained: previous.cloned().chain([Arc::new(self.own().with_version(version))]).collect() }
     }
 
+    /// These versions in a program that knows the formats up to `format`.
+    #[must_use]
+    pub fn with_format(&self, format: Format) -> Self {
+        Self { contained: self.contained.iter().map(|version| Arc::new(version.with_format(format))).collect() }
+    }
+
     pub(in crate::service) fn with_engine(&self, engine: &str) -> Self {
         Self { contained: self.contained.iter().map(|version| Arc::new(version.with_engine(engine))).collect() }
     }
@@ -181,6 +199,9 @@ impl Versions {
         let version = in_force.version();
         if version == 0 {
             return Ok(());
+        }
+        if in_force.format() > self.own().format() {
+            return Err(Misfit::UnknownFormat { has: self.own().format(), needed: in_force.format() });
         }
         if in_force.name() != self.own().name() {
             return Err(Misfit::OtherService {

@@ -393,7 +393,7 @@ mod tests {
 
     use super::*;
     use hovercraft_core::applier::ApplierConfig;
-    use hovercraft_core::service::{Class, Context, QueryContext, Reply, StateMachine};
+    use hovercraft_core::service::{BoxError, Class, Context, QueryContext, Reply, StateMachine};
     use hovercraft_core::snapshot::MemoryArchive;
 
     struct EmptyService;
@@ -411,7 +411,7 @@ mod tests {
             Vec::new()
         }
 
-        fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+        fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
             Ok(())
         }
     }

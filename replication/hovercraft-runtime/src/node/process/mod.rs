@@ -11,11 +11,11 @@ mod vitals;
 mod watch;
 
 use bytes::Bytes;
-use fan_out::Attachment;
 use hovercraft_core::id::{GroupId, MemberId};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::node::Histogram;
 use hovercraft_core::storage::{Persist, StorageError};
+use hovercraft_multicast::fan_out::Attachment;
 use r2p2::{Address, DigestKey, Instant};
 use r2p2_seal::{GuardConfig, Secret};
 use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch};

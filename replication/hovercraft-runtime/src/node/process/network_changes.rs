@@ -7,9 +7,9 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fan_out::{Attachment, Route};
 use hovercraft_core::id::{MemberId, NodeId};
 use hovercraft_core::membership::{Addresses, Membership};
+use hovercraft_multicast::fan_out::{Attachment, Route};
 use r2p2::{Address, Instant};
 
 use super::sockets::Sockets;
@@ -172,7 +172,10 @@ impl NetworkChanges {
 impl Machine {
     fn toward(peers: &[Address]) -> Self {
         let routes: Vec<Route> = peers.iter().filter_map(|peer| Route::to(*peer).ok()).collect();
-        let all = fan_out::interfaces().unwrap_or_default().into_iter().flat_map(|interface| interface.addresses);
+        let all = hovercraft_multicast::fan_out::interfaces()
+            .unwrap_or_default()
+            .into_iter()
+            .flat_map(|interface| interface.addresses);
         let mut ips: Vec<IpAddr> = all.collect();
         ips.sort_by_key(|ip| (routes.iter().all(|route| route.source != *ip), *ip));
         Self { ips, packet_max: routes.iter().map(|route| route.packet_max).min().unwrap_or(usize::MAX) }

@@ -4,8 +4,8 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use fan_out::{Attachment, SenderError};
 use hovercraft_core::membership::Addresses;
+use hovercraft_multicast::fan_out::{Attachment, SenderError};
 use r2p2::{Address, Instant};
 use r2p2_seal::{Guard, GuardConfig, SocketRole};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch, Wake};

@@ -13,7 +13,7 @@ use crate::node::process::Sockets;
 use hovercraft_core::StateMachine;
 use hovercraft_core::applier::{ApplierConfig, Committed, Work};
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
-use hovercraft_core::service::{Class, Context, QueryContext, Reply};
+use hovercraft_core::service::{BoxError, Class, Context, QueryContext, Reply};
 use hovercraft_core::snapshot::MemoryArchive;
 
 /// Limit after which a test fails instead of hanging. No test comes close to it.
@@ -183,7 +183,7 @@ impl StateMachine for Gated {
         Vec::new()
     }
 
-    fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
         Ok(())
     }
 }

@@ -1,0 +1,60 @@
+//! Distribution of the durations that all repetitions of a fault have measured.
+
+use std::time::Duration;
+
+use crate::measure::chart::Line;
+use crate::measure::latencies::{Latencies, Summary};
+use serde::Serialize;
+
+/// A histogram and its summary.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Distribution {
+    #[serde(flatten)]
+    summary: Summary,
+    /// Upper bound in µs and count of every bucket that is not empty.
+    buckets: Vec<(f64, u64)>,
+}
+
+impl Distribution {
+    pub(super) fn of(times: impl Iterator<Item = Duration>) -> Self {
+        let mut latencies = Latencies::default();
+        times.for_each(|time| latencies.record(time));
+        Self { summary: latencies.summary(), buckets: latencies.buckets() }
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.summary.count
+    }
+
+    /// Median, 99th percentile and maximum, in ms.
+    pub(super) fn cells(&self) -> [String; 3] {
+        let Summary { count, p50_us, p99_us, max_us, .. } = self.summary;
+        [p50_us, p99_us, max_us].map(|us| if count == 0 { "-".to_owned() } else { format!("{:.2}", us / 1e3) })
+    }
+
+    /// Line for a chart: percentage of the repetitions over the time in ms that they took at most.
+    pub(super) fn line(&self, name: String) -> Line {
+        let (mut seen, mut points) = (0, Vec::new());
+        for &(us, count) in &self.buckets {
+            let share = |seen: u64| 100.0 * seen as f64 / self.summary.count as f64;
+            points.extend([(share(seen), us / 1e3), (share(seen + count), us / 1e3)]);
+            seen += count;
+        }
+        Line { name, points }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_covers_0_to_100_percent() {
+        let times = Distribution::of([3, 1, 1, 2].into_iter().map(Duration::from_millis));
+        let line = times.line("crash".to_owned());
+        let shares: Vec<f64> = line.points.iter().map(|(share, _)| *share).collect();
+        assert_eq!(shares, [0.0, 50.0, 50.0, 75.0, 75.0, 100.0]);
+        assert!((line.points[5].1 - 3.0).abs() < 0.01);
+        assert_eq!(Distribution::of(std::iter::empty()).cells(), ["-", "-", "-"]);
+    }
+}

@@ -1,0 +1,108 @@
+//! etcd for comparison, if it is installed: how long it accepts no write after its leader was
+//! killed.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use crate::measure::outage::{Answered, Fault, Outage};
+use crate::measure::tcp::RequestProtocol;
+use hovercraft_program::output::Failure;
+use hovercraft_program::processes::Events;
+use r2p2_udp::Clock;
+use serde::Serialize;
+
+use super::distribution::Distribution;
+use super::group::wait;
+use crate::etcd::{Etcd, Puts, Timers};
+use crate::placement::PlacementArgs;
+use crate::progress;
+use crate::servers::{Scratch, exchange_within, installed};
+
+/// Timeout of a write, after which the next one is tried. A write in flight to the dead leader
+/// would otherwise block for seconds.
+const ATTEMPT: Duration = Duration::from_millis(50);
+/// Writers per member, each with one write at a time: together they begin one about every 3 ms.
+const CLIENTS_PER_MEMBER: usize = 8;
+/// Duration of the load before the leader is killed.
+const BEFORE: Duration = Duration::from_millis(200);
+/// Time limit for etcd to accept a write again.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// Result for etcd with one setting of its timers.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Peer {
+    pub(super) name: String,
+    /// Reason why there is no result.
+    pub(super) skipped: Option<&'static str>,
+    /// From the kill to the first reply to a write that was sent after it.
+    pub(super) until_answered: Distribution,
+}
+
+/// Measures etcd with its default timers, then with shorter ones.
+pub(super) fn run(
+    repetitions: u64,
+    clock: Clock,
+    placement: &PlacementArgs,
+    events: &Events,
+) -> Result<Vec<Peer>, Failure> {
+    let scratch = Scratch::new()?;
+    let mut peers = Vec::new();
+    for timers in [Timers::default(), Timers { heartbeat: 10, election: 100 }] {
+        let name = format!("etcd, {} and {} ms", timers.heartbeat, timers.election);
+        let (mut times, mut skipped) = (Vec::new(), Some("etcd is not installed"));
+        if installed("etcd") {
+            skipped = None;
+            let bar = progress::bar(name.clone());
+            bar.set_length(repetitions);
+            let mut etcd = Etcd::start(&name, timers, scratch.path(), placement)?;
+            for _ in 0..repetitions {
+                times.push(kill_the_leader(&mut etcd, clock, events)?);
+                bar.inc();
+            }
+            bar.clear();
+        }
+        peers.push(Peer { name, skipped, until_answered: Distribution::of(times.into_iter()) });
+    }
+    Ok(peers)
+}
+
+fn kill_the_leader(etcd: &mut Etcd<'_>, clock: Clock, events: &Events) -> Result<Duration, Failure> {
+    etcd.wait_ready()?;
+    let leader = etcd.leader().ok_or_else(|| Failure::new("no etcd member reports itself as the leader"))?;
+    let mut servers = etcd.servers().to_vec();
+    servers.remove(leader);
+    let (stop, (answers, answered)) = (AtomicBool::new(false), mpsc::channel());
+    let outage = std::thread::scope(|scope| {
+        for server in servers.iter().cycle().take(servers.len() * CLIENTS_PER_MEMBER) {
+            let (answers, stop) = (answers.clone(), &stop);
+            scope.spawn(move || {
+                let (mut puts, mut put) = (Puts::new(100, 24), Vec::new());
+                while !stop.load(Ordering::Relaxed) {
+                    put.clear();
+                    puts.request(&mut put);
+                    let sent = clock.now();
+                    if puts.answered(&exchange_within(*server, &put, ATTEMPT)) == Ok(true) {
+                        _ = answers.send(Answered { sent, at: clock.now() });
+                    }
+                }
+            });
+        }
+        let outage = wait(events, clock, BEFORE).map(|()| {
+            let began = clock.now();
+            etcd.members[leader].signal(libc::SIGKILL);
+            let done = clock.now();
+            let deadline = done + PATIENCE;
+            let first = std::iter::from_fn(|| answered.recv_timeout(deadline.since(clock.now())).ok());
+            let first: Vec<Answered> = first.filter(|answer| answer.sent >= done).take(1).collect();
+            Outage::new(&first, Fault { began, done, until: deadline })
+        });
+        stop.store(true, Ordering::Relaxed);
+        outage
+    })?;
+    etcd.restart(leader)?;
+    let outage = outage.ok_or_else(|| {
+        Failure::new(format!("etcd accepted no write within {PATIENCE:?} after its leader was killed"))
+    })?;
+    Ok(outage.until_answered)
+}

@@ -1,0 +1,73 @@
+//! Phases of a failover, as reported by the new leader.
+
+use std::time::Duration;
+
+use crate::measure::outage::{Outage, serialize_us};
+use hovercraft_core::node::ElectionStatus;
+use r2p2::Instant;
+use serde::Serialize;
+
+/// Parts of the time from the fault to the first reply.
+#[derive(Clone, PartialEq, Debug, Serialize)]
+pub(super) struct FailoverPhases {
+    /// Why the new leader suspected the old one.
+    pub(super) because: String,
+    /// From the fault to the suspicion.
+    #[serde(rename = "detection_us", serialize_with = "serialize_us")]
+    pub(super) detection: Duration,
+    /// From the suspicion to the won election.
+    #[serde(rename = "election_us", serialize_with = "serialize_us")]
+    pub(super) election: Duration,
+    /// From the won election to the commit of the first entry of the term.
+    #[serde(rename = "first_commit_us", serialize_with = "serialize_us")]
+    pub(super) first_commit: Duration,
+    /// From that commit to the first reply at a client.
+    #[serde(rename = "answer_us", serialize_with = "serialize_us")]
+    pub(super) answer: Duration,
+}
+
+impl FailoverPhases {
+    /// Computes the phases from what the leader reports at `now`. `None` if it was elected before
+    /// `began`.
+    pub(super) fn new(status: &ElectionStatus, now: Instant, began: Instant, outage: &Outage) -> Option<Self> {
+        let at = |ago: Option<u64>| now.as_nanos().checked_sub(ago?).map(Instant::from_nanos);
+        let elected = at(status.elected_ns_ago).filter(|elected| *elected > began)?;
+        let committed = at(status.committed_ns_ago)?;
+        // The leader may not have suspected its predecessor itself: another node can have prompted
+        // it to stand for election.
+        let suspected = at(status.suspected_ns_ago).unwrap_or(elected).max(began).min(elected);
+        Some(Self {
+            because: status.suspected_because.clone(),
+            detection: suspected.since(began),
+            election: elected.since(suspected),
+            first_commit: committed.since(elected),
+            answer: (began + outage.until_answered).since(committed),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn us(us: u64) -> Duration {
+        Duration::from_micros(us)
+    }
+
+    #[test]
+    fn the_phases_add_up_to_the_time_until_the_first_reply() {
+        let status = ElectionStatus {
+            suspected_ns_ago: Some(900_000),
+            suspected_because: "silence".to_owned(),
+            elected_ns_ago: Some(600_000),
+            committed_ns_ago: Some(500_000),
+        };
+        let (now, began) = (Instant::from_nanos(9_000_000), Instant::from_nanos(8_000_000));
+        let (silence, silence_before, slowest) = Default::default();
+        let outage = Outage { until_answered: us(550), silence, silence_before, slowest };
+        let phases = FailoverPhases::new(&status, now, began, &outage).expect("the election was after the fault");
+        let FailoverPhases { detection, election, first_commit, answer, .. } = phases;
+        assert_eq!([detection, election, first_commit, answer], [us(100), us(300), us(100), us(50)]);
+        assert_eq!(FailoverPhases::new(&status, now, now, &outage), None, "elected before the fault");
+    }
+}

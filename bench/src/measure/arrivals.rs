@@ -1,0 +1,113 @@
+//! Schedule of an open loop: operations are due at fixed times, whether or not earlier operations
+//! have ended.
+
+use std::time::Duration;
+
+use r2p2::Instant;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+/// Distribution of the gaps between operations.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Process {
+    /// Exponential gaps, as produced by very many independent clients.
+    Poisson,
+    /// Equal gaps.
+    Fixed,
+}
+
+/// An endless schedule of operations.
+#[derive(Debug)]
+pub struct Arrivals {
+    process: Process,
+    /// Mean gap in nanoseconds.
+    mean: f64,
+    /// Time at which the next operation is due, in nanoseconds since the clock's zero. The fraction
+    /// is kept so that the rate is exact.
+    next: f64,
+    rng: SmallRng,
+}
+
+impl Arrivals {
+    /// Returns part number `part` of `parts` of a schedule that starts at `start`, with `rate`
+    /// operations per second over all parts. Together the parts form one such schedule: the sum of
+    /// Poisson processes is a Poisson process, and parts with fixed gaps are offset from each
+    /// other.
+    ///
+    /// # Panics
+    /// If the rate is not a positive number, or `part` is not less than `parts`.
+    pub fn new(process: Process, rate: f64, start: Instant, seed: u64, part: usize, parts: usize) -> Self {
+        assert!(rate > 0.0 && rate.is_finite(), "the rate must be a positive number");
+        assert!(part < parts, "part {part} of {parts} does not exist");
+        let mean = 1e9 * parts as f64 / rate;
+        let mut arrivals =
+            Self { process, mean, next: start.as_nanos() as f64, rng: SmallRng::seed_from_u64(seed ^ part as u64) };
+        arrivals.next += match process {
+            Process::Poisson => arrivals.gap(),
+            Process::Fixed => mean * (part + 1) as f64 / parts as f64,
+        };
+        arrivals
+    }
+
+    /// Time at which the next operation is due.
+    pub fn due(&self) -> Instant {
+        Instant::from_nanos(self.next as u64)
+    }
+
+    /// Mean gap between two operations of this part.
+    pub fn mean_gap(&self) -> Duration {
+        Duration::from_nanos(self.mean as u64)
+    }
+
+    /// Moves on to the next operation.
+    pub fn advance(&mut self) {
+        self.next += self.gap();
+    }
+
+    fn gap(&mut self) -> f64 {
+        match self.process {
+            // 1 - [0, 1) is never 0, so the logarithm is finite.
+            Process::Poisson => -self.mean * (1.0 - self.rng.random::<f64>()).ln(),
+            Process::Fixed => self.mean,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::measure::statistics::anderson_darling;
+
+    #[test]
+    fn parts_with_fixed_gaps_interleave() {
+        let mut due = Vec::new();
+        for part in 0..3 {
+            let mut arrivals = Arrivals::new(Process::Fixed, 3e6, Instant::ZERO, 1, part, 3);
+            for _ in 0..4 {
+                due.push(arrivals.due().as_nanos().div_ceil(10) * 10);
+                arrivals.advance();
+            }
+        }
+        due.sort_unstable();
+        let expected: Vec<u64> = (1..=12).map(|i: u64| (i * 1000).div_ceil(3).div_ceil(10) * 10).collect();
+        assert_eq!(due, expected);
+    }
+
+    #[test]
+    fn poisson_parts_add_up_to_a_poisson_process() {
+        let mut due = Vec::new();
+        for part in 0..4 {
+            let mut arrivals = Arrivals::new(Process::Poisson, 1000.0, Instant::ZERO, 7, part, 4);
+            while arrivals.due() < Instant::from_nanos(10_000_000_000) {
+                due.push(arrivals.due().as_nanos());
+                arrivals.advance();
+            }
+        }
+        due.sort_unstable();
+        // 10 000 arrivals are expected; four standard deviations are 400.
+        assert!((9600..=10_400).contains(&due.len()), "{}", due.len());
+        let gaps: Vec<f64> = due.windows(2).map(|pair| (pair[1] - pair[0]) as f64).collect();
+        assert!(anderson_darling::exponential(&gaps).expect("there are enough gaps") < anderson_darling::CRITICAL);
+    }
+}

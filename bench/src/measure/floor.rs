@@ -1,0 +1,441 @@
+//! Baseline costs of this machine and its datapath without replication: an echo, one datagram to
+//! many receivers, and a forwarder. Results of a replicated system are given as multiples of these,
+//! measured in the same run.
+//!
+//! Every station is a thread with the same datapath as a node or a client. The sender keeps at most
+//! a window of datagrams in flight, so that socket buffers do not overflow. Processor time is that
+//! of the station's own thread.
+
+use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::mpsc::{self, Receiver};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_multicast::fan_out::{Group, JoinError, SenderError};
+use r2p2::{Address, Instant};
+use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
+use r2p2_udp::{Clock, Provider, Setup, SetupError, SocketOptions};
+use serde::Serialize;
+
+use crate::measure::latencies::Latencies;
+use hovercraft_platform::thread;
+
+/// Time under load before measuring starts.
+const WARM_UP: Duration = Duration::from_millis(200);
+/// Time that an idle station waits before it checks again whether the run is over.
+const PACE: Duration = Duration::from_millis(20);
+/// Time that a sender waits for its receivers to catch up; short compared with the time that a
+/// window takes.
+const CATCH_UP: Duration = Duration::from_micros(200);
+/// Maximum number of datagrams per receive or send call.
+const BATCH: usize = 64;
+/// Datagrams without an echo for this long count as lost, and the window is refilled.
+const LOST_AFTER: Duration = Duration::from_millis(100);
+/// Maximum number of times that the measured time is extended because no datagram was counted.
+const EXTENSIONS_MAX: usize = 100;
+
+/// Parameters of a measurement.
+#[derive(Clone, Debug)]
+pub struct Setting {
+    /// Size of each datagram in bytes.
+    pub size: usize,
+    /// Maximum number of datagrams in flight.
+    pub window: usize,
+    /// Measured time.
+    pub duration: Duration,
+    /// Cores for servers, receivers and forwarders; empty: any core.
+    pub nodes: Vec<usize>,
+    /// Cores for the sender; empty: any core.
+    pub load: Vec<usize>,
+    /// Time that an idle station spins before it blocks.
+    pub spin: Duration,
+    /// Whether runs of datagrams cross the kernel as one buffer (`UDP_SEGMENT`, `UDP_GRO`).
+    pub runs: bool,
+}
+
+/// Result of a measurement. Processor times are per datagram sent, in µs.
+#[derive(Clone, PartialEq, Debug, Serialize)]
+pub struct Floor {
+    /// Name of the measurement, with its parameters.
+    pub name: String,
+    /// Datagrams per second that were sent (and echoed, or received by every receiver).
+    pub rate: f64,
+    /// Processor time of the sender or client.
+    pub sender_us: f64,
+    /// Mean processor time of a receiver, server or forwarder.
+    pub receiver_us: f64,
+    /// Median round-trip time in µs; echo only.
+    pub p50_us: Option<f64>,
+    /// 99th percentile of the round-trip time in µs; echo only.
+    pub p99_us: Option<f64>,
+    /// Datagrams that were sent but did not arrive.
+    pub lost: u64,
+}
+
+/// Reason why a measurement failed.
+#[derive(Debug, thiserror::Error)]
+pub enum FloorError {
+    /// A receiver could not join the group.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The sender's socket could not be set up.
+    #[error(transparent)]
+    Sender(#[from] SenderError),
+    /// The datapath could not be set up.
+    #[error(transparent)]
+    Setup(#[from] SetupError),
+    /// A system call failed.
+    #[error("a station failed: {0}")]
+    System(#[from] io::Error),
+}
+
+/// Measures a client that keeps a window of datagrams in flight and a server that echoes them.
+///
+/// # Errors
+/// See [`FloorError`].
+pub fn echo(setting: &Setting) -> Result<Floor, FloorError> {
+    let state = RunState::default();
+    let server = Station::new(bind()?, setting)?;
+    let to = server.address();
+    let client = Station::new(bind()?, setting)?;
+    std::thread::scope(|scope| {
+        let server = scope.spawn(|| server.run(&setting.nodes, &state, |_, from| Some(from)));
+        let client = scope.spawn(|| client.ping(setting, to, &state));
+        let took = state.measure(setting.duration);
+        let (asked, latencies) = join(client)?;
+        let served = join(server)?;
+        let (name, summary) = (format!("echo, {} B, window {}", setting.size, setting.window), latencies.summary());
+        let floor = asked.floor(name, took, served.per_datagram());
+        Ok(Floor { p50_us: Some(summary.p50_us), p99_us: Some(summary.p99_us), ..floor })
+    })
+}
+
+/// Measures one sender and all receivers of a group. For a unicast group, the sender transmits one
+/// copy per receiver.
+///
+/// # Errors
+/// See [`FloorError`].
+pub fn one_way(
+    setting: &Setting,
+    name: &str,
+    group: &Group,
+    receivers: &[Address],
+    ttl: u32,
+) -> Result<Floor, FloorError> {
+    let state = RunState::new(receivers.len());
+    let stations: Vec<Station> =
+        receivers.iter().map(|own| Ok(Station::new(group.join(*own)?, setting)?)).collect::<Result<_, FloorError>>()?;
+    let sender = Station::new(group.sender_socket(ttl)?, setting)?;
+    std::thread::scope(|scope| {
+        let (state, nodes) = (&state, &setting.nodes);
+        let receivers: Vec<_> = stations
+            .into_iter()
+            .enumerate()
+            .map(|(number, station)| {
+                scope.spawn(move || station.run(nodes, state, move |state, _| state.arrived(number)))
+            })
+            .collect();
+        let sender = scope.spawn(|| sender.flood(setting, group.receivers(), state));
+        let took = state.measure(setting.duration);
+        let sent = join(sender)?;
+        let all = receivers.into_iter().map(join).collect::<Result<Vec<_>, _>>()?;
+        let receiver_us = all.iter().map(Tally::per_datagram).sum::<f64>() / all.len().max(1) as f64;
+        Ok(sent.floor(format!("{name}, {} B", setting.size), took, receiver_us))
+    })
+}
+
+/// Measures a station that forwards every datagram from a sender to a sink.
+///
+/// # Errors
+/// See [`FloorError`].
+pub fn forwarder(setting: &Setting) -> Result<Floor, FloorError> {
+    let state = RunState::new(1);
+    let (forwarder, sink) = (Station::new(bind()?, setting)?, Station::new(bind()?, setting)?);
+    let (through, to) = (forwarder.address(), sink.address());
+    let sender = Station::new(bind()?, setting)?;
+    std::thread::scope(|scope| {
+        let (state, nodes) = (&state, &setting.nodes);
+        let forwarder = scope.spawn(move || forwarder.run(nodes, state, move |_, _| Some(to)));
+        let sink = scope.spawn(move || sink.run(nodes, state, |state, _| state.arrived(0)));
+        let sender = scope.spawn(|| sender.flood(setting, &[through], state));
+        let took = state.measure(setting.duration);
+        let sent = join(sender)?;
+        let forwarded = join(forwarder)?;
+        join(sink)?;
+        Ok(sent.floor(format!("forwarder, {} B", setting.size), took, forwarded.per_datagram()))
+    })
+}
+
+fn bind() -> io::Result<UdpSocket> {
+    UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))
+}
+
+/// Waits for a thread, and passes its panic on.
+fn join<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Phase of the run and progress of the receivers, shared by all stations.
+#[derive(Debug, Default)]
+struct RunState {
+    phase: AtomicU8,
+    /// Datagrams that the sender counted in the measured time.
+    measured: AtomicU64,
+    /// Datagrams received so far, by receiver.
+    arrived: Vec<AtomicU64>,
+}
+
+const WARMING: u8 = 0;
+const MEASURING: u8 = 1;
+const OVER: u8 = 2;
+
+impl RunState {
+    fn new(receivers: usize) -> Self {
+        Self { arrived: (0..receivers).map(|_| AtomicU64::new(0)).collect(), ..Self::default() }
+    }
+
+    /// Runs the warm-up and then the measured time, and returns how long the measured time was. It
+    /// is extended if no datagram was counted, which happens on a very busy machine.
+    fn measure(&self, duration: Duration) -> Duration {
+        // No message is ever sent on this channel: it serves as a timer.
+        let (_keep, never): (mpsc::Sender<()>, Receiver<()>) = mpsc::channel();
+        _ = never.recv_timeout(WARM_UP);
+        let clock = Clock::new();
+        self.phase.store(MEASURING, Ordering::SeqCst);
+        for _ in 0..EXTENSIONS_MAX {
+            _ = never.recv_timeout(duration);
+            if self.measured.load(Ordering::Relaxed) > 0 {
+                break;
+            }
+        }
+        self.phase.store(OVER, Ordering::SeqCst);
+        clock.now().since(Instant::ZERO)
+    }
+
+    fn phase(&self) -> u8 {
+        self.phase.load(Ordering::Relaxed)
+    }
+
+    /// Counts a datagram at a receiver that does not pass it on.
+    fn arrived(&self, receiver: usize) -> Option<Address> {
+        self.arrived[receiver].fetch_add(1, Ordering::Relaxed);
+        None
+    }
+
+    /// Number of datagrams that every receiver has received.
+    fn arrived_everywhere(&self) -> u64 {
+        self.arrived.iter().map(|count| count.load(Ordering::Relaxed)).min().unwrap_or(0)
+    }
+}
+
+/// Datagrams and processor time of one station in the measured time.
+#[derive(Clone, Copy, Debug, Default)]
+struct Tally {
+    count: u64,
+    time: Duration,
+    lost: u64,
+    begun: bool,
+}
+
+impl Tally {
+    /// The result of a run without latencies, in which the sender has made this tally in the time
+    /// `took`.
+    fn floor(&self, name: String, took: Duration, receiver_us: f64) -> Floor {
+        let (rate, sender_us) = (self.count as f64 / took.as_secs_f64(), self.per_datagram());
+        Floor { name, rate, sender_us, receiver_us, p50_us: None, p99_us: None, lost: self.lost }
+    }
+
+    /// Follows the phase of the run. Returns `true` once the run is over.
+    fn update(&mut self, state: &RunState, start: &mut Duration) -> bool {
+        match state.phase() {
+            WARMING => false,
+            MEASURING => {
+                if !self.begun {
+                    *self = Self { begun: true, ..Self::default() };
+                    *start = thread::own_time();
+                }
+                false
+            }
+            _ => {
+                self.time = thread::own_time() - *start;
+                true
+            }
+        }
+    }
+
+    /// Counts datagrams of the sender, also for the whole run.
+    fn add(&mut self, count: u64, state: &RunState) {
+        self.count += count;
+        if self.begun {
+            state.measured.fetch_add(count, Ordering::Relaxed);
+        }
+    }
+
+    fn per_datagram(&self) -> f64 {
+        self.time.as_nanos() as f64 / 1e3 / self.count.max(1) as f64
+    }
+}
+
+/// A socket with its datapath and batches.
+struct Station {
+    datapath: Box<dyn Datapath>,
+    clock: Clock,
+    received: ReceiveBatch,
+    transmit: TransmitBatch,
+}
+
+const SOCKET: SocketId = SocketId(0);
+
+impl Station {
+    fn new(socket: UdpSocket, setting: &Setting) -> Result<Self, SetupError> {
+        let clock = Clock::new();
+        let mut setup = Setup::new(clock);
+        setup.set_spin(setting.spin);
+        setup.add_socket(socket, SocketOptions { runs: setting.runs, ..SocketOptions::default() });
+        let datapath = Provider::default().open(setup)?;
+        Ok(Self { datapath, clock, received: ReceiveBatch::new(), transmit: TransmitBatch::new() })
+    }
+
+    fn address(&self) -> Address {
+        self.datapath.local_address(SOCKET)
+    }
+
+    /// Receives datagrams, and forwards each to the address that `next` returns.
+    fn run(
+        mut self,
+        cores: &[usize],
+        state: &RunState,
+        next: impl Fn(&RunState, Address) -> Option<Address>,
+    ) -> Result<Tally, FloorError> {
+        thread::pin(cores)?;
+        let (mut tally, mut start) = (Tally::default(), Duration::ZERO);
+        while !tally.update(state, &mut start) {
+            self.received.clear();
+            if self.datapath.receive(SOCKET, BATCH, &mut self.received)? == 0 {
+                self.datapath.wait(Some(self.clock.now() + PACE))?;
+                continue;
+            }
+            for datagram in self.received.iter() {
+                tally.count += 1;
+                if let Some(to) = next(state, datagram.from) {
+                    self.transmit.push(SOCKET, to, Bytes::copy_from_slice(datagram.bytes));
+                }
+            }
+            self.datapath.transmit(&mut self.transmit)?;
+        }
+        Ok(tally)
+    }
+
+    /// Sends datagrams as fast as the window allows.
+    fn flood(mut self, setting: &Setting, to: &[Address], state: &RunState) -> Result<Tally, FloorError> {
+        thread::pin(&setting.load)?;
+        thread::exact_timers();
+        let packet = Bytes::from(vec![0x5a; setting.size]);
+        let (mut tally, mut start, mut sent) = (Tally::default(), Duration::ZERO, 0_u64);
+        let mut progress = (0, Instant::ZERO);
+        while !tally.update(state, &mut start) {
+            let (arrived, now) = (state.arrived_everywhere(), self.clock.now());
+            if arrived != progress.0 {
+                progress = (arrived, now);
+            }
+            if sent - arrived.min(sent) >= setting.window as u64 {
+                if now.since(progress.1) > LOST_AFTER {
+                    // A datagram that has not arrived within `LOST_AFTER` is lost.
+                    tally.lost += sent - arrived;
+                    sent = arrived;
+                    continue;
+                }
+                self.datapath.wait(Some(now + CATCH_UP))?;
+                continue;
+            }
+            for _ in 0..BATCH {
+                self.transmit.push_many(SOCKET, to, packet.clone());
+            }
+            self.datapath.transmit(&mut self.transmit)?;
+            sent += BATCH as u64;
+            tally.add(BATCH as u64, state);
+        }
+        Ok(tally)
+    }
+
+    /// Keeps a window of datagrams in flight and measures their round-trip times.
+    fn ping(mut self, setting: &Setting, to: Address, state: &RunState) -> Result<(Tally, Latencies), FloorError> {
+        thread::pin(&setting.load)?;
+        let (mut tally, mut start) = (Tally::default(), Duration::ZERO);
+        let mut latencies = Latencies::default();
+        let (mut in_flight, mut heard) = (0, self.clock.now());
+        let size = setting.size.max(8);
+        while !tally.update(state, &mut start) {
+            let now = self.clock.now();
+            if in_flight > 0 && now.since(heard) > LOST_AFTER {
+                tally.lost += in_flight as u64;
+                in_flight = 0;
+            }
+            while in_flight < setting.window {
+                let mut packet = vec![0x5a; size];
+                packet[..8].copy_from_slice(&now.as_nanos().to_be_bytes());
+                self.transmit.push(SOCKET, to, packet.into());
+                in_flight += 1;
+            }
+            self.datapath.transmit(&mut self.transmit)?;
+            self.received.clear();
+            if self.datapath.receive(SOCKET, BATCH, &mut self.received)? == 0 {
+                self.datapath.wait(Some(now + PACE))?;
+                continue;
+            }
+            heard = self.clock.now();
+            for datagram in self.received.iter() {
+                let Some(&sent) = datagram.bytes.first_chunk::<8>() else { continue };
+                in_flight = in_flight.saturating_sub(1);
+                tally.add(1, state);
+                if tally.begun {
+                    latencies.record(heard.since(Instant::from_nanos(u64::from_be_bytes(sent))));
+                }
+            }
+        }
+        Ok((tally, latencies))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn setting() -> Setting {
+        Setting {
+            size: 32,
+            window: 256,
+            duration: Duration::from_millis(50),
+            nodes: Vec::new(),
+            load: Vec::new(),
+            spin: Duration::ZERO,
+            runs: false,
+        }
+    }
+
+    #[test]
+    fn echo_measures_round_trips() {
+        let floor = echo(&Setting { window: 4, ..setting() }).expect("loopback sockets work");
+        assert!(floor.rate > 0.0 && floor.p50_us.is_some_and(|us| us > 0.0), "{floor:?}");
+    }
+
+    #[test]
+    fn forwarder_is_measured() {
+        let floor = forwarder(&setting()).expect("loopback sockets work");
+        assert!(floor.rate > 0.0 && floor.receiver_us > 0.0, "{floor:?}");
+    }
+
+    #[test]
+    fn one_way_reaches_all_receivers_of_a_unicast_group() {
+        let free = || Address::from(bind().and_then(|socket| socket.local_addr()).expect("a free port"));
+        let members = vec![free(), free()];
+        let group = Group::Unicast { members: members.clone() };
+        for runs in [false, true] {
+            let floor = one_way(&Setting { runs, ..setting() }, "unicast to 2", &group, &members, 1)
+                .expect("loopback sockets work");
+            assert!(floor.rate > 0.0, "{floor:?}");
+        }
+    }
+}

@@ -1,0 +1,496 @@
+//! Load generator for a group. Each thread drives a [`Load`](crate::measure::load::Load) and owns a
+//! socket and a client core for each of its logical clients.
+//!
+//! A server sees each logical client as a separate client, with its own address and session. A
+//! thread waits on the sockets of all its clients at once. The calling thread starts the threads,
+//! tells its [`Observer`] when the measured time begins and ends, and waits for the threads to end.
+
+mod worker;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::UdpSocket;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::client::{Contacts, Endpoint, Obstacle, Receivers};
+use hovercraft_multicast::fan_out::{Group, SenderError};
+use hovercraft_runtime::client::{ClientOptions, ConnectError, Kind, Outcome};
+use r2p2::client::ClientConfig;
+use r2p2::{Address, Instant};
+use r2p2_udp::{Clock, SetupError};
+use serde::Serialize;
+
+use self::worker::Worker;
+use crate::measure::load::Pace;
+use crate::measure::verdict::Measured;
+
+/// Interval between progress reports to the observer.
+const PROGRESS: Duration = Duration::from_millis(100);
+
+/// The system under load.
+#[derive(Clone, Debug)]
+pub enum Target {
+    /// A cluster, with the options of its clients.
+    Cluster(Box<ClientOptions>),
+    /// Any R2P2 server. It has neither sessions nor authentication.
+    Server {
+        /// Address of the server.
+        address: Address,
+        /// Time after which a client gives up an operation.
+        give_up: Duration,
+    },
+}
+
+impl Target {
+    /// Options of the clients, if the target is a cluster.
+    pub fn cluster(&self) -> Option<&ClientOptions> {
+        if let Self::Cluster(options) = self { Some(options) } else { None }
+    }
+
+    /// Creates the core and the socket of one logical client.
+    fn client(&self, seed: u64) -> Result<(Endpoint, UdpSocket), SenderError> {
+        match *self {
+            Self::Cluster(ref options) => Ok((options.endpoint(seed), options.socket()?)),
+            Self::Server { address, give_up } => {
+                let config = ClientConfig { sessions: false, give_up, ..ClientConfig::default() };
+                let group = Receivers::Unicast(vec![address]);
+                let core =
+                    Endpoint::new(config, Contacts { epoch: 0, nodes: Vec::new(), group, group_stays: true }, seed);
+                Ok((core, Group::Unicast { members: vec![address] }.sender_socket(1)?))
+            }
+        }
+    }
+}
+
+/// A request, optionally followed by a second one once it is answered. Both together count as one
+/// operation.
+#[derive(Clone, Debug)]
+pub struct Request {
+    /// Kind of the request (read or write).
+    pub kind: Kind,
+    /// Body of the request.
+    pub body: Bytes,
+    /// Request to send after the reply to this one.
+    pub then: Option<(Kind, Bytes)>,
+}
+
+/// An endless stream of requests. Every thread has its own.
+pub trait Requests {
+    /// Draws the next request.
+    fn draw(&mut self) -> Request;
+
+    /// The class of the request that was drawn last. Each class gets percentiles of its own.
+    fn class(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Called for each operation that ends, including those of the warm-up.
+    fn ended(&mut self, _: &Ended<'_>) {}
+}
+
+/// An operation that has ended.
+#[derive(Clone, Copy, Debug)]
+pub struct Ended<'a> {
+    /// Time of submission to the client, by the clock in [`Options`].
+    pub sent: Instant,
+    /// Time at which its end was observed.
+    pub at: Instant,
+    /// Outcome of the operation.
+    pub outcome: &'a Outcome,
+}
+
+/// Creates the request stream of a thread; the argument is the thread's number, from 0.
+pub type MakeRequests<'a> = dyn Fn(usize) -> Box<dyn Requests> + Sync + 'a;
+
+/// Parameters of a load.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The system under load.
+    pub target: Target,
+    /// Clock of all times.
+    pub clock: Clock,
+    /// Event that makes operations due.
+    pub pace: Pace,
+    /// Logical clients of all threads.
+    pub clients: usize,
+    /// Number of threads; at most the number of clients.
+    pub threads: usize,
+    /// Time under load before measuring starts.
+    pub warm_up: Duration,
+    /// Measured time.
+    pub duration: Duration,
+    /// Number of operations after which the run stops early.
+    pub operations_max: Option<u64>,
+    /// Whether an operation is submitted again if it has waited in its client for too long, and was
+    /// never sent. Only `silence_max` ends such a run if the system answers nothing.
+    pub repeats_unsent: bool,
+    /// Time after which the run fails if operations end without any reply. `None` for runs that
+    /// measure outages or overload.
+    pub silence_max: Option<Duration>,
+    /// Seed for arrivals, request ids and the choice of clients.
+    pub seed: u64,
+    /// Cores for the threads; empty: any core.
+    pub cores: Vec<usize>,
+    /// Whether the threads run at realtime priority. Requires root or an equivalent permission.
+    pub realtime: bool,
+    /// Time that an idle thread spins before it blocks.
+    pub spin: Duration,
+}
+
+impl Options {
+    /// Options for one thread on any core, without warm-up, spinning or limits.
+    pub fn new(target: Target, pace: Pace, clients: usize, duration: Duration) -> Self {
+        Self {
+            target,
+            clock: Clock::new(),
+            pace,
+            clients,
+            threads: 1,
+            warm_up: Duration::ZERO,
+            duration,
+            operations_max: None,
+            repeats_unsent: false,
+            silence_max: None,
+            seed: 0,
+            cores: Vec::new(),
+            realtime: false,
+            spin: Duration::ZERO,
+        }
+    }
+}
+
+/// Receives the progress of a run. The methods are called on the thread that called [`run`].
+pub trait Observer {
+    /// Called periodically, with the completed share of the run and the number of operations
+    /// answered so far.
+    fn progress(&mut self, _share: f64, _answered: u64) {}
+    /// Called when the measured time begins.
+    fn begins(&mut self, _answered: u64) {}
+    /// Called when the measured time is over.
+    fn ends(&mut self, _answered: u64) {}
+    /// Whether to abort the run.
+    fn give_up(&mut self) -> bool {
+        false
+    }
+}
+
+/// Clients' counters for the measured time.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct Counts {
+    /// Retransmissions of requests.
+    pub retransmissions: u64,
+    /// DROP packets that made a client back off or give up.
+    pub drops: u64,
+    /// Packets sent.
+    pub packets_sent: u64,
+    /// Packets received.
+    pub packets_received: u64,
+    /// Datagrams dropped because the receive buffer of a client was full. `None` if the datapath
+    /// does not count them.
+    pub kernel_drops: Option<u64>,
+}
+
+/// Results of a run.
+#[derive(Debug)]
+pub struct Report {
+    /// Merged measurements of all threads.
+    pub measured: Measured,
+    /// Clients' counters for the measured time.
+    pub counts: Counts,
+    /// Processor time of the load threads in the measured time.
+    pub processor_time: Duration,
+    /// Number of replies by source address, over the whole run.
+    pub replies: BTreeMap<Address, u64>,
+    /// First service error that a client received, if any.
+    pub failure: Option<String>,
+}
+
+/// Reason why a run failed.
+#[derive(Debug, thiserror::Error)]
+pub enum GeneratorError {
+    /// The clients have no key.
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    /// No socket can send to the group.
+    #[error(transparent)]
+    Sender(#[from] SenderError),
+    /// A socket could not be set up.
+    #[error(transparent)]
+    Setup(#[from] SetupError),
+    /// A socket failed, or a thread could not be pinned to its cores.
+    #[error("a load thread failed: {0}")]
+    System(#[from] io::Error),
+    /// A client core rejected a request.
+    #[error("a client rejected a request: {0}")]
+    Submit(hovercraft_runtime::client::SubmitError),
+    /// No operation has had a reply for [`Options::silence_max`], or the key is refused.
+    #[error("no operation was answered for {silence:.1?}: {obstacle}")]
+    Silent {
+        /// Time since the first operation without a reply was sent.
+        silence: Duration,
+        /// The cause, as far as the clients can see it.
+        obstacle: Obstacle,
+    },
+    /// The observer aborted the run.
+    #[error("interrupted")]
+    GivenUp,
+}
+
+struct Shared<'a> {
+    options: &'a Options,
+    start: Instant,
+    answered: AtomicU64,
+    stop: AtomicBool,
+}
+
+/// Puts load on the target, and returns when all operations have ended.
+///
+/// # Errors
+/// If the run could not start or was aborted.
+///
+/// # Panics
+/// If there are no threads, or fewer clients than threads.
+pub fn run(
+    options: &Options,
+    requests: &MakeRequests<'_>,
+    observer: &mut dyn Observer,
+) -> Result<Report, GeneratorError> {
+    assert!(options.threads > 0 && options.clients >= options.threads, "every thread needs at least one client");
+    let shared =
+        Shared { options, start: options.clock.now(), answered: AtomicU64::new(0), stop: AtomicBool::new(false) };
+    let mut results = Vec::new();
+    std::thread::scope(|scope| {
+        let (ended, end) = mpsc::channel();
+        for part in 0..options.threads {
+            let (shared, ended) = (&shared, ended.clone());
+            scope.spawn(move || {
+                // Sending fails only if the receiver has stopped waiting.
+                _ = ended.send(Worker::new(shared, part).and_then(|worker| worker.run(requests(part).as_mut())));
+            });
+        }
+        drop(ended);
+        watch(&shared, observer, &end, &mut results);
+    });
+    let mut parts = Vec::new();
+    let mut report = Report {
+        measured: Measured::merge(options.pace, options.duration.as_secs_f64(), Vec::new()),
+        counts: Counts::default(),
+        processor_time: Duration::ZERO,
+        replies: BTreeMap::new(),
+        failure: None,
+    };
+    for result in results {
+        let mut worker = result?;
+        parts.push(worker.part);
+        report.counts.add(&worker.counts);
+        report.processor_time += worker.processor_time;
+        for (from, count) in worker.replies {
+            *report.replies.entry(from).or_default() += count;
+        }
+        report.failure = report.failure.or(worker.failure.take());
+    }
+    report.measured = Measured::merge(options.pace, options.duration.as_secs_f64(), parts);
+    Ok(report)
+}
+
+/// Reports progress to the observer until all threads have ended.
+fn watch<T>(
+    shared: &Shared<'_>,
+    observer: &mut dyn Observer,
+    ends: &mpsc::Receiver<Result<T, GeneratorError>>,
+    results: &mut Vec<Result<T, GeneratorError>>,
+) {
+    let begin = shared.start + shared.options.warm_up;
+    let end = begin + shared.options.duration;
+    let (mut begun, mut ended) = (false, false);
+    let answered = || shared.answered.load(Ordering::Relaxed);
+    while results.len() < shared.options.threads {
+        let now = shared.options.clock.now();
+        let next = if !begun {
+            begin
+        } else if !ended {
+            end
+        } else {
+            Instant::FAR_FUTURE
+        };
+        match ends.recv_timeout(next.since(now).min(PROGRESS)) {
+            Ok(result) => {
+                // A failed thread stops all others.
+                shared.stop.fetch_or(result.is_err(), Ordering::Relaxed);
+                results.push(result);
+            }
+            Err(RecvTimeoutError::Disconnected) => return,
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+        let now = shared.options.clock.now();
+        if !begun && now >= begin {
+            begun = true;
+            observer.begins(answered());
+        } else if begun && !ended && now >= end {
+            ended = true;
+            observer.ends(answered());
+        } else {
+            let share = now.since(shared.start).as_secs_f64() / end.since(shared.start).as_secs_f64().max(1e-9);
+            let done = shared.options.operations_max.map_or(0.0, |max| answered() as f64 / max.max(1) as f64);
+            observer.progress(share.max(done).min(1.0), answered());
+        }
+        if observer.give_up() && !shared.stop.swap(true, Ordering::Relaxed) {
+            results.push(Err(GeneratorError::GivenUp));
+            return;
+        }
+    }
+}
+
+impl Counts {
+    fn add(&mut self, other: &Self) {
+        self.retransmissions += other.retransmissions;
+        self.drops += other.drops;
+        self.packets_sent += other.packets_sent;
+        self.packets_received += other.packets_received;
+        self.kernel_drops = other.kernel_drops.map(|more| self.kernel_drops.unwrap_or(0) + more);
+    }
+
+    fn since(&self, before: &Self) -> Self {
+        Self {
+            retransmissions: self.retransmissions - before.retransmissions,
+            drops: self.drops - before.drops,
+            packets_sent: self.packets_sent - before.packets_sent,
+            packets_received: self.packets_received - before.packets_received,
+            kernel_drops: self.kernel_drops.zip(before.kernel_drops).map(|(now, before)| now - before),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::measure::arrivals::Process;
+
+    /// Never reached: these loads end by count.
+    const LONG: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn closed_loop_of_several_clients_ends_by_count() {
+        let (server, _echo) = echo();
+        let report = load(server, Pace::Closed { window: 4 }, Duration::ZERO, LONG, Some(1000));
+        let total = &report.measured.total;
+        assert_eq!((total.offered, total.from_due.count()), (1000, 1000));
+        assert_eq!(total.answered + total.timed_out, 1000);
+        assert!(total.answered > 900, "{} answered", total.answered);
+        assert_eq!(report.replies.keys().copied().collect::<Vec<_>>(), [server]);
+        assert!(report.counts.packets_sent >= 1000);
+        assert!(report.processor_time > Duration::ZERO);
+        assert_eq!(total.gaps.len(), 0);
+    }
+
+    #[test]
+    fn open_loop_sends_on_schedule_and_reports_the_measured_time() {
+        let (server, _echo) = echo();
+        let pace = Pace::Open { process: Process::Poisson, rate: 2000.0 };
+        let (warm_up, duration) = (Duration::from_millis(20), Duration::from_millis(200));
+        let report = load(server, pace, warm_up, duration, None);
+        let total = &report.measured.total;
+        // 400 expected; six standard deviations are 120. Every due operation is sent, however busy
+        // the machine is.
+        assert!((280..=520).contains(&total.offered), "{}", total.offered);
+        assert_eq!(total.answered + total.timed_out + total.overrun, total.offered);
+        assert!(total.gaps.len() > 200);
+        assert_eq!(total.lag.count(), total.offered - total.overrun);
+    }
+
+    #[test]
+    fn a_silent_server_ends_a_run_that_has_a_limit() {
+        let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+        let server = Address::from(silent.local_addr().expect("a bound socket has an address"));
+        let limit = Duration::from_millis(50);
+        let target = Target::Server { address: server, give_up: limit / 2 };
+        let options =
+            Options { silence_max: Some(limit), ..options(target, Pace::Closed { window: 1 }, LONG, LONG, None) };
+        let ended = run(&options, &|_| Box::new(Ping), &mut Heard::default());
+        assert!(matches!(ended, Err(GeneratorError::Silent { obstacle: Obstacle::NoNode, .. })), "{ended:?}");
+    }
+
+    /// The cluster is silent, so no session opens and no operation is sent.
+    #[test]
+    fn operations_that_were_never_sent_can_be_repeated_until_the_limit_of_silence() {
+        use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
+
+        let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+        let mut config = ClusterConfig::local(1, &LocalPorts::default());
+        (config.insecure, config.fan_out) = (true, FanOut::Unicast);
+        config.nodes[0].requests = silent.local_addr().expect("a bound socket has an address").into();
+        let mut client = config.client_options();
+        client.give_up = Duration::from_millis(10);
+        let once =
+            options(Target::Cluster(Box::new(client)), Pace::Closed { window: 1 }, Duration::ZERO, LONG, Some(2));
+        let load = |options| run(&options, &|_| Box::new(Ping), &mut Heard::default());
+        assert_eq!(load(once.clone()).expect("the load runs").measured.total.refused, 2);
+        let repeated = load(Options { repeats_unsent: true, silence_max: Some(Duration::from_millis(100)), ..once });
+        assert!(matches!(repeated, Err(GeneratorError::Silent { .. })), "{repeated:?}");
+    }
+
+    /// Options of three clients on two threads.
+    fn options(target: Target, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Options {
+        Options { threads: 2, warm_up, operations_max: max, seed: 1, ..Options::new(target, pace, 3, duration) }
+    }
+
+    fn load(server: Address, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Report {
+        let target = Target::Server { address: server, give_up: Duration::from_secs(2) };
+        let options = options(target, pace, warm_up, duration, max);
+        let mut heard = Heard::default();
+        let report = run(&options, &|_| Box::new(Ping), &mut heard).expect("the load runs");
+        if max.is_none() {
+            assert_eq!(heard.0, ["begins", "ends"]);
+        }
+        report
+    }
+
+    struct Ping;
+
+    impl Requests for Ping {
+        fn draw(&mut self) -> Request {
+            Request { kind: Kind::Write, body: Bytes::from_static(b"ping"), then: None }
+        }
+    }
+
+    #[derive(Default)]
+    struct Heard(Vec<&'static str>);
+
+    impl Observer for Heard {
+        fn begins(&mut self, _: u64) {
+            self.0.push("begins");
+        }
+        fn ends(&mut self, _: u64) {
+            self.0.push("ends");
+        }
+    }
+
+    /// Stops the server when dropped.
+    struct Echo(Address);
+
+    impl Drop for Echo {
+        fn drop(&mut self) {
+            let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+            socket.send_to(&[], self.0).expect("loopback sockets work");
+        }
+    }
+
+    /// Starts a server that turns every request into a response until it receives an empty
+    /// datagram.
+    fn echo() -> (Address, Echo) {
+        let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+        let address = Address::from(socket.local_addr().expect("a bound socket has an address"));
+        std::thread::spawn(move || {
+            let mut datagram = [0; 2048];
+            while let Ok((len @ 1.., from)) = socket.recv_from(&mut datagram) {
+                // The message type is in the upper half of the third byte.
+                datagram[2] = 0x10 | datagram[2] & 0x0f;
+                _ = socket.send_to(&datagram[..len], from);
+            }
+        });
+        (address, Echo(address))
+    }
+}

@@ -1,0 +1,104 @@
+//! Loads that are defined in the program, not by the command line.
+
+use crate::measure::workload::ServiceTime;
+use hovercraft_program::output::Failure;
+
+use super::experiment::Experiment;
+use super::resources::Resources;
+use crate::load::LoadArgs;
+use crate::workload::{WorkloadOptions, workloads};
+
+/// Share of a core without `--cpu`, in percent.
+const CPU_PERCENT: u32 = 15;
+/// Rate of a link without `--link`, in Mbit/s. It is a hundredth of that in the paper.
+const LINK_MBIT: u32 = 100;
+
+/// A named load, and the resource of the nodes that it is meant to saturate.
+#[derive(Clone, Debug)]
+pub(super) struct Preset {
+    pub(super) name: &'static str,
+    /// Value of `--workload`.
+    pub(super) workload: &'static str,
+    pub(super) operations: WorkloadOptions,
+    pub(super) bottleneck: Bottleneck,
+}
+
+/// The only resource of the nodes that has a limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Bottleneck {
+    Processor,
+    Link,
+}
+
+/// The baseline of the paper.
+pub(super) const SHORT_WRITES: Preset = Preset {
+    name: "writes of 1 µs",
+    workload: "synthetic",
+    operations: WorkloadOptions {
+        request_size: 24,
+        reply_size: 8,
+        service_time: ServiceTime::Fixed { us: 1.0 },
+        ..WorkloadOptions::DEFAULT
+    },
+    bottleneck: Bottleneck::Processor,
+};
+
+/// The load of figure 10 of the paper.
+pub(super) const LONG_REPLIES: Preset = Preset {
+    name: "replies of 6 kB",
+    operations: WorkloadOptions { reply_size: 6000, ..SHORT_WRITES.operations },
+    bottleneck: Bottleneck::Link,
+    ..SHORT_WRITES
+};
+
+impl Preset {
+    /// A load of 95 % reads, whose operations take `us` microseconds.
+    pub(super) const fn mostly_reads(name: &'static str, us: f64) -> Self {
+        let service_time = ServiceTime::Fixed { us };
+        Self {
+            name,
+            operations: WorkloadOptions { service_time, reads: 0.95, ..SHORT_WRITES.operations },
+            ..SHORT_WRITES
+        }
+    }
+
+    /// Returns `base` with this load, and with a limit only on the bottleneck.
+    pub(super) fn experiment(&self, base: &Experiment) -> Result<Experiment, Failure> {
+        if workloads().iter().all(|(_, workload)| workload.name() != self.workload) {
+            return Err(Failure::usage(format!("this program has no workload `{}`", self.workload))
+                .todo("Use the program `hovercraft`, or leave out --paper and --standard."));
+        }
+        let (workload, operations) = (Some(self.workload.to_owned()), self.operations.clone());
+        let load = LoadArgs { workload, operations, ..base.load.clone() };
+        let experiment = Experiment { load, resources: self.bottleneck.resources(base.resources), ..base.clone() };
+        experiment.check()?;
+        Ok(experiment)
+    }
+}
+
+impl Bottleneck {
+    /// Keeps the limit of this resource from the command line, and removes the other limit.
+    fn resources(self, given: Resources) -> Resources {
+        match self {
+            Self::Processor => Resources { cpu_percent: given.cpu_percent.or(Some(CPU_PERCENT)), link_mbit: None },
+            Self::Link => Resources { cpu_percent: None, link_mbit: given.link_mbit.or(Some(LINK_MBIT)) },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_bottleneck_is_limited_and_it_always_is() {
+        let limits = |bottleneck: Bottleneck, cpu_percent, link_mbit| {
+            let resources = bottleneck.resources(Resources { cpu_percent, link_mbit });
+            (resources.cpu_percent, resources.link_mbit)
+        };
+        assert_eq!(limits(Bottleneck::Processor, Some(10), Some(50)), (Some(10), None));
+        assert_eq!(limits(Bottleneck::Link, Some(10), Some(50)), (None, Some(50)));
+        assert_eq!(limits(Bottleneck::Processor, None, None), (Some(CPU_PERCENT), None));
+        assert_eq!(limits(Bottleneck::Link, None, None), (None, Some(LINK_MBIT)));
+    }
+}

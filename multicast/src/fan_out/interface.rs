@@ -1,0 +1,320 @@
+//! Network interfaces of this host, and their names in a configuration.
+
+use std::convert::Infallible;
+use std::ffi::{CStr, CString};
+use std::fmt;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
+
+use r2p2::Address;
+use socket2::InterfaceIndexOrAddress;
+
+use crate::fan_out::route::Route;
+
+/// Network interface in a configuration: `loopback`, one of its IP addresses, or its name.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Interface {
+    /// The loopback interface. All members are processes on this host.
+    Loopback,
+    /// The interface with this address.
+    Address(IpAddr),
+    /// The interface with this name, such as `eth0`.
+    Named(String),
+    /// The interface of the route to this host, or loopback while there is no route.
+    Toward(Address),
+}
+
+impl Interface {
+    /// Finds the interface among those of this host.
+    ///
+    /// # Errors
+    /// If it does not exist, is down, or has no IP address.
+    pub fn resolve(&self) -> Result<LocalInterface, InterfaceError> {
+        self.find(interfaces().map_err(InterfaceError::List)?)
+    }
+
+    fn find(&self, mut interfaces: Vec<LocalInterface>) -> Result<LocalInterface, InterfaceError> {
+        if let Self::Toward(host) = self {
+            let routed =
+                Route::to(*host).ok().and_then(|route| Self::Address(route.source).find(interfaces.clone()).ok());
+            return routed.map_or_else(|| Self::Loopback.find(interfaces), Ok);
+        }
+        let position = interfaces.iter().position(|interface| match self {
+            Self::Loopback | Self::Toward(_) => interface.loopback,
+            // The loopback interface has all addresses of 127.0.0.0/8, although the system lists
+            // only some.
+            Self::Address(address) => {
+                interface.addresses.contains(address) || (interface.loopback && address.is_loopback())
+            }
+            Self::Named(name) => interface.name == *name,
+        });
+        let Some(position) = position else {
+            return Err(InterfaceError::Unknown { wanted: self.clone(), existing: describe(&interfaces) });
+        };
+        let mut found = interfaces.swap_remove(position);
+        if !found.up {
+            return Err(InterfaceError::Down { name: found.name });
+        }
+        if let Self::Address(address) = self {
+            found.addresses.retain(|other| other != address);
+            found.addresses.insert(0, *address);
+        }
+        if found.addresses.is_empty() {
+            return Err(InterfaceError::NoAddress { name: found.name });
+        }
+        Ok(found)
+    }
+}
+
+impl fmt::Display for Interface {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Loopback => f.write_str("loopback"),
+            Self::Address(address) => address.fmt(f),
+            Self::Named(name) => f.write_str(name),
+            Self::Toward(host) => write!(f, "the interface toward {}", host.ip()),
+        }
+    }
+}
+
+impl FromStr for Interface {
+    type Err = Infallible;
+
+    fn from_str(s: &str) -> Result<Self, Infallible> {
+        Ok(match s.parse() {
+            Ok(address) => Self::Address(address),
+            Err(_) if s == "loopback" => Self::Loopback,
+            Err(_) => Self::Named(s.to_owned()),
+        })
+    }
+}
+
+/// Network interface of this host.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LocalInterface {
+    /// Name, such as `eth0`.
+    pub name: String,
+    /// Number of the interface in the kernel.
+    pub index: u32,
+    /// IP addresses. [`Interface::resolve`] returns at least one, with the preferred address
+    /// first.
+    pub addresses: Vec<IpAddr>,
+    /// Whether this is the loopback interface.
+    pub loopback: bool,
+    /// Whether the interface is up.
+    pub up: bool,
+}
+
+impl LocalInterface {
+    /// Returns the name by which a socket joins and leaves IPv4 groups on this interface.
+    pub(crate) fn for_ipv4_groups(&self) -> InterfaceIndexOrAddress {
+        let first = self.addresses.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None });
+        hovercraft_platform::network::multicast_interface(self.index, first.unwrap_or(Ipv4Addr::UNSPECIFIED))
+    }
+
+    /// Returns the first address of the same family as `other`, or else the unspecified one.
+    pub(crate) fn address_like(&self, other: IpAddr) -> IpAddr {
+        let any = if other.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        self.addresses.iter().copied().find(|ip| ip.is_ipv4() == other.is_ipv4()).unwrap_or(any)
+    }
+}
+
+/// Reason why an interface cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum InterfaceError {
+    /// This host has no such interface.
+    #[error("this host has no network interface \"{wanted}\"; choose one of its interfaces: {existing}")]
+    Unknown {
+        /// Interface in the configuration.
+        wanted: Interface,
+        /// Names and addresses of the existing interfaces.
+        existing: String,
+    },
+    /// The interface is down.
+    #[error(
+        "the network interface {name} is down; bring it up (`ip link set {name} up`) or \
+         choose another"
+    )]
+    Down {
+        /// Name of the interface.
+        name: String,
+    },
+    /// The interface has no IP address.
+    #[error(
+        "the network interface {name} has no IP address; add one \
+         (`ip addr add ... dev {name}`) or choose another"
+    )]
+    NoAddress {
+        /// Name of the interface.
+        name: String,
+    },
+    /// The system could not list the interfaces.
+    #[error("cannot list the network interfaces: {0}")]
+    List(#[source] io::Error),
+}
+
+/// Returns all network interfaces of this host, in the system's order.
+///
+/// # Errors
+/// If the system cannot list them.
+pub fn interfaces() -> io::Result<Vec<LocalInterface>> {
+    let mut interfaces: Vec<LocalInterface> = Vec::new();
+    for Entry { name, flags, address } in entries()? {
+        // The system returns one entry for each interface and address of any family.
+        let known = interfaces.iter().position(|interface| interface.name == name);
+        let position = known.unwrap_or_else(|| {
+            interfaces.push(LocalInterface {
+                index: index(&name),
+                name,
+                addresses: Vec::new(),
+                loopback: flags & libc::IFF_LOOPBACK != 0,
+                up: flags & libc::IFF_UP != 0,
+            });
+            interfaces.len() - 1
+        });
+        interfaces[position].addresses.extend(address);
+    }
+    Ok(interfaces)
+}
+
+fn describe(interfaces: &[LocalInterface]) -> String {
+    if interfaces.is_empty() {
+        return "none".to_owned();
+    }
+    let describe = |LocalInterface { name, addresses, up, .. }: &LocalInterface| {
+        let mut details: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        if !up {
+            details.push("down".to_owned());
+        } else if details.is_empty() {
+            details.push("no IP address".to_owned());
+        }
+        format!("{name} ({})", details.join(", "))
+    };
+    interfaces.iter().map(describe).collect::<Vec<_>>().join(", ")
+}
+
+struct Entry {
+    name: String,
+    flags: libc::c_int,
+    address: Option<IpAddr>,
+}
+
+fn entries() -> io::Result<Vec<Entry>> {
+    let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
+    // SAFETY: the argument points to a variable for the start of the list.
+    if unsafe { libc::getifaddrs(&raw mut list) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    let mut entries = Vec::new();
+    let mut next = list.cast_const();
+    // SAFETY: the system returned a linked list whose last `ifa_next` is null. It stays valid until
+    // it is freed below, and no reference into it is kept.
+    while let Some(entry) = unsafe { next.as_ref() } {
+        next = entry.ifa_next;
+        // SAFETY: the system sets the name to a string that ends with a zero byte.
+        let name = unsafe { CStr::from_ptr(entry.ifa_name) }.to_string_lossy().into_owned();
+        // SAFETY: an address is null or points to a socket address whose family determines its
+        // type: `sockaddr_in` for `AF_INET`, and `sockaddr_in6` for `AF_INET6`.
+        let address = unsafe {
+            match entry.ifa_addr.as_ref() {
+                Some(address) if libc::c_int::from(address.sa_family) == libc::AF_INET => {
+                    let address = entry.ifa_addr.cast::<libc::sockaddr_in>().read_unaligned();
+                    Some(IpAddr::from(address.sin_addr.s_addr.to_ne_bytes()))
+                }
+                Some(address) if libc::c_int::from(address.sa_family) == libc::AF_INET6 => {
+                    let address = entry.ifa_addr.cast::<libc::sockaddr_in6>().read_unaligned();
+                    let ip = Ipv6Addr::from(address.sin6_addr.s6_addr);
+                    (!ip.is_unicast_link_local()).then_some(ip.into())
+                }
+                _ => None,
+            }
+        };
+        entries.push(Entry { name, flags: entry.ifa_flags.cast_signed(), address });
+    }
+    // SAFETY: `getifaddrs` returned the list, and it is freed once.
+    unsafe { libc::freeifaddrs(list) };
+    Ok(entries)
+}
+
+/// Returns the number of an interface in the kernel, or 0, which is never used, if the interface no
+/// longer exists.
+fn index(name: &str) -> u32 {
+    let Ok(name) = CString::new(name) else { return 0 };
+    // SAFETY: the string ends with a zero byte.
+    unsafe { libc::if_nametoindex(name.as_ptr()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interfaces_are_parsed_and_printed_in_three_forms() {
+        for (text, interface) in [
+            ("loopback", Interface::Loopback),
+            ("192.0.2.7", Interface::Address(IpAddr::from([192, 0, 2, 7]))),
+            ("eth0", Interface::Named("eth0".to_owned())),
+        ] {
+            assert_eq!(text.parse(), Ok(interface.clone()));
+            assert_eq!(interface.to_string(), text);
+        }
+    }
+
+    #[test]
+    fn the_loopback_interface_is_found_by_every_name() {
+        let loopback = Interface::Loopback.resolve().expect("every host has a loopback interface");
+        assert!(loopback.loopback);
+        assert!(loopback.index > 0);
+        assert!(loopback.addresses[0].is_loopback());
+        assert_eq!(Interface::Named(loopback.name.clone()).resolve().expect("the name exists"), loopback);
+        let by_address =
+            Interface::Address(IpAddr::from([127, 0, 0, 9])).resolve().expect("every address of 127.0.0.0/8 is local");
+        assert_eq!(by_address.index, loopback.index);
+        assert_eq!(by_address.addresses[0], IpAddr::from([127, 0, 0, 9]));
+    }
+
+    #[test]
+    fn interfaces_are_found_by_name_and_address() {
+        let found = Interface::Named("eth1".to_owned()).find(host()).expect("the name exists");
+        assert_eq!((found.index, found.addresses[0]), (3, IpAddr::from([192, 0, 2, 1])));
+        let second = IpAddr::from([192, 0, 2, 2]);
+        let found = Interface::Address(second).find(host()).expect("the address exists");
+        assert_eq!((found.index, found.addresses[0]), (3, second), "the requested address comes first");
+        assert_eq!(found.addresses.len(), 2);
+    }
+
+    #[test]
+    fn errors_list_the_existing_interfaces() {
+        let error = Interface::Named("eth9".to_owned()).find(host()).expect_err("the interface does not exist");
+        assert_eq!(
+            error.to_string(),
+            "this host has no network interface \"eth9\"; choose one of its interfaces: lo (127.0.0.1), eth0 (down), eth1 (192.0.2.1, \
+             192.0.2.2), tun0 (no IP address)"
+        );
+        let unknown = Interface::Address(IpAddr::from([198, 51, 100, 1])).find(host());
+        assert!(matches!(unknown, Err(InterfaceError::Unknown { .. })));
+        let down = Interface::Named("eth0".to_owned()).find(host());
+        assert!(matches!(down, Err(InterfaceError::Down { .. })));
+        let without = Interface::Named("tun0".to_owned()).find(host());
+        assert!(matches!(without, Err(InterfaceError::NoAddress { .. })));
+        let error = Interface::Loopback.find(Vec::new()).expect_err("the host has no interfaces");
+        assert!(error.to_string().contains("choose one of its interfaces: none"), "{error}");
+    }
+
+    fn host() -> Vec<LocalInterface> {
+        let interface = |index, name: &str, addresses: &[IpAddr], up| LocalInterface {
+            name: name.to_owned(),
+            index,
+            addresses: addresses.to_vec(),
+            loopback: index == 1,
+            up,
+        };
+        vec![
+            interface(1, "lo", &[IpAddr::from([127, 0, 0, 1])], true),
+            interface(2, "eth0", &[], false),
+            interface(3, "eth1", &[IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2])], true),
+            interface(4, "tun0", &[], true),
+        ]
+    }
+}

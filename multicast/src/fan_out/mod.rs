@@ -1,0 +1,39 @@
+//! Sockets for sending one datagram to all nodes of a group.
+//!
+//! A [`Group`] is either an IP multicast address, for which the network makes the copies, or a list
+//! of addresses, for which the sender makes them. Code that uses a group treats both kinds alike:
+//!
+//! ```
+//! use std::net::Ipv4Addr;
+//! use r2p2::Address;
+//! use hovercraft_multicast::fan_out::{Group, Interface, TTL_DEFAULT};
+//!
+//! let address = Address::v4(Ipv4Addr::new(239, 77, 0, 1), 7000);
+//! let group = Group::Multicast { address, interface: Interface::Loopback };
+//!
+//! // A node receives the group's datagrams on its own socket ...
+//! # fn joined(group: &Group) -> Result<(), Box<dyn std::error::Error>> {
+//! let own = "127.0.0.1:7001".parse()?;
+//! let _receiving = group.join(own)?;
+//! // ... and a sender sends every datagram to each of the receivers.
+//! let sending = group.sender_socket(TTL_DEFAULT)?;
+//! for receiver in group.receivers() {
+//!     sending.send_to(b"to all", receiver)?;
+//! }
+//! # Ok(()) }
+//! assert_eq!(group.receivers(), [address]);
+//! ```
+//!
+//! This crate only configures sockets, except that [`probe`] also sends and receives.
+
+mod attachment;
+mod group;
+mod interface;
+mod probe;
+mod route;
+
+pub use attachment::Attachment;
+pub use group::{Group, GroupError, JoinError, SenderError, TTL_DEFAULT};
+pub use interface::{Interface, InterfaceError, LocalInterface, interfaces};
+pub use probe::{PROBE_PATIENCE, ProbeError, probe};
+pub use route::Route;

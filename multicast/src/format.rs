@@ -1,0 +1,50 @@
+//! The generation of all layouts that a cluster writes: [`Format`].
+
+use std::fmt;
+
+/// The generation of the layouts of messages between nodes, log entries, snapshots and files
+/// (protocol.md §7.11).
+///
+/// One format is in force in a cluster. A program that knows a later one continues to write that in
+/// force, until all members have the program. docs/compatibility.md says how a release adds a
+/// format.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Format(u8);
+
+impl Format {
+    /// Format 1, that of release 0.1.
+    pub const FIRST: Self = Self(0);
+
+    /// The earliest format that this program writes. A new cluster begins with it, because its
+    /// first members may have programs of the previous release.
+    pub const OLDEST: Self = Self::FIRST;
+
+    /// The latest format that this program knows.
+    pub const NEWEST: Self = Self::FIRST;
+
+    /// The format with this number; `None` unless it is from 1 to 64. An acknowledgement has six
+    /// bits for it.
+    pub const fn new(number: u8) -> Option<Self> {
+        if matches!(number, 1..=64) { Some(Self(number - 1)) } else { None }
+    }
+
+    /// The number of the format, from 1.
+    pub const fn number(self) -> u8 {
+        self.0 + 1
+    }
+
+    /// The format after this one. Tests make up a later program with it.
+    ///
+    /// # Panics
+    /// If this is format 64.
+    #[must_use]
+    pub const fn next(self) -> Self {
+        Self::new(self.number() + 1).expect("there are 64 formats")
+    }
+}
+
+impl fmt::Display for Format {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "format {}", self.number())
+    }
+}

@@ -1,0 +1,145 @@
+//! AppendAck: acknowledgement of a member.
+
+use super::{MessageError, Reader, Writer};
+use crate::Format;
+use crate::id::{LogIndex, Term};
+
+/// A follower's answer to an Append or a Heartbeat. With an arm id it is a member's acknowledgement
+/// for the aggregator.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct AppendAck {
+    /// verified(term): highest index of a non-reject append response in this term (protocol.md §1).
+    /// A leader sends the highest index that it has persisted.
+    pub matched: LogIndex,
+    /// Highest applied index.
+    pub applied: LogIndex,
+    /// Highest index known to be committed.
+    pub commit: LogIndex,
+    /// Arm id of the Append, or 0. With an arm id the message goes to the aggregator, and neither
+    /// answers a heartbeat nor rejects an Append.
+    pub arm: u64,
+    /// Epoch of the latest membership in the sender's log, committed or not, if there is an arm id.
+    /// The acknowledgement counts only for this membership. 0 without an arm id.
+    pub epoch: u64,
+    /// With an arm id, proves to other members that the sender has acknowledged `matched`. The
+    /// aggregator repeats it, and cannot compute it. 0 without an arm id, and without keys.
+    pub tag: u64,
+    /// The sender's time of day, in nanoseconds since 1970, if there is no arm id. 0 with an arm
+    /// id. The lowest bit says whether the sender refuses a jump of its clock.
+    pub clock: u64,
+    /// Version of the service in the sender's program; 0 if the message does not state it.
+    pub version: u32,
+    /// The latest format that the sender's program knows. It counts only together with a
+    /// `fingerprint`.
+    pub format: Format,
+    /// Fingerprint of that service's name, version and schemas, if there is no arm id. 0 with an
+    /// arm id, and while the sender agrees to no change of the version.
+    pub fingerprint: u64,
+    /// The message answers a Heartbeat. The leader may then repeat a lost probe.
+    pub heartbeat: bool,
+    /// That Heartbeat was a copy by unicast, and none to the group has arrived since the last
+    /// answer.
+    pub of_copy: bool,
+    /// Mean time for which datagrams of clients have lately waited in the sender's socket, in
+    /// microseconds. Only the answer to a Heartbeat carries it.
+    pub socket_wait_us: u32,
+    /// Mean time for which entries have lately waited for the sender's disk, in microseconds. Only
+    /// the answer to a Heartbeat carries it.
+    pub disk_wait_us: u32,
+    /// Last index of an Append for catching up that has arrived since the last acknowledgement, or
+    /// 0. The follower may not have taken it into its log yet. 0 with an arm id.
+    pub arrived: LogIndex,
+    /// Set if the Append did not match the follower's log, or if entries before it are missing.
+    pub reject: Option<Reject>,
+}
+
+/// Position at which an Append did not match.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Reject {
+    /// Refused value of `prev`.
+    pub index: LogIndex,
+    /// Index at which the logs may match.
+    pub hint: LogIndex,
+    /// The follower's term at `hint`.
+    pub hint_term: Term,
+}
+
+impl AppendAck {
+    /// Writes the fields.
+    pub fn emit(&self, to: &mut Writer) {
+        to.u8(u8::from(self.heartbeat) + u8::from(self.of_copy));
+        to.u8(u8::from(self.reject.is_some()) + 2 * u8::from(self.arrived > 0) + 4 * (self.format.number() - 1));
+        for number in [self.matched, self.applied, self.commit, self.arm] {
+            to.u64(number);
+        }
+        to.u32(self.version);
+        to.u64(if self.arm != 0 { self.epoch } else { self.clock });
+        to.u64(if self.arm != 0 { self.tag } else { self.fingerprint });
+        if self.heartbeat {
+            to.u32(self.socket_wait_us);
+            to.u32(self.disk_wait_us);
+        }
+        if let Some(reject) = self.reject {
+            for number in [reject.index, reject.hint, reject.hint_term] {
+                to.u64(number);
+            }
+        }
+        if self.arrived > 0 {
+            to.u64(self.arrived);
+        }
+    }
+
+    /// Parses the fields.
+    ///
+    /// # Errors
+    /// [`MessageError`] if a field is missing or invalid.
+    pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
+        let heartbeat = from.u8()?;
+        if heartbeat > 2 {
+            return Err(MessageError::BadValue("heartbeat"));
+        }
+        let (heartbeat, of_copy) = (heartbeat > 0, heartbeat == 2);
+        let parts = from.u8()?;
+        let format = Format::new(parts / 4 + 1).expect("six bits name a format");
+        let (rejects, has_arrived) = (parts & 1 != 0, parts & 2 != 0);
+        let mut ack = Self {
+            matched: from.number()?,
+            applied: from.number()?,
+            commit: from.number()?,
+            arm: from.u64()?,
+            epoch: 0,
+            tag: 0,
+            clock: 0,
+            version: from.u32()?,
+            format,
+            fingerprint: 0,
+            heartbeat,
+            of_copy,
+            socket_wait_us: 0,
+            disk_wait_us: 0,
+            arrived: 0,
+            reject: None,
+        };
+        if ack.arm != 0 {
+            if heartbeat || rejects || has_arrived {
+                return Err(MessageError::BadValue("acknowledgement with an arm id"));
+            }
+            (ack.epoch, ack.tag) = (from.u64()?, from.u64()?);
+        } else {
+            (ack.clock, ack.fingerprint) = (from.u64()?, from.u64()?);
+        }
+        if heartbeat {
+            (ack.socket_wait_us, ack.disk_wait_us) = (from.u32()?, from.u32()?);
+        }
+        if rejects {
+            ack.reject = Some(Reject { index: from.number()?, hint: from.number()?, hint_term: from.number()? });
+        }
+        if has_arrived {
+            ack.arrived = from.number()?;
+            if ack.arrived == 0 {
+                return Err(MessageError::BadValue("index of an Append that has arrived"));
+            }
+        }
+        Ok(ack)
+    }
+}

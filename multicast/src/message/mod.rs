@@ -1,0 +1,165 @@
+//! Messages between nodes that the roles read or write (protocol.md §4, §8). They have fixed
+//! layouts in network byte order, with 64-bit terms and indexes. Crate `hovercraft-core` has the
+//! messages that only nodes read.
+//!
+//! Every message is one R2P2 message of type RAFT_MSG and starts with an [`Envelope`]. An
+//! aggregator receives [`Arm`], the head of an Append ([`AppendHead`]) and [`AppendAck`], and sends
+//! [`Armed`] and [`AggCommit`]. Parsing never panics, and never allocates more than the length of
+//! the message.
+
+mod acknowledgement;
+mod append;
+mod arming;
+mod audience;
+mod codec;
+
+pub use acknowledgement::{AppendAck, Reject};
+pub use append::{APPEND_LEN, AppendHead};
+pub use arming::{AggCommit, Arm, ArmMember, Armed, Figures, MEMBERS_MAX};
+pub(crate) use audience::whole_message;
+pub use audience::{is_for_aggregator, may_come_from_aggregator};
+pub use codec::{MessageError, Reader, Writer};
+
+use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId, Term};
+
+/// Version of the layouts of all messages, also of those in `hovercraft-core`. Nodes refuse
+/// messages of other versions.
+///
+/// A changed layout needs a new version, and a new [`Format`](crate::Format) in which nodes write
+/// it.
+pub const VERSION: u8 = 8;
+
+/// Length of the envelope in bytes.
+pub const ENVELOPE_LEN: usize = 48;
+
+/// Exclusive upper bound on terms and indexes in messages. Arithmetic on smaller numbers cannot
+/// overflow (protocol.md §11).
+pub const NUMBER_MAX: u64 = 1 << 62;
+
+/// Numbers of the message kinds that roles read or write.
+pub mod kind {
+    /// [`Append`](super::AppendHead).
+    pub const APPEND: u8 = 1;
+    /// [`AppendAck`](super::AppendAck).
+    pub const APPEND_ACK: u8 = 2;
+    /// [`Arm`](super::Arm).
+    pub const ARM: u8 = 20;
+    /// [`Armed`](super::Armed).
+    pub const ARMED: u8 = 21;
+    /// [`AggCommit`](super::AggCommit).
+    pub const AGG_COMMIT: u8 = 22;
+}
+
+/// Header of every internal message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Envelope {
+    /// Id of the replication group.
+    pub group: GroupId,
+    /// Sender. Node 0 with incarnation 0 means an aggregator, which is not a member.
+    pub from: MemberId,
+    /// Cluster of the sender, as far as it is known (protocol.md §3.4).
+    pub cluster: ClusterId,
+    /// Random number that the sending process drew at its start. It distinguishes two processes
+    /// with the same identity (protocol.md §7.5).
+    pub boot_id: u64,
+    /// Term of the sender. In a vote request and its answer it is the term of the election. In
+    /// [`Armed`] and [`AggCommit`] it is the term of the leader that armed the aggregator.
+    pub term: Term,
+    /// Number of the last batch that the sender has stored; 0 if it stores nothing.
+    pub stored: u64,
+    /// Random number that the sending process drew at its start. The boot id of a durable node
+    /// stays the same when it restarts, this number does not.
+    pub process: u32,
+}
+
+impl Envelope {
+    /// The envelope of a sender that knows no cluster and stores nothing.
+    pub const fn new(group: GroupId, from: MemberId, boot_id: u64, term: Term) -> Self {
+        Self { group, from, cluster: ClusterId::UNKNOWN, boot_id, term, stored: 0, process: 0 }
+    }
+
+    /// Starts a message of this kind.
+    pub fn emit(&self, kind: u8) -> Writer {
+        let mut to = Writer::with_capacity(128);
+        to.u8(VERSION);
+        to.u8(kind);
+        to.u16(self.from.node().0);
+        to.u32(self.from.incarnation().0);
+        to.u64(self.cluster.0);
+        to.u64(self.boot_id);
+        to.u64(self.term);
+        to.u64(self.stored);
+        to.u32(self.group.0);
+        to.u32(self.process);
+        to
+    }
+
+    /// Parses an envelope, and returns it with the number of the message's kind.
+    ///
+    /// # Errors
+    /// [`MessageError`] if the bytes are not a valid envelope. Node ids are from 1 to
+    /// [`NodeId::MAX`], and 0 only in messages of an aggregator.
+    pub fn parse(from: &mut Reader<'_>) -> Result<(Self, u8), MessageError> {
+        let version = from.u8()?;
+        if version != VERSION {
+            return Err(MessageError::Version { theirs: version, ours: VERSION });
+        }
+        let kind = from.u8()?;
+        let node = NodeId(from.u16()?);
+        let is_aggregator = matches!(kind, kind::ARMED | kind::AGG_COMMIT);
+        if (node == NodeId::NONE) != is_aggregator || node.0 > NodeId::MAX {
+            return Err(MessageError::BadValue("node id"));
+        }
+        let from_member = MemberId::new(node, Incarnation(from.u32()?));
+        let (cluster, boot_id) = (ClusterId(from.u64()?), from.u64()?);
+        let (term, stored) = (from.number()?, from.u64()?);
+        let (group, process) = (GroupId(from.u32()?), from.u32()?);
+        Ok((Self { group, from: from_member, cluster, boot_id, term, stored, process }, kind))
+    }
+}
+
+/// A message of a node, as far as an aggregator reads it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Seen {
+    /// A leader's Append, without its entries.
+    Append(AppendHead),
+    /// Acknowledgement of a member.
+    AppendAck(AppendAck),
+    /// Request of a leader to arm the aggregator.
+    Arm(Arm),
+    /// Any other message between nodes.
+    Other,
+}
+
+impl Seen {
+    /// Parses the part of a message that an aggregator needs.
+    ///
+    /// # Errors
+    /// [`MessageError`] if this part is malformed.
+    pub fn parse(bytes: &[u8]) -> Result<(Envelope, Self), MessageError> {
+        let mut from = Reader::new(bytes);
+        let (envelope, kind) = Envelope::parse(&mut from)?;
+        let seen = match kind {
+            // The entries follow. An aggregator does not need them.
+            kind::APPEND => Self::Append(AppendHead::parse(&mut from)?),
+            kind::APPEND_ACK => {
+                let ack = AppendAck::parse(&mut from)?;
+                from.end()?;
+                Self::AppendAck(ack)
+            }
+            kind::ARM => {
+                let arm = Arm::parse(&mut from)?;
+                from.end()?;
+                Self::Arm(arm)
+            }
+            _ => Self::Other,
+        };
+        if envelope.term == 0 && seen != Self::Other {
+            return Err(MessageError::BadValue("term"));
+        }
+        Ok((envelope, seen))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,31 @@
+//! Loads of your own for the command `bench`. [`App::workload`](crate::App::workload) adds one.
+//!
+//! ```
+//! use hovercraft::client::Kind;
+//! use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
+//!
+//! struct Pings;
+//!
+//! impl Workload for Pings {
+//!     fn name(&self) -> &str {
+//!         "pings"
+//!     }
+//!     fn about(&self) -> &str {
+//!         "Reads of four bytes"
+//!     }
+//!     fn requests(&self, _: &WorkloadOptions, _: Part) -> Box<dyn Requests> {
+//!         Box::new(Pings)
+//!     }
+//! }
+//!
+//! impl Requests for Pings {
+//!     fn draw(&mut self) -> Request {
+//!         Request { kind: Kind::Read, body: "ping".into(), then: None }
+//!     }
+//! }
+//! ```
+
+#[doc(inline)]
+pub use hovercraft_bench::measure::generator::{Ended, Request, Requests};
+#[doc(inline)]
+pub use hovercraft_bench::workload::{Part, Workload, WorkloadOptions};
