@@ -28,6 +28,7 @@ mod redis;
 mod replacement;
 mod restarts;
 mod rolling;
+mod samples;
 mod scale;
 mod shape;
 mod sim;
