@@ -66,7 +66,10 @@ const FEED_BYTES: usize = 2 * INBOX_BYTES;
 /// complete as [`Outcome::Unknown`], and those that wait as [`NotExecuted::NeverSent`].
 ///
 /// ```no_run
-/// # mod hovercraft { pub use {hovercraft_async as client, hovercraft_runtime::config::ClusterConfig}; }
+/// # mod hovercraft {
+/// #     pub use hovercraft_runtime::config::ClusterConfig;
+/// #     pub mod client { pub use hovercraft_async::AsyncClient; }
+/// # }
 /// use hovercraft::ClusterConfig;
 /// use hovercraft::client::AsyncClient;
 ///
