@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use history::subject::Subject;
-use hovercraft_bench::workload::{Drawn, Workload};
 #[cfg(feature = "bench")]
+use hovercraft_bench::workload::{Drawn, Workload};
 use hovercraft_core::service::BoxError;
 use hovercraft_program::any_app::{CounterRequests, FrontEnd};
 use hovercraft_program::checked::CheckedLoad;
