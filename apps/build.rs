@@ -23,7 +23,11 @@ fn of_checkout() -> Option<String> {
         Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
     };
     git(&["ls-files", "--error-unmatch", "build.rs"])?;
-    // Git appends to this file at every commit and checkout.
-    println!("cargo::rerun-if-changed={}", git(&["rev-parse", "--git-path", "logs/HEAD"])?);
+    // Git appends to this file at every commit and checkout. A missing file would count as changed
+    // in every build.
+    let log = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
+    if fs::exists(&log).ok()? {
+        println!("cargo::rerun-if-changed={log}");
+    }
     git(&["rev-parse", "HEAD"])
 }
