@@ -3,12 +3,12 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 
-use hovercraft::client::status;
 use hovercraft::config::{Durability, FanOut, LocalPorts, ReplierChoice};
 use hovercraft::node::RunningNode;
 use hovercraft::rand::Rng;
 use hovercraft::service::{AgreedClock, Effects, decode, encode};
 use hovercraft::{Client, ClusterConfig, Context, NodeId, Outcome, QueryContext, Service, UnixTime, simulator};
+use hovercraft_runtime::client::status;
 use hovercraft_sqlite::Value::{Blob, Integer, Null, Real, Text};
 use hovercraft_sqlite::{Database, RESULT_BYTES_MAX, Request, VALUE_BYTES_MAX, Value, name, vfs};
 
