@@ -75,6 +75,10 @@ def drain():
 def kill_leader():
     status = json.loads(subprocess.check_output([PROGRAM, "status", "--json", *CONFIG]))
     leader = next(node["node"] for node in status["nodes"] if node.get("role") == "leader")
+    # `up` ends when all processes that it has started are dead, so node 1 is never killed.
+    if leader == 1:
+        leader = 2
+        subprocess.run([PROGRAM, "cluster", "transfer", "2", "--timeout", str(HANG), *CONFIG], check=True)
     push(100)
     os.kill(nodes[leader], 9)
     push(100)
