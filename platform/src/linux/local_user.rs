@@ -61,7 +61,7 @@ fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{TcpListener, TcpStream};
+    use std::net::{Shutdown, TcpListener, TcpStream};
 
     use super::*;
 
@@ -69,12 +69,17 @@ mod tests {
     fn only_an_open_connection_has_an_owner() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let local = listener.local_addr().unwrap();
-        let client = TcpStream::connect(local).unwrap();
+        let mut client = TcpStream::connect(local).unwrap();
         let peer = client.local_addr().unwrap();
         assert_eq!(owner(peer, local), Some(own_uid()));
         assert!(is_own_connection(local, peer));
         assert_eq!(owner(local, SocketAddr::new(local.ip(), 1)), None, "a listener");
-        drop(client);
+        // A drop would not close a socket that the child of another test has until its exec.
+        client.shutdown(Shutdown::Write).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+        assert_eq!(server.read(&mut [0]).unwrap(), 0);
+        server.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(client.read(&mut [0]).unwrap(), 0);
         assert!(!is_own_connection(local, peer));
     }
 }
