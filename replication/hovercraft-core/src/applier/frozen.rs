@@ -39,8 +39,6 @@ use crate::table::{ByteTable, scope};
 
 /// Version of the snapshot format.
 pub(crate) const VERSION: u16 = 7;
-/// The version before bundles. Its backups are valid snapshots of the present format.
-const PREVIOUS_VERSION: u16 = 6;
 
 /// The version that announces tables. A snapshot of [`VERSION`] follows behind them.
 const VERSION_WITH_TABLES: u16 = 8;
@@ -167,7 +165,7 @@ impl Head {
         replicated: &Replicated,
     ) -> Result<Self, RestoreError> {
         use SnapshotError as Bad;
-        if version != VERSION && version != PREVIOUS_VERSION {
+        if version != VERSION {
             return Err(Bad::Version { found: version, expected: VERSION }.into());
         }
         let applied = u64::from_be_bytes(array(from)?);
