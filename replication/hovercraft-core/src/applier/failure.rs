@@ -181,6 +181,15 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
+    /// Whether the snapshot has a version or a format that only another program can read.
+    pub fn is_misfit(&self) -> bool {
+        match self {
+            Self::Misfit(_) | Self::Snapshot(SnapshotError::Version { .. }) => true,
+            Self::Tables(error) => error.is_misfit(),
+            _ => false,
+        }
+    }
+
     /// Whether the file of the snapshot is damaged or truncated. The next start of the node
     /// replaces it.
     pub fn is_damage(&self) -> bool {

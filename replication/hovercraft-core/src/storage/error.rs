@@ -69,6 +69,11 @@ pub enum StorageError {
 }
 
 impl StorageError {
+    /// Whether the data has a format that only another program can read.
+    pub fn is_misfit(&self) -> bool {
+        matches!(self, Self::Version { .. })
+    }
+
     /// The description of the error, without the advice for a node that stops.
     pub fn detail(&self) -> String {
         match self {

@@ -6,7 +6,6 @@ use hovercraft_core::applier::{ApplyPanic, RestoreError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::service::Misfit;
-use hovercraft_core::session::SnapshotError;
 use hovercraft_core::start::NotJoined;
 use hovercraft_core::storage::StorageError;
 use hovercraft_multicast::fan_out::{JoinError, SenderError};
@@ -98,9 +97,12 @@ impl StartError {
     /// Whether only another program can start the node, so that a repeated start fails again.
     pub fn is_misfit(&self) -> bool {
         match self {
-            Self::Types(_) | Self::Misfit(_) | Self::Data(_) | Self::Storage(StorageError::Version { .. }) => true,
-            Self::Restore(RestoreError::Snapshot(SnapshotError::Version { .. })) => true,
-            Self::Restore(error) => !matches!(error, RestoreError::Read(_) | RestoreError::Snapshot(_)),
+            Self::Types(_) | Self::Misfit(_) | Self::Data(_) => true,
+            Self::Storage(error) => error.is_misfit(),
+            // The same service fails again on the same snapshot.
+            Self::Restore(error) => {
+                error.is_misfit() || !matches!(error, RestoreError::Read(_) | RestoreError::Snapshot(_))
+            }
             _ => false,
         }
     }
@@ -155,12 +157,11 @@ pub enum NodeError {
 impl NodeError {
     /// Whether only another program can continue with the node's data and its cluster.
     pub fn is_misfit(&self) -> bool {
-        matches!(
-            self,
-            Self::Stopped(StopReason::Misfit(_) | StopReason::ChangedReplies(_))
-                | Self::Stopped(StopReason::Storage(StorageError::Version { .. }))
-                | Self::Restore(RestoreError::Snapshot(SnapshotError::Version { .. }))
-        )
+        match self {
+            Self::Stopped(reason) => reason.is_misfit(),
+            Self::Restore(error) => error.is_misfit(),
+            _ => false,
+        }
     }
 
     /// Whether the node has needed data that its disk has damaged. Start the node again: it then

@@ -189,6 +189,15 @@ pub enum StopReason {
 }
 
 impl StopReason {
+    /// Whether only another program can continue with the node's data and its cluster.
+    pub fn is_misfit(&self) -> bool {
+        match self {
+            Self::Misfit(_) | Self::ChangedReplies(_) => true,
+            Self::Storage(error) => error.is_misfit(),
+            _ => false,
+        }
+    }
+
     /// Whether the node needs data that its disk has damaged. Its next start repairs that
     /// (protocol.md §7.5), so its driver starts it again.
     pub fn is_damage(&self) -> bool {
