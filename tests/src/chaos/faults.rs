@@ -140,6 +140,10 @@ impl Chaos {
         let Some(id) = self.resolve(target).filter(|id| !is_delayed(*id)) else {
             return Ok(Some(FaultResult::Skipped));
         };
+        // The host has no interface for a moment, and a node rightly refuses to start without one.
+        if self.group.process(Host::Node(id)).is_some_and(|process| process.is_starting_node()) {
+            return Ok(Some(FaultResult::Skipped));
+        }
         self.report.leaders.expect(self.clock.now());
         let ip = self.lab.move_host(Host::Node(id))?;
         self.note(&format!("n{id} has moved to {ip}"));

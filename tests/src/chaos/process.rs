@@ -28,6 +28,8 @@ pub struct Process {
     pub paused: bool,
     /// Whether SIGTERM was sent to restart it.
     pub stopping: bool,
+    /// Whether the log has said that the present node has started.
+    has_started: bool,
     directory: PathBuf,
     /// Number of log bytes that were read.
     log_read: u64,
@@ -46,12 +48,27 @@ impl Process {
             Host::Clients => panic!("the clients are threads"),
         };
         let (not_before, directory) = (Instant::ZERO, directory.to_owned());
-        Self { host, role, current: None, not_before, paused: false, stopping: false, directory, log_read: 0 }
+        Self {
+            host,
+            role,
+            current: None,
+            not_before,
+            paused: false,
+            stopping: false,
+            has_started: false,
+            directory,
+            log_read: 0,
+        }
     }
 
     /// Whether it runs, including while paused.
     pub fn is_running(&self) -> bool {
         self.current.as_ref().is_some_and(processes::Process::alive)
+    }
+
+    /// Whether it is a node that runs, and may not have opened its sockets yet.
+    pub fn is_starting_node(&self) -> bool {
+        matches!(self.role, Role::Node(_)) && self.is_running() && !self.has_started
     }
 
     /// Starts the process in the cluster of `config`, with further `options`.
@@ -64,7 +81,7 @@ impl Process {
         // Without a log the process would run, and the checks of its log would pass on nothing.
         File::options().create(true).append(true).open(self.role.log(&self.directory))?;
         self.current = Some(processes::Process::launch(self.role, &mut command, &self.directory)?);
-        (self.paused, self.stopping) = (false, false);
+        (self.paused, self.stopping, self.has_started) = (false, false, false);
         Ok(())
     }
 
@@ -107,6 +124,8 @@ impl Process {
         // An incomplete last line is left for the next call.
         let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
         self.log_read += whole as u64;
-        Ok(String::from_utf8_lossy(&bytes[..whole]).lines().map(str::to_owned).collect())
+        let text = String::from_utf8_lossy(&bytes[..whole]);
+        self.has_started |= text.contains(" node started ");
+        Ok(text.lines().map(str::to_owned).collect())
     }
 }
