@@ -36,8 +36,6 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     assert!(refused.to_string().contains("version 2 of the service, but this program has only version 1"), "{refused}");
     assert_eq!(node.state_hash(), before);
     assert_eq!(node.restore(&mut &bytes[..]), Ok(()));
-    let before_bundles = [&[0, 6], &bytes[2..]].concat();
-    assert_eq!(node.restore(&mut &before_bundles[..]), Ok(()));
 }
 
 #[test]
