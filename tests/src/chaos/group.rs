@@ -25,6 +25,9 @@ pub struct Node {
     pub incarnation: u32,
     /// Incarnation whose state was lost. `None` once a later incarnation is a voter.
     pub lost: Option<u32>,
+    /// Whether it has lost its state again since then. The leader may not have heard the process in
+    /// between, and then hands out that identity a second time (protocol.md §7.5).
+    pub lost_again: bool,
     /// Whether the node's removal was requested. It may then end by itself.
     pub leaving: bool,
 }
@@ -69,6 +72,7 @@ impl Group {
             wanted: !setup.is_spare(id),
             incarnation: u32::from(!setup.is_spare(id)),
             lost: None,
+            lost_again: false,
             leaving: false,
         };
         Ok(Self {

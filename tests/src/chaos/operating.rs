@@ -129,7 +129,7 @@ impl Chaos {
             self.report.leaders.expect(self.clock.now());
         }
         for ended in self.group.ended() {
-            self.has_ended(ended);
+            self.has_ended(ended)?;
         }
         let now = self.clock.now();
         for host in self.group.start_wanted(now)? {
@@ -151,7 +151,7 @@ impl Chaos {
                 if !status.is_some_and(|status| status.is_ok_and(|status| status.incarnation == incarnation)) {
                     continue;
                 }
-                node.lost = None;
+                (node.lost, node.lost_again) = (None, false);
                 node.incarnation = incarnation;
                 let line = format!("n{} is a voter as incarnation {incarnation}", node.id);
                 self.note(&line);
@@ -162,7 +162,7 @@ impl Chaos {
         Ok(())
     }
 
-    fn has_ended(&mut self, ended: Ended) {
+    fn has_ended(&mut self, ended: Ended) -> io::Result<()> {
         let Ended { host, status, log_tail } = ended;
         let not_before = self.clock.now() + RESTART_AFTER;
         if let Some(process) = self.group.process(host) {
@@ -170,11 +170,12 @@ impl Chaos {
             // A process that has just started does not handle SIGTERM yet, and is ended by it.
             let as_asked = status.success() || status.signal() == Some(libc::SIGTERM);
             if std::mem::take(&mut process.stopping) && as_asked {
-                return;
+                return Ok(());
             }
         }
         let Host::Node(id) = host else {
-            return self.violation(format!("{} ended unexpectedly ({status}):\n{log_tail}", host.name()));
+            self.violation(format!("{} ended unexpectedly ({status}):\n{log_tail}", host.name()));
+            return Ok(());
         };
         let node = self.group.node(id);
         if node.leaving && log_tail.contains("removed") {
@@ -186,8 +187,13 @@ impl Chaos {
         } else if log_tail.contains("the group did not add it") && !log_tail.contains("panicked") {
             self.report.gave_up_joining += 1;
             self.note(&format!("n{id} could not join in time; start it again"));
+        } else if log_tail.contains("has already heard another process") && std::mem::take(&mut node.lost_again) {
+            // An operator does what the message says.
+            self.group.wipe(id)?;
+            self.note(&format!("n{id} was refused after its second loss; remove its data, and join again"));
         } else {
             self.violation(format!("n{id} ended unexpectedly ({status}):\n{log_tail}"));
         }
+        Ok(())
     }
 }

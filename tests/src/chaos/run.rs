@@ -218,7 +218,13 @@ impl Chaos {
     fn judge(&mut self, round: u64, mut record: Record) -> io::Result<()> {
         let mut history = self.decode(&mut record);
         self.load.read(&checked::reads_of(checked::keys(&history)));
-        self.until("the final reads of the round have not ended", |chaos| Ok(chaos.load.collect(&mut record)))?;
+        // The run has failed already. Without the last answers, writes would look lost that are not.
+        if self.has_enough_violations()
+            || !self
+                .until("the final reads of the round have not ended", |chaos| Ok(chaos.load.collect(&mut record)))?
+        {
+            return Ok(());
+        }
         self.note(&format!("round {round}: {:?}", record.outcomes));
         history.append(self.decode(&mut record));
         for (outcome, count) in record.outcomes {
@@ -263,9 +269,10 @@ impl Chaos {
         self.until("the reads at the end of the run have not ended", |chaos| Ok(chaos.load.collect(&mut record)))?;
         for operation in self.decode(&mut record).operations() {
             let Op::Key { key, op: KeyOp::Get } = &operation.input else { continue };
-            let before = self.report.judgement.settled.get(key);
+            // A round that was given up may have left its reads.
+            let Some(before) = self.report.judgement.settled.get(key) else { continue };
             match &operation.output {
-                Some(Ret::Value(value)) if Some(value) == before => {}
+                Some(Ret::Value(value)) if value == before => {}
                 now => {
                     let what = format!(
                         "key {}: its value was {before:?} after its round, but {now:?} at the end of the run",
