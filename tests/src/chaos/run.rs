@@ -218,7 +218,8 @@ impl Chaos {
     fn judge(&mut self, round: u64, mut record: Record) -> io::Result<()> {
         let mut history = self.decode(&mut record);
         self.load.read(&checked::reads_of(checked::keys(&history)));
-        // The run has failed already. Without the last answers, writes would look lost that are not.
+        // The run has failed already. Without the last answers, writes would look lost that are
+        // not.
         if self.has_enough_violations()
             || !self
                 .until("the final reads of the round have not ended", |chaos| Ok(chaos.load.collect(&mut record)))?
