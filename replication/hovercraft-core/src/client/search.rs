@@ -25,7 +25,7 @@ const SILENCE_TIMEOUTS: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// Maximum pause after an unsuccessful question.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Maximum pause while operations wait because the cluster is not known.
+/// Maximum pause while operations wait because the cluster is not known, and a node answers.
 const PAUSE_WITHOUT_CLUSTER: Duration = Duration::from_millis(50);
 /// Number of silences after which another cluster is accepted although nodes of the own one still
 /// answer. They have no leader then, and the operator has replaced them.
@@ -144,7 +144,7 @@ impl Search {
             } += asked;
             self.asked_at = Some(now);
             self.not_before = now + self.pause;
-            self.pause = (self.pause * 2).min(if lacks_cluster { PAUSE_WITHOUT_CLUSTER } else { PAUSE_MAX });
+            self.pause = (self.pause * 2).min(PAUSE_MAX);
         }
         self.asked.values().copied().min().or(Some(self.not_before))
     }
@@ -176,6 +176,12 @@ impl Search {
             return None;
         };
         seen.note_report(now, report.leader.is_some());
+        if core.waits_for_cluster() {
+            // An election takes less than the pause that a long silence has caused.
+            self.pause = self.pause.min(PAUSE_WITHOUT_CLUSTER);
+            self.not_before = self.not_before.min(now + PAUSE_WITHOUT_CLUSTER);
+            self.asked.values_mut().for_each(|until| *until = (*until).min(now + PATIENCE));
+        }
         if !self.follow_cluster(now, &report, core, directory) {
             self.counters.other_cluster += 1;
             return None;
@@ -252,7 +258,9 @@ impl Search {
     fn ask(&mut self, now: Instant, core: &mut Client, node: Address) {
         // If the client core has no room, the question is sent in a later turn.
         if let Ok(ticket) = core.submit_admin(now, node, AdminCommand::Members.encode()) {
-            self.asked.insert(ticket, now + PATIENCE);
+            // Without the cluster nothing else is in flight, so a late answer is the only way on.
+            let patience = if core.waits_for_cluster() { PATIENCE.max(self.pause) } else { PATIENCE };
+            self.asked.insert(ticket, now + patience);
         }
     }
 }

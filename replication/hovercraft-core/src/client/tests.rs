@@ -225,6 +225,35 @@ fn a_client_accepts_another_cluster_only_when_its_own_is_silent() {
     assert_eq!(world.sent_cluster(), Some(other.0));
 }
 
+#[test]
+fn a_new_client_asks_ever_more_rarely_and_takes_a_late_answer() {
+    let config = ClientConfig { needs_cluster: true, ..ClientConfig::default() };
+    let mut world = World::with(config, &[1], 1);
+    world.submit();
+    let run_for = |world: &mut World, time| {
+        let end = world.now + time;
+        while world.now < end {
+            world.step(end);
+        }
+    };
+    let asked = |world: &World| world.endpoint.search_counters().asked_for_cluster;
+    run_for(&mut world, 4000 * MS);
+    let before = asked(&world);
+    assert!(before <= 10, "{before} questions in 4 s");
+    while asked(&world) == before {
+        assert!(world.step(Instant::FAR_FUTURE));
+    }
+    run_for(&mut world, 500 * MS);
+    assert_eq!(asked(&world), before + 1);
+    // The first answer names no leader, so the client soon asks again.
+    world.report(1, 1, &[1]);
+    run_for(&mut world, 50 * MS);
+    assert_eq!(asked(&world), before + 2);
+    world.cluster = (ClusterId(1 << 32 | 1), Some(NodeId(1)));
+    world.report(1, 1, &[1]);
+    assert_eq!(world.sent_cluster(), Some(1 << 32 | 1));
+}
+
 fn at(node: u16) -> Address {
     Address::v4(Ipv4Addr::new(127, 0, 0, node as u8), 1)
 }
