@@ -100,9 +100,8 @@ impl StartError {
             Self::Types(_) | Self::Misfit(_) | Self::Data(_) => true,
             Self::Storage(error) => error.is_misfit(),
             // The same service fails again on the same snapshot.
-            Self::Restore(error) => {
-                error.is_misfit() || !matches!(error, RestoreError::Read(_) | RestoreError::Snapshot(_))
-            }
+            Self::Restore(RestoreError::Service(_) | RestoreError::StateHash { .. }) => true,
+            Self::Restore(error) => error.is_misfit(),
             _ => false,
         }
     }
@@ -171,6 +170,29 @@ impl NodeError {
             Self::Stopped(reason) => reason.is_damage(),
             Self::Restore(error) => error.is_damage(),
             _ => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_core::session::SnapshotError;
+
+    use super::*;
+
+    /// A supervisor does not restart a node after a misfit, so trouble with a disk must not be one.
+    #[test]
+    fn a_snapshot_of_a_later_program_is_a_misfit_and_a_damaged_one_is_not() {
+        for (error, is_misfit) in [
+            (RestoreError::from(Misfit::TooOld { has: 1, needed: 2 }), true),
+            (SnapshotError::Version { found: 9, expected: 7 }.into(), true),
+            (StorageError::Version { found: 2, known: 1 }.into(), true),
+            (StorageError::Damaged("a page".into()).into(), false),
+            (SnapshotError::Truncated.into(), false),
+            (RestoreError::Read("no access".into()), false),
+        ] {
+            assert_eq!(StartError::Restore(error.clone()).is_misfit(), is_misfit, "{error}");
+            assert_eq!(NodeError::Restore(error.clone()).is_misfit(), is_misfit, "{error}");
         }
     }
 }
