@@ -118,7 +118,13 @@ pub fn run(name: String, mut catalog: Catalog, arguments: Vec<OsString>) -> Exit
 fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Failure> {
     let (name, matches) = matches.subcommand().expect("the definition requires a command");
     let command = commands.iter().find(|command| command.name == name).expect("the definition has only these commands");
-    (command.run)(matches)
+    let mut levels = std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
+    let is_json = levels.any(|level| matches!(level.try_get_one("json"), Ok(Some(true))));
+    (command.run)(matches).inspect_err(|failure| {
+        if is_json {
+            failure.say_as_json();
+        }
+    })
 }
 
 /// Returns the command line of the program that runs.

@@ -4,6 +4,7 @@ use std::fmt;
 use std::io::{self, ErrorKind, IsTerminal, Read, StdoutLock, Write};
 use std::process::ExitCode;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hovercraft_runtime::client::ConnectError;
@@ -63,6 +64,13 @@ impl Failure {
         &self.what
     }
 
+    /// Prints the failure as the result of a command with `--json`, unless that has printed one.
+    pub(crate) fn say_as_json(&self) {
+        if !HAS_OUTPUT.load(Ordering::Relaxed) {
+            say(serde_json::json!({ "error": self.what }));
+        }
+    }
+
     /// Prints the failure, and returns the exit code.
     pub fn report(&self) -> ExitCode {
         tell(self);
@@ -94,6 +102,9 @@ pub(crate) const LAST_LINES_PATIENCE: Duration = Duration::from_millis(500);
 /// The first error of a write to stdout.
 static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
 
+/// Whether the command has written to stdout.
+static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
+
 /// Prints a line to stdout. A failure is reported when the program ends.
 pub fn say(line: impl fmt::Display) {
     let line = line.to_string();
@@ -121,6 +132,7 @@ pub fn read_stdin() -> Result<Vec<u8>, Failure> {
 }
 
 fn write_stdout(write: impl FnOnce(&mut StdoutLock<'static>) -> io::Result<()>) {
+    HAS_OUTPUT.store(true, Ordering::Relaxed);
     if has_stdout_failed() {
         return;
     }

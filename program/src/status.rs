@@ -51,14 +51,6 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    show(args).inspect_err(|failure| {
-        if args.json {
-            say(json!({ "error": failure.what() }));
-        }
-    })
-}
-
-fn show(args: &Args) -> Result<ExitCode, Failure> {
     let path = find_config(args.config.as_deref())?;
     let (config, timeout) = within(args.timeout, || load_config(&path))?;
     if config.insecure {

@@ -143,15 +143,6 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
 }
 
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
-    let json = args.json;
-    run_command(args).inspect_err(|failure| {
-        if json {
-            say(json!({ "error": failure.what() }));
-        }
-    })
-}
-
-fn run_command(args: Args) -> Result<ExitCode, Failure> {
     let Args { client, hex, json, command } = args;
     // Invalid arguments are reported before the cluster is contacted.
     let request = command.into_request(hex)?;

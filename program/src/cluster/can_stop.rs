@@ -11,8 +11,9 @@ use crate::output::{Failure, say};
 /// Say whether the other nodes keep a majority if this node stops now.
 ///
 /// Only voters count that are ready, as `hovercraft cluster wait` defines it. During a change of
-/// the members they must be a majority both before and after it. The answer reserves nothing, so
-/// stop one node at a time, and ask again before the next.
+/// the members they must be a majority both before and after it. The command waits until --timeout
+/// for such a majority. The answer reserves nothing, so stop one node at a time, and ask again
+/// before the next.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 0 if the node can stop. Exit code 1 if it cannot, or if that is unknown.\n\n\
     Examples:\n  \

@@ -68,6 +68,7 @@ impl From<OperatorError> for Failure {
                 .means("The nodes that were asked are not running, do not know this key, or have left the cluster.")
                 .todo("Start the cluster, or add a current member to the configuration."),
             OperatorError::Refused { refusal, .. } => match refusal.reason {
+                RefusalReason::InvalidCommand => Self::usage(failure.what()),
                 RefusalReason::NoQuorum => failure.todo("Start the nodes that are down, then repeat the command."),
                 RefusalReason::Busy | RefusalReason::NotLeader => failure
                     .means("The command was repeated until its timeout.")
@@ -75,7 +76,8 @@ impl From<OperatorError> for Failure {
                 _ => failure,
             },
             OperatorError::Unready { .. } => failure.todo(
-                "If `applied` of these nodes grows in `hovercraft status`, raise --timeout. If not, read their logs.",
+                "If these nodes catch up, raise --timeout: `hovercraft status` shows `applied`, and with --counters \
+                 the transfer of a snapshot. If not, read their logs.",
             ),
             OperatorError::NotYet { .. } | OperatorError::Undecided(_) => {
                 failure.todo("Check `hovercraft cluster status`, or repeat the command; repeating it is safe.")

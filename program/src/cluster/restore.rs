@@ -148,7 +148,7 @@ fn load(
     let loaded = AnyApp::first_to_load(catalog().apps_named(name), config, node, &mut state);
     loaded.map(|(app, _)| app.name.as_str()).map_err(|error| {
         Failure::new(format!("this program cannot load the backup, so nothing was restored: {error}"))
-            .todo("Use the program that has written the backup, and upgrade afterwards. If the file is damaged, name another.")
+            .todo("Use the program that has written the backup. If the file is damaged, name another.")
     })
 }
 

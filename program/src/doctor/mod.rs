@@ -105,7 +105,8 @@ fn configuration(config: &ClusterConfig) -> Vec<Finding> {
     findings.extend(config.warnings().iter().map(|warning| Advice.of(CHECK, warning)));
     if config.durability == Durability::Memory && !config.accepts_memory && config.memory_warning().is_none() {
         let finding = Advice.of(CHECK, "the data is lost if a majority of the nodes stops");
-        findings.push(finding.todo("Set durability = \"sync\" and `data_dir` to keep it."));
+        findings
+            .push(finding.todo("Set durability = \"sync\" and `data_dir` to keep it, or \"memory\" to accept that."));
     }
     findings
 }

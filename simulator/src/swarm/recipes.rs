@@ -23,7 +23,7 @@ use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use super::operator::Operator;
-use super::terminal::UNLIMITED;
+use super::terminal::{BRIEFLY, UNLIMITED};
 use crate::World;
 use crate::checkers::Violation;
 
@@ -133,7 +133,10 @@ impl Recipe {
         if self.names_nodes {
             self.step = Step::Asks { id };
             operator.terminal().start(world, "can-stop", Some(id), async move |operator| {
-                Ok(operator.can_stop(NodeId(id), UNLIMITED).await?.objections.is_empty())
+                // A cluster that never answers must not pass for one that objects.
+                operator.overview(UNLIMITED).await?;
+                let verdict = operator.can_stop(NodeId(id), 2 * BRIEFLY).await;
+                Ok(verdict.is_ok_and(|verdict| verdict.objections.is_empty()))
             });
         } else {
             self.stop(world, id);

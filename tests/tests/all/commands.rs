@@ -59,10 +59,12 @@ fn wait_returns_only_when_restarted_nodes_in_memory_have_their_votes() {
         assert_eq!(roles(&cluster.cluster(&["wait", "--json", "--timeout", "55"]).json()), ["voter"; 3]);
     }
     assert_eq!(kv(&cluster, &["get", "a"]), "1");
+    let invalid = cluster.cluster(&["set", "limits.sessions_max=0", "--json"]);
+    assert!(invalid.code == Some(2) && invalid.stdout.starts_with(r#"{"error":"#), "{invalid:?}");
     cluster.stop(3);
-    let refused = cluster.cluster(&["can-stop", "1"]);
+    let refused = cluster.cluster(&["can-stop", "1", "--timeout", "2"]);
     assert!(refused.code == Some(1) && refused.stdout.starts_with("n1 cannot stop"), "{refused:?}");
-    system_tests::until("the others suffice", || cluster.cluster(&["can-stop", "3"]).code == Some(0));
+    assert_eq!(cluster.cluster(&["can-stop", "3", "--timeout", "55"]).code, Some(0));
     // After an empty start, the first node is the only member for a moment.
     cluster.kill_all();
     start_all(&mut cluster);

@@ -744,10 +744,6 @@ fn is_agreed(answers: &Answers) -> bool {
     newest.leader.is_some() && newest.membership.is_quorum(agrees)
 }
 
-/// Time for which the stop of a node must look unsafe before the operator objects. An election or a
-/// step of a membership change takes less.
-const OBJECTION_LASTS: Duration = Duration::from_secs(1);
-
 /// Questions about a whole group, for example between two steps of an upgrade: whether its members
 /// are ready, and whether one of them can stop. [`Overview`] decides both.
 impl<T: Transport> Operator<T> {
@@ -797,18 +793,17 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Returns whether the other voters keep a majority if `node` stops now. It objects only after
-    /// a second, so that a change of the leader does not decide the answer.
+    /// Returns whether the other voters keep a majority if `node` stops now. It objects only at the
+    /// end of `patience`, because an election passes, and so does the lag of a node under load.
     ///
     /// # Errors
     /// [`OperatorError::NoAnswer`] if no node answers within `patience`.
     pub async fn can_stop(&mut self, node: NodeId, patience: Duration) -> Result<StopVerdict, OperatorError> {
         let end = self.now() + patience;
         let mut overview = self.overview(patience).await?;
-        let final_at = end.min(self.now() + OBJECTION_LASTS);
         loop {
             let verdict = overview.without(node);
-            if verdict.objections.is_empty() || self.now() >= final_at {
+            if verdict.objections.is_empty() || self.now() >= end {
                 return Ok(verdict);
             }
             self.pause().await?;
