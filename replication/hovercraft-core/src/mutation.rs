@@ -192,6 +192,8 @@ mutations! {
     OtherClusterHeard "other-cluster-heard" "§3.4" "A node accepts messages of another cluster";
     NamelessStrangerBelieved "nameless-stranger-believed" "§3.4"
         "A node believes the membership of a stranger that names no cluster";
+    SuccessorsDisbelieved "successors-disbelieved" "§3.4"
+        "A node without data ignores a group in which all members have later incarnations";
     IncarnationReused "incarnation-reused" "§7.5"
         "A node that has lost its state joins under its previous incarnation";
     // The start of a node.
@@ -759,6 +761,9 @@ mutations! {
     AwaitedNodeLeftBehind "awaited-node-left-behind" "§7.11"
         "The version changes while a node with the old program joins again";
     HoldIgnored "hold-ignored" "§7.11" "The leader changes the version although an operator holds it";
+    LaterFormatAccepted "later-format-accepted" "§7.11" "A program runs under a format that it does not know";
+    FormatAloneIgnored "format-alone-ignored" "§7.11" "The format changes only together with the version";
+    FoundedInOwnFormat "founded-in-own-format" "§7.11" "A new cluster begins with the latest format of its leader";
     StoredVersionsUnchecked "stored-versions-unchecked" "§7.11"
         "A node starts with a log that its program does not fit";
     NoSnapshotAtChange "no-snapshot-at-change" "§7.11"
@@ -876,6 +881,7 @@ impl Mutation {
             | Self::ReplacedRecordRestored
             | Self::SilentProgramBelieved
             | Self::AwaitedNodeLeftBehind => "It needs several faults in an order that runs hardly ever draw.",
+            Self::SuccessorsDisbelieved => "The swarm restarts a node on an empty disk only in its first incarnation.",
             Self::OutdatedReportBelieved => "A node must lose two disks while one deposed leader still answers.",
             Self::UnintroducedHeard
             | Self::IntroducedOnce
@@ -898,6 +904,9 @@ impl Mutation {
             }
             Self::DirectReadTrusted | Self::DirectReadRefused | Self::RefusedReadRepeated => {
                 "It needs a read that meets the change of the version, which few runs have."
+            }
+            Self::LaterFormatAccepted | Self::FormatAloneIgnored | Self::FoundedInOwnFormat => {
+                "It needs two programs that differ only in their format."
             }
             Self::SchemasNotCompared => "It needs two different programs of the same version.",
             Self::StoredVersionsUnchecked | Self::OldVersionReplayed => {

@@ -300,7 +300,7 @@ fn a_peer_with_another_message_version_is_reported_once() {
 
 /// The mistakes that the tests of this file find.
 #[cfg(feature = "mutations")]
-pub(crate) const ABOUT_VERSIONS: [hovercraft_core::mutation::Mutation; 12] = {
+pub(crate) const ABOUT_VERSIONS: [hovercraft_core::mutation::Mutation; 15] = {
     use hovercraft_core::mutation::Mutation;
     [
         Mutation::VersionBeforeAllCan,
@@ -315,6 +315,9 @@ pub(crate) const ABOUT_VERSIONS: [hovercraft_core::mutation::Mutation; 12] = {
         Mutation::OldVersionReplayed,
         Mutation::FailedChangeCounts,
         Mutation::ChangeSkipped,
+        Mutation::LaterFormatAccepted,
+        Mutation::FormatAloneIgnored,
+        Mutation::FoundedInOwnFormat,
     ]
 };
 
@@ -350,5 +353,17 @@ mod mutations {
         assert!(is_found(Mutation::OldVersionReplayed, operating::join_without_previous));
         assert!(is_found(Mutation::FailedChangeCounts, operating::failed_migration));
         assert!(is_found(Mutation::ChangeSkipped, operating::failed_migration));
+    }
+
+    #[test]
+    fn every_mutation_about_formats_is_found() {
+        use operating::*;
+        assert!(is_found(Mutation::FormatAloneIgnored, |_| {
+            the_format_changes_when_all_members_know_the_next_one_and_each_can_go_back_until_then()
+        }));
+        assert!(is_found(Mutation::LaterFormatAccepted, |_| a_program_of_an_earlier_release_refuses_the_next_format()));
+        assert!(is_found(Mutation::FoundedInOwnFormat, |_| {
+            a_leader_of_the_next_release_founds_a_cluster_that_earlier_programs_can_use()
+        }));
     }
 }

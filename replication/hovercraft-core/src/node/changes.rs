@@ -538,7 +538,9 @@ impl Changes<'_> {
     /// The settings with which this node begins a new cluster.
     fn first_settings(&self) -> Settings {
         let limits = &self.config.limits;
-        let service = Arc::new(self.config.service.own().with_format(crate::Format::OLDEST));
+        let own = self.config.service.own();
+        let format = if mutated!(FoundedInOwnFormat) { own.format() } else { crate::Format::OLDEST };
+        let service = Arc::new(own.with_format(format));
         Settings {
             service,
             reply_max: limits.reply_max,

@@ -268,6 +268,22 @@ fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
     }
 }
 
+/// A node that took such a record for damage would give up the data of a later release.
+#[test]
+fn an_unknown_record_is_no_damage_behind_the_change_to_a_later_format() {
+    let restart = |format| {
+        let mut settings = settings();
+        settings.service = settings.service.with_format(format).into();
+        let body = settings.emit();
+        let change = StoredRecord { term: 1, entry: Entry::settings(body.len(), Instant::ZERO).to_bytes(), body };
+        let unknown = StoredRecord { term: 1, entry: change.entry.map(|_| 0xff), body: Bytes::new() };
+        let stored = Stored { hard_state: HardState { term: 1, vote: None }, ..Stored::default() };
+        restarted(config(group()), stored, (0, 0), vec![change, unknown]).err()
+    };
+    assert!(matches!(restart(crate::Format::NEWEST), Some(StorageError::Damaged(_))));
+    assert!(matches!(restart(crate::Format::NEWEST.next()), Some(StorageError::Version { .. })));
+}
+
 #[test]
 fn an_unreplicated_node_takes_no_snapshot_of_another_node() {
     let mut core = Core::following(NodeConfig { mode: Mode::Unreplicated, durable: false, ..config(group()) }, &[], 2);

@@ -30,6 +30,8 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::OldCopyAccepted, old_copies::a_node_with_an_old_copy_elects_no_leader),
     (Mutation::BackupsOrderedByIndex, starts::a_restore_does_not_choose_between_the_backups_of_two_histories),
     (Mutation::OutdatedReportBelieved, starts::a_node_with_a_new_disk_does_not_believe_a_deposed_leader),
+    (Mutation::SuccessorsDisbelieved, starts::nodes_without_data_are_refused_by_a_group_of_later_incarnations),
+    (Mutation::SuccessorsDisbelieved, changes::nodes_without_data_are_refused_by_a_group_with_other_addresses),
     (Mutation::StartUncounted, old_copies::an_old_copy_that_lacks_only_a_start_is_noticed),
     (Mutation::WelcomeBeforeDisk, old_copies::an_old_copy_that_lacks_only_a_start_is_noticed),
     (Mutation::WritersNotCompared, old_copies::an_old_copy_is_noticed_after_several_starts),

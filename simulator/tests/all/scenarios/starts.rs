@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hovercraft_core::node::StopReason;
 use hovercraft_core::start::restore::{BackupPlace, latest};
 use simulator::registers::Request::{Add, Get};
 use simulator::world::Launch;
@@ -61,6 +62,25 @@ pub(crate) fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
     s.until("the node runs", |world| world.node(wiped).is_some());
     assert_eq!(s.node(wiped).unwrap().me().incarnation().0, 3);
     assert_eq!(s.client(0).value(Get(1)), 1);
+}
+
+/// §3.4 [they know no incarnation of the running group, ignore its refusals, and elect each other]
+#[test]
+pub(crate) fn nodes_without_data_are_refused_by_a_group_of_later_incarnations() {
+    let mut s = Scenario::cluster(3).with(|config| config.node.durable = true).registers();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let wipe = |s: &mut Scenario, id, join| {
+        s.kill(id);
+        s.replace_disk(id);
+        s.start_with(id, Launch { join, ..Launch::default() });
+    };
+    for id in 1..=3 {
+        wipe(&mut s, id, true);
+        s.until("the second incarnation votes", |world| world.node(id).is_some() && has_three_voters(world));
+    }
+    [2, 3].into_iter().for_each(|id| wipe(&mut s, id, false));
+    let is_refused = |world: &World, id| matches!(world.host(id).stopped(), Some(StopReason::OtherIncarnation { .. }));
+    s.until("both nodes stop", |world| is_refused(world, 2) && is_refused(world, 3));
 }
 
 /// §3.7 [a restore takes a backup from before an earlier restore, because its index is higher]

@@ -403,7 +403,7 @@ fn formats(cluster: &mut Cluster) -> [u32; 3] {
 }
 
 #[test]
-fn the_format_changes_when_all_members_know_the_next_one_and_each_can_go_back_until_then() {
+pub(super) fn the_format_changes_when_all_members_know_the_next_one_and_each_can_go_back_until_then() {
     for (seed, durable) in [(0, true), (1, false)] {
         let mut cluster = Cluster::new(seed, durable);
         cluster.install(&[1, 2], V1_OF_NEXT_RELEASE);
@@ -427,7 +427,7 @@ fn the_format_changes_when_all_members_know_the_next_one_and_each_can_go_back_un
 }
 
 #[test]
-fn a_program_of_an_earlier_release_refuses_the_next_format() {
+pub(super) fn a_program_of_an_earlier_release_refuses_the_next_format() {
     use hovercraft_core::Format;
     use hovercraft_core::node::StopReason;
     use hovercraft_core::service::Misfit;
@@ -460,7 +460,7 @@ fn the_format_changes_without_a_member_that_the_operator_names() {
 }
 
 #[test]
-fn a_leader_of_the_next_release_founds_a_cluster_that_earlier_programs_can_use() {
+pub(super) fn a_leader_of_the_next_release_founds_a_cluster_that_earlier_programs_can_use() {
     let leaders = (0..4).map(|seed| {
         let mut config = config_of(seed, 3);
         config.node.durable = true;

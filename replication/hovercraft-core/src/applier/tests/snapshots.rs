@@ -34,6 +34,14 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     let refused = node.restore(&mut &newer.nodes[0].snapshot()[..]).unwrap_err();
     assert_eq!(refused, crate::service::Misfit::TooOld { needed: 2, has: 1 }.into());
     assert!(refused.to_string().contains("version 2 of the service, but this program has only version 1"), "{refused}");
+    // The layout is the same, but a later format is in force.
+    let (has, needed) = (crate::Format::NEWEST, crate::Format::NEWEST.next());
+    let mut newer = Group::with(|config| {
+        config.settings.service = config.settings.service.with_version(Text::VERSION).with_format(needed).into();
+    });
+    newer.apply(newer.request(1, None, "append x"));
+    let refused = node.restore(&mut &newer.nodes[0].snapshot()[..]);
+    assert_eq!(refused, Err(crate::service::Misfit::UnknownFormat { has, needed }.into()));
     assert_eq!(node.state_hash(), before);
     assert_eq!(node.restore(&mut &bytes[..]), Ok(()));
 }

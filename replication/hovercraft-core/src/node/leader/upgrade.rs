@@ -48,8 +48,9 @@ impl Upgrade {
         members: impl Iterator<Item = (NodeId, Option<Offer>)> + Clone,
     ) -> Option<Self> {
         let newer = members.clone().filter_map(|(node, program)| Some((node, program?)));
-        let newer =
-            newer.filter(|(_, program)| program.version > in_force.version() || program.format > in_force.format());
+        let newer = newer.filter(|(_, program)| {
+            program.version > in_force.version() || program.format > in_force.format() && !mutated!(FormatAloneIgnored)
+        });
         let newest = newer.min_by_key(|(_, program)| {
             std::cmp::Reverse((program.version, program.format, program.fingerprint != 0))
         })?;

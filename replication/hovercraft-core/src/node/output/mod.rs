@@ -135,8 +135,8 @@ pub enum StopReason {
     /// The group has admitted this node again, as a later incarnation.
     #[error(
         "node {by} says that this node has gone on as another incarnation than {me:?}: the group has admitted it again \
-         since then. If the new incarnation is not running as another process, start this node with `--join` and \
-         another data directory (protocol.md §7.5)"
+         since then, or was restored from a backup. If the new incarnation is not running as another process, start \
+         this node with `--join` and an empty data directory (protocol.md §7.5)"
     )]
     OtherIncarnation {
         /// The node that has reported the change of the membership.

@@ -438,7 +438,7 @@ impl Peers {
                 self.send_welcomes(replica, out);
             }
             Message::Members(membership) => {
-                self.handle_members(from.node(), &membership, false, raft, out);
+                self.handle_members(from.node(), &membership, raft, out);
                 return Received::News;
             }
             Message::Welcome(welcome) => return self.handle_welcome(from, welcome, out),
@@ -552,12 +552,13 @@ impl Peers {
     ) {
         out.counters_mut().peer_messages_ignored_unknown_sender += 1;
         if let Message::Members(membership) = message {
-            // A stranger that does not know its cluster may belong to another one.
-            if envelope.cluster.is_complete()
-                || !self.belonging.id().is_complete()
-                || mutated!(NamelessStrangerBelieved)
-            {
-                self.handle_members(envelope.from.node(), membership, true, raft, out);
+            // A stranger may belong to another cluster, unless both sides know theirs.
+            let is_of_cluster = match self.belonging.id().is_complete() {
+                true => envelope.cluster.is_complete() || mutated!(NamelessStrangerBelieved),
+                false => self.shares_addresses(from, envelope.from.node(), membership),
+            };
+            if is_of_cluster {
+                self.handle_members(envelope.from.node(), membership, raft, out);
             }
             return;
         }
@@ -630,18 +631,22 @@ impl Peers {
         out.stop(reason);
     }
 
+    /// Whether the addresses show that a stranger is of this node's group. Either it sends from the
+    /// address of a member with its node id, or `told` has this node id at an address of this node.
+    ///
+    /// Incarnations do not count. After a restore, or after all members were replaced, a node that
+    /// has lost its data knows none of them. It must still learn that it is no initial member.
+    fn shares_addresses(&self, from: Address, by: NodeId, told: &Membership) -> bool {
+        let me = self.config.me;
+        let named = told.of_node(me.node()).filter(|(id, _)| *id == me || !mutated!(SuccessorsDisbelieved));
+        named.is_some_and(|(_, member)| self.moves.has_had(member.addresses.peers))
+            || self.roster.address(by) == Some(from) && !mutated!(SuccessorsDisbelieved)
+    }
+
     /// Learns a committed membership from another node, if it is later than any that this node
     /// knows to be committed.
-    ///
-    /// A stranger may belong to another cluster, as long as this node does not know its own. It is
-    /// believed then only if it names this node with an address that this node has or had, and
-    /// never if it says that this node was removed.
-    fn handle_members(&mut self, by: NodeId, told: &Membership, is_stranger: bool, raft: &Consensus, out: &mut Outbox) {
+    fn handle_members(&mut self, by: NodeId, told: &Membership, raft: &Consensus, out: &mut Outbox) {
         let me = self.config.me;
-        let is_named = told.get(me).is_some_and(|member| self.moves.has_had(member.addresses.peers));
-        if is_stranger && !self.belonging.id().is_complete() && !is_named {
-            return;
-        }
         // An old membership proves nothing, not even that this node was removed. It may be from
         // before this node was a member, or from another group in which this node id was used.
         if told.epoch + u64::from(mutated!(KnownMembersBelieved))
