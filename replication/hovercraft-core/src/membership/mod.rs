@@ -412,9 +412,10 @@ impl Membership {
             (MemberId::new(node, Incarnation(after(node).saturating_add(REFOUNDED_INCARNATIONS))), at)
         });
         let mut founded = Self { epoch: self.epoch + RECOVERY_EPOCHS, ..Self::of_voters(voters) };
-        for id in self.members.keys() {
-            if founded.of_node(id.node()).is_none() {
-                founded.removed.insert(id.node(), id.incarnation());
+        let members = self.members.keys().map(|id| (id.node(), id.incarnation()));
+        for (node, last) in self.removed.clone().into_iter().chain(members) {
+            if founded.of_node(node).is_none() {
+                founded.removed.insert(node, last);
             }
         }
         founded

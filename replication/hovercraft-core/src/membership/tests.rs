@@ -91,6 +91,7 @@ fn a_new_group_accepts_no_member_of_the_old_one() {
     let new = old.for_new_group([1, 3, 4].map(|node| (NodeId(node), addresses(node))));
     assert_eq!(new.voters().collect::<Vec<_>>(), [id(1, 65_537), id(3, 65_537), id(4, 65_536)]);
     assert!((1..=3).all(|node| new.was_removed(id(node, 1))) && !new.was_removed(id(4, 65_536)));
+    assert!(old.for_new_group([(NodeId(1), addresses(1))]).was_removed(id(3, 1)), "an earlier removal still counts");
     assert_eq!(Membership::parse(&new.emit()), Some(new));
 }
 
