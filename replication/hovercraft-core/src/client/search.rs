@@ -180,7 +180,7 @@ impl Search {
             // An election takes less than the pause that a long silence has caused.
             self.pause = self.pause.min(PAUSE_WITHOUT_CLUSTER);
             self.not_before = self.not_before.min(now + PAUSE_WITHOUT_CLUSTER);
-            self.asked.values_mut().for_each(|until| *until = (*until).min(now + PATIENCE));
+            self.end_long_waits(now);
         }
         if !self.follow_cluster(now, &report, core, directory) {
             self.counters.other_cluster += 1;
@@ -237,6 +237,13 @@ impl Search {
     /// Ends the pause, because there are new addresses to ask.
     pub(super) fn resume(&mut self) {
         (self.not_before, self.pause) = (Instant::ZERO, PAUSE_MIN);
+        self.end_long_waits(self.asked_at.unwrap_or(Instant::ZERO));
+    }
+
+    /// Lets no question in flight wait longer than [`PATIENCE`] after `from`.
+    fn end_long_waits(&mut self, from: Instant) {
+        let waiting = self.asked.values_mut().filter(|until| **until != Instant::FAR_FUTURE);
+        waiting.for_each(|until| *until = (*until).min(from + PATIENCE));
     }
 
     /// Number of questions in flight.
