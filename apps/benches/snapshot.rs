@@ -59,7 +59,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 fn run(config: &ClusterConfig, megabytes: u64) -> Result<(), Box<dyn Error>> {
     let nodes =
-        (1..=3).map(|id| node::start(config, NodeId(id), "kv", Kv::default())).collect::<Result<Vec<_>, _>>()?;
+        (1..=3).map(|id| hovercraft::start(config, NodeId(id), "kv", Kv::default())).collect::<Result<Vec<_>, _>>()?;
     let mut client = PipelinedClient::<Bytes>::connect(&config.client_options())?;
     let mut operator = Operator::connect(&config.client_options())?;
     let pairs = megabytes * 1_000_000 / VALUE as u64;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use bytes::Bytes;
-use hovercraft_async::AsyncClient;
+use hovercraft::client::AsyncClient;
 use hovercraft_core::NodeId;
 use hovercraft_kv::{Kv, Request};
 use hovercraft_runtime::client::{ClientOptions, Outcome};
@@ -39,7 +39,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 fn run(config: &ClusterConfig, tasks: u64) -> Result<(), Box<dyn Error>> {
     let _nodes =
-        (1..=3).map(|id| node::start(config, NodeId(id), "kv", Kv::default())).collect::<Result<Vec<_>, _>>()?;
+        (1..=3).map(|id| hovercraft::start(config, NodeId(id), "kv", Kv::default())).collect::<Result<Vec<_>, _>>()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut rates = [Vec::new(), Vec::new()];
     for round in 1..=ROUNDS {

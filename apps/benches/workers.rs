@@ -11,10 +11,10 @@ use hovercraft_bench::measure::chart::{self, Labels, Line};
 use hovercraft_bench::measure::statistics::median;
 use hovercraft_platform::thread::own_time;
 use hovercraft_runtime::node::handoff::JobQueue;
+use lab::workers::{Costs, Load, Model, Operation};
 use r2p2_udp::Clock;
 use rand::Rng;
 use rand::rngs::SmallRng;
-use simulator::workers::{Costs, Load, Model, Operation};
 
 /// The network thread and the apply thread have the other two cores.
 const WORKERS: usize = 6;

@@ -30,7 +30,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 fn run(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     let mut nodes = (1..=3)
-        .map(|id| node::start(config, NodeId(id), "counter", Counter::default()))
+        .map(|id| hovercraft::start(config, NodeId(id), "counter", Counter::default()))
         .collect::<Result<Vec<_>, _>>()?;
 
     let options = config.client_options();

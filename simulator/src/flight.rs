@@ -119,7 +119,7 @@ impl Flight<'_> {
 
 /// Parses the internal message in a datagram. `None` if there is none, or if it is only a fragment
 /// of one.
-pub(crate) fn message(datagram: &Bytes) -> Option<(Envelope, Message)> {
+pub fn message(datagram: &Bytes) -> Option<(Envelope, Message)> {
     let packet = Packet::new_checked(&datagram[..]).ok()?;
     let header = Header::parse(&packet).ok()?;
     let body = datagram.slice_ref(packet.payload());

@@ -8,22 +8,20 @@ pub mod bundles;
 pub mod check;
 pub mod checkers;
 mod event;
+pub mod file_system;
 pub mod flight;
-pub mod fuzz;
 pub mod network;
-pub mod overload;
 pub mod page;
-mod panics;
+pub mod panics;
 pub mod pcap;
 pub mod recording;
 pub mod registers;
-pub mod scenario;
 pub mod schedule;
 #[cfg(feature = "shell")]
 pub mod shell;
 pub mod streams;
 pub mod swarm;
-pub mod workers;
+pub mod twin;
 pub mod world;
 
 /// Random numbers, for tests that draw requests.
@@ -33,5 +31,4 @@ pub use check::{Check, Simulation, check};
 pub use flight::{Flight, Party};
 pub use network::{Latency, NetworkConfig};
 pub use registers::Registers;
-pub use scenario::Scenario;
 pub use world::{World, WorldConfig};

@@ -11,7 +11,7 @@ thread_local! {
 }
 
 /// Runs `f`. Returns the message and the source location if it panics. Calls may be nested.
-pub(crate) fn catch<T>(f: impl FnOnce() -> T) -> Result<T, String> {
+pub fn catch<T>(f: impl FnOnce() -> T) -> Result<T, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let previous = take_hook();

@@ -49,7 +49,7 @@ pub fn main() -> ExitCode {
         program.workload("synthetic"),
     );
     #[cfg(feature = "sim")]
-    let program = program.simulation(simulator::swarm::registers());
+    let program = program.simulation(lab::swarm::registers());
     let program = program
         .about(ABOUT)
         .version(concat!(env!("CARGO_PKG_VERSION"), ", commit ", env!("HOVERCRAFT_COMMIT")))

@@ -15,4 +15,4 @@ pub mod storage;
 mod system;
 
 pub use network::bind::BindError;
-pub use system::{file_watch, log_output, trusted};
+pub use system::{entropy, file_watch, log_output, trusted};

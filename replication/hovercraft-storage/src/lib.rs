@@ -3,7 +3,7 @@
 //! This crate decides what is written, in which order, and when it is synced. It performs no I/O,
 //! reads no clock, starts no thread and draws no random number. Its caller provides a
 //! [`FileSystem`](file_system::FileSystem) and a seed. The runtime provides the file system of the
-//! operating system. Tests and the simulator provide a [`simulated`] one.
+//! operating system. Tests and the simulator provide a simulated one.
 
 /// Whether the deliberate mistake of this name is active; see `hovercraft_core::mutation`. Without
 /// the feature `mutations` the answer is the constant `false`.
@@ -19,6 +19,9 @@ macro_rules! mutated {
         false
     };
 }
+
+#[cfg(test)]
+extern crate self as hovercraft_storage;
 
 pub mod archive;
 pub mod backups;
@@ -40,6 +43,10 @@ mod replay;
 pub mod restore;
 mod safety;
 mod segment;
+// The simulator depends on this crate. So the unit tests compile its file system themselves, with the
+// traits of their own build.
+#[cfg(test)]
+#[path = "../../../simulator/src/file_system/mod.rs"]
 pub mod simulated;
 pub mod store;
 pub mod tables;

@@ -92,6 +92,8 @@ mod app;
 pub mod client;
 #[cfg(feature = "program")]
 pub mod command;
+#[cfg(feature = "program")]
+mod commands;
 pub mod config;
 pub mod datapath;
 pub mod node;
@@ -100,6 +102,9 @@ mod program;
 pub mod service;
 #[cfg(feature = "simulator")]
 pub mod simulator;
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub mod tls;
 #[cfg(feature = "program")]
 mod versions;
 #[cfg(feature = "bench")]

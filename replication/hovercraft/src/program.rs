@@ -6,10 +6,10 @@ use std::process::ExitCode;
 use hovercraft_bench::workload::Workloads;
 use hovercraft_program::command::Failure;
 use hovercraft_program::{Catalog, Command, Runnable};
-#[cfg(feature = "sim")]
-use hovercraft_sim::Simulations;
 
 use crate::app::App;
+#[cfg(feature = "sim")]
+use crate::commands::sim::Simulations;
 
 /// Runs a program for one service: the `main` function of most programs.
 ///
@@ -129,13 +129,14 @@ impl Program {
     /// # Panics
     /// If a program already runs in this process.
     pub fn run(mut self) -> ExitCode {
+        hovercraft_engines::install();
         let optional: Vec<Command> = vec![
             #[cfg(feature = "http")]
-            hovercraft_http::command(),
+            crate::commands::http::command(),
             #[cfg(feature = "top")]
-            hovercraft_top::command(),
+            crate::commands::top::command(),
             #[cfg(feature = "sim")]
-            hovercraft_sim::command(self.simulations),
+            crate::commands::sim::command(self.simulations),
             #[cfg(feature = "bench")]
             hovercraft_bench::command(self.workloads),
         ];

@@ -67,7 +67,8 @@ pub(crate) struct Done {
 
 /// Reply to a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Answer {
+pub enum Answer {
+    /// The reply of the service.
     Reply(Bytes),
     /// An error of the service.
     Error(Bytes),
@@ -192,7 +193,7 @@ pub(crate) type Place = (LogIndex, u32);
 
 /// The calls that the replicas of one log have executed.
 #[derive(Debug, Default)]
-pub(crate) struct Executed {
+pub struct Executed {
     /// All calls except reads.
     pub(crate) calls: BTreeMap<Place, (Call, Done, Replica)>,
     /// Reads, by the last index that each could see.
@@ -237,6 +238,14 @@ impl Progress {
 }
 
 impl Executed {
+    /// Returns each write with its context and its answer, in the order of the log.
+    pub fn writes(&self) -> impl Iterator<Item = (&Bytes, QueryContext, &Answer)> {
+        self.calls.values().filter_map(|(call, done, _)| match &call.action {
+            Action::Write(request) => Some((request, call.context, &done.answer)),
+            _ => None,
+        })
+    }
+
     /// Records a call that a replica has executed. Returns whether the replica is the first one to
     /// do so.
     pub(super) fn called(

@@ -61,6 +61,7 @@ pub(crate) mod observed;
 pub(crate) mod operation;
 pub(crate) mod plan;
 mod replay;
+mod simulation;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -74,20 +75,20 @@ use history::linearizability::{self, Model, Verdict as Linearizability};
 use r2p2::client::{Kind as RequestKind, Outcome};
 use rand::rngs::SmallRng;
 
+pub use executed::{Answer, Executed};
 pub use history::subject::{Subject, Value};
 pub use hovercraft_core::service::{Bytewise, Valuewise};
+pub use observed::PLANNED_PANIC;
 pub use plan::SimulatedClient;
+pub use simulation::Simulation;
 
 use operation::Operation;
 use plan::{Build, Generator, Invariant, Plan, Texts};
 
 use crate::checkers::Violation;
-use crate::recording::{Recording, RecordingConfig};
 use crate::swarm::Schemas;
-use crate::swarm::case::Case;
 use crate::swarm::options::Options;
-use crate::swarm::phases::run_plan;
-use crate::swarm::verdict::{Report, Verdict};
+use crate::swarm::verdict::Verdict;
 
 /// Tests a service in simulated clusters. `new` creates its initial state, which must be the same
 /// on every node.
@@ -122,7 +123,6 @@ where
         is_deterministic: false,
         has_oversized: true,
         has_sessionless_writes: true,
-        has_overload: false,
         audit: |_| None,
         typed: Vec::new(),
     };
@@ -188,7 +188,8 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
 
     /// Sets the generators of encoded requests, which may depend on the options of the run. They
     /// also draw requests that are too long.
-    pub(crate) fn generators(mut self, new: impl Fn(&Options, usize) -> Generator + Send + Sync + 'static) -> Self {
+    #[doc(hidden)]
+    pub fn generators(mut self, new: impl Fn(&Options, usize) -> Generator + Send + Sync + 'static) -> Self {
         self.plan.new.clients = Some(Arc::new(new));
         self.plan.has_oversized = false;
         self
@@ -196,7 +197,8 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
 
     /// Sets the requests that are sent after all faults have ended. Otherwise they are drawn like
     /// all others.
-    pub(crate) fn probes(mut self, probe: fn(RequestKind) -> Bytes) -> Self {
+    #[doc(hidden)]
+    pub fn probes(mut self, probe: fn(RequestKind) -> Bytes) -> Self {
         self.plan.probe = Some(probe);
         self
     }
@@ -288,31 +290,29 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
 
     /// Lets clients without sessions write although there is a model. The model must not know these
     /// writes, because they may take effect more than once.
-    pub(crate) fn sessionless_writes(mut self) -> Self {
+    #[doc(hidden)]
+    pub fn sessionless_writes(mut self) -> Self {
         self.plan.has_sessionless_writes = true;
         self
     }
 
-    /// Lets runs end with the phases that their seeds draw, and that have a cluster of their own.
-    pub(crate) fn overload(mut self) -> Self {
-        self.plan.has_overload = true;
-        self
-    }
-
     /// Adds a check of the executed calls, which describes the first mistake.
-    pub(crate) fn audit(mut self, audit: fn(&executed::Executed) -> Option<String>) -> Self {
+    #[doc(hidden)]
+    pub fn audit(mut self, audit: fn(&Executed) -> Option<String>) -> Self {
         self.plan.audit = audit;
         self
     }
 
     /// Lets the runs that draw these `schemas` test another service.
-    pub(crate) fn or_typed(mut self, schemas: Schemas, other: Simulation) -> Self {
-        self.plan.typed.push((schemas, other.0));
+    #[doc(hidden)]
+    pub fn or_typed(mut self, schemas: Schemas, other: Simulation) -> Self {
+        self.plan.typed.push((schemas, other.plan()));
         self
     }
 
     /// States that equal seeds always give equal runs, so that a failure need not be searched for.
-    pub(crate) fn deterministic(mut self) -> Self {
+    #[doc(hidden)]
+    pub fn deterministic(mut self) -> Self {
         self.plan.is_deterministic = true;
         self
     }
@@ -359,11 +359,6 @@ impl<S: Subject<Kind>, Kind> fmt::Debug for Check<S, Kind> {
     }
 }
 
-/// A [`Check`] without the type of its service. The commands of `sim` work with it, so they are the
-/// same for every program.
-#[derive(Clone)]
-pub struct Simulation(Arc<Plan>);
-
 impl<S: Subject<Kind>, Kind> From<Check<S, Kind>> for Simulation {
     fn from(check: Check<S, Kind>) -> Self {
         Self::from(&check)
@@ -372,62 +367,7 @@ impl<S: Subject<Kind>, Kind> From<Check<S, Kind>> for Simulation {
 
 impl<S: Subject<Kind>, Kind> From<&Check<S, Kind>> for Simulation {
     fn from(check: &Check<S, Kind>) -> Self {
-        Self(Arc::new(check.plan.clone()))
-    }
-}
-
-impl Simulation {
-    /// Executes a run.
-    #[doc(hidden)]
-    pub fn run(&self, case: &Case) -> Report {
-        self.run_options(&case.options(), None).0
-    }
-
-    /// Executes a run and records it, with the last `datagrams_max` datagrams. A run that panics
-    /// before its cluster exists has no recording.
-    #[doc(hidden)]
-    pub fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>) {
-        let Texts { request, reply, .. } = self.0.of_run(&case.options()).new.texts;
-        let recording = RecordingConfig { datagrams_max, request, reply, ..RecordingConfig::default() };
-        self.run_options(&case.options(), Some(recording))
-    }
-
-    /// Returns whether equal seeds are known to give equal runs. Otherwise a run may have to be
-    /// repeated until it fails again.
-    #[doc(hidden)]
-    pub fn is_deterministic(&self) -> bool {
-        self.0.is_deterministic
-    }
-
-    /// Returns the seed of the run with this number in a test. If the test has an upgrade, so has
-    /// that run.
-    #[cfg(feature = "shell")]
-    pub(crate) fn seed_of(&self, swarm: u64, number: u64) -> u64 {
-        let mut seed = crate::swarm::seed_of(swarm, number);
-        while self.0.old.is_some() && !Options::draw(seed).upgrades() {
-            seed = crate::swarm::seed_of(seed, 1);
-        }
-        seed
-    }
-
-    /// Executes a run with these options. Records it if `recording` is set.
-    pub(crate) fn run_options(
-        &self,
-        options: &Options,
-        recording: Option<RecordingConfig>,
-    ) -> (Report, Option<Recording>) {
-        run_plan(options, recording, &self.0)
-    }
-
-    #[cfg(test)]
-    pub(crate) fn plan(&self) -> Arc<Plan> {
-        self.0.clone()
-    }
-}
-
-impl fmt::Debug for Simulation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Simulation").finish_non_exhaustive()
+        Self::new(check.plan.clone())
     }
 }
 

@@ -21,13 +21,13 @@ use super::plan::{Age, Plan};
 use crate::panics;
 
 /// Message of a panic that a request has asked for. It is no mistake of the service.
-pub(crate) const PLANNED_PANIC: &str = "the request asks for a panic";
+pub const PLANNED_PANIC: &str = "the request asks for a panic";
 
 /// One replica of a service under test.
 pub(crate) struct Observed {
     machine: Box<dyn Machine>,
     plan: Arc<Plan>,
-    /// `None` for a [twin](crate::workers::Twin), which executes calls out of order.
+    /// `None` for a [twin](crate::twin::Twin), which executes calls out of order.
     log: Option<Log>,
     progress: Progress,
     is_damaged: bool,

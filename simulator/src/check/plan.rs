@@ -33,8 +33,6 @@ pub(crate) struct Plan {
     pub(crate) has_oversized: bool,
     /// Whether clients without sessions may send writes. These may take effect more than once.
     pub(crate) has_sessionless_writes: bool,
-    /// Whether runs may have the phases with a cluster of their own. These do not use the service.
-    pub(crate) has_overload: bool,
     /// Describes a mistake in the executed calls that only the test of this service knows.
     pub(crate) audit: fn(&Executed) -> Option<String>,
     /// Plans that replace this one in the runs that draw their schemas.
@@ -52,6 +50,12 @@ impl Plan {
     /// Returns the plan of the run with these options.
     pub(crate) fn of_run(&self, options: &Options) -> &Self {
         self.typed.iter().find(|(schemas, _)| Some(*schemas) == options.schemas).map_or(self, |(_, plan)| plan)
+    }
+
+    /// Returns the same plan with models that have no budget for a search.
+    pub(super) fn without_search(&self) -> Self {
+        let limited = |model: Model| -> Model { Arc::new(move |operations, indices, _| model(operations, indices, 0)) };
+        Self { models: self.models.iter().cloned().map(limited).collect(), ..self.clone() }
     }
 
     /// Returns the programs of a run. The cluster begins with the first one.
@@ -235,7 +239,6 @@ pub struct SimulatedClient {
     pub(crate) version: u32,
     pub(crate) sent: u64,
     pub(crate) last_reply: Option<Bytes>,
-    /// Randomness for properties of a request that do not change which requests are drawn.
     pub(crate) details: SmallRng,
 }
 
@@ -243,6 +246,18 @@ impl SimulatedClient {
     /// Number of the client, from 0.
     pub fn number(&self) -> usize {
         self.number
+    }
+
+    /// Whether the client has a session.
+    #[doc(hidden)]
+    pub fn has_session(&self) -> bool {
+        self.has_session
+    }
+
+    /// Random numbers for properties of a request that do not change which requests are drawn.
+    #[doc(hidden)]
+    pub fn details(&mut self) -> &mut SmallRng {
+        &mut self.details
     }
 
     /// Number of requests that the client has sent before this one.

@@ -464,7 +464,7 @@ pub enum Violation {
     /// See [`super::read_places`].
     #[error("a read place is a new entry (protocol.md §5.8): {leader} had {last} entries, and names entry {index}")]
     OldReadPlace { leader: NodeId, index: LogIndex, last: LogIndex },
-    /// See [`crate::workers::Twin`].
+    /// See [`crate::twin::Twin`].
     #[error("workers change no result (protocol.md §5.12): {node} differs with {workers} workers: {what}")]
     WorkersDiffer { node: NodeId, workers: usize, what: String },
     /// See [`super::snapshots`].

@@ -18,6 +18,7 @@ mod data;
 
 use serde_json::Value;
 
+use crate::Simulation;
 use crate::recording::Recording;
 use crate::swarm::{Case, Report};
 
@@ -52,13 +53,13 @@ pub struct About {
 
 impl About {
     /// Describes a run of the swarm, which `command` replays.
-    pub fn of(case: &Case, report: &Report, command: String) -> Self {
+    pub fn of(simulation: &Simulation, case: &Case, report: &Report, command: String) -> Self {
         Self {
             title: format!("Run of seed {}", report.seed),
             seed: Some(report.seed),
             verdict: report.verdict.name().to_owned(),
             verdict_text: report.verdict.to_string(),
-            draw: case.options().to_string().lines().map(str::to_owned).collect(),
+            draw: simulation.describe(case).lines().map(str::to_owned).collect(),
             command,
         }
     }

@@ -41,7 +41,7 @@ const EVENTS_SHOWN: usize = 30;
 #[track_caller]
 pub(crate) fn assert_clean(simulation: &Simulation, swarm: u64, count: u64) {
     if let Ok(text) = std::env::var(REPLAY) {
-        let case = text.parse::<Case>().unwrap_or_else(|error| panic!("{REPLAY}: {error}"));
+        let case = Case::parse(simulation, &text).unwrap_or_else(|error| panic!("{REPLAY}: {error}"));
         if let Some(failure) = replay(simulation, case) {
             panic!("{failure}");
         }
@@ -149,12 +149,12 @@ fn first_failure(simulation: &Simulation, swarm: u64, count: u64) -> Option<(u64
 fn replay(simulation: &Simulation, case: Case) -> Option<String> {
     let (report, recording) =
         run_again(simulation, || simulation.record(&case, DATAGRAMS_MAX), |(report, _)| report.has_failed());
-    println!("{}\n\nlast events:", case.options());
+    println!("{}\n\nlast events:", simulation.describe(&case));
     for event in &report.recent[report.recent.len().saturating_sub(EVENTS_SHOWN)..] {
         println!("{event}");
     }
-    let page =
-        recording.and_then(|recording| write(&page(&recording, &About::of(&case, &report, replay_command(&case)))));
+    let page = recording
+        .and_then(|recording| write(&page(&recording, &About::of(simulation, &case, &report, replay_command(&case)))));
     if let Some(page) = page {
         println!("diagram: {}", page.display());
     }
@@ -171,7 +171,7 @@ fn replay(simulation: &Simulation, case: Case) -> Option<String> {
 fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<PathBuf> {
     let fails_again = |(report, _): &(Report, _)| report.verdict.kind() == failed.verdict.kind();
     let (report, recording) = run_again(simulation, || simulation.record(case, DATAGRAMS_MAX), fails_again);
-    write(&page(&recording?, &About::of(case, &report, replay_command(case))))
+    write(&page(&recording?, &About::of(simulation, case, &report, replay_command(case))))
 }
 
 /// Writes a page into the target directory of the test, or else into that for temporary files.

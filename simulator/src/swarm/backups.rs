@@ -87,7 +87,7 @@ impl Backups {
 }
 
 /// Returns whether faults can make a backup fail in this way. The operator then repeats it.
-pub(super) fn is_excused(error: &BackupError) -> bool {
+pub fn is_excused(error: &BackupError) -> bool {
     matches!(
         error,
         BackupError::NoLeader(_)

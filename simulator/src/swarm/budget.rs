@@ -57,10 +57,10 @@ pub(super) fn come_to_rest(world: &mut World, is_impaired: bool) -> checkers::Re
 }
 
 /// The lengths of the request and the reply of an operation, in bytes.
-pub(super) type Lengths = (usize, usize);
+pub type Lengths = (usize, usize);
 
 /// The counts at the start of a measurement.
-pub(super) struct Meter {
+pub struct Meter {
     since: Instant,
     sent: Sent,
     traffic: Traffic,
@@ -73,7 +73,8 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    pub(super) fn start(world: &World) -> Self {
+    /// Begins to measure the traffic of a world.
+    pub fn start(world: &World) -> Self {
         let (sent, traffic) = (world.transit().sent(), world.transit().traffic().clone());
         let (last, messages, probes) = (last_index(world), messages(world), probes(world).collect());
         Self { since: world.now(), sent, traffic, last, messages, probes, hinted: Vec::new() }
@@ -96,13 +97,7 @@ impl Meter {
     ///
     /// # Errors
     /// The processes have sent more datagrams or more bytes than that needs.
-    pub(super) fn check(
-        &self,
-        world: &World,
-        what: &str,
-        operations: &[Lengths],
-        is_impaired: bool,
-    ) -> checkers::Result {
+    pub fn check(&self, world: &World, what: &str, operations: &[Lengths], is_impaired: bool) -> checkers::Result {
         // A client without operations must not probe.
         let probing = if operations.is_empty() { 0 } else { self.probing_clients(world) };
         let prices = Prices::of(world, is_impaired, probing);
@@ -121,7 +116,7 @@ impl Meter {
     ///
     /// # Errors
     /// The processes have sent more datagrams or more bytes than that needs.
-    pub(super) fn check_transfer(&self, world: &World, what: &str, count: usize, len: usize) -> checkers::Result {
+    pub fn check_transfer(&self, world: &World, what: &str, count: usize, len: usize) -> checkers::Result {
         let prices = Prices::of(world, true, self.probing_clients(world));
         self.compare(world, what, (prices.message(len) + prices.message(0) * 3.0) * count as f64, &prices)
     }

@@ -21,8 +21,6 @@ pub struct Bundles {
     /// If set, it replaces a longer time of the service for each request. A slow service answers each
     /// operation alone, so that clients hardly send bundles.
     pub service_time_max: Option<Duration>,
-    /// Whether the run has a further [exercise](super::Exercise), with deadlines and low limits.
-    pub has_exercise: bool,
 }
 
 impl Bundles {
@@ -33,7 +31,6 @@ impl Bundles {
             burst: *draw.pick("burst", &[2, 3, 4, 8, 16, 40]),
             is_uniform: draw.chance("uniform bursts", 0.3),
             service_time_max: draw.chance("fast service", 0.7).then(|| draw.micros("time in a bundle", 2..=40)),
-            has_exercise: draw.chance("exercise of bundles", 0.15),
         })
     }
 
@@ -45,11 +42,11 @@ impl Bundles {
 
 impl fmt::Display for Bundles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { operations_max, burst, is_uniform, service_time_max, has_exercise } = self;
+        let Self { operations_max, burst, is_uniform, service_time_max } = self;
         write!(
             f,
             "up to {operations_max} operations, from turns of up to {burst}; {} times the operations, uniform \
-             {is_uniform}, service time at most {service_time_max:?}, exercise {has_exercise}",
+             {is_uniform}, service time at most {service_time_max:?}",
             self.load()
         )
     }

@@ -1,12 +1,12 @@
 //! Description of a run, as given on a command line.
 
 use std::fmt;
-use std::str::FromStr;
 
 use hovercraft_core::Mode;
 
 use super::options::Options;
 use super::overrides::Overrides;
+use crate::Simulation;
 
 /// A run: its seed, and the changes to the options that the seed draws.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -27,16 +27,12 @@ impl Case {
     pub fn options(&self) -> Options {
         self.overrides.draw(self.seed)
     }
-}
 
-/// All modes by name.
-const MODES: [Mode; 4] = [Mode::Unreplicated, Mode::Raft, Mode::Hovercraft, Mode::HovercraftPlusPlus];
-
-impl FromStr for Case {
-    type Err = String;
-
-    /// Parses the arguments that [`Display`](fmt::Display) formats.
-    fn from_str(text: &str) -> Result<Self, String> {
+    /// Parses the arguments that [`Display`](fmt::Display) formats, for a run of `simulation`.
+    ///
+    /// # Errors
+    /// An option or its value is unknown, or the seed is missing.
+    pub fn parse(simulation: &Simulation, text: &str) -> Result<Self, String> {
         let (mut seed, mut overrides) = (None, Overrides::default());
         let words: Vec<&str> = text.split_whitespace().collect();
         for pair in words.chunks(2) {
@@ -48,7 +44,7 @@ impl FromStr for Case {
                         let mode = MODES.into_iter().find(|mode| mode.name() == item);
                         overrides.set_mode(mode.ok_or_else(|| format!("{item} is not a mode"))?);
                     }
-                    "--without" => overrides.leave_out(item)?,
+                    "--without" => overrides.leave_out(simulation, item)?,
                     "--with" => overrides.set(item)?,
                     "--faults" if item == "none" => overrides.keep_none(),
                     "--faults" => overrides.keep(item.parse()?),
@@ -59,6 +55,9 @@ impl FromStr for Case {
         Ok(Self { seed: seed.ok_or("--seed is missing")?, overrides })
     }
 }
+
+/// All modes by name.
+const MODES: [Mode; 4] = [Mode::Unreplicated, Mode::Raft, Mode::Hovercraft, Mode::HovercraftPlusPlus];
 
 impl fmt::Display for Case {
     /// Formats the run as command-line arguments.
@@ -75,14 +74,14 @@ mod tests {
     fn printed_runs_can_be_parsed() {
         for text in [
             "--seed 7",
-            "--seed 18446744073709551615 --mode hovercraft++ --without splits,loss --with fault-time=120000us,nodes=3 \
+            "--seed 18446744073709551615 --mode hovercraft++ --without loss,splits --with fault-time=120000us,nodes=3 \
              --faults pause1,kill2",
             "--seed 0 --faults none",
         ] {
-            assert_eq!(text.parse::<Case>().unwrap().to_string(), text);
+            assert_eq!(Case::parse(&Simulation::of_registers(), text).unwrap().to_string(), text);
         }
         for wrong in ["", "--without loss", "--seed", "--seed x", "--seed 1 --snow 2", "--seed 1 --mode snow"] {
-            assert!(wrong.parse::<Case>().is_err(), "{wrong}");
+            assert!(Case::parse(&Simulation::of_registers(), wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -106,17 +106,3 @@ pub const STATES: &[(&str, &str)] = &[
     ("messages ignored: other cluster", "peer_messages_ignored_other_cluster"),
     ("messages ignored: old copy of data", "peer_messages_ignored_old_copy"),
 ];
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::swarm;
-
-    #[test]
-    fn every_situation_has_a_counter() {
-        let report = swarm::run(swarm::seed_of(1, 1));
-        for (name, counter) in STATES {
-            assert!(report.tally.contains_key(counter), "{name}: no core has the counter {counter}");
-        }
-    }
-}

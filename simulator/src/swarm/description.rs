@@ -163,24 +163,6 @@ impl fmt::Display for Options {
         if let Some(bundles) = &self.bundles {
             writeln!(f, "bundles    {bundles}")?;
         }
-        if let Some(overload) = &self.overload {
-            writeln!(f, "overload   {overload}")?;
-        }
-        if let Some(starts) = &self.starts {
-            writeln!(f, "starts     {starts}")?;
-        }
-        if let Some(histories) = &self.histories {
-            writeln!(f, "histories  {histories}")?;
-        }
-        if let Some(rekeying) = &self.rekeying {
-            writeln!(f, "rekeying   {rekeying}")?;
-        }
-        if let Some(catch_up) = &self.catch_up {
-            writeln!(f, "catch-up   {catch_up}")?;
-        }
-        if let Some(exercise) = &self.exercise {
-            writeln!(f, "exercise   {exercise}")?;
-        }
         let schedule = faults::schedule(self);
         if schedule.len() <= LISTED_MAX {
             let faults: Vec<String> = schedule.iter().map(ToString::to_string).collect();

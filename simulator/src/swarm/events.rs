@@ -13,7 +13,7 @@ use super::options::Options;
 
 /// A subscriber that keeps the first `error!` event of the current thread.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ErrorWatch {
+pub struct ErrorWatch {
     first: Arc<Mutex<Option<String>>>,
     /// Whether a fault damages a state, which the replicas must report.
     expects_divergence: bool,
@@ -26,12 +26,12 @@ impl ErrorWatch {
     }
 
     /// Runs `f` and watches what this thread logs. Other subscribers do not receive these events.
-    pub(super) fn over<T>(&self, f: impl FnOnce() -> T) -> T {
+    pub fn over<T>(&self, f: impl FnOnce() -> T) -> T {
         tracing::subscriber::with_default(self.clone(), f)
     }
 
     /// Returns the first error, with its message and fields.
-    pub(super) fn first(&self) -> Option<String> {
+    pub fn first(&self) -> Option<String> {
         self.first.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

@@ -129,11 +129,13 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::swarm::{Options, Verdict};
 
     /// Returns the seeds of a swarm in which only run 2 reaches some situation. So many runs are
     /// under way at once, and end in reverse order.
     fn seeds(at_once: usize) -> Vec<u64> {
-        let (mut explorer, mut report, mut seeds) = (Explorer::new(1, 0), crate::swarm::run(1), Vec::new());
+        let mut report = Report::of(&Options::draw(1), Verdict::Clean);
+        let (mut explorer, mut seeds) = (Explorer::new(1, 0), Vec::new());
         while seeds.len() < 200 {
             let runs: Vec<_> = (0..at_once).map(|_| explorer.begin().unwrap()).collect();
             seeds.extend(runs.iter().map(|(_, seed)| seed));

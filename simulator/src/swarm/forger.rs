@@ -31,7 +31,7 @@ const REQUESTS: usize = 32;
 
 /// The forger, with the last messages that it observed.
 #[derive(Debug, Default)]
-pub(super) struct Forger(Rc<RefCell<Heard>>);
+pub struct Forger(Rc<RefCell<Heard>>);
 
 #[derive(Debug, Default)]
 struct Heard {
@@ -47,7 +47,7 @@ struct Heard {
 
 impl Forger {
     /// Observes all messages from now on, until [`World::heal`].
-    pub(super) fn listen(&self, world: &mut World) {
+    pub fn listen(&self, world: &mut World) {
         let heard = Rc::clone(&self.0);
         world.lose_when(move |flight| {
             let mut heard = heard.borrow_mut();
@@ -83,7 +83,7 @@ impl Forger {
     }
 
     /// Sends forged messages, based on those that it observed.
-    pub(super) fn forge(&self, world: &mut World, has_keys: bool, rng: &mut SmallRng) {
+    pub fn forge(&self, world: &mut World, has_keys: bool, rng: &mut SmallRng) {
         let heard = self.0.borrow();
         let (mut forged, mut captured) = (Vec::new(), Vec::new());
         for &RpcId { client, rid } in &heard.requests {

@@ -48,7 +48,7 @@ type Agrees = Result<bool, OperatorError>;
 
 /// An operator that does its tasks in order.
 #[derive(Debug)]
-pub(super) struct Operator {
+pub struct Operator {
     waiting: VecDeque<Fault>,
     task: Option<Task>,
     terminal: Terminal<Agrees>,
@@ -148,7 +148,7 @@ impl Operator {
     }
 
     /// Adds a task, to be done after all others.
-    pub(super) fn enqueue(&mut self, fault: Fault) {
+    pub fn enqueue(&mut self, fault: Fault) {
         self.waiting.push_back(fault);
     }
 
@@ -179,7 +179,7 @@ impl Operator {
     }
 
     /// Restarts a node that may return, even if its scheduled crash has not happened yet.
-    pub(super) fn restart(&self, world: &mut World, id: u16) {
+    pub fn restart(&self, world: &mut World, id: u16) {
         if self.may_restart(world, id) {
             world.kill(id);
             world.start(id);
@@ -225,7 +225,7 @@ impl Operator {
 
     /// Describes a membership change that is not finished, if any: the operator's current task, or
     /// a step that the group takes itself.
-    pub(super) fn unfinished(&self, world: &World) -> Option<String> {
+    pub fn unfinished(&self, world: &World) -> Option<String> {
         if let Some(task) = self.task {
             return Some(format!("the operator has not finished {task:?} ({:?}, {:?})", self.recipe, self.joining));
         }
@@ -247,7 +247,7 @@ impl Operator {
     }
 
     /// Continues the current task or starts the next one, if it is time to.
-    pub(super) fn act(&mut self, world: &mut World) {
+    pub fn act(&mut self, world: &mut World) {
         let known = (1..=world.hosts()).filter_map(|id| Some(world.node(id)?.committed_membership()));
         if let Some(newest) = known.max_by_key(|known| known.epoch).filter(|known| known.epoch > self.committed.epoch) {
             self.committed = newest.clone();
@@ -531,7 +531,7 @@ fn judge_failure(world: &mut World, error: &OperatorError) -> bool {
 }
 
 /// Returns the last batch of a node of which all other members know, even after a crash.
-pub(super) fn known_batch(world: &World, id: u16) -> Option<u64> {
+pub fn known_batch(world: &World, id: u16) -> Option<u64> {
     let member = world.host(id).member()?;
     let others = world.members()?.members.keys().filter(|other| **other != member);
     let known = |other: &MemberId| {

@@ -12,18 +12,11 @@ use r2p2::client::{ActsFor, Route};
 use r2p2::wire::Policy;
 
 use super::bundles::Bundles;
-use super::catch_up::CatchUp;
-use super::exercises::Exercise;
 use super::fault_kinds::{FaultId, LastingFault};
-use super::histories::Histories;
 use super::network::network;
-use super::overload::Overload;
 use super::random::Draw;
-use super::rekeying::Rekeying;
-use super::starts::Starts;
 use super::tables::Tables;
 use super::terminal::TERMINALS;
-use super::typed::Schemas;
 use crate::world::{ClockConfig, DiskConfig, ExitDetectionConfig, Launch, StorageConfig};
 use crate::{NetworkConfig, WorldConfig};
 
@@ -188,27 +181,10 @@ pub struct Options {
     /// Whether the run ends with a drill: a phase without faults, in which the network loses all
     /// retransmissions, and then the leader dies.
     pub drill: bool,
-    /// A last phase, in which clients overload a second cluster. Only with the project's own service.
-    pub overload: Option<Overload>,
-    /// A last phase, in which the nodes of another cluster end and start. Only with the project's own
-    /// service.
-    pub starts: Option<Starts>,
-    /// A last phase, in which another cluster is lost, and restored or recovered. Only with the
-    /// project's own service.
-    pub histories: Option<Histories>,
-    /// A last phase, in which the keys of another cluster are replaced. Only with the project's own
-    /// service.
-    pub rekeying: Option<Rekeying>,
     /// Whether the initial members start at different times.
     pub late_starts: bool,
     /// See [`Launch::crashes`].
     pub launch_crashes: f64,
-    /// A last phase, in which a follower of a second cluster catches up. Only with the project's own
-    /// service.
-    pub catch_up: Option<CatchUp>,
-    /// A last phase, in which another cluster meets one disturbance. Only with the project's own
-    /// service.
-    pub exercise: Option<Exercise>,
     /// Whether the cluster must come to rest after the drill.
     pub idle: bool,
     /// Unit of the intervals between faults; see [`FaultKind`](super::FaultKind).
@@ -302,6 +278,15 @@ pub struct Options {
     pub anonymous: bool,
     /// Whether clients abandon their sessions instead of closing them.
     pub abandons: bool,
+}
+
+/// The successor of the first version that a run with schemas has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Schemas {
+    /// It has further requests, and a further field in its state.
+    Extended,
+    /// It has other requests, and migrates the state.
+    Migrated,
 }
 
 /// Time after which a client of a router gives up. Lost datagrams are not retransmitted there.
@@ -529,7 +514,7 @@ impl Options {
 impl Options {
     /// Draws the options of a seed.
     pub fn draw(seed: u64) -> Self {
-        let draw = Draw(seed);
+        let draw = Draw::new(seed);
         let nodes = *draw.pick("nodes", &[1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7, 8, 9]);
         let lossy_receivers = draw.chance("lossy receivers", 0.3);
         let loss_of = |id: u16| if lossy_receivers { draw.share_of("receiver loss", id.into(), 0.5) } else { 0.0 };
@@ -660,14 +645,8 @@ impl Options {
             only: None,
             lasting: if draw.chance("lasting", 0.4) { *draw.pick("lasting fault", &LASTING) } else { None },
             drill: true,
-            overload: Overload::draw(draw),
-            starts: Starts::draw(draw),
-            histories: Histories::draw(draw),
-            rekeying: Rekeying::draw(draw),
             late_starts: draw.chance("late starts", 0.15),
             launch_crashes: draw.share("launch crashes", 0.3),
-            catch_up: CatchUp::draw(draw),
-            exercise: Some(Exercise::draw(seed)),
             idle: true,
             fault_every: draw.micros("fault every", 5_000..=150_000),
             fault_time: draw.micros("fault time", 100_000..=2_000_000),

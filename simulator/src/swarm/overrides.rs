@@ -2,7 +2,7 @@
 //!
 //! Two tables define all changes: [`FEATURES`] lists what can be left out, and [`QUANTITIES`] what
 //! can be set. A new line there makes an option available to the command line, to replay commands
-//! and to the shrinker.
+//! and to the shrinker. [Further phases](super::FurtherPhases) bring features of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,9 +12,8 @@ use hovercraft_core::Mode;
 
 use super::fault_kinds::FaultId;
 use super::options::Options;
-use super::overload::Overload;
-use crate::NetworkConfig;
 use crate::world::ExitDetectionConfig;
+use crate::{NetworkConfig, Simulation};
 
 /// A feature that can be left out of a run.
 #[derive(Clone, Copy, Debug)]
@@ -48,19 +47,7 @@ pub const FEATURES: &[Feature] = &[
     feature("backups", |o| o.backups = false),
     feature("rollbacks", |o| o.rollbacks = false),
     feature("late-starts", |o| o.late_starts = false),
-    feature("launch-crashes", |o| {
-        o.launch_crashes = 0.0;
-        o.starts.iter_mut().for_each(|starts| starts.crashes = 0.0);
-    }),
-    feature("starts", |o| o.starts = None),
-    feature("forced-starts", |o| o.starts.iter_mut().for_each(|starts| starts.forces = false)),
-    feature("lost-votes", |o| o.starts.iter_mut().for_each(|starts| starts.loses_votes = false)),
-    feature("lost-markers", |o| o.starts.iter_mut().for_each(|starts| starts.loses_markers = false)),
-    feature("histories", |o| o.histories = None),
-    feature("recoveries", |o| o.histories.iter_mut().for_each(|histories| histories.recovers = false)),
-    feature("restore-crashes", |o| o.histories.iter_mut().for_each(|histories| histories.crashes = false)),
-    feature("remnants", |o| o.histories.iter_mut().for_each(|histories| histories.has_remnants = false)),
-    feature("early-clocks", |o| o.histories.iter_mut().for_each(|histories| histories.begins_ahead = false)),
+    feature("launch-crashes", |o| o.launch_crashes = 0.0),
     feature("settings", |o| o.settings = false),
     feature("upgrades", |o| o.upgrade = false),
     feature("downgrades", |o| o.downgrades = false),
@@ -102,7 +89,6 @@ pub const FEATURES: &[Feature] = &[
     feature("seals", |o| o.seals = false),
     feature("replays", |o| o.replays = false),
     feature("guard-clocks", |o| o.guard_clocks = false),
-    feature("rekeying", |o| o.rekeying = None),
     feature("key-reloads", |o| o.key_reloads = false),
     feature("forgeries", |o| o.forgeries = false),
     feature("moves", |o| o.moves = false),
@@ -147,17 +133,7 @@ pub const FEATURES: &[Feature] = &[
     feature("lasting", |o| o.lasting = None),
     feature("drill", |o| o.drill = false),
     feature("idle", |o| o.idle = false),
-    feature("catch-up", |o| o.catch_up = None),
-    feature("exercise", |o| o.exercise = None),
-    feature("overload", |o| o.overload = None),
-    feature("narrow-links", |o| o.overload.iter_mut().for_each(Overload::widen_links)),
-    feature("mixed-lengths", |o| o.overload.iter_mut().for_each(|overload| overload.mixes_lengths = false)),
-    feature("distance", |o| {
-        o.distant = None;
-        if let Some(overload) = &mut o.overload {
-            (overload.client_distance, overload.follower_distance) = (Duration::ZERO, Duration::ZERO);
-        }
-    }),
+    feature("distance", |o| o.distant = None),
     feature("service-time", |o| o.service_time = Duration::ZERO),
     feature("rests", |o| o.rests = 0.0),
     feature("reads", |o| o.mix[0] = 0),
@@ -241,8 +217,8 @@ const fn count(
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Overrides {
     mode: Option<Mode>,
-    /// Features that are left out, as indices into [`FEATURES`].
-    without: BTreeSet<usize>,
+    /// Names of the features that are left out.
+    without: BTreeSet<&'static str>,
     /// Values that are set, by index into [`QUANTITIES`].
     with: BTreeMap<usize, u64>,
     faults: Option<BTreeSet<FaultId>>,
@@ -254,15 +230,21 @@ impl Overrides {
         self.mode = Some(mode);
     }
 
-    /// Leaves out a feature, by name.
+    /// Leaves out a feature of the runs of `simulation`, by name.
     ///
     /// # Errors
     /// There is no feature of this name.
-    pub fn leave_out(&mut self, name: &str) -> Result<(), String> {
-        let at = FEATURES.iter().position(|feature| feature.name == name);
-        let names = || FEATURES.iter().map(|feature| feature.name).collect::<Vec<_>>().join(", ");
-        self.without.insert(at.ok_or_else(|| format!("unknown feature '{name}'; use one of: {}", names()))?);
+    pub fn leave_out(&mut self, simulation: &Simulation, name: &str) -> Result<(), String> {
+        let known = simulation.features();
+        let feature = known.iter().find(|known| **known == name);
+        self.without
+            .insert(feature.ok_or_else(|| format!("unknown feature '{name}'; use one of: {}", known.join(", ")))?);
         Ok(())
+    }
+
+    /// Returns whether the feature of this name is left out.
+    pub fn leaves_out(&self, name: &str) -> bool {
+        self.without.contains(name)
     }
 
     /// Sets a quantity, from `name=value`.
@@ -300,19 +282,18 @@ impl Overrides {
         if let Some(mode) = self.mode {
             options.set_mode(mode);
         }
-        for &at in &self.without {
-            (FEATURES[at].leave_out)(&mut options);
+        for feature in FEATURES.iter().filter(|feature| self.leaves_out(feature.name)) {
+            (feature.leave_out)(&mut options);
         }
         options.only = self.faults.clone();
         options
     }
 
-    /// Returns the same changes with one more feature left out, or `None` if that makes no
-    /// difference for this seed.
-    pub(super) fn without(&self, seed: u64, feature: usize) -> Option<Self> {
+    /// Returns the same changes with one more feature left out.
+    pub(crate) fn without(&self, feature: &'static str) -> Self {
         let mut smaller = self.clone();
         smaller.without.insert(feature);
-        (smaller.draw(seed) != self.draw(seed)).then_some(smaller)
+        smaller
     }
 
     /// Returns the same changes with this value of a quantity.
@@ -337,7 +318,7 @@ impl fmt::Display for Overrides {
         let list = |f: &mut fmt::Formatter<'_>, name, items: Vec<String>| {
             if items.is_empty() { Ok(()) } else { write!(f, " --{name} {}", items.join(",")) }
         };
-        list(f, "without", self.without.iter().map(|at| FEATURES[*at].name.to_owned()).collect())?;
+        list(f, "without", self.without.iter().map(ToString::to_string).collect())?;
         let quantity =
             |(at, value): (&usize, &u64)| format!("{}={value}{}", QUANTITIES[*at].name, QUANTITIES[*at].unit);
         list(f, "with", self.with.iter().map(quantity).collect())?;
@@ -368,14 +349,14 @@ mod tests {
     use crate::swarm::Case;
 
     fn parse(text: &str) -> Result<Overrides, String> {
-        Ok(format!("--seed 1 {text}").parse::<Case>()?.overrides)
+        Ok(Case::parse(&Simulation::of_registers(), &format!("--seed 1 {text}"))?.overrides)
     }
 
     #[test]
     fn printed_overrides_can_be_parsed() {
         for text in [
             "",
-            " --mode raft --without splits,loss --with fault-time=120000us,nodes=3 --faults pause1,kill2",
+            " --mode raft --without loss,splits --with fault-time=120000us,nodes=3 --faults pause1,kill2",
             " --faults none",
         ] {
             assert_eq!(parse(text).unwrap().to_string(), text);
@@ -388,13 +369,8 @@ mod tests {
     }
 
     #[test]
-    fn every_feature_and_quantity_changes_some_run() {
+    fn every_quantity_changes_some_run() {
         let none = Overrides::default();
-        for (at, feature) in FEATURES.iter().enumerate() {
-            let (seed, smaller) =
-                (0..).find_map(|seed| Some((seed, none.without(seed, at)?))).expect("some seed draws the feature");
-            assert!(smaller.without(seed, at).is_none(), "{}: leaving it out twice makes no difference", feature.name);
-        }
         for (at, quantity) in QUANTITIES.iter().enumerate() {
             for seed in 0..50 {
                 let smaller = none.with(at, quantity.least).draw(seed);
@@ -413,7 +389,7 @@ mod tests {
             assert_eq!(options.receiver_loss.len(), usize::from(options.nodes));
         }
         overrides.set_mode(Mode::Unreplicated);
-        overrides.leave_out("router").unwrap();
+        overrides.leave_out(&Simulation::of_registers(), "router").unwrap();
         assert_eq!(overrides.draw(1).nodes, 1);
     }
 }

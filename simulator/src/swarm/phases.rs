@@ -6,8 +6,8 @@ use std::time::Duration;
 use hovercraft_core::Mode;
 use r2p2::Instant;
 
+use super::case::Case;
 use super::events::ErrorWatch;
-use super::exercises::Exercise;
 use super::injector::Injector;
 use super::neighbour::Neighbour;
 use super::options::Options;
@@ -20,10 +20,34 @@ use crate::check::judge;
 use crate::check::observed::Observed;
 use crate::check::plan::{Age, Plan};
 use crate::checkers::Violation;
-use crate::overload::Experiment;
 use crate::recording::{Recording, RecordingConfig};
 use crate::world::Program;
 use crate::{World, WorldConfig, panics};
+
+/// Phases that follow each clean run of a simulation, on clusters of their own.
+///
+/// They test the protocol and not the service, so only the project's own swarm has any. Their options
+/// follow from the seed of the case and from the features that it leaves out.
+pub trait FurtherPhases: Sync {
+    /// Returns the names of the features that a case can leave out of these phases.
+    fn features(&self) -> Vec<&'static str>;
+
+    /// Returns whether two cases have the same phases with the same options.
+    fn are_equal(&self, one: &Case, other: &Case) -> bool;
+
+    /// Describes the phases of a case, with a line break before each.
+    fn describe(&self, case: &Case) -> String;
+
+    /// Executes the phases of a case whose run had these `options`, and adds them to its report. If
+    /// one fails, returns its recording.
+    fn run(
+        &self,
+        case: &Case,
+        options: &Options,
+        recording: Option<RecordingConfig>,
+        report: &mut Report,
+    ) -> Option<Recording>;
+}
 
 /// Number of operations that each client submits after the faults have ended.
 const OPERATIONS_AFTER: usize = 3;
@@ -35,7 +59,7 @@ const OPERATIONS_AFTER_UPGRADE: usize = 8;
 pub(crate) fn run_plan(
     options: &Options,
     recording: Option<RecordingConfig>,
-    plan: &Arc<Plan>,
+    plan: &Plan,
 ) -> (Report, Option<Recording>) {
     let (options, plan) = &reconcile(options, plan);
     // Without a log, each process executes requests of its own.
@@ -56,7 +80,7 @@ pub(crate) fn run_plan(
     let mut world: Option<World> = slot;
     let recorded = world.as_mut().and_then(World::take_recording);
     let (world, workload) = (world.as_ref(), workload.as_ref());
-    let mut report = Report {
+    let report = Report {
         seed: options.seed,
         mode: options.mode,
         verdict,
@@ -72,59 +96,7 @@ pub(crate) fn run_plan(
         recent: world.map_or(Vec::new(), |world| world.recent().map(ToString::to_string).collect()),
         log: if has_failed { judge::evidence(plan, &logs) } else { Vec::new() },
     };
-    let mut failure = None;
-    if let Some(overload) = options.overload.filter(|_| plan.has_overload && !has_failed) {
-        failure = run_apart(&mut report, |slot| overload.run(options, recording, slot), Experiment::world_mut);
-    }
-    if let Some(catch_up) = options.catch_up.filter(|_| plan.has_overload && !report.has_failed()) {
-        failure = run_apart(&mut report, |slot| catch_up.run(options, recording, slot), |world| world);
-    }
-    if let Some(starts) = options.starts.filter(|_| plan.has_overload && !report.has_failed()) {
-        failure = run_apart(&mut report, |slot| starts.run(options, recording, slot), |world| world);
-    }
-    if let Some(histories) = options.histories.filter(|_| plan.has_overload && !report.has_failed()) {
-        failure = run_apart(&mut report, |slot| histories.run(options, recording, slot), |world| world);
-    }
-    if let Some(rekeying) = options.rekeying.filter(|_| plan.has_overload && !report.has_failed()) {
-        failure = run_apart(&mut report, |slot| rekeying.run(options, recording, slot), |world| world);
-    }
-    let of_bundles =
-        options.exercise.and(options.bundles).filter(|bundles| bundles.has_exercise).map(|_| Exercise::BUNDLES);
-    for exercise in options.exercise.into_iter().chain(of_bundles) {
-        if plan.has_overload && !report.has_failed() {
-            failure = exercise.add_to(&mut report, recording);
-        }
-    }
-    (report, failure.or(recorded))
-}
-
-/// Executes a phase that has a cluster of its own, and adds it to the report. If the phase fails,
-/// returns its recording.
-fn run_apart<C>(
-    report: &mut Report,
-    phase: impl FnOnce(&mut Option<C>) -> Verdict,
-    world_of: fn(&mut C) -> &mut World,
-) -> Option<Recording> {
-    let (mut slot, watch) = (None, ErrorWatch::default());
-    let verdict = panics::catch(|| watch.over(|| phase(&mut slot)));
-    let logged = watch.first().map(|what| Verdict::Safety(Violation::ErrorLogged { what }));
-    let verdict = logged.unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
-    let has_failed = verdict != Verdict::Clean;
-    if has_failed {
-        (report.verdict, report.recent) = (verdict, Vec::new());
-    }
-    let world = world_of(slot.as_mut()?);
-    report.delivered += world.transit().delivered();
-    report.trace ^= world.transit().trace();
-    report.time += world.now().since(Instant::ZERO);
-    for (name, count) in world.counter_totals() {
-        *report.tally.entry(name).or_default() += count;
-    }
-    if !has_failed {
-        return None;
-    }
-    report.recent = world.recent().map(ToString::to_string).collect();
-    world.take_recording()
+    (report, recorded)
 }
 
 /// Returns options and a plan that agree on whether the run has an upgrade.
@@ -281,71 +253,4 @@ fn judge_run(
         return Verdict::Liveness(what);
     }
     verdict
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use hovercraft_core::service::BoxError;
-    use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
-
-    use super::*;
-    use crate::check::executed::lock;
-    use crate::swarm::{registers, run_options, seed_of};
-    use crate::{Registers, Simulation};
-
-    /// Registers that log an error from index 20 on.
-    #[derive(Default)]
-    struct Complaining(Registers);
-
-    impl StateMachine for Complaining {
-        fn classify(request: &[u8]) -> Class {
-            Registers::classify(request)
-        }
-
-        fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-            if context.index() >= 20 {
-                tracing::error!(index = context.index(), "test error");
-            }
-            self.0.apply(context, request, reply);
-        }
-
-        fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-            self.0.query(context, request, reply);
-        }
-
-        fn snapshot(&self) -> Vec<u8> {
-            self.0.snapshot()
-        }
-
-        fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-            self.0.restore(snapshot)
-        }
-    }
-
-    #[test]
-    fn a_logged_error_fails_the_run_at_once() {
-        let options = Options::draw(seed_of(1, 1));
-        let (report, _) = Simulation::from(registers::check_of(Complaining::default)).run_options(&options, None);
-        let Verdict::Safety(Violation::ErrorLogged { what }) = &report.verdict else { panic!("{}", report.verdict) };
-        assert!(what.contains("test error") && what.contains("index=2"), "{what}");
-        assert!(report.time < run_options(&options).time, "the run did not end at the error");
-    }
-    #[test]
-    fn the_log_order_proves_histories_linearizable() {
-        for number in 0..10 {
-            let options = Options { schemas: None, ..Options::draw(seed_of(2, number)) };
-            let (options, plan) = reconcile(&options, &registers().plan());
-            let logs = Logs::new(options.mode != Mode::Unreplicated);
-            let mut workload = Workload::new(&options, plan.clone(), logs.clone());
-            let mut world = observed_world(&options, options.world(), &plan, &logs);
-            let phases = || run_phases(&options, &mut world, &mut workload, &ErrorWatch::default());
-            assert_eq!(panics::catch(phases), Ok(None));
-            let log = logs.all().remove(0);
-            let indices = judge::indices(&lock(&log), &workload.operations);
-            // Without a budget there is no search.
-            let verdict = plan.models[0](&workload.operations, &indices, 0);
-            assert_eq!(verdict, Verdict::Clean, "seed {}", options.seed);
-        }
-    }
 }

@@ -10,27 +10,36 @@ use crate::streams::stream;
 
 /// Draws values by name, each from its own random stream.
 #[derive(Clone, Copy)]
-pub(super) struct Draw(pub(super) u64);
+pub struct Draw(u64);
 
 impl Draw {
-    pub(super) fn range<T: rand::distr::uniform::SampleUniform, R: SampleRange<T>>(self, name: &str, range: R) -> T {
+    /// Creates the source of the options of a seed.
+    pub fn new(seed: u64) -> Self {
+        Self(seed)
+    }
+
+    /// Draws a value of a range.
+    pub fn range<T: rand::distr::uniform::SampleUniform, R: SampleRange<T>>(self, name: &str, range: R) -> T {
         stream(seed_for(self.0, name), name, 0).random_range(range)
     }
 
-    pub(super) fn chance(self, name: &str, share: f64) -> bool {
+    /// Draws `true` in this share of all seeds.
+    pub fn chance(self, name: &str, share: f64) -> bool {
         stream(seed_for(self.0, name), name, 0).random_bool(share)
     }
 
-    pub(super) fn pick<T>(self, name: &str, from: &'static [T]) -> &'static T {
+    /// Draws one of the values.
+    pub fn pick<T>(self, name: &str, from: &'static [T]) -> &'static T {
         &from[self.range(name, 0..from.len())]
     }
 
-    pub(super) fn micros(self, name: &str, range: std::ops::RangeInclusive<u64>) -> Duration {
+    /// Draws a duration from a range of microseconds.
+    pub fn micros(self, name: &str, range: std::ops::RangeInclusive<u64>) -> Duration {
         Duration::from_micros(self.range(name, range))
     }
 
     /// Draws the share of a fault. Half of all draws are 0.
-    pub(super) fn share(self, name: &str, most: f64) -> f64 {
+    pub fn share(self, name: &str, most: f64) -> f64 {
         self.share_of(name, 0, most)
     }
 

@@ -17,7 +17,7 @@ use crate::{Party, World};
 pub const HEAL_BOUND: Duration = Duration::from_secs(20);
 
 /// Maximum interval between two checks of recovery and of the clients.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(2);
+pub const LOOK_EVERY: Duration = Duration::from_millis(2);
 
 /// Maximum time that a request may wait at a stable, idle leader.
 const WAIT_MAX: Duration = Duration::from_millis(400);

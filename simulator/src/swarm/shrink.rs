@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::case::Case;
 use super::fault_kinds::FaultId;
 use super::faults::schedule;
-use super::overrides::{FEATURES, QUANTITIES};
+use super::overrides::QUANTITIES;
 use super::verdict::{Report, Verdict, VerdictKind};
 use crate::check::Simulation;
 use crate::checkers::Violation;
@@ -40,16 +40,18 @@ pub struct Progress {
     pub kept: u64,
 }
 
-/// Reduces `case`, whose report is `report`. `run` executes a case; `goes_on` is called before each
-/// run and may stop the search. A run that did not fail, or that was too hard to check, stays
-/// unchanged.
+/// Reduces a `case` of `simulation`, whose report is `report`. `run` executes a case; `goes_on` is
+/// called before each run and may stop the search. A run that did not fail, or that was too hard to
+/// check, stays unchanged.
 pub fn shrink(
+    simulation: &Simulation,
     case: &Case,
     report: &Report,
     run: impl FnMut(&Case) -> Report,
     goes_on: impl FnMut(Progress) -> bool,
 ) -> Shrunk {
     let mut shrinker = Shrinker {
+        simulation,
         kind: report.verdict.kind(),
         best: (case.clone(), report.clone()),
         progress: Progress { tried: 0, kept: 0 },
@@ -81,7 +83,7 @@ pub fn shrink_simulation(
     };
     let attempts = if is_random() { ATTEMPTS } else { 1 };
     let fails = |again: &Report| again.verdict.kind() == report.verdict.kind();
-    shrink(case, report, |case| run_until(attempts, || simulation.run(case), fails), goes_on)
+    shrink(simulation, case, report, |case| run_until(attempts, || simulation.run(case), fails), goes_on)
 }
 
 /// Repeats a run until the result is as wanted, if it may depend on something beside the seed.
@@ -101,7 +103,8 @@ fn run_until<T>(attempts: u32, mut run: impl FnMut() -> T, is_wanted: impl Fn(&T
     result
 }
 
-struct Shrinker<R, G> {
+struct Shrinker<'a, R, G> {
+    simulation: &'a Simulation,
     /// Kind of verdict that a smaller run must have.
     kind: VerdictKind,
     best: (Case, Report),
@@ -112,7 +115,7 @@ struct Shrinker<R, G> {
     goes_on: G,
 }
 
-impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<R, G> {
+impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
     /// Tries every reduction once. Returns whether any was kept.
     fn round(&mut self) -> bool {
         let kept = self.progress.kept;
@@ -185,11 +188,9 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<R, G> {
     }
 
     fn fewer_features(&mut self) {
-        for at in 0..FEATURES.len() {
-            let (case, _) = &self.best;
-            let (seed, smaller) = (case.seed, case.overrides.without(case.seed, at));
-            if let Some(overrides) = smaller {
-                self.keeps(Case { seed, overrides });
+        for feature in self.simulation.features() {
+            if let Some(smaller) = self.simulation.without(&self.best.0, feature) {
+                self.keeps(smaller);
             }
         }
     }
@@ -220,26 +221,6 @@ mod tests {
     use super::*;
     use crate::swarm::{FaultKind, Options};
 
-    /// Returns the report of a run with this verdict.
-    fn report(options: &Options, verdict: Verdict) -> Report {
-        Report {
-            seed: options.seed,
-            mode: options.mode,
-            verdict,
-            faults: Default::default(),
-            traffic: Default::default(),
-            tally: Default::default(),
-            delivered: 0,
-            trace: 0,
-            time: Duration::from_secs(1),
-            failovers: Vec::new(),
-            operations: 0,
-            answered: 0,
-            recent: Vec::new(),
-            log: Vec::new(),
-        }
-    }
-
     fn invalid_answer() -> Verdict {
         Verdict::Safety(Violation::InvalidAnswer { what: String::new() })
     }
@@ -265,7 +246,7 @@ mod tests {
             .map(Case::of)
             .find_map(|case| {
                 let options = case.options();
-                let report = report(&options, broken(&options, needed()));
+                let report = Report::of(&options, broken(&options, needed()));
                 (report.verdict == invalid_answer() && schedule(&options).len() > 10 && options.nodes > 3)
                     .then_some((case, report))
             })
@@ -277,9 +258,9 @@ mod tests {
         let (case, first) = a_failing_case();
         let run = |case: &Case| {
             let options = case.options();
-            report(&options, broken(&options, needed()))
+            Report::of(&options, broken(&options, needed()))
         };
-        let shrunk = shrink(&case, &first, run, |_| true);
+        let shrunk = shrink(&Simulation::of_registers(), &case, &first, run, |_| true);
         assert!(shrunk.complete && shrunk.report.verdict == invalid_answer());
         let options = shrunk.case.options();
         let left: BTreeSet<FaultId> = schedule(&options).iter().map(|fault| fault.id).collect();
@@ -293,7 +274,8 @@ mod tests {
     #[test]
     fn the_caller_can_stop_the_search() {
         let (case, first) = a_failing_case();
-        let shrunk = shrink(&case, &first, |_| first.clone(), |progress| progress.tried < 5);
+        let shrunk =
+            shrink(&Simulation::of_registers(), &case, &first, |_| first.clone(), |progress| progress.tried < 5);
         assert_eq!((shrunk.tried, shrunk.complete), (5, false));
     }
 
@@ -301,14 +283,20 @@ mod tests {
     fn a_different_failure_is_not_kept() {
         let (case, first) = a_failing_case();
         let other = Report { verdict: Verdict::Liveness(String::new()), ..first.clone() };
-        let shrunk = shrink(&case, &first, |_| other.clone(), |_| true);
+        let shrunk = shrink(&Simulation::of_registers(), &case, &first, |_| other.clone(), |_| true);
         assert_eq!((&shrunk.case, &shrunk.report, shrunk.complete), (&case, &first, true));
     }
 
     #[test]
     fn a_run_that_did_not_fail_stays_unchanged() {
-        let clean = report(&Options::draw(1), Verdict::Clean);
-        let shrunk = shrink(&Case::of(1), &clean, |_| panic!("a run without a failure needs no search"), |_| true);
+        let clean = Report::of(&Options::draw(1), Verdict::Clean);
+        let shrunk = shrink(
+            &Simulation::of_registers(),
+            &Case::of(1),
+            &clean,
+            |_| panic!("a run without a failure needs no search"),
+            |_| true,
+        );
         assert_eq!((shrunk.tried, shrunk.case), (0, Case::of(1)));
     }
 }

@@ -24,16 +24,19 @@ const SPEED: u32 = 5;
 
 /// Time limit of a command that must succeed. No run reaches it, so a command that hangs counts as a
 /// cluster that does not recover.
-pub(super) const UNLIMITED: Duration = Duration::from_secs(3600);
+pub const UNLIMITED: Duration = Duration::from_secs(3600);
 
 /// Time limit of a command that may fail, on the clock of the command.
 pub(super) const BRIEFLY: Duration = Duration::from_millis(500);
 
 /// The terminals of a run. Their commands run at the same time.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Purpose {
+pub enum Purpose {
+    /// Changes of the membership and of the settings.
     Members,
+    /// Backups.
     Backups,
+    /// Rolling upgrades.
     Upgrade,
 }
 
@@ -44,14 +47,14 @@ pub(super) const TERMINALS: usize = 3;
 type Command<R> = Pin<Box<dyn Future<Output = R>>>;
 
 /// A terminal whose commands end with an `R`.
-pub(super) struct Terminal<R> {
+pub struct Terminal<R> {
     purpose: Purpose,
     running: Option<(Link, Command<R>)>,
 }
 
 /// The transport of a command, which it shares with its terminal.
 #[derive(Clone)]
-pub(super) struct Link(Rc<RefCell<Shared>>);
+pub struct Link(Rc<RefCell<Shared>>);
 
 struct Shared {
     /// The endpoint of the host while the command is polled, and else an unused one.
@@ -66,17 +69,18 @@ struct Shared {
 }
 
 impl<R: 'static> Terminal<R> {
-    pub(super) fn new(purpose: Purpose) -> Self {
+    /// Creates the terminal for this purpose, without a command.
+    pub fn new(purpose: Purpose) -> Self {
         Self { purpose, running: None }
     }
 
     /// Returns whether a command runs.
-    pub(super) fn is_busy(&self) -> bool {
+    pub fn is_busy(&self) -> bool {
         self.running.is_some()
     }
 
     /// Starts a command in place of the one that runs. `name` appears among the events of the run.
-    pub(super) fn start(
+    pub fn start(
         &mut self,
         world: &mut World,
         name: &'static str,
@@ -92,7 +96,7 @@ impl<R: 'static> Terminal<R> {
     }
 
     /// Lets the command go on if a request has ended or its pause is over. Returns its result once.
-    pub(super) fn poll(&mut self, world: &mut World) -> Option<R> {
+    pub fn poll(&mut self, world: &mut World) -> Option<R> {
         let (Link(shared), command) = self.running.as_mut()?;
         let client = world.operator_client(self.purpose as usize);
         let now = Instant::ZERO + world.now().since(Instant::ZERO) * SPEED;

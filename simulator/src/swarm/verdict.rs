@@ -111,6 +111,27 @@ pub struct Report {
 }
 
 impl Report {
+    /// Returns a made-up report of a run, for tests.
+    #[cfg(test)]
+    pub(super) fn of(options: &super::Options, verdict: Verdict) -> Self {
+        Self {
+            seed: options.seed,
+            mode: options.mode,
+            verdict,
+            faults: Default::default(),
+            traffic: Default::default(),
+            tally: Default::default(),
+            delivered: 0,
+            trace: 0,
+            time: Duration::from_secs(1),
+            failovers: Vec::new(),
+            operations: 0,
+            answered: 0,
+            recent: Vec::new(),
+            log: Vec::new(),
+        }
+    }
+
     /// Returns whether the run has failed. A history that was too hard to check is no failure.
     pub fn has_failed(&self) -> bool {
         !matches!(self.verdict, Verdict::Clean | Verdict::Undecided(_))

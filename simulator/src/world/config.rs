@@ -81,7 +81,7 @@ pub struct WorldConfig {
     /// Maximum number of waiting datagrams that a node reads before it acts.
     pub read_at_once: usize,
     /// Whether each process of a service with partitions draws a number of workers, and gets a
-    /// [`Twin`](crate::workers::Twin) with these. The twin's service is created with the node id 0.
+    /// [`Twin`](crate::twin::Twin) with these. The twin's service is created with the node id 0.
     pub workers: bool,
     /// Whether each process gets a copy of its applier that is [restored](crate::checkers::restored)
     /// from snapshots. The copy's service is created with the node id 0, and must be deterministic.

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::file_system::{Fault, Loss, ReadFault, SimulatedDisk, Trap, table_files};
 use hovercraft_core::snapshot::{Archive as _, Opened, SnapshotInfo};
 use hovercraft_core::start::Data;
 use hovercraft_core::storage::{Journal as _, Persist, Storage, StorageError, Stored};
@@ -19,7 +20,6 @@ use hovercraft_storage::directory::{REGISTERS, SNAPSHOTS};
 use hovercraft_storage::file_system::{Access, Kind};
 use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::restore::{RestoreError, restore};
-use hovercraft_storage::simulated::{Fault, Loss, ReadFault, SimulatedDisk, Trap, table_files};
 use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, tables};
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
@@ -78,7 +78,7 @@ pub(super) struct Mounted {
 
 /// The result of `cluster restore` on one machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Restoration {
+pub enum Restoration {
     /// A node would start from the directory, as this member of this membership.
     Complete(MemberId, Membership),
     /// The command has died, and a node would not find its data.

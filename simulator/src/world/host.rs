@@ -38,7 +38,7 @@ use crate::checkers::{self, Checkers};
 use crate::event::EventKind;
 use crate::flight::{internal, message};
 use crate::streams::{scramble, stream};
-use crate::workers::Twin;
+use crate::twin::Twin;
 
 /// Datagram counts of a node. A multicast datagram counts once for the sender, and once for each
 /// receiver.

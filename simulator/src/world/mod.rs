@@ -77,7 +77,7 @@ pub use addresses::{addresses, aggregator_address, client_address, gateway_addre
 pub use clock::ClockConfig;
 pub use config::WorldConfig;
 pub use disk::DiskConfig;
-pub(crate) use drive::Restoration;
+pub use drive::Restoration;
 pub use drive::{DataCopy, StorageConfig, StoreDamage};
 pub use exits::ExitDetectionConfig;
 pub use host::{Host, HostSettings, Packets};
@@ -410,7 +410,7 @@ impl World {
     }
 
     /// Ends the run with a violation that a checker outside the world has found.
-    pub(crate) fn report(&mut self, violation: Violation) {
+    pub fn report(&mut self, violation: Violation) {
         self.judge(Err(violation));
     }
 
@@ -1352,7 +1352,7 @@ impl World {
     }
 
     /// Adds one to a counter of [`OPERATOR_COUNTERS`].
-    pub(crate) fn count(&mut self, name: &'static str) {
+    pub fn count(&mut self, name: &'static str) {
         *self.ended_totals.entry(name).or_default() += 1;
     }
 
@@ -1368,7 +1368,7 @@ impl World {
 
     /// Loads a backup of the node `from` into the newest program, as `cluster restore` does, and
     /// compares its state with that of the replicas. Returns the applier that has loaded it.
-    pub(crate) fn check_backup(&mut self, from: u16, mut backup: Opened) -> Applier {
+    pub fn check_backup(&mut self, from: u16, mut backup: Opened) -> Applier {
         self.count("backups_checked");
         let program = &self.programs[self.programs.len() - 1];
         let mut config = ApplierConfig::new(NodeId(from));
@@ -1387,7 +1387,7 @@ impl World {
     // Restores and recoveries (protocol.md §3.7). Each begins a history with checkers of its own.
 
     /// Gives up the stopped `cluster`, because another one is to start from a backup at `index`.
-    pub(crate) fn begin_restore(&mut self, cluster: ClusterId, index: LogIndex) {
+    pub fn begin_restore(&mut self, cluster: ClusterId, index: LogIndex) {
         self.count("clusters_restored");
         let new = self.new_checkers();
         let old = self.checkers[0].restore(new, cluster, index);
@@ -1396,7 +1396,7 @@ impl World {
 
     /// Gives up the cluster of a running node, which is to continue alone. Returns the last entry that
     /// the cluster has executed and that is on the disk of the survivor.
-    pub(crate) fn begin_recovery(&mut self, survivor: u16) -> LogIndex {
+    pub fn begin_recovery(&mut self, survivor: u16) -> LogIndex {
         let (new, process) = (self.new_checkers(), self.hosts[slot(survivor)].process().expect("the survivor runs"));
         let old = self.checkers[0].recover(new, process.node(), process.applier());
         let consensus = process.node().consensus();
@@ -1415,12 +1415,12 @@ impl World {
     }
 
     /// Returns the last entry that a node of the cluster before the present one has executed.
-    pub(crate) fn executed_by_replaced_cluster(&self) -> LogIndex {
+    pub fn executed_by_replaced_cluster(&self) -> LogIndex {
         self.checkers.get(1).map_or(0, Checkers::executed)
     }
 
     /// Kills a node, and gives its host an empty data directory for the present cluster.
-    pub(crate) fn discard_data(&mut self, id: u16) {
+    pub fn discard_data(&mut self, id: u16) {
         self.kill(id);
         self.hosts[slot(id)].replace_disk(&self.config);
         self.config.left_behind.remove(&id);
@@ -1428,7 +1428,7 @@ impl World {
 
     /// Runs `cluster restore` on a host where no node runs, for a new cluster of the nodes `all`. If it
     /// `may_crash`, it dies after a random number of changes.
-    pub(crate) fn restore(&mut self, id: u16, all: &[u16], backup: Opened, may_crash: bool) -> Restoration {
+    pub fn restore(&mut self, id: u16, all: &[u16], backup: Opened, may_crash: bool) -> Restoration {
         let first = Membership::of_voters(all.iter().map(|id| (addresses::member(*id), addresses(*id))));
         let restoration = self.host_mut(id).volume_mut().restore(backup, &first, may_crash);
         match restoration.clone() {
@@ -1915,7 +1915,7 @@ impl World {
 
     /// Lets a datagram that a rule has held back arrive now. It has crossed the network already.
     /// `packet` and `wire` are those of its [`Flight`].
-    pub(crate) fn arrive_late(&mut self, from: Address, address: Address, packet: Bytes, wire: Bytes) {
+    pub fn arrive_late(&mut self, from: Address, address: Address, packet: Bytes, wire: Bytes) {
         let sender = self.party(from);
         let datagram = Datagram::new(self.now(), (sender, from), (self.party(address), address), Via::Unicast, packet);
         let datagram = Datagram { sealed: self.config.seals.then(|| Box::new(wire)), ..datagram };

@@ -23,7 +23,7 @@ use crate::checkers::restored::Restored;
 use crate::checkers::self_check::SelfCheck;
 use crate::checkers::{self, Checkers};
 use crate::flight::Party;
-use crate::workers::Twin;
+use crate::twin::Twin;
 
 /// Time after which a busy service sends the answers that wait for others of their bundle, as in the
 /// runtime.

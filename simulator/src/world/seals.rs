@@ -126,12 +126,12 @@ impl Seals {
     }
 
     /// Returns whether the current or last process of a party uses the operator's present key file.
-    pub(crate) fn has_present_keys(&self, party: Party) -> bool {
+    pub fn has_present_keys(&self, party: Party) -> bool {
         self.machines.get(&party).is_some_and(|machine| machine.steps_read == self.steps)
     }
 
     /// Gives a machine the key file with which the cluster began.
-    pub(crate) fn put_back_first_keys(&mut self, party: Party) {
+    pub fn put_back_first_keys(&mut self, party: Party) {
         let machine = self.machines.entry(party).or_default();
         (machine.file, machine.steps) = (None, 0);
     }

@@ -8,7 +8,7 @@ use hovercraft_multicast::aggregator::Counters;
 use r2p2::client::ClientCounters;
 use r2p2_seal::GuardCounters;
 
-use crate::workers::Twin;
+use crate::twin::Twin;
 
 /// Counters by name.
 pub type CounterTotals = BTreeMap<&'static str, u64>;

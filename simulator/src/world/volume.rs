@@ -4,13 +4,13 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::file_system::Trap;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
 use hovercraft_core::snapshot::{ArchiveEvent, MemoryArchive, Opened, load_newest};
 use hovercraft_core::start::Data;
 use hovercraft_core::storage::{Journal, MemoryJournal, Persist, StorageError, Stored, Terms};
 use hovercraft_core::{Destination, LogIndex, MemberId, Membership, Node, NodeId, Term};
 use hovercraft_storage::file_system::Access;
-use hovercraft_storage::simulated::Trap;
 use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;

@@ -73,6 +73,18 @@ fn every_relative_link_has_a_target() {
 }
 
 #[test]
+fn every_attack_in_the_table_of_attackers_names_its_tests() {
+    let document = read(&root().join("docs/security.md"));
+    let mut tests = BTreeSet::new();
+    functions(&root(), &mut tests);
+    let cells: Vec<_> = document.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit("| ").next()).collect();
+    assert_eq!(cells.first(), Some(&"tests"));
+    for name in cells.iter().filter(|cell| **cell != "tests").flat_map(|cell| cell.split(", ")) {
+        assert!(name.len() > 2 && tests.contains(name.trim_matches('`')), "there is no test '{name}'");
+    }
+}
+
+#[test]
 fn links_and_anchors_are_found_as_github_finds_them() {
     let text = "\
 # One: `two` & three
@@ -90,6 +102,21 @@ file](a.md#x) and ![a picture](b.svg \"title\"), not `[code](c.md)`.
 
 fn read(file: &Path) -> String {
     fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
+}
+
+/// Names of all functions in the repository, which include those of all tests.
+fn functions(folder: &Path, all: &mut BTreeSet<String>) {
+    for entry in fs::read_dir(folder).expect("the sources are readable").flatten() {
+        let path = entry.path();
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if path.is_dir() && name != "target" && !name.starts_with('.') {
+            functions(&path, all);
+        } else if name.ends_with(".rs") {
+            let text = read(&path);
+            let names = text.split("fn ").skip(1).filter_map(|rest| rest.split(['(', '<']).next());
+            all.extend(names.map(str::to_owned));
+        }
+    }
 }
 
 /// Appends all Markdown files below `directory`, except those in hidden directories and in build

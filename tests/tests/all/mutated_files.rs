@@ -16,9 +16,9 @@ use hovercraft_runtime::keys::Keys;
 use hovercraft_runtime::node::restore;
 use hovercraft_runtime::storage::archive::FileArchive;
 use hovercraft_runtime::storage::{DiskStorage, Safety, files, store_config};
+use lab::fuzz::{mutate, with_seeds};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use simulator::fuzz::{mutate, with_seeds};
 use system_tests::{Scratch, Up};
 
 const N1: NodeId = NodeId(1);

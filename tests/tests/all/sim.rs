@@ -1,5 +1,6 @@
 //! `hovercraft sim`: a run is reproducible in every process, and its command line identifies it.
 
+use lab::swarm::registers;
 use serde_json::Value;
 use simulator::swarm::{self, Case, Overrides};
 use system_tests::run;
@@ -14,7 +15,7 @@ fn json(args: &str) -> Value {
 #[test]
 fn another_process_reproduces_a_run_from_its_seed() {
     for number in 0..4 {
-        let report = swarm::run(swarm::seed_of(5, number));
+        let report = lab::swarm::run(swarm::seed_of(5, number));
         let told = json(&format!("sim replay --seed {}", report.seed));
         assert_eq!(told["trace"], format!("{:016x}", report.trace));
         assert_eq!(told["recent"].as_array().expect("`recent` is a list").len(), report.recent.len());
@@ -25,13 +26,13 @@ fn another_process_reproduces_a_run_from_its_seed() {
 #[test]
 fn the_replay_command_contains_all_overrides() {
     let mut overrides = Overrides::default();
-    overrides.leave_out("loss").expect("`loss` is a feature");
+    overrides.leave_out(&registers(), "loss").expect("`loss` is a feature");
     overrides.set("operations=5").expect("`operations` is a quantity");
     overrides.keep_none();
     let case = Case { seed: 7, overrides };
     let told = json(&format!("sim run {case}"));
     assert_eq!(told["replay"], format!("hovercraft sim replay {case}"));
-    assert_eq!(told["trace"], format!("{:016x}", swarm::run_options(&case.options()).trace));
+    assert_eq!(told["trace"], format!("{:016x}", registers().run(&case).trace));
     assert_ne!(told["trace"], json("sim run --seed 7")["trace"]);
     let wrong = run(["sim", "run", "--seed", "7", "--without", "snow"]);
     assert_eq!(wrong.code, Some(2));

@@ -1,9 +1,8 @@
-//! Sending and receiving of datagrams: the trait [`Datapath`], two implementations with UDP
-//! sockets, and a [conformance suite](conformance) for all. Encryption and injected faults wrap any
-//! of them. This crate does not interpret the contents of datagrams.
+//! Sending and receiving of datagrams: the trait [`Datapath`], and two implementations with UDP
+//! sockets. Encryption and injected faults wrap any of them. This crate does not interpret the
+//! contents of datagrams.
 
 mod clock;
-pub mod conformance;
 pub mod datapath;
 pub mod fault;
 mod guarded;

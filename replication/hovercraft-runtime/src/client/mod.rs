@@ -1,5 +1,5 @@
 //! Clients of a group. [`Client`] runs one operation at a time, and [`PipelinedClient`] runs many.
-//! The crate `hovercraft-async` has a client for asynchronous programs.
+//! The crate `hovercraft` has a client for asynchronous programs.
 //! [`status`] reads the status of a node.
 //!
 //! The clients wrap two cores that perform no I/O. [`r2p2::client`] handles sessions,

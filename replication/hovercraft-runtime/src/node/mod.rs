@@ -85,9 +85,8 @@ use crate::metrics::{MetricsListener, Subject};
 
 /// Starts node `node` of the group that `config` describes, on threads of this process.
 ///
-/// `service` is the node's copy of the replicated service. It implements
-/// [`Service`](hovercraft_core::Service) or [`StateMachine`](hovercraft_core::StateMachine).
-/// `name` is the service's name. The cluster keeps it, and refuses a program with another one.
+/// A durable node needs the [engines](crate::storage::Engines). `hovercraft::start` installs them, and
+/// explains the arguments.
 ///
 /// The node's sockets are open when this function returns, so it receives everything that is sent
 /// to it from then on.

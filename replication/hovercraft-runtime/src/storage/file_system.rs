@@ -15,7 +15,7 @@ use hovercraft_platform::file::drop_cache;
 use hovercraft_storage::file_system::{Access, Background, Database, File, FileSystem, Kind, PAGE, Window};
 use r2p2_udp::Clock;
 
-use super::database::Sled;
+use super::engines;
 use super::window::{MappedWindow, Pace};
 use crate::trusted::{self, Untrusted};
 
@@ -79,11 +79,11 @@ impl FileSystem for OsFileSystem {
     }
 
     fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
-        Ok(Arc::new(Sled::open(directory)?))
+        engines()?.open_database(directory)
     }
 
     fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
-        Ok(Arc::new(Sled::copy(directory)?))
+        engines()?.copy_database(directory)
     }
 
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<Box<dyn Background>> {

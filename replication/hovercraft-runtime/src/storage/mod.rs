@@ -3,11 +3,9 @@
 //! That crate decides what is written and when it is synced. This module only makes the system
 //! calls.
 
-mod database;
+mod engines;
 mod file_system;
 mod tables;
-#[cfg(test)]
-mod tests;
 mod window;
 
 use std::path::Path;
@@ -20,6 +18,9 @@ pub(crate) use hovercraft_storage::directory::{OLD_COPY, is_of_volume, parent};
 use hovercraft_storage::file_system::Files;
 pub use hovercraft_storage::{DiskJournal, DiskStorage, Identity, Safety, StoreConfig, archive, backups};
 
+pub(crate) use self::engines::installed as engines;
+pub use self::engines::{Engines, install};
+pub use self::tables::Activity;
 pub(crate) use self::tables::Tables;
 use crate::system::entropy;
 

@@ -4,7 +4,7 @@
 use std::hash::{BuildHasher, RandomState};
 
 /// Returns a random number that no other process is likely to draw.
-pub(crate) fn draw() -> u64 {
+pub fn draw() -> u64 {
     // The system's randomness provides a different key for every `RandomState`.
     RandomState::new().hash_one(std::process::id())
 }

@@ -47,7 +47,9 @@ impl Patient {
         for entry in &patient.nodes.config.nodes {
             let flaw = Arc::default();
             let service = Flawed { count: 0, flaw: Arc::clone(&flaw) };
-            patient.threads.push((node::start(&patient.nodes.config, entry.node(), "flawed", service).unwrap(), flaw));
+            patient
+                .threads
+                .push((hovercraft::start(&patient.nodes.config, entry.node(), "flawed", service).unwrap(), flaw));
         }
         patient.is_healthy();
         patient

@@ -125,11 +125,8 @@ impl ReceiveBatch {
 
     /// Passes the datagrams from number `first` on to `open`, which may change their bytes. It
     /// returns the range that remains of a datagram, or `None` to remove it.
-    pub(crate) fn filter(
-        &mut self,
-        first: usize,
-        mut open: impl FnMut(SocketId, Address, &mut [u8]) -> Option<Range<usize>>,
-    ) {
+    #[doc(hidden)]
+    pub fn filter(&mut self, first: usize, mut open: impl FnMut(SocketId, Address, &mut [u8]) -> Option<Range<usize>>) {
         let mut kept = first;
         for number in first..self.datagrams.len() {
             let slot = self.datagrams[number];

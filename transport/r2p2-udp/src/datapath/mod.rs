@@ -4,7 +4,7 @@
 //! batches of datagrams, and lets the thread sleep. Its callers are nodes, clients and network
 //! roles. It does not interpret datagrams, and may lose any of them.
 //!
-//! These invariants hold for every datapath, and [`conformance`](crate::conformance) checks them:
+//! These invariants hold for every datapath, and the conformance suite checks them:
 //!
 //! - Datagrams from one socket to one receiver leave in their order.
 //! - Only `wait` blocks, and `transmit` for about a millisecond.

@@ -74,6 +74,7 @@ impl Stamp {
         if config.durability == Durability::Memory {
             return Ok(None);
         }
+        crate::storage::engines()?;
         // Another executable with the same schemas may lack a migration, or restore differently.
         let text = format!("{:016x} {:016x}\n", versions.own().fingerprint(), hovercraft_platform::process::build_id());
         Ok(Some(Self { path: config.node_dir(node)?.join(STAMP), text }))

@@ -1,0 +1,19 @@
+//! Tools that only this project uses: its own swarm, the harness of its scenarios, and the
+//! benchmarks behind its figures. The program `hovercraft` and the tests link them, and the programs
+//! of users do not.
+//!
+//! The modules of the feature `sim` are as deterministic as the simulator.
+
+#[cfg(feature = "sim")]
+pub mod fuzz;
+#[cfg(feature = "sim")]
+pub mod overload;
+#[cfg(feature = "sim")]
+pub mod scenario;
+#[cfg(feature = "sim")]
+pub mod swarm;
+#[cfg(feature = "sim")]
+pub mod workers;
+
+#[cfg(feature = "sim")]
+pub use scenario::Scenario;

@@ -1,0 +1,192 @@
+//! Measurements of a cluster under load, in virtual time.
+//!
+//! A [`Setup`] describes a cluster whose processors, service and links have a capacity. It measures
+//! its [peak](Setup::peak), and runs a [trial](Setup::trial) in which clients offer a multiple of
+//! that. An [`Experiment`] offers any other sequence of loads.
+
+mod experiment;
+mod measurement;
+
+use std::time::Duration;
+
+use r2p2::client::{ClientConfig, Kind};
+use r2p2::congestion::TARGET_DELAY;
+use r2p2::wire::BUNDLE_MAX;
+
+pub use experiment::{Experiment, Flow, Pace};
+pub use measurement::Measurement;
+
+use simulator::WorldConfig;
+
+/// Length of the shortest request of an experiment, in bytes.
+pub const SHORT: usize = 32;
+
+/// Share of the peak that clients offer after an overload.
+const CALM_LOAD: f64 = 0.5;
+
+/// Time after which a trial stops waiting for the recovery.
+const RECOVERY_MAX: Duration = Duration::from_secs(8);
+
+/// A cluster with a capacity, and the requests of its clients.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    /// Nodes, clients and links. `network.processing` is the processor time for each batch.
+    pub world: WorldConfig,
+    /// Processor time of a node for each datagram.
+    pub datagram_time: Duration,
+    /// Time that the service needs for each request.
+    pub service_time: Duration,
+    /// One-way delay between the clients and the nodes.
+    pub client_distance: Duration,
+    /// One-way delay between each follower of the first leader and all other hosts.
+    pub follower_distance: Duration,
+    /// Whether the requests read or write.
+    pub kind: Kind,
+    /// Length of a request in bytes, at least [`SHORT`].
+    pub len: usize,
+    /// Length of the reply to a read in bytes, if it is above 8.
+    pub reply_len: u32,
+}
+
+/// The results of one [trial](Setup::trial).
+#[derive(Clone, Debug)]
+pub struct Trial {
+    /// The load after the clients have had time to adapt to it.
+    pub loaded: Measurement,
+    /// Time from the end of the load until half the peak was served promptly; `None` after 8 s.
+    pub recovery: Option<Duration>,
+    /// Number of terms that began during the trial.
+    pub elections: u64,
+    /// Number of sessions that expired.
+    pub expired_sessions: u64,
+}
+
+impl Setup {
+    /// Returns three nodes and so many clients on a fast network. The clients send short writes, each
+    /// in a request of its own as in the paper, and no checker runs.
+    pub fn new(seed: u64, clients: usize, service_time: Duration) -> Self {
+        let mut world = WorldConfig { clients, checks: false, read_at_once: 64, ..WorldConfig::new(seed, 3) };
+        world.client = ClientConfig::default();
+        (world.network.processing, world.network.in_order) = (Duration::from_micros(10), true);
+        world.loopback = false;
+        Self {
+            world,
+            datagram_time: Duration::from_micros(5),
+            service_time,
+            client_distance: Duration::ZERO,
+            follower_distance: Duration::ZERO,
+            kind: Kind::Write,
+            len: SHORT,
+            reply_len: 0,
+        }
+    }
+
+    /// Returns the same setup with the defaults of real clients: bundles, and direct reads under load.
+    #[must_use]
+    pub fn as_shipped(mut self) -> Self {
+        let client = &mut self.world.client;
+        (client.bundle_max, client.direct_reads, client.orders_lone_reads) = (BUNDLE_MAX.into(), true, true);
+        self
+    }
+
+    /// Returns the flow in which all clients send the requests of this setup.
+    pub fn flow(&self, pace: Pace) -> Flow {
+        Flow { clients: 0..self.world.clients, kind: self.kind, len: self.len, reply_len: self.reply_len, pace }
+    }
+
+    /// Returns about how long a request of `len` bytes takes in an idle cluster, at most.
+    pub fn idle_latency(&self, len: usize) -> Duration {
+        let len = len + self.reply_len as usize;
+        let on_links = self.world.network.bandwidth.map_or(0.0, |bits| 2.0 * 8.0 * (len + 500) as f64 / bits as f64);
+        let on_disks =
+            if self.world.node.durable { self.world.disk.latency + self.world.disk.jitter } else { Duration::ZERO };
+        let on_processors = (self.world.network.processing + self.datagram_time * 4) * 4 + self.service_time;
+        let on_the_way = self.client_distance * 2 + self.follower_distance * 4;
+        Duration::from_secs_f64(on_links) + on_disks * 2 + on_processors + on_the_way
+    }
+
+    /// Returns the time within which a cluster without overload answers nearly all requests.
+    pub fn prompt(&self) -> Duration {
+        TARGET_DELAY * 5 + self.idle_latency(self.len) * 4
+    }
+
+    /// Measures up to 16 patient clients that keep `in_flight` operations in flight together.
+    pub fn closed_loop(&self, in_flight: usize) -> Measurement {
+        let mut setup = self.clone();
+        setup.world.clients = setup.world.clients.min(16);
+        setup.world.client.give_up = ClientConfig::default().give_up;
+        let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::InFlight(in_flight))]);
+        let time = Duration::from_millis(50).max(self.idle_latency(self.len) * 200);
+        experiment.offer(&flows, time);
+        let span = experiment.offer(&flows, time);
+        experiment.measure(&span, 0)
+    }
+
+    /// Returns the highest goodput of a [closed loop](Self::closed_loop), in operations per second.
+    pub fn peak(&self) -> f64 {
+        let mut peak = 0.0;
+        for in_flight in [4, 16, 64, 256, 1024, 4096] {
+            let goodput = self.closed_loop(in_flight).goodput();
+            if goodput < peak * 1.01 {
+                return goodput.max(peak);
+            }
+            peak = goodput;
+        }
+        peak
+    }
+
+    /// Lets the clients offer `load` times `peak` operations per second, and then half of `peak`.
+    pub fn trial(&self, peak: f64, load: f64) -> Trial {
+        let (mut experiment, flows) = (Experiment::new(self), [self.flow(Pace::Rate(peak * load))]);
+        // Shares are chance unless each client has many answers.
+        let measured = Duration::from_secs_f64((100.0 * self.world.clients.min(200) as f64 / peak).clamp(0.5, 20.0));
+        experiment.offer(&flows, Duration::from_secs(1).max(self.idle_latency(self.len) * 50));
+        let span = experiment.offer(&flows, measured);
+        let recovery = experiment.recover(&self.flow(Pace::Rate(peak * CALM_LOAD)), self.prompt(), RECOVERY_MAX);
+        Trial {
+            loaded: experiment.measure(&span, 0),
+            recovery,
+            elections: experiment.elections(),
+            expired_sessions: experiment.expired_sessions(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn goodput(setup: &Setup, in_flight: usize) -> f64 {
+        let (mut experiment, flows) = (Experiment::new(setup), [setup.flow(Pace::InFlight(in_flight))]);
+        experiment.offer(&flows, 20 * MS);
+        let span = experiment.offer(&flows, 100 * MS);
+        experiment.measure(&span, 0).goodput()
+    }
+
+    #[test]
+    fn every_node_executes_a_write_and_one_node_a_read() {
+        let mut setup = Setup::new(1, 2, MS);
+        setup.world.checks = true;
+        let (writes, reads) = (goodput(&setup, 2), goodput(&Setup { kind: Kind::Read, ..setup }, 6));
+        assert!((950.0..1050.0).contains(&writes) && (2000.0..3050.0).contains(&reads), "{writes}, {reads}");
+    }
+
+    #[test]
+    fn the_processor_limits_short_operations() {
+        let goodput = goodput(&Setup { datagram_time: MS / 10, ..Setup::new(1, 2, Duration::ZERO) }, 16);
+        assert!((2_000.0..10_000.0).contains(&goodput), "{goodput}");
+    }
+
+    #[test]
+    fn a_light_load_is_answered_after_one_round_trip() {
+        let setup = Setup { client_distance: MS, ..Setup::new(1, 4, MS / 10) };
+        let (mut experiment, flow) = (Experiment::new(&setup), setup.flow(Pace::Rate(1000.0)));
+        let span = experiment.offer(std::slice::from_ref(&flow), 100 * MS);
+        assert_eq!(experiment.recover(&flow, setup.prompt(), 100 * MS), Some(Duration::ZERO));
+        let measured = experiment.measure(&span, 0);
+        assert!((850.0..1150.0).contains(&measured.goodput()) && measured.fairness() > 0.9, "{measured}");
+        assert!(measured.latency(0.0) > 2 * MS && measured.latency(0.99) < 3 * MS, "{measured}");
+    }
+}

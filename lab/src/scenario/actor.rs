@@ -1,0 +1,142 @@
+//! Clients of a scenario.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use r2p2::client::{Completion, Kind, Outcome, Ticket};
+
+use super::{PATIENCE, give_up};
+use simulator::World;
+use simulator::registers::{Request, decode_reply};
+
+/// An operation that a client of a scenario can submit: a request of the registers, or any
+/// bytes with their kind.
+pub trait Operation {
+    /// Returns whether the client considers it a read or a write. The service classifies the
+    /// request itself.
+    fn kind(&self) -> Kind;
+
+    /// Returns the request's bytes.
+    fn body(&self) -> Bytes;
+}
+
+impl Operation for Request {
+    fn kind(&self) -> Kind {
+        if matches!(self, Self::Get(_)) { Kind::Read } else { Kind::Write }
+    }
+
+    fn body(&self) -> Bytes {
+        self.encode()
+    }
+}
+
+impl<B: Clone + Into<Bytes>> Operation for (Kind, B) {
+    fn kind(&self) -> Kind {
+        self.0
+    }
+
+    fn body(&self) -> Bytes {
+        self.1.clone().into()
+    }
+}
+
+/// Handle for a client of a scenario.
+#[derive(Debug)]
+pub struct ClientHandle<'a> {
+    world: &'a mut World,
+    number: usize,
+}
+
+impl<'a> ClientHandle<'a> {
+    pub(super) fn new(world: &'a mut World, number: usize) -> Self {
+        Self { world, number }
+    }
+
+    /// Submits an operation without waiting for its result.
+    pub fn begin(&mut self, operation: impl Operation) -> Ticket {
+        self.world.submit(self.number, operation.kind(), operation.body())
+    }
+
+    /// Submits the same operation several times at once.
+    pub fn begin_many(&mut self, count: usize, operation: impl Operation) -> Vec<Ticket> {
+        (0..count).map(|_| self.world.submit(self.number, operation.kind(), operation.body())).collect()
+    }
+
+    /// Submits operations in one turn, so that they may share a bundle.
+    pub fn begin_together(&mut self, operations: impl IntoIterator<Item = impl Operation>) -> Vec<Ticket> {
+        self.world.submit_together(self.number, operations.into_iter().map(|one| (one.kind(), one.body())))
+    }
+
+    /// Returns the number of operations that have not ended.
+    pub fn outstanding(&self) -> usize {
+        self.world.client(self.number).outstanding()
+    }
+
+    /// Gives up an operation.
+    pub fn cancel(&mut self, ticket: Ticket) {
+        self.world.cancel(self.number, ticket);
+    }
+
+    /// Waits until `count` operations have ended, not counting those returned before. Returns their
+    /// completions in the order in which they ended.
+    ///
+    /// # Panics
+    /// If they do not end within [`PATIENCE`].
+    #[track_caller]
+    pub fn end(&mut self, count: usize) -> Vec<Completion> {
+        self.end_within(PATIENCE, count)
+    }
+
+    /// Waits like [`end`](Self::end), but with a different time limit.
+    ///
+    /// # Panics
+    /// If the operations do not end within `limit`.
+    #[track_caller]
+    pub fn end_within(&mut self, limit: Duration, count: usize) -> Vec<Completion> {
+        let (mut done, number) = (Vec::new(), self.number);
+        let all = self.world.run_until(limit, |world| {
+            done.extend(world.completions(number).into_iter().map(|(_, completion)| completion));
+            done.len() >= count
+        });
+        if !all {
+            give_up(self.world, &format!("{count} operations of c{number} have ended ({} have)", done.len()));
+        }
+        done
+    }
+
+    /// Submits an operation and waits for its outcome.
+    #[track_caller]
+    pub fn call(&mut self, operation: impl Operation) -> Outcome {
+        self.begin(operation);
+        self.end(1).remove(0).outcome
+    }
+
+    /// Submits an operation on the registers and returns the number in its answer.
+    ///
+    /// # Panics
+    /// If the operation is not answered.
+    #[track_caller]
+    pub fn value(&mut self, request: Request) -> u64 {
+        match self.call(request) {
+            Outcome::Ok(reply) => decode_reply(&reply).expect("registers answer with numbers"),
+            other => panic!("{request:?} ended as {other:?}"),
+        }
+    }
+
+    /// Waits until `count` operations are answered, and returns the numbers in ascending order.
+    ///
+    /// # Panics
+    /// If an operation is not answered.
+    #[track_caller]
+    pub fn values(&mut self, count: usize) -> Vec<u64> {
+        let mut values: Vec<u64> = Vec::new();
+        for completion in self.end(count) {
+            match completion.outcome {
+                Outcome::Ok(reply) => values.push(decode_reply(&reply).expect("registers answer with numbers")),
+                other => panic!("an operation ended as {other:?}"),
+            }
+        }
+        values.sort_unstable();
+        values
+    }
+}

@@ -1,0 +1,155 @@
+//! Rules that drop, hold back or count datagrams.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use r2p2::Address;
+
+use simulator::flight::{Flight, Party};
+use simulator::world::{World, aggregator_address, client_address, gateway_address, peer_address, request_address};
+
+/// A rule for datagrams, in force from its creation. Each method restricts the rule further. The
+/// value may be dropped without ending the rule, or kept to query its number of hits.
+#[derive(Clone)]
+pub struct Rule {
+    number: u64,
+    shared: Rc<RefCell<Shared>>,
+}
+
+type Condition = Box<dyn FnMut(&Flight<'_>) -> bool>;
+
+#[derive(Default)]
+struct Shared {
+    kinds: &'static str,
+    from: Option<Party>,
+    to: Option<Party>,
+    not_from: Vec<Party>,
+    not_to: Vec<Party>,
+    which: Option<Condition>,
+    every: u64,
+    first: u64,
+    /// Number of datagrams that match all conditions except `every` and `first`.
+    matching: u64,
+    hits: u64,
+    passing: bool,
+    /// Datagrams that are held back, as (from, to, packet); `None` if the rule does not hold back
+    /// any.
+    held: Option<Vec<(Address, Address, Bytes)>>,
+}
+
+impl Rule {
+    pub(super) fn add(world: &mut World, kinds: &'static str, holds: bool) -> Self {
+        let held = holds.then(Vec::new);
+        let shared = Rc::new(RefCell::new(Shared { kinds, every: 1, first: u64::MAX, held, ..Shared::default() }));
+        let rule = shared.clone();
+        let number = world.lose_when(move |flight| rule.borrow_mut().stops(flight));
+        Self { number, shared }
+    }
+
+    /// Restricts the rule to datagrams from this party.
+    pub fn from(self, party: impl Into<Party>) -> Self {
+        self.narrow(|shared| shared.from = Some(party.into()))
+    }
+
+    /// Restricts the rule to datagrams to this party.
+    pub fn to(self, party: impl Into<Party>) -> Self {
+        self.narrow(|shared| shared.to = Some(party.into()))
+    }
+
+    /// Excludes datagrams from this party.
+    pub fn not_from(self, party: impl Into<Party>) -> Self {
+        self.narrow(|shared| shared.not_from.push(party.into()))
+    }
+
+    /// Excludes datagrams to this party.
+    pub fn not_to(self, party: impl Into<Party>) -> Self {
+        self.narrow(|shared| shared.not_to.push(party.into()))
+    }
+
+    /// Restricts the rule to datagrams for which `looks_so` returns true.
+    pub fn which(self, looks_so: impl FnMut(&Flight<'_>) -> bool + 'static) -> Self {
+        self.narrow(|shared| shared.which = Some(Box::new(looks_so)))
+    }
+
+    /// Restricts the rule to every `n`th matching datagram.
+    ///
+    /// # Panics
+    /// If `n` is 0.
+    pub fn every(self, n: u64) -> Self {
+        assert!(n > 0, "a rule for every 0th datagram matches nothing; use at least 1");
+        self.narrow(|shared| shared.every = n)
+    }
+
+    /// Restricts the rule to the first `count` matching datagrams.
+    pub fn first(self, count: u64) -> Self {
+        self.narrow(|shared| shared.first = count)
+    }
+
+    /// Returns the number of datagrams that the rule has dropped, held back or counted so far.
+    pub fn hits(&self) -> u64 {
+        self.shared.borrow().hits
+    }
+
+    pub(super) fn passing(self) -> Self {
+        self.narrow(|shared| shared.passing = true)
+    }
+
+    pub(super) fn number(&self) -> u64 {
+        self.number
+    }
+
+    pub(super) fn release(&self, world: &mut World) {
+        let held = self.shared.borrow_mut().held.as_mut().map(std::mem::take);
+        for (from, to, packet) in held.into_iter().flatten() {
+            world.send_raw(from, to, packet);
+        }
+    }
+
+    fn narrow(self, change: impl FnOnce(&mut Shared)) -> Self {
+        change(&mut self.shared.borrow_mut());
+        self
+    }
+}
+
+impl Shared {
+    fn stops(&mut self, flight: &Flight<'_>) -> bool {
+        let named = self.kinds.split('|').any(|kind| kind == flight.what || kind == "*");
+        let fits = named
+            && self.from.is_none_or(|from| from == flight.from)
+            && self.to.is_none_or(|to| to == flight.to)
+            && !self.not_from.contains(&flight.from)
+            && !self.not_to.contains(&flight.to)
+            && self.which.as_mut().is_none_or(|looks_so| looks_so(flight));
+        self.matching += u64::from(fits);
+        if !fits || !self.matching.is_multiple_of(self.every) || self.hits >= self.first {
+            return false;
+        }
+        self.hits += 1;
+        if let Some(held) = &mut self.held {
+            let is_inside = |party| matches!(party, Party::Node(_) | Party::Aggregator(_));
+            let internal = is_inside(flight.from) && is_inside(flight.to);
+            held.push((address(flight.from, internal), address(flight.to, internal), flight.packet.clone()));
+        }
+        !self.passing
+    }
+}
+
+fn address(party: Party, internal: bool) -> Address {
+    match party {
+        Party::Node(id) if internal => peer_address(id),
+        Party::Node(id) => request_address(id),
+        Party::Client(number) => client_address(number),
+        Party::Aggregator(_) => aggregator_address(),
+        Party::Gateway => gateway_address(),
+        Party::Raw => panic!("only datagrams between nodes, clients and network roles of the world can be held back"),
+    }
+}
+
+impl fmt::Debug for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shared = self.shared.borrow();
+        f.debug_struct("Rule").field("what", &shared.kinds).field("hits", &shared.hits).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,301 @@
+//! A phase of some runs: a follower of a new cluster misses megabytes, and catches up over a long
+//! or narrow path (protocol.md §7.1, §7.2, §7.4).
+//!
+//! The other phases move too little data to show a window that does not grow, or data that is sent
+//! twice.
+//!
+//! | step | budget |
+//! |---|---|
+//! | a client writes, and all nodes are there | bytes and datagrams for each write; see [`Meter`] |
+//! | a follower is absent, and the client writes on | |
+//! | the follower returns | bytes and datagrams for what it has missed; [time](CatchUp::time_max) |
+//! | durable nodes restart | memory |
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::log::entry::ENTRY_LEN;
+use hovercraft_core::message::PIECE_LEN;
+use hovercraft_core::service::BoxError;
+use hovercraft_core::snapshot::CHUNK_LEN;
+use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
+use r2p2::client::{Kind, Outcome, Route};
+use rand::Rng;
+
+use simulator::checkers::Violation;
+use simulator::recording::RecordingConfig;
+use simulator::streams::stream;
+use simulator::swarm::budget::Meter;
+use simulator::swarm::random::Draw;
+use simulator::swarm::{Options, Verdict};
+use simulator::{NetworkConfig, Party, World, WorldConfig};
+
+/// Share of the runs with this phase.
+const SHARE: f64 = 0.1;
+/// Number of writes that the client has in flight.
+const PIPELINE: usize = 10;
+/// Maximum number of missed writes.
+const WRITES_MAX: usize = 1_500;
+/// Number of entries that a durable node keeps in memory. It reads older ones from its journal.
+const RETAINED: usize = 400;
+/// Number of entries that a node keeps if the follower is to need a snapshot.
+const RETAINED_BEFORE_SNAPSHOT: usize = 50;
+/// Bytes of a piece that each datagram carries at least.
+const PAYLOAD_MIN: usize = 1_200;
+/// Bytes that a transfer has in flight at first (protocol.md §7.2).
+const FIRST_WINDOW: f64 = 65_536.0;
+/// Round trips besides those of the transfer: a proof, an introduction, a heartbeat, the search for
+/// the end of the log, the offer of a snapshot, and the last piece.
+const PREPARATIONS: f64 = 6.0;
+/// Time until the transfer begins: a follower repeats its introduction after 100 ms, and a heartbeat
+/// follows.
+const BEGUN_WITHIN: Duration = Duration::from_millis(110);
+/// Longest pause after a lost Append or a fetch without an answer.
+const RETRIED_WITHIN: Duration = Duration::from_millis(256);
+/// Log time after which the nodes hash their states again.
+const HASHED_EVERY: Duration = Duration::from_millis(250);
+/// Factor by which a transfer may be slower than its window and its link permit.
+const SLACK: f64 = 1.25;
+/// Time after which a step counts as stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(20);
+
+/// The data that a follower lacks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Missed {
+    /// Entries with their bodies.
+    Entries,
+    /// The bodies of entries that it has received.
+    Bodies,
+    /// Entries that the leader has replaced by a snapshot.
+    Snapshot,
+}
+
+/// The options of the phase. Mode, disks, multicast and seals are those of the run.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct CatchUp {
+    /// The kind of data that the follower lacks.
+    pub missed: Missed,
+    /// Amount of that data in bytes.
+    pub bytes: usize,
+    /// Length of a write in bytes.
+    pub len: usize,
+    /// One-way delay between the follower and the other nodes.
+    pub distance: Duration,
+    /// Bandwidth of all links in Mbit/s.
+    pub megabits: u64,
+    /// Share of the datagrams to the follower that are lost.
+    pub loss: f64,
+}
+
+type Result<T = ()> = std::result::Result<T, Verdict>;
+
+impl CatchUp {
+    /// Draws the options, if the run has this phase.
+    pub(super) fn draw(draw: Draw) -> Option<Self> {
+        draw.chance("catch-up", SHARE).then(|| Self {
+            missed: *draw.pick("missed", &[Missed::Entries, Missed::Entries, Missed::Bodies, Missed::Snapshot]),
+            bytes: draw.range("missed bytes", 300_000..=2_000_000),
+            len: *draw.pick("missed writes", &[600, 1_000, 1_000, 4_000, 30_000]),
+            distance: draw.micros("distance to catch up", 100..=40_000),
+            megabits: *draw.pick("link to catch up", &[20, 100, 1_000, 1_000]),
+            loss: if draw.chance("lossy catch-up", 0.3) { 0.01 } else { 0.0 },
+        })
+    }
+
+    /// Executes the phase. Its world stays in `slot`, also after a panic.
+    pub(super) fn run(
+        &self,
+        options: &Options,
+        recording: Option<RecordingConfig>,
+        slot: &mut Option<World>,
+    ) -> Verdict {
+        // In mode `raft` a follower gets no entry without its body.
+        let is_spread = options.mode.is_spread();
+        let phase = Self {
+            missed: if self.missed == Missed::Bodies && !is_spread { Missed::Entries } else { self.missed },
+            ..*self
+        };
+        let state_len = if phase.missed == Missed::Snapshot { self.bytes } else { 0 };
+        let config = WorldConfig { recording, ..phase.world(options) };
+        let world = slot.insert(World::new(config, move || Ballast(state_len)));
+        let result = phase.steps(world, options.seed);
+        world.violation().cloned().map(Verdict::Safety).or(result.err()).unwrap_or(Verdict::Clean)
+    }
+
+    fn world(&self, options: &Options) -> WorldConfig {
+        let mut config = WorldConfig::new(options.seed, 3);
+        (config.collect, config.unicast, config.seals) = (true, options.unicast, options.seals);
+        // The other phases check safety, which would cost more here than all else.
+        config.checks = false;
+        (config.loopback, config.network.in_order, config.client.congestion_control) = (false, true, false);
+        config.node.mode = if options.mode == Mode::Unreplicated { Mode::Hovercraft } else { options.mode };
+        (config.node.durable, config.aggregators) = (options.disk.is_some(), options.aggregators().min(1));
+        if self.missed == Missed::Snapshot {
+            config.node.limits.retention.entries_max = RETAINED_BEFORE_SNAPSHOT;
+        } else if config.node.durable {
+            config.node.limits.retention.entries_max = RETAINED;
+        }
+        if !config.node.mode.is_spread() {
+            config.client.fan_out = Route::Sticky;
+        }
+        config
+    }
+
+    fn steps(&self, world: &mut World, seed: u64) -> Result {
+        let leader = world.elect();
+        let (follower, is_durable) = (leader % 3 + 1, world.config().node.durable);
+        // The first writes open a session, and find the leader.
+        write(world, PIPELINE, 0)?;
+        let meter = Meter::start(world);
+        let count = (100_000 / self.len).clamp(1, 3 * PIPELINE);
+        write(world, count, self.len)?;
+        meter.check(world, "a healthy cluster", &vec![(self.len, 0); count], false).map_err(Verdict::Safety)?;
+
+        let (count, len) = self.miss(world, leader, follower)?;
+        let goal = world.node(leader).map_or(0, |node| node.consensus().commit());
+        world.heal();
+        world.set_distance(Party::Node(follower), self.distance);
+        world.set_network(NetworkConfig { bandwidth: Some(self.megabits * 1_000_000), ..world.config().network });
+        let (mut rng, loss) = (stream(seed, "loss in catch-up", 0), self.loss);
+        world.lose_when(move |flight| flight.to == Party::Node(follower) && rng.random_bool(loss));
+        let (meter, begun) = (Meter::start(world), world.now());
+        if world.node(follower).is_none() {
+            world.start(follower);
+        }
+        world.run_until(STALLED_AFTER, |world| world.node(follower).is_some_and(|node| node.applied() >= goal));
+        let (took, time_max) = (world.now().since(begun), self.time_max(count * len));
+        if took > time_max {
+            return Err(Verdict::Liveness(format!(
+                "n{follower} needs {took:?} to catch up, but may take {time_max:?}: {self}"
+            )));
+        }
+        let what = format!("a cluster in which n{follower} catches up ({self})");
+        let pieces = count + self.repeated(count, len, world.config().node.limits.fetch.retry_min);
+        meter.check_transfer(world, &what, pieces, len).map_err(Verdict::Safety)?;
+        if is_durable {
+            // The checker of memory watches the start.
+            world.kill(leader);
+            world.start(leader);
+        }
+        Ok(())
+    }
+
+    /// Lets the follower miss its data. Returns the number of the pieces that it will get, and their
+    /// length in bytes.
+    fn miss(&self, world: &mut World, leader: u16, follower: u16) -> Result<(usize, usize)> {
+        let me = Party::Node(follower);
+        match self.missed {
+            Missed::Bodies => {
+                _ = world.lose_when(move |flight| {
+                    flight.to == me && flight.what == "request" || flight.from == me && flight.what == "fetch"
+                })
+            }
+            _ if world.config().node.durable => world.kill(follower),
+            _ => world.isolate(follower, &[]),
+        }
+        // The leader chooses no replier that has been silent for so long.
+        world.run_for(world.config().node.timing.fresh);
+        let count = (self.bytes / self.len).min(WRITES_MAX);
+        let pieces = if self.missed == Missed::Snapshot {
+            write(world, 2 * RETAINED_BEFORE_SNAPSHOT, 0)?;
+            world.take_snapshot(leader);
+            (self.bytes.div_ceil(CHUNK_LEN), CHUNK_LEN)
+        } else {
+            write(world, count, self.len)?;
+            let pieces = self.len.div_ceil(PIECE_LEN);
+            // The leader sends short bodies to a follower that is out of step, which also fetches them.
+            let copies = if self.missed == Missed::Bodies && pieces == 1 { 2 } else { 1 };
+            (copies * count * pieces, self.len / pieces + ENTRY_LEN)
+        };
+        // Nodes store a hash of their state, up to which a restart may compact the log.
+        if world.config().node.durable {
+            world.run_for(HASHED_EVERY);
+            write(world, 1, 0)?;
+        }
+        world.run_for(world.config().node.timing.fresh);
+        Ok(pieces)
+    }
+
+    /// Returns how many of `count` pieces of `len` bytes may be sent again.
+    ///
+    /// A lost datagram loses its whole piece. A follower that asks for its data also repeats its first
+    /// window, until a timeout that doubles from `retry_min` exceeds the round trip.
+    fn repeated(&self, count: usize, len: usize, retry_min: Duration) -> usize {
+        let lost = self.loss * (count * len.div_ceil(PAYLOAD_MIN)) as f64;
+        let asks = self.missed != Missed::Entries || self.len > PIECE_LEN;
+        let timeouts = if asks { (1.0 + (2 * self.distance).div_duration_f64(retry_min)).log2() } else { 0.0 };
+        (lost + timeouts * FIRST_WINDOW / len as f64).ceil() as usize
+    }
+
+    /// Returns the time in which a follower must receive so many bytes.
+    ///
+    /// The window doubles with each round trip, until the link is full. After a loss a small window
+    /// grows by an eighth of the first one in each round trip, so `n` round trips carry `n² / 16`
+    /// first windows.
+    fn time_max(&self, bytes: usize) -> Duration {
+        let windows = bytes as f64 / FIRST_WINDOW;
+        let growth = if self.loss > 0.0 { 4.0 * windows.sqrt() } else { (1.0 + windows).log2() };
+        let on_link = Duration::from_secs_f64(8.0 * bytes as f64 / (self.megabits as f64 * 1e6));
+        let pause = if self.loss > 0.0 || self.missed == Missed::Bodies { RETRIED_WITHIN } else { Duration::ZERO };
+        BEGUN_WITHIN + pause + ((2 * self.distance).mul_f64(PREPARATIONS + growth) + on_link).mul_f64(SLACK)
+    }
+}
+
+impl fmt::Display for CatchUp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { missed, bytes, len, distance, megabits, loss } = self;
+        write!(
+            f,
+            "{missed:?} of {bytes} B missed, writes of {len} B, {distance:?} away, {megabits} Mbit/s, loss {loss}"
+        )
+    }
+}
+
+/// Executes `count` writes of `len` bytes.
+fn write(world: &mut World, count: usize, len: usize) -> Result {
+    let (body, mut submitted, mut answered) = (Bytes::from(vec![7; len]), 0, 0);
+    while answered < count {
+        while submitted < count.min(answered + PIPELINE) {
+            world.submit(0, Kind::Write, body.clone());
+            submitted += 1;
+        }
+        if !world.run_until(STALLED_AFTER, |world| world.has_completions()) {
+            return Err(Verdict::Liveness(format!("a majority answers no write of {len} bytes")));
+        }
+        for (_, completion) in world.completions(0) {
+            answered += 1;
+            if !matches!(completion.outcome, Outcome::Ok(_)) {
+                let what = format!("a write of {len} bytes has ended as {:?}", completion.outcome);
+                return Err(Verdict::Safety(Violation::InvalidAnswer { what }));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A service that accepts any write, and whose state is so many bytes that never change.
+struct Ballast(usize);
+
+impl StateMachine for Ballast {
+    fn classify(_: &[u8]) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut Reply) {}
+
+    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+
+    fn state_hash(&self) -> Option<u64> {
+        Some(self.0 as u64)
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        vec![1; self.0]
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> std::result::Result<(), BoxError> {
+        self.0 = snapshot.len();
+        Ok(())
+    }
+}

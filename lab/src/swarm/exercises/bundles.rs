@@ -1,0 +1,108 @@
+//! Each operation of a bundle has its own deadline, outcome and limit (protocol.md §3.8).
+//!
+//! The clients of the other phases never reach a deadline, and their nodes accept more than a packet.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use r2p2::client::{Kind, Outcome, Ticket};
+use rand::Rng;
+
+use super::cluster::{CALLER, Cluster, LOADER, MS, Result, SECOND, Site, forbid, require};
+use simulator::Party;
+use simulator::registers::Request::{Add, Get};
+use simulator::registers::decode_reply;
+
+/// Maximum number of operations in a turn.
+const BURST_MAX: u64 = 12;
+
+/// A limit of requests that no bundle of the exercise reaches, in bytes.
+const PACKET: usize = 1_000;
+
+/// Time after which clients give up, if the nodes ignore their bundles.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The first register of the bursts. Each write has one of its own, which so shows its effect.
+const FIRST: u64 = 1_000;
+
+/// Writes have different deadlines and are cancelled, while their requests or their answers are lost.
+/// In some clusters a bundle is longer than the nodes accept, although each of its writes fits.
+pub(super) fn own_fates(site: &mut Site) -> Result {
+    let mut config = site.config(&[1, 3]);
+    let limit = site.pick(&[40, 100, PACKET, PACKET]);
+    // A client that does not know the limit pays two timeouts for each bundle, and those keep doubling.
+    let give_up = if limit < PACKET { PATIENCE } else { site.between(200 * MS..=400 * MS) };
+    // The checkers of the clients see a missed deadline, and a copy of an operation that has ended.
+    (config.checks, config.client.give_up) = (true, give_up);
+    (config.client.bundle_max, config.client.direct_reads) = (site.pick(&[2, 4, 32]), site.rng().random());
+    config.node.limits.request_max = limit;
+    if limit == PACKET && site.rng().random() {
+        // Only a timer that is later than some deadlines shows whose deadline a bundle has.
+        let (client, late) = (&mut config.client, give_up * 9 / 10);
+        (client.retransmit_initial, client.retransmit_min, client.retransmit_max) = (late, late, late);
+    }
+    let cluster = site.start(config)?;
+    cluster.note(format!("requests of up to {limit} bytes"));
+
+    let mut next = FIRST;
+    for _ in 0..3 {
+        let writes = burst(cluster, &mut next, Duration::ZERO);
+        for (register, outcome) in outcomes(cluster, writes)? {
+            require(is_first_effect(&outcome), || format!("the write to {register} ends as {outcome:?}"))?;
+        }
+    }
+
+    if limit < PACKET {
+        return Ok(());
+    }
+
+    // A caller may have waited for a part of the time, which must not be before the start of its clock.
+    cluster.run_for(give_up / 2);
+    let (lost, outage) = (cluster.pick(&["request", "response"]), cluster.between(give_up / 8..=give_up * 5 / 4));
+    cluster.note(format!("each {lost} is lost for {outage:?}, and operations end after {give_up:?}"));
+    let rule = cluster.lose(lost).which(|flight| [flight.from, flight.to].contains(&Party::Client(LOADER)));
+    let writes = burst(cluster, &mut next, give_up * 2 / 5);
+    for &ticket in writes.keys() {
+        if cluster.chance(0.15) {
+            cluster.cancel(LOADER, ticket);
+        }
+    }
+    cluster.run_for(outage);
+    cluster.stop(&rule);
+    for (register, outcome) in outcomes(cluster, writes)? {
+        let effects = cluster.call_as(CALLER, Get(register), SECOND)?;
+        let is_right = match &outcome {
+            Outcome::Unknown => effects <= 1,
+            Outcome::NotExecuted(_) => effects == 0,
+            answered => is_first_effect(answered) && effects == 1,
+        };
+        forbid(!is_right, || format!("the write to {register} has {effects} effects, and ends as {outcome:?}"))?;
+    }
+    Ok(())
+}
+
+/// Submits some writes in one turn, whose callers have waited for up to `waited_max`. Returns their
+/// registers.
+fn burst(cluster: &mut Cluster, next: &mut u64, waited_max: Duration) -> BTreeMap<Ticket, u64> {
+    let registers = *next..*next + cluster.rng().random_range(2..=BURST_MAX);
+    *next = registers.end;
+    let mut writes = BTreeMap::new();
+    for register in registers {
+        let waited = if cluster.chance(0.3) { cluster.between(Duration::ZERO..=waited_max) } else { Duration::ZERO };
+        let ticket = cluster.hand_in(LOADER, waited, Kind::Write, Add(register, 1).encode());
+        writes.insert(ticket.expect("the client has no other operations"), register);
+    }
+    cluster.drive_client(LOADER);
+    writes
+}
+
+/// Waits for the end of these writes, and returns the outcome for each register.
+fn outcomes(cluster: &mut Cluster, writes: BTreeMap<Ticket, u64>) -> Result<Vec<(u64, Outcome)>> {
+    let give_up = cluster.config().client.give_up;
+    cluster.within(give_up + MS, "a burst has ended", |world| world.client(LOADER).outstanding() == 0)?;
+    Ok(cluster.completions(LOADER).into_iter().map(|(_, end)| (writes[&end.ticket], end.outcome)).collect())
+}
+
+fn is_first_effect(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Ok(reply) if decode_reply(reply) == Some(1))
+}

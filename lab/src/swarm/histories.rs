@@ -1,0 +1,660 @@
+//! A further phase of some runs: a small durable cluster is lost, and its operator restores it from a
+//! backup or lets a survivor continue alone (operating.md, *Lost majority* and *Backups*).
+//!
+//! The checkers of the other phases know one history. Here each restore and each recovery begins
+//! another one (protocol.md §3.7), while the clients live on. An [`Audit`] checks what they learn.
+//!
+//! In each episode the operator takes backups during faults, and then the cluster is lost. The new
+//! cluster starts during faults too, among the *remnants* of the old one: late datagrams, and a node
+//! that runs with its old data. In the end it must answer all clients, and have all its members.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::client::{Event, Kind, Ticket};
+use hovercraft_core::operator::{Copied, OperatorError};
+use hovercraft_core::service::encode;
+use hovercraft_core::snapshot::{Archive as _, Opened};
+use hovercraft_core::storage::StorageError;
+use hovercraft_core::{ClusterId, LogIndex, Mode, Node, NodeId};
+use hovercraft_storage::Safety;
+use hovercraft_storage::archive::FileArchive;
+use hovercraft_storage::backups::{Backup, choose};
+use r2p2::Address;
+use r2p2::client::Route;
+use rand::Rng;
+use rand::rngs::SmallRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use simulator::file_system::{Loss, SimulatedDisk};
+
+use super::ledger::{Audit, Ledger};
+use simulator::checkers::Violation;
+use simulator::recording::RecordingConfig;
+use simulator::streams::stream;
+use simulator::swarm::backups::is_excused;
+use simulator::swarm::random::Draw;
+use simulator::swarm::recovery::LOOK_EVERY;
+use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
+use simulator::swarm::{Options, Verdict};
+use simulator::world::{Launch, Restoration, SERVICE_NAME, client_address, peer_address, request_address};
+use simulator::{Flight, NetworkConfig, Party, World, WorldConfig};
+
+/// Share of the runs that have this phase.
+const SHARE: f64 = 0.08;
+/// Number of times that the cluster is lost.
+const EPISODES: u32 = 2;
+/// Number of clients.
+const CLIENTS: usize = 2;
+/// The hosts on which a cluster may be restored. The first cluster has the first three.
+const HOSTS: [&[u16]; 4] = [&[1, 2, 3], &[1, 2, 3], &[2, 3, 4], &[2]];
+/// The directory of the backups, on the machine of the operator.
+const BACKUPS: &str = "/backups";
+/// Maximum time for each step that must succeed. A client waits 3 s for nodes without a leader.
+const WITHIN: Duration = Duration::from_secs(15);
+/// Time limit of each part of `cluster recover`, on the clock of the command.
+const RECOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Error of clocks that are ahead, in nanoseconds: a day.
+const AHEAD: i64 = 86_400_000_000_000;
+/// Number of the last datagrams of a cluster that arrive again after its end.
+const LATE_MAX: usize = 96;
+
+/// The options of the phase.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Histories {
+    /// Whether some losses leave a survivor, which continues alone.
+    pub recovers: bool,
+    /// Whether `cluster restore` crashes at times, and the survivor in a recovery.
+    pub crashes: bool,
+    /// Whether datagrams and a node of a lost cluster return.
+    pub has_remnants: bool,
+    /// Whether the first cluster begins with clocks that are a day ahead, until the operator takes the
+    /// time back.
+    pub begins_ahead: bool,
+    /// Share of the datagrams that are lost during the faults. As many are doubled, and reordered.
+    pub loss: f64,
+}
+
+impl Histories {
+    /// Draws the options, if the run has this phase.
+    pub(super) fn draw(draw: Draw) -> Option<Self> {
+        draw.chance("histories", SHARE).then(|| Self {
+            recovers: draw.chance("recoveries", 0.6),
+            crashes: draw.chance("restore crashes", 0.7),
+            has_remnants: draw.chance("remnants", 0.7),
+            begins_ahead: draw.chance("early clocks", 0.4),
+            loss: draw.share("loss of histories", 0.1),
+        })
+    }
+
+    /// Executes the phase. `slot` keeps its world, also after a panic.
+    pub(super) fn run(
+        &self,
+        options: &Options,
+        recording: Option<RecordingConfig>,
+        slot: &mut Option<World>,
+    ) -> Verdict {
+        let mut rng = stream(options.seed, "history phase", 0);
+        let mut config = WorldConfig::new(rng.random(), 3);
+        (config.collect, config.recording, config.spares) = (true, recording, 1);
+        (config.clients, config.operators, config.seals) = (CLIENTS, 1, options.seals);
+        (config.unicast, config.loopback, config.storage) = (options.unicast, false, options.storage);
+        (config.node.durable, config.node.sessionless_clients) = (true, false);
+        if options.mode == Mode::Raft {
+            (config.node.mode, config.client.fan_out) = (Mode::Raft, Route::Sticky);
+        }
+        (config.client.needs_cluster, config.client.give_up) = (true, UNLIMITED);
+        // Only a client that relies on its session learns of its end.
+        config.client.session_expiry = Some(Duration::from_secs(60));
+        config.client.bundle_max = options.bundle_max();
+        // No node runs before the clocks are set.
+        config.launch = Launch::default();
+        let mut phase = Phase::new(*self, slot.insert(World::new(config, Ledger::default)), rng);
+        let stall = phase.run().err();
+        match (phase.world.violation(), stall) {
+            (Some(violation), _) => Verdict::Safety(violation.clone()),
+            (None, Some(what)) => {
+                Verdict::Liveness(format!("in history {} of its phase, {what}", phase.audit.present()))
+            }
+            (None, None) => Verdict::Clean,
+        }
+    }
+}
+
+impl fmt::Display for Histories {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { recovers, crashes, has_remnants, begins_ahead, loss } = self;
+        write!(
+            f,
+            "recoveries {recovers}, crashes {crashes}, remnants {has_remnants}, early clocks {begins_ahead}, loss {:.1}%",
+            loss * 100.0
+        )
+    }
+}
+
+/// The result of a step. The error says what has not happened in time, unless the world has a violation.
+type Step<T = ()> = Result<T, String>;
+
+/// A backup in the operator's directory.
+#[derive(Clone, Debug)]
+struct Taken {
+    path: PathBuf,
+    history: usize,
+    index: LogIndex,
+    writes: Vec<u64>,
+}
+
+/// Source, destination, packet and UDP payload of a datagram.
+type Recorded = (Address, Address, Bytes, Bytes);
+
+/// The phase in progress.
+struct Phase<'a> {
+    options: Histories,
+    world: &'a mut World,
+    rng: SmallRng,
+    audit: Audit,
+    /// The hosts of the present cluster.
+    nodes: Vec<u16>,
+    /// The id of the present cluster, once it has answered its clients.
+    cluster: ClusterId,
+    /// The backup from which the present cluster was restored, unless it has another beginning.
+    origin: Option<PathBuf>,
+    /// The writes in flight, by client and ticket.
+    pending: BTreeMap<(usize, Ticket), u64>,
+    /// Number of writes so far.
+    writes: u64,
+    /// Whether a client begins further writes after the present history has answered it.
+    has_load: bool,
+    /// The disk of the operator's machine.
+    disk: SimulatedDisk,
+    /// All backups, in the order in which they were written.
+    taken: Vec<Taken>,
+    /// The last datagrams in the network.
+    recent: Rc<RefCell<VecDeque<Recorded>>>,
+    /// The datagrams of the lost cluster that have yet to arrive.
+    late: VecDeque<Recorded>,
+}
+
+/// The course of the phase.
+impl<'a> Phase<'a> {
+    fn new(options: Histories, world: &'a mut World, mut rng: SmallRng) -> Self {
+        let recent = Rc::new(RefCell::new(VecDeque::new()));
+        let record = Rc::clone(&recent);
+        world.lose_when(move |flight| {
+            let mut record = record.borrow_mut();
+            record.extend(recorded(flight));
+            if record.len() > LATE_MAX {
+                record.pop_front();
+            }
+            false
+        });
+        Self {
+            options,
+            world,
+            audit: Audit::new(CLIENTS),
+            nodes: HOSTS[0].to_vec(),
+            cluster: ClusterId::UNKNOWN,
+            origin: None,
+            pending: BTreeMap::new(),
+            writes: 0,
+            has_load: false,
+            disk: SimulatedDisk::new(rng.random()),
+            taken: Vec::new(),
+            recent,
+            late: VecDeque::new(),
+            rng,
+        }
+    }
+
+    fn run(&mut self) -> Step {
+        self.set_clocks(if self.options.begins_ahead { AHEAD } else { 0 });
+        self.settle()?;
+        if self.options.begins_ahead {
+            self.take_time_back()?;
+        }
+        for _ in 0..EPISODES {
+            self.begin_faults();
+            for _ in 0..self.rng.random_range(1..=2) {
+                self.back_up()?;
+                self.disturb(40)?;
+            }
+            if self.options.recovers && self.nodes.len() > 1 && self.rng.random_bool(0.6) {
+                self.recover()?;
+            } else {
+                self.restore()?;
+            }
+            self.settle()?;
+        }
+        Ok(())
+    }
+
+    /// Ends the faults. Waits until the cluster has answered all clients and all its nodes have caught
+    /// up, and checks their state.
+    fn settle(&mut self) -> Step {
+        self.has_load = false;
+        self.world.set_network(NetworkConfig::default());
+        self.repair();
+        self.until("a client gets no answer", |phase| {
+            phase.pending.is_empty() && (0..CLIENTS).all(|client| phase.audit.has_answered(client))
+        })?;
+        self.until("the members do not catch up", |phase| phase.has_caught_up())?;
+        self.cluster = self.world.node(self.nodes[0]).map_or(ClusterId::UNKNOWN, Node::cluster);
+        let checked = self.audit.check_replica(self.world.service(self.nodes[0]));
+        self.late.clear();
+        self.judge(checked)
+    }
+
+    /// Returns whether all nodes vote, and have stored and executed the log of the leader.
+    fn has_caught_up(&self) -> bool {
+        let Some(leader) = self.world.leader().and_then(|id| self.world.node(id)) else { return false };
+        let (last, members) = (leader.consensus().log().last(), leader.membership());
+        let has_all = |node: &Node| {
+            members.get(node.me()).is_some() && node.applied() == last && node.consensus().persisted() == last
+        };
+        self.world.members_settled() && self.nodes.iter().all(|id| self.world.node(*id).is_some_and(has_all))
+    }
+
+    /// Lets the clients work until `is_done`. Fails with `what` if that takes too long.
+    fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) -> Step {
+        let end = self.world.now() + WITHIN;
+        while !is_done(self) {
+            if self.world.now() >= end || self.world.violation().is_some() {
+                return Err(what.to_owned());
+            }
+            self.submit_writes();
+            if self.rng.random_bool(0.1) {
+                let count = self.rng.random_range(0..=self.late.len());
+                self.late
+                    .drain(..count)
+                    .for_each(|(from, to, packet, wire)| self.world.arrive_late(from, to, packet, wire));
+            }
+            self.world.run_for(LOOK_EVERY);
+            self.take_results()?;
+        }
+        Ok(())
+    }
+
+    /// Lets the clients work for so many milliseconds.
+    fn pass(&mut self, millis: u64) -> Step {
+        let end = self.world.now() + Duration::from_millis(millis);
+        self.until("time stands still", |phase| phase.world.now() >= end)
+    }
+
+    /// Lets the clients work for a random time of up to so many milliseconds.
+    fn pass_up_to(&mut self, millis: u64) -> Step {
+        let millis = self.rng.random_range(0..=millis);
+        self.pass(millis)
+    }
+
+    fn submit_writes(&mut self) {
+        for client in 0..CLIENTS {
+            let in_flight = self.pending.keys().filter(|(of, _)| *of == client).count();
+            let is_due = self.has_load && in_flight < 2 && self.rng.random_bool(0.08);
+            if is_due || in_flight == 0 && !self.audit.has_answered(client) {
+                self.submit(client);
+            }
+        }
+    }
+
+    /// Submits a write, or a few for a bundle.
+    fn submit(&mut self, client: usize) {
+        let count = if self.world.config().client.bundle_max > 1 { self.rng.random_range(1..=3) } else { 1 };
+        let writes = self.writes + 1..=self.writes + count;
+        let tickets = self.world.submit_together(client, writes.clone().map(|write| (Kind::Write, encode(&write))));
+        self.pending.extend(tickets.into_iter().map(|ticket| (client, ticket)).zip(writes));
+        self.writes += count;
+    }
+
+    /// Hands the events and the completions of the clients to the audit, in their order.
+    fn take_results(&mut self) -> Step {
+        self.audit.set_previous_end(self.world.executed_by_replaced_cluster());
+        for client in 0..CLIENTS {
+            let ends = self.world.events(client).into_iter().filter(|(_, event)| *event == Event::SessionEnded);
+            let mut ends = ends.map(|(at, _)| at).peekable();
+            for (at, completion) in self.world.completions(client) {
+                while ends.next_if(|end| *end < at).is_some() {
+                    self.audit.session_ended(client);
+                }
+                let write = self.pending.remove(&(client, completion.ticket)).expect("each write ends once");
+                let checked = self.audit.completed(at, client, write, &completion);
+                self.judge(checked)?;
+            }
+            ends.for_each(|_| self.audit.session_ended(client));
+        }
+        Ok(())
+    }
+
+    /// Reports a broken promise as a violation.
+    fn judge<T>(&mut self, checked: Result<T, String>) -> Step<T> {
+        checked.inspect_err(|what| self.world.report(Violation::RecipeFails { what: what.clone() }))
+    }
+}
+
+/// The faults.
+impl Phase<'_> {
+    fn begin_faults(&mut self) {
+        let (loss, reorder_by) = (self.options.loss, Duration::from_millis(3));
+        self.world.set_network(NetworkConfig {
+            loss,
+            duplicate: loss,
+            reorder: loss,
+            reorder_by,
+            ..NetworkConfig::default()
+        });
+        self.has_load = true;
+    }
+
+    /// Injects a fault or none, and lets it last for up to so many milliseconds.
+    fn disturb(&mut self, millis: u64) -> Step {
+        self.inject();
+        self.pass_up_to(millis)?;
+        self.repair();
+        Ok(())
+    }
+
+    fn inject(&mut self) {
+        let id = self.mostly_leader();
+        match self.rng.random_range(0..5) {
+            0 => self.world.kill(id),
+            1 => self.world.host_mut(id).crash_after(self.rng.random_range(0..20)),
+            2 => self.cut_off(id),
+            _ => {}
+        }
+    }
+
+    /// Cuts a node off from the other nodes. Clients still reach it.
+    fn cut_off(&mut self, id: u16) {
+        for other in self.nodes.iter().filter(|other| **other != id) {
+            self.world.block(id.into(), (*other).into());
+            self.world.block((*other).into(), id.into());
+        }
+    }
+
+    /// Ends all partitions, and starts all nodes of the cluster that do not run.
+    fn repair(&mut self) {
+        self.world.reconnect();
+        for &id in &self.nodes {
+            self.world.host_mut(id).spare();
+            if self.world.node(id).is_none() && !self.world.is_starting(id) && self.world.host(id).stopped().is_none() {
+                self.world.start(id);
+            }
+        }
+    }
+
+    fn mostly_leader(&mut self) -> u16 {
+        let any = *self.nodes.choose(&mut self.rng).expect("a cluster has nodes");
+        self.world.leader().filter(|_| self.rng.random_bool(0.6)).unwrap_or(any)
+    }
+
+    /// Ends all nodes but the `survivor`, often in the middle of a write. Returns the hosts of the
+    /// lost nodes, and their last datagrams.
+    fn lose_nodes(&mut self, survivor: Option<u16>) -> (Vec<u16>, VecDeque<Recorded>) {
+        (0..CLIENTS).for_each(|client| self.submit(client));
+        self.world.run_for(Duration::from_micros(self.rng.random_range(0..600)));
+        let (kept, lost): (_, Vec<u16>) = self.nodes.iter().partition(|id| Some(**id) == survivor);
+        lost.iter().for_each(|id| self.world.kill(*id));
+        self.nodes = kept;
+        self.repair();
+        (lost, self.recent.take())
+    }
+
+    /// Waits until all datagrams have arrived that are on their way.
+    fn drain_network(&mut self) -> Step {
+        let end = self.world.last_arrival();
+        self.until("time stands still", |phase| phase.world.now() > end)
+    }
+
+    /// Starts a node of the lost cluster with its old data, beside the present cluster.
+    fn return_with_old_data(&mut self, id: u16) {
+        self.world.count("nodes_left_behind");
+        self.world.start(id);
+    }
+
+    /// Waits for a while, or in rare cases until all clients have found the present cluster although
+    /// a node of the lost one answers them.
+    fn bear_old_node(&mut self) -> Step {
+        if self.rng.random_bool(0.9) {
+            return self.pass_up_to(200);
+        }
+        self.has_load = false;
+        self.repair();
+        self.until("a node with old data keeps a client from the new cluster", |phase| {
+            (0..CLIENTS).all(|client| phase.audit.has_answered(client))
+        })
+    }
+
+    fn set_clocks(&mut self, error: i64) {
+        (1..=self.world.hosts()).for_each(|id| self.world.host_mut(id).settings_mut().time_of_day_error = error);
+    }
+}
+
+/// The operator.
+impl Phase<'_> {
+    /// Restarts all nodes with right clocks, and confirms these after a while (operating.md, *Clocks*).
+    fn take_time_back(&mut self) -> Step {
+        self.nodes.iter().for_each(|id| self.world.kill(*id));
+        self.set_clocks(0);
+        // With a slow service, the next leader knows the clocks before it knows the agreed time.
+        let set_delay = |phase: &mut Self, millis| {
+            let delay = Duration::from_millis(millis);
+            phase.nodes.iter().for_each(|id| phase.world.host_mut(*id).settings_mut().service_delay = delay);
+        };
+        set_delay(self, 10);
+        self.submit(0);
+        self.settle()?;
+        set_delay(self, 0);
+        self.pass(250)?;
+        self.submit(0);
+        self.settle()?;
+        self.nodes.iter().for_each(|id| self.world.accept_time(*id));
+        self.pass(20)?;
+        self.audit.accept_time();
+        self.submit(0);
+        self.settle()
+    }
+
+    /// Runs `cluster backup` until it succeeds. A fault hits its beginning.
+    fn back_up(&mut self) -> Step {
+        let (mut terminal, mut copied) = (Terminal::new(Purpose::Members), None);
+        let (files, promised) = (self.disk.files(), self.audit.acknowledged());
+        let repair_at = self.world.now() + Duration::from_millis(self.rng.random_range(0..60));
+        self.inject();
+        self.until("a backup is not finished", |phase| {
+            if !terminal.is_busy() {
+                let files = files.clone();
+                terminal.start(phase.world, "backup", None, async move |operator| {
+                    let mut archive = FileArchive::open(&files, Path::new(BACKUPS), Safety::Synced)?;
+                    let copied = operator.backup(None, &mut archive, UNLIMITED, |_, _| {}).await?;
+                    Ok((archive.path_of(&copied.info), copied))
+                });
+            }
+            if phase.world.now() >= repair_at {
+                phase.repair();
+            }
+            copied = terminal.poll(phase.world).filter(|result| !result.as_ref().is_err_and(is_excused));
+            copied.is_some()
+        })?;
+        self.repair();
+        let result = copied.expect("the command has ended").map_err(|error| format!("`cluster backup` fails: {error}"));
+        let (path, Copied { info, from, .. }) = self.judge(result)?;
+        let backup = self.open(&path)?;
+        let writes = self.world.check_backup(from.0, backup).service().downcast::<Ledger>().writes();
+        self.judge(self.audit.check_backup(&writes, promised))?;
+        // A node that has executed nothing since the last backup sends the same snapshot.
+        if self.taken.iter().all(|taken| taken.path != path) {
+            let written_us = self.world.true_time_of_day().as_nanos() / 1000;
+            let label = |mut all: Vec<Backup>| all[0].write_label(&files, SERVICE_NAME, written_us);
+            self.judge(Backup::list(&files, &path).and_then(label).map_err(unreadable))?;
+            self.taken.push(Taken { path, history: self.audit.present(), index: info.index, writes });
+        }
+        Ok(())
+    }
+
+    fn open(&mut self, path: &Path) -> Step<Opened> {
+        let first = |mut archive: FileArchive| archive.list().first().map_or(Ok(None), |info| archive.open(info.id));
+        let opened = FileArchive::inspect(&self.disk.files(), path).and_then(first).map_err(unreadable);
+        self.judge(opened.and_then(|opened| opened.ok_or_else(|| format!("the backup {} is missing", path.display()))))
+    }
+
+    /// Returns the backup that `cluster restore` takes from the directory. If the command refuses to
+    /// choose, the operator passes `--latest`, or names any file.
+    fn choose_backup(&mut self) -> Result<Taken, String> {
+        let all = Backup::list(&self.disk.files(), Path::new(BACKUPS)).map_err(unreadable)?;
+        let last = self.taken.last().expect("each episode takes a backup");
+        // A deposed leader may have sent a backup that lacks only unacknowledged entries.
+        let is_ordered = self.taken.is_sorted_by_key(|taken| (taken.history, taken.index));
+        let has_one_history = self.taken[0].history == last.history;
+        let chosen = match choose(&all, false) {
+            Ok(_) if !has_one_history => return Err("`cluster restore` chooses among several histories".to_owned()),
+            Err(_) if has_one_history && is_ordered => return Err("`cluster restore` refuses one history".to_owned()),
+            Ok(chosen) => Some(chosen),
+            Err(_) if self.rng.random() => return Ok(self.taken.choose(&mut self.rng).unwrap_or(last).clone()),
+            Err(_) => choose(&all, true).ok(),
+        };
+        let chosen = chosen.map(|backup| &backup.path);
+        match chosen == Some(&last.path) {
+            true => Ok(last.clone()),
+            false => Err(format!("`cluster restore` takes {chosen:?}, but {} is the latest", last.path.display())),
+        }
+    }
+
+    /// Loses all nodes, restores a backup on each machine of the new cluster, and starts the nodes at
+    /// different times.
+    fn restore(&mut self) -> Step {
+        let (lost, late) = self.lose_nodes(None);
+        self.disk.lose_power(Loss::Random);
+        let chosen = self.choose_backup();
+        let Taken { path, index, writes, .. } = self.judge(chosen)?;
+        self.world.begin_restore(self.cluster, index);
+        self.audit.restore(self.world.now(), writes);
+        // Until they have a leader, the nodes cannot tell an earlier restore of their backup from
+        // their own (protocol.md §3.4).
+        let is_repeated = self.origin.replace(path.clone()).as_ref() == Some(&path);
+        let has_remnants = self.options.has_remnants && !is_repeated;
+        if has_remnants {
+            self.late = late;
+        } else {
+            self.drain_network()?;
+        }
+        let all = *HOSTS.choose(&mut self.rng).expect("the list is not empty");
+        // A single node of the lost cluster may be its majority, and the new one needs a majority too.
+        let may_stay = |id: &u16| has_remnants && lost.len() > 1 && (all.len() > 1 || !all.contains(id));
+        let forgotten = lost.choose(&mut self.rng).copied().filter(|id| may_stay(id) && self.rng.random());
+        let mut restored: Vec<u16> = all.iter().copied().filter(|id| Some(*id) != forgotten).collect();
+        for &id in &restored {
+            self.restore_node(id, all, &path, lost.contains(&id))?;
+        }
+        forgotten.into_iter().for_each(|id| self.return_with_old_data(id));
+        restored.shuffle(&mut self.rng);
+        for id in restored {
+            self.nodes.push(id);
+            self.world.start(id);
+            self.disturb(100)?;
+        }
+        let Some(id) = forgotten else { return Ok(()) };
+        self.bear_old_node()?;
+        self.world.kill(id);
+        if all.contains(&id) {
+            self.restore_node(id, all, &path, true)?;
+            self.nodes.push(id);
+        }
+        Ok(())
+    }
+
+    /// Runs `cluster restore` on one machine until a node would start there. The command must refuse
+    /// a directory that `has_old_data`. The operator then empties it, and also after a crash.
+    fn restore_node(&mut self, id: u16, all: &[u16], path: &Path, has_old_data: bool) -> Step {
+        if has_old_data {
+            let backup = self.open(path)?;
+            let restoration = self.world.restore(id, all, backup, false);
+            if restoration != Restoration::Refused {
+                return self.judge(Err(format!("`cluster restore` overwrites the data of n{id}: {restoration:?}")));
+            }
+        }
+        loop {
+            self.world.discard_data(id);
+            let (backup, may_crash) = (self.open(path)?, self.options.crashes && self.rng.random());
+            match self.world.restore(id, all, backup, may_crash) {
+                Restoration::Complete(..) => return Ok(()),
+                Restoration::Incomplete => {}
+                other => return self.judge(Err(format!("`cluster restore` of n{id} ends as {other:?}"))),
+            }
+        }
+    }
+
+    /// Loses all nodes but one, which may be behind or have entries that no other node has. Runs
+    /// `cluster recover` until it succeeds, and adds the other nodes again.
+    fn recover(&mut self) -> Step {
+        let survivor = self.mostly_leader();
+        if self.rng.random_bool(0.7) {
+            self.cut_off(survivor);
+            self.pass_up_to(100)?;
+        }
+        let (lost, late) = self.lose_nodes(Some(survivor));
+        // The survivor may still commit an entry with the last datagrams of the others.
+        self.pass(20)?;
+        let kept = self.world.begin_recovery(survivor);
+        self.audit.recover(self.world.now(), kept);
+        self.origin = None;
+        self.continue_alone(survivor)?;
+        if self.options.has_remnants {
+            self.late = late;
+            self.return_with_old_data(lost[0]);
+            self.bear_old_node()?;
+        }
+        lost.iter().for_each(|id| self.world.discard_data(*id));
+        for id in lost {
+            self.nodes.push(id);
+            self.world.start_with(id, Launch { join: true, ..Launch::default() });
+            self.until("a node cannot join", |phase| phase.world.node(id).is_some())?;
+        }
+        Ok(())
+    }
+
+    /// Runs `cluster recover` until it succeeds. The survivor may crash just after it has begun.
+    fn continue_alone(&mut self, id: u16) -> Step {
+        let (mut terminal, mut crashes) = (Terminal::new(Purpose::Members), self.options.crashes && self.rng.random());
+        let has_begun = |world: &mut World| world.node(id).is_some_and(|node| node.counters().recoveries > 0);
+        self.until("`cluster recover` does not succeed", |phase| {
+            if !terminal.is_busy() {
+                terminal.start(phase.world, "recover", Some(id), async move |operator| {
+                    let is_steady = operator.steady_status(request_address(id), RECOVER_TIMEOUT).await?.is_some();
+                    Ok(is_steady && operator.recover(NodeId(id), request_address(id), RECOVER_TIMEOUT).await?.is_some())
+                });
+            }
+            let result: Option<Result<bool, OperatorError>> = terminal.poll(phase.world);
+            if crashes
+                && result.is_none()
+                && !has_begun(phase.world)
+                && phase.world.run_until(LOOK_EVERY / 8, has_begun)
+            {
+                crashes = false;
+                phase.world.run_for(Duration::from_micros(phase.rng.random_range(0..300)));
+                phase.world.kill(id);
+                phase.repair();
+            }
+            matches!(result, Some(Ok(true)))
+        })
+    }
+}
+
+/// Returns a datagram between nodes and clients, with its addresses.
+fn recorded(flight: &Flight<'_>) -> Option<Recorded> {
+    let (from, to) = match (flight.from, flight.to) {
+        // The ports of these datagrams do not follow from their parties.
+        _ if flight.what == "guard" => return None,
+        (Party::Node(from), Party::Node(to)) => (peer_address(from), peer_address(to)),
+        (Party::Node(from), Party::Client(to)) if to < CLIENTS => (request_address(from), client_address(to)),
+        (Party::Client(from), Party::Node(to)) if from < CLIENTS => (client_address(from), request_address(to)),
+        _ => return None,
+    };
+    Some((from, to, flight.packet.clone(), flight.wire.clone()))
+}
+
+fn unreadable(error: StorageError) -> String {
+    format!("the directory of the backups cannot be used: {}", error.detail())
+}

@@ -1,0 +1,285 @@
+//! The service of the phase of [histories](super::histories), and the audit of what its clients learn.
+//!
+//! A [`Ledger`] appends the number of each write to a list. The [`Audit`] compares the receipts of the
+//! clients with the lists of backups and replicas. It checks the promises of protocol.md §3.7:
+//!
+//! - A restored history begins with the list of its backup. A recovered one begins with each
+//!   acknowledged write that its survivor had.
+//! - Behind that, a history has exactly the writes that it has acknowledged. So no write of a replaced
+//!   cluster takes effect in its successor.
+//! - A replaced cluster acknowledges only writes that one of its own nodes has executed.
+//! - A client learns that its session has ended, before another history answers it.
+//! - All tokens of a history are above those of earlier ones.
+//! - A history lets no lease begin while one of the previous history may last.
+//! - The agreed time of day keeps pace with log time, unless an operator takes it back.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::service::{BoxError, decode, encode};
+use hovercraft_core::snapshot::CHUNK_LEN;
+use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachine};
+use r2p2::Instant;
+use r2p2::client::{Completion, Outcome};
+use serde::{Deserialize, Serialize};
+
+use simulator::streams::scramble;
+
+/// Length of the leases that the service could grant. It is longer than the phase.
+const LEASE: Duration = Duration::from_secs(60);
+/// Time by which corrections may set the agreed time of day back (protocol.md §3.6, *Bound*).
+const CORRECTION_MAX: Duration = Duration::from_millis(200);
+
+/// The result of a check. The error describes a broken promise.
+pub(super) type Checked = Result<(), String>;
+
+/// A service that lists its writes. Each request is the number of a write.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Ledger {
+    /// The number and the token of each write.
+    lines: Vec<(u64, u64)>,
+    hash: u64,
+}
+
+/// The reply to a write.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Receipt {
+    write: u64,
+    /// Position of the write in the ledger.
+    position: usize,
+    /// Index of the entry, which the client takes from its answer.
+    #[serde(skip)]
+    index: LogIndex,
+    token: u64,
+    /// The first token of the history, which tells it from the others.
+    first_token: u64,
+    /// Time until a lease of the length [`LEASE`] may begin.
+    lease_wait: Duration,
+    /// Difference between the agreed time of day and log time.
+    offset: Duration,
+}
+
+impl Ledger {
+    /// Returns the numbers of all writes, in their order.
+    pub(super) fn writes(&self) -> Vec<u64> {
+        self.lines.iter().map(|(write, _)| *write).collect()
+    }
+}
+
+impl StateMachine for Ledger {
+    fn classify(_: &[u8]) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        let Ok(write) = decode::<u64>(request) else { return };
+        let (token, history) = (context.token(), context.history());
+        reply.write(&encode(&Receipt {
+            write,
+            position: self.lines.len(),
+            index: 0,
+            token,
+            first_token: history.first_token(),
+            lease_wait: history.earlier_leases_end(LEASE).since(context.now()),
+            offset: Duration::from_nanos(context.wall_clock().as_nanos().saturating_sub(context.now().as_nanos())),
+        }));
+        self.lines.push((write, token));
+        self.hash = scramble(self.hash ^ write) ^ token;
+    }
+
+    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+
+    fn state_hash(&self) -> Option<u64> {
+        Some(self.hash)
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        // The zeros give a backup a second chunk.
+        [&[0; CHUNK_LEN][..], &encode(self)[..]].concat()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        *self = decode(snapshot.get(CHUNK_LEN..).unwrap_or_default())?;
+        Ok(())
+    }
+}
+
+/// All that the clients have learnt. See the [module](self).
+#[derive(Debug)]
+pub(super) struct Audit {
+    /// All histories so far. The last one is the present one.
+    histories: Vec<History>,
+    clients: Vec<Client>,
+    /// The last entry that a node of the previous history has executed.
+    previous_end: LogIndex,
+}
+
+#[derive(Debug, Default)]
+struct History {
+    /// The writes with which the ledger begins.
+    inherited: Vec<u64>,
+    /// The writes behind these that a recovery must keep, by position. It may keep further ones.
+    /// `None` if the history has no further writes of earlier ones.
+    recovered: Option<BTreeMap<usize, u64>>,
+    /// Time at which the previous history has ended.
+    follows_at: Instant,
+    /// Its receipts, by position.
+    receipts: BTreeMap<usize, Receipt>,
+    /// The highest offset of the time of day since an operator has last confirmed the clocks.
+    offset: Duration,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Client {
+    /// Number of the history that has answered it last.
+    history: Option<usize>,
+    /// Whether its session has ended since.
+    is_told: bool,
+}
+
+impl Audit {
+    /// Creates the audit of a first history with so many clients.
+    pub(super) fn new(clients: usize) -> Self {
+        Self { histories: vec![History::default()], clients: vec![Client::default(); clients], previous_end: 0 }
+    }
+
+    /// Returns the number of the present history, from 0.
+    pub(super) fn present(&self) -> usize {
+        self.histories.len() - 1
+    }
+
+    /// Returns whether the present history has answered a client.
+    pub(super) fn has_answered(&self, client: usize) -> bool {
+        self.clients[client].history == Some(self.present())
+    }
+
+    /// Returns the number of writes up to the last one that the present history has acknowledged.
+    pub(super) fn acknowledged(&self) -> usize {
+        self.histories[self.present()].receipts.last_key_value().map_or(0, |(position, _)| position + 1)
+    }
+
+    /// Ends the present history, and begins one from a backup of `writes`.
+    pub(super) fn restore(&mut self, now: Instant, writes: Vec<u64>) {
+        self.histories.push(History { inherited: writes, follows_at: now, ..History::default() });
+    }
+
+    /// Ends the present history, and begins one from a survivor that has the entries up to `kept`.
+    pub(super) fn recover(&mut self, now: Instant, kept: LogIndex) {
+        let History { inherited, receipts, .. } = &self.histories[self.present()];
+        let kept = receipts.values().filter(|receipt| receipt.index <= kept);
+        let recovered = kept.map(|receipt| (receipt.position, receipt.write)).collect();
+        self.restore(now, inherited.clone());
+        self.present_mut().recovered = Some(recovered);
+    }
+
+    /// Records the last entry that a node of the previous history has executed. A node that was left
+    /// behind may still learn from a late datagram that an entry is committed.
+    pub(super) fn set_previous_end(&mut self, last: LogIndex) {
+        self.previous_end = last;
+    }
+
+    /// Records that an operator has confirmed the clocks, so the time of day may have gone back.
+    pub(super) fn accept_time(&mut self) {
+        self.present_mut().offset = Duration::ZERO;
+    }
+
+    /// Records that a client has learnt of the end of its session.
+    pub(super) fn session_ended(&mut self, client: usize) {
+        self.clients[client].is_told = true;
+    }
+
+    /// Checks the completion of a write, which its client has got at the time `now`.
+    pub(super) fn completed(&mut self, now: Instant, client: usize, write: u64, completion: &Completion) -> Checked {
+        let receipt = match &completion.outcome {
+            Outcome::ClusterReplaced if self.present() > 0 && !self.has_answered(client) => return Ok(()),
+            Outcome::Ok(reply) => decode::<Receipt>(reply).ok().filter(|receipt| receipt.write == write),
+            _ => None,
+        };
+        let receipt = receipt.ok_or_else(|| format!("write {write} has ended as {:?}", completion.outcome))?;
+        let receipt = Receipt { index: completion.entry_index.unwrap_or(LogIndex::MAX), ..receipt };
+        let is_its = |history: &History| history.first_token() == Some(receipt.first_token);
+        let number = self.histories.iter().position(is_its).unwrap_or(self.present());
+        let before = std::mem::replace(&mut self.clients[client], Client { history: Some(number), is_told: false });
+        if before.history.is_some_and(|history| history > number || history < number && !before.is_told) {
+            return Err(format!("history {number} answers client {client}, which takes it for {:?}", before.history));
+        }
+        if number < self.present() && receipt.index > self.previous_end {
+            return Err(format!("history {number} acknowledges entry {}, which it has not executed", receipt.index));
+        }
+        self.histories[number].add(now, receipt).map_err(|what| format!("history {number} {what}"))?;
+        let tokens: Vec<_> = self.histories.iter().filter_map(History::tokens).collect();
+        match tokens.windows(2).find(|two| two[1].0 <= two[0].1) {
+            Some(two) => Err(format!("a history has the token {}, but an earlier one had {}", two[1].0, two[0].1)),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks the writes in a backup of the present history, of which `promised` were acknowledged
+    /// when the backup began.
+    pub(super) fn check_backup(&self, writes: &[u64], promised: usize) -> Checked {
+        let history = &self.histories[self.present()];
+        let differs = |(position, receipt): (&usize, &Receipt)| writes[*position] != receipt.write;
+        if writes.len() < promised
+            || !writes.starts_with(&history.inherited)
+            || history.receipts.range(..writes.len()).any(differs)
+        {
+            return Err(format!("a backup has the writes {writes:?}, but must have the first {promised} acknowledged"));
+        }
+        Ok(())
+    }
+
+    /// Checks the ledger of a replica that has caught up, while no write is in flight.
+    pub(super) fn check_replica(&mut self, ledger: &Ledger) -> Checked {
+        let (writes, number, history) = (ledger.writes(), self.present(), self.present_mut());
+        if let Some(kept) = history.recovered.take() {
+            let first_token = history.first_token().unwrap_or(u64::MAX);
+            let earlier = &writes[..ledger.lines.partition_point(|(_, token)| *token < first_token)];
+            let is_lost = |(position, write): (&usize, &u64)| earlier.get(*position) != Some(write);
+            if !earlier.starts_with(&history.inherited) || kept.iter().any(is_lost) {
+                return Err(format!("history {number} begins with {earlier:?}, but its survivor had {kept:?}"));
+            }
+            history.inherited = earlier.to_vec();
+        }
+        let own = history.receipts.values().map(|receipt| receipt.write);
+        let expected: Vec<u64> = history.inherited.iter().copied().chain(own).collect();
+        if writes == expected {
+            Ok(())
+        } else {
+            Err(format!("history {number} has {writes:?} instead of {expected:?}"))
+        }
+    }
+
+    fn present_mut(&mut self) -> &mut History {
+        self.histories.last_mut().expect("there is a first history")
+    }
+}
+
+impl History {
+    /// Returns the first token, if the history has answered a client.
+    fn first_token(&self) -> Option<u64> {
+        Some(self.receipts.first_key_value()?.1.first_token)
+    }
+
+    /// Returns the lowest and the highest token that clients have got.
+    fn tokens(&self) -> Option<(u64, u64)> {
+        Some((self.receipts.first_key_value()?.1.token, self.receipts.last_key_value()?.1.token))
+    }
+
+    /// Checks a receipt that has arrived at the time `now`. The error is a sentence without a subject.
+    fn add(&mut self, now: Instant, receipt: Receipt) -> Checked {
+        let Receipt { write, position, lease_wait, offset, .. } = receipt;
+        if now + lease_wait < self.follows_at + LEASE {
+            return Err(format!("would grant a lease of {LEASE:?} in {lease_wait:?}, while an earlier one may last"));
+        }
+        let is_newest = self.receipts.range(position..).next().is_none();
+        if is_newest && offset + CORRECTION_MAX < self.offset {
+            return Err(format!("has a time of day that falls {:?} behind log time", self.offset - offset));
+        }
+        self.offset = self.offset.max(offset);
+        match self.receipts.insert(position, receipt) {
+            Some(other) => Err(format!("has the writes {} and {write} at position {position}", other.write)),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! The project's own swarm: its service, and the phases that follow those of every service.
+//!
+//! After a clean run, some seeds overload a second cluster ([`Overload`]), let a follower of one catch
+//! up ([`CatchUp`]), or end and start its nodes in all ways ([`Starts`]). Others restore or recover one
+//! ([`Histories`]), or replace its keys ([`Rekeying`]). Each run ends with an [`Exercise`].
+
+mod catch_up;
+mod exercises;
+mod histories;
+mod ledger;
+pub mod model;
+mod overload;
+mod phases;
+mod registers;
+mod rekeying;
+mod reminders;
+mod rows;
+mod starts;
+mod typed;
+mod witness;
+
+use simulator::swarm::{Case, Report};
+
+pub use catch_up::{CatchUp, Missed};
+pub use exercises::Exercise;
+pub use histories::Histories;
+pub use overload::{Bottleneck, Overload};
+pub use registers::{LongRegisters, check_of, registers};
+pub use rekeying::Rekeying;
+pub use starts::Starts;
+
+/// Executes the run of a seed.
+pub fn run(seed: u64) -> Report {
+    registers().run(&Case::of(seed))
+}

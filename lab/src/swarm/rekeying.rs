@@ -1,0 +1,294 @@
+//! A further phase of some runs: the operator replaces all keys of a small cluster with real seals
+//! (operating.md, *Security*). Its three rolling restarts are longer than the faults of most runs.
+//!
+//! After each step the operator copies the key file to all machines, and follows the
+//! [recipe](super::recipes) for a rolling restart. The network roles get their files at any moment of
+//! the step, and the clients at any moment before `drop`. Faults hit the beginning of each step.
+//!
+//! - Each write is answered, and takes effect once. A write may end as unknown only if it has kept its
+//!   client from the new key for a second.
+//! - No node or network role lacks the key of an honest packet; see [`sealed`](simulator::checkers::sealed).
+//! - After `drop`, a client and a node that still have the first key file achieve nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use hovercraft_core::Mode;
+use hovercraft_core::client::{AROUND_GATEWAY_AFTER, Kind, Outcome};
+use hovercraft_multicast::gateway::GatewayConfig;
+use r2p2::Instant;
+use r2p2::client::Route;
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use simulator::checkers::Violation;
+use simulator::recording::RecordingConfig;
+use simulator::registers::{Request, decode_reply};
+use simulator::streams::stream;
+use simulator::swarm::faults::Fault;
+use simulator::swarm::operator::Operator;
+use simulator::swarm::random::Draw;
+use simulator::swarm::recovery::{HEAL_BOUND, LOOK_EVERY};
+use simulator::swarm::terminal::UNLIMITED;
+use simulator::swarm::{FaultId, FaultKind, Options, Verdict};
+use simulator::world::{Launch, Rotation};
+use simulator::{NetworkConfig, Party, Registers, World, WorldConfig};
+
+/// Share of the runs that have this phase.
+const SHARE: f64 = 0.04;
+/// Number of nodes. A smaller cluster permits no rolling restart.
+const NODES: u16 = 3;
+/// Number of clients. Client 1 has a key of its own, and the others have the cluster's key file.
+const CLIENTS: usize = 3;
+/// The client that never gets a new key file.
+const OUTDATED: usize = 2;
+/// Maximum duration of the faults of one step, in milliseconds.
+const FAULT_TIME_MAX: u64 = 250;
+/// Time for which a client with a new key waits for its operations in flight (protocol.md §3.5).
+const DRAINED_WITHIN: Duration = Duration::from_secs(1);
+/// Time for which the owners of the old keys try to get in.
+const INTRUSION: Duration = Duration::from_millis(60);
+
+/// The options of the phase.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Rekeying {
+    /// Whether the nodes have disks. They then also crash.
+    pub is_durable: bool,
+    /// Whether the clients send to a gateway.
+    pub has_gateway: bool,
+    /// Share of the datagrams that are lost during the faults. As many are doubled, and reordered.
+    pub loss: f64,
+}
+
+impl Rekeying {
+    /// Draws the options, if the run has this phase.
+    pub(super) fn draw(draw: Draw) -> Option<Self> {
+        draw.chance("rekeying", SHARE).then(|| Self {
+            is_durable: draw.chance("durable rekeying", 0.5),
+            has_gateway: draw.chance("rekeyed gateway", 0.6),
+            loss: draw.share("loss of rekeying", 0.1),
+        })
+    }
+
+    /// Executes the phase. `slot` keeps its world, also after a panic.
+    pub(super) fn run(
+        &self,
+        options: &Options,
+        recording: Option<RecordingConfig>,
+        slot: &mut Option<World>,
+    ) -> Verdict {
+        let mut rng = stream(options.seed, "rekeying phase", 0);
+        let mut config = WorldConfig::new(rng.random(), NODES);
+        (config.collect, config.recording, config.seals) = (true, recording, true);
+        (config.clients, config.operators, config.aggregators) = (CLIENTS, 1, options.aggregators().min(1));
+        (config.unicast, config.loopback) = (options.unicast, false);
+        (config.node.durable, config.node.sessionless_clients) = (self.is_durable, false);
+        (config.client.needs_cluster, config.client.give_up) = (true, UNLIMITED);
+        config.node.mode = if options.mode == Mode::Unreplicated { Mode::Hovercraft } else { options.mode };
+        if self.has_gateway {
+            (config.gateway, config.client.unicast_after) = (Some(GatewayConfig::default()), AROUND_GATEWAY_AFTER);
+            config.client.fan_out = Route::Group;
+            config.client.packet_max -= r2p2::FORWARDED_LEN;
+        } else if !config.node.mode.is_spread() {
+            config.client.fan_out = Route::Sticky;
+        }
+        let world = slot.insert(World::new(config, Registers::default));
+        let (operator, renewed, values) = Default::default();
+        let mut phase =
+            Phase { options: *self, world, rng, operator, renewed, values, unknown: 0, pending: [0; CLIENTS] };
+        let stall = phase.run().err();
+        match (phase.world.violation(), stall) {
+            (Some(violation), _) => Verdict::Safety(violation.clone()),
+            (None, Some(what)) => Verdict::Liveness(format!("in the replacement of keys, {what}")),
+            (None, None) => Verdict::Clean,
+        }
+    }
+}
+
+impl fmt::Display for Rekeying {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "disks {}, gateway {}, loss {:.1}%", self.is_durable, self.has_gateway, self.loss * 100.0)
+    }
+}
+
+/// The phase in progress.
+struct Phase<'a> {
+    options: Rekeying,
+    world: &'a mut World,
+    rng: SmallRng,
+    operator: Operator,
+    /// The time at which each client has got its last key file.
+    renewed: BTreeMap<usize, Instant>,
+    /// The values that the increments have returned.
+    values: BTreeSet<u64>,
+    /// Number of increments whose outcome is unknown.
+    unknown: usize,
+    /// Number of increments that each client has in flight.
+    pending: [usize; CLIENTS],
+}
+
+impl Phase<'_> {
+    /// Takes all steps. The error says what has not happened in time, unless the world has a violation.
+    fn run(&mut self) -> Result<(), String> {
+        self.write_once(CLIENTS)?;
+        for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
+            self.take(step)?;
+            self.write_once(if step == Rotation::Drop { OUTDATED } else { CLIENTS })?;
+        }
+        self.intrude()
+    }
+
+    /// Takes one step in the operator's key file, and on all machines.
+    fn take(&mut self, step: Rotation) -> Result<(), String> {
+        self.world.count("key_steps");
+        let seals = self.world.seals_mut().expect("the world has seals");
+        seals.rotate(step).map_err(|due| format!("`key replace` refuses {step:?}, and demands {due:?}"))?;
+        let nodes: Vec<Party> = (1..=NODES).map(Party::Node).collect();
+        nodes.iter().chain([&Party::Client(CLIENTS)]).for_each(|party| self.world.install_keys(*party));
+        let roles = (0..self.world.aggregators()).map(Party::Aggregator);
+        let roles = roles.chain(self.options.has_gateway.then_some(Party::Gateway));
+        // Only the step `use` changes the key of a client, but an operator may copy each file.
+        let clients = (0..OUTDATED).filter(|_| step == Rotation::Use || self.rng.random()).map(Party::Client);
+        let all: Vec<Party> = roles.chain(clients).collect();
+        let mut waiting = all.clone();
+        let (loss, reorder_by) = (self.options.loss, Duration::from_millis(3));
+        self.world.set_network(NetworkConfig {
+            loss,
+            duplicate: loss,
+            reorder: loss,
+            reorder_by,
+            ..NetworkConfig::default()
+        });
+        let mut heal_at = Some(self.world.now() + Duration::from_millis(self.rng.random_range(0..FAULT_TIME_MAX)));
+        self.until(&format!("the step {step:?} is not finished"), |phase| {
+            if heal_at.take_if(|at| phase.world.now() >= *at).is_some() {
+                phase.heal();
+            }
+            if heal_at.is_some() {
+                phase.disturb();
+            }
+            if phase.rng.random_bool(0.08) {
+                let client = phase.rng.random_range(0..if step == Rotation::Drop { OUTDATED } else { CLIENTS });
+                phase.write(client);
+            }
+            if !waiting.is_empty() && phase.rng.random_bool(0.05) {
+                let party = waiting.swap_remove(phase.rng.random_range(0..waiting.len()));
+                phase.install(party);
+            }
+            phase.restart(&nodes) && phase.have_present_keys(&all)
+        })?;
+        self.heal();
+        Ok(())
+    }
+
+    /// Goes on with rolling restarts. Returns whether all `nodes` run with the new file. A restart ends
+    /// early if `cluster can-stop` objects, and the operator then repeats it.
+    fn restart(&mut self, nodes: &[Party]) -> bool {
+        self.operator.act(self.world);
+        let (is_idle, is_done) = (self.operator.unfinished(self.world).is_none(), self.have_present_keys(nodes));
+        if is_idle && !is_done {
+            let (id, seed) = (FaultId { kind: FaultKind::Restart, number: 1 }, self.rng.random());
+            self.operator.enqueue(Fault { id, at: Duration::ZERO, lasts: Duration::ZERO, seed });
+        }
+        is_idle && is_done
+    }
+
+    fn have_present_keys(&self, parties: &[Party]) -> bool {
+        parties.iter().all(|party| self.world.seals().is_some_and(|seals| seals.has_present_keys(*party)))
+    }
+
+    /// Gives a running process its new file. A client has a write in flight at that moment.
+    fn install(&mut self, party: Party) {
+        if let Party::Client(client) = party {
+            self.write(client);
+            self.renewed.insert(client, self.world.now());
+        }
+        self.world.install_keys(party);
+    }
+
+    /// Injects a fault, or ends a partition, now and then.
+    fn disturb(&mut self) {
+        let id = self.rng.random_range(1..=NODES);
+        match self.rng.random_range(0..60) {
+            0 => self.world.isolate(id, &[]),
+            1 if self.options.is_durable => self.operator.restart(self.world, id),
+            2 if self.options.has_gateway => {
+                self.world.kill_gateway();
+                self.world.start_gateway();
+            }
+            3..6 => self.world.reconnect(),
+            _ => {}
+        }
+    }
+
+    fn heal(&mut self) {
+        self.world.reconnect();
+        self.world.set_network(NetworkConfig::default());
+    }
+
+    /// Lets a client and a node try the first key file. The checker of the seals reports each of their
+    /// packets that a guard accepts.
+    fn intrude(&mut self) -> Result<(), String> {
+        let id = self.rng.random_range(1..=NODES);
+        self.world.kill(id);
+        let seals = self.world.seals_mut().expect("the world has seals");
+        seals.put_back_first_keys(Party::Node(id));
+        // Time passes. In its first second a guard demands a proof, which needs the new key anyway.
+        let all = (1..=NODES).map(Party::Node).chain((0..=CLIENTS).map(Party::Client));
+        all.chain([Party::Gateway, Party::Aggregator(0)]).for_each(|party| seals.shift_clock(party, 2_000_000));
+        self.world.start_with(id, Launch::default());
+        self.world.submit(OUTDATED, Kind::Write, Request::Add(0, 1).encode());
+        self.world.run_for(INTRUSION);
+        self.write_once(OUTDATED)
+    }
+
+    fn write(&mut self, client: usize) {
+        if self.pending[client] < 2 {
+            self.pending[client] += 1;
+            self.world.submit(client, Kind::Write, Request::Add(0, 1).encode());
+        }
+    }
+
+    /// Waits for all writes in flight, and for one more of each of the first `clients`.
+    fn write_once(&mut self, clients: usize) -> Result<(), String> {
+        (0..clients).for_each(|client| self.write(client));
+        self.until("a client gets no answer", |phase| phase.pending == [0; CLIENTS])?;
+        let (answered, value) = (self.values.len(), self.values.last().map_or(0, |value| *value as usize));
+        if value > answered + self.unknown {
+            self.fail(format!("{answered} increments were answered, but the register has the value {value}"));
+        }
+        Ok(())
+    }
+
+    /// Runs until `is_done`, and checks the outcomes of the writes. Fails with `what` if that takes too
+    /// long.
+    fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) -> Result<(), String> {
+        let end = self.world.now() + HEAL_BOUND;
+        while !is_done(self) {
+            if self.world.now() >= end || self.world.violation().is_some() {
+                return Err(format!("{what} ({:?})", self.operator.unfinished(self.world)));
+            }
+            self.world.run_for(LOOK_EVERY);
+            (0..CLIENTS).for_each(|client| self.take_results(client));
+        }
+        Ok(())
+    }
+
+    fn take_results(&mut self, client: usize) {
+        for (at, completion) in self.world.completions(client) {
+            let has_waited = self.renewed.get(&client).is_some_and(|since| at.since(*since) >= DRAINED_WITHIN);
+            match completion.outcome {
+                _ if self.pending[client] == 0 => self.fail("a client with a dropped key gets a result".to_owned()),
+                Outcome::Ok(reply) if decode_reply(&reply).is_some_and(|value| self.values.insert(value)) => {}
+                Outcome::Unknown if has_waited => self.unknown += 1,
+                outcome => self.fail(format!("an increment of client {client} ends as {outcome:?}")),
+            }
+            self.pending[client] = self.pending[client].saturating_sub(1);
+        }
+    }
+
+    fn fail(&mut self, what: String) {
+        self.world.report(Violation::RecipeFails { what: format!("during a replacement of keys, {what}") });
+    }
+}

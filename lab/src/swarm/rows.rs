@@ -1,0 +1,43 @@
+//! The table of the swarm's service, in the runs that have one (protocol.md §7.18).
+
+use hovercraft_core::table::Table;
+use serde::{Deserialize, Serialize};
+use simulator::streams::scramble;
+
+/// Number of different keys. Few enough that writes meet deleted and stored ones.
+const KEYS: u64 = 12;
+
+/// The table of one partition. The first write that asks for it creates it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Rows(Option<Table<u64, u64>>);
+
+impl Rows {
+    /// Changes two rows as `tag` decides. Now and then it drops the table, or replaces it by a
+    /// clone.
+    pub(super) fn write(&mut self, tag: u64) {
+        let (choice, table) = (scramble(tag), self.0.get_or_insert_default());
+        let [first, second] = [choice % KEYS, (choice >> 8) % KEYS];
+        table.put(&first, &table.get(&second).unwrap_or(0).wrapping_add(choice));
+        match choice >> 58 {
+            0 => self.0 = None,
+            1 => *table = table.clone(),
+            2..32 => _ = table.delete(&second),
+            _ => {}
+        }
+    }
+
+    /// Returns a hash of what a lookup and a range find, as `tag` chooses them.
+    pub(super) fn read(&self, tag: u64) -> u64 {
+        let (Some(table), key) = (&self.0, (scramble(tag) >> 16) % KEYS) else { return 0 };
+        let rows = table.range(key..).take(3).chain(table.range(..key).next_back());
+        rows.fold(table.get(&key).unwrap_or(0), |hash, (key, value)| scramble(hash ^ key ^ value))
+    }
+
+    pub(super) fn prefetch(&self, tag: u64) {
+        self.0.iter().for_each(|table| table.prefetch(&(scramble(tag) % KEYS)));
+    }
+
+    pub(super) fn hash(&self) -> u64 {
+        self.0.as_ref().map_or(0, Table::state_hash)
+    }
+}

@@ -1,0 +1,9 @@
+//! Virtual worker threads around the real scheduler (protocol.md §5.12).
+//!
+//! Random [`logs`] check results: jobs end in random order, and must agree with one thread. A
+//! [`Model`] measures speed: its jobs take virtual time.
+
+pub mod logs;
+mod model;
+
+pub use model::{Costs, Load, Measured, Model, Operation};

@@ -1,0 +1,232 @@
+//! Request bodies that are missing where they are needed (protocol.md §7.1, §7.3).
+
+use std::time::Duration;
+
+use lab::Scenario;
+use simulator::registers::Request::Add;
+
+/// §7.1: a request reaches only the leader. The followers must fetch its body, without a
+/// retransmission by the client.
+#[test]
+pub(crate) fn followers_fetch_a_body_that_only_the_leader_received() {
+    let mut s = Scenario::cluster(3).patient_clients().registers();
+    let [leader, n2, n3] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let requests = s.lose("request").not_to(leader);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(requests.hits(), 2);
+    s.converge();
+    assert_eq!([n2, n3].map(|id| s.counters(id).bodies_fetched), [1, 1]);
+}
+
+/// §7.2: a follower that is far behind gets short bodies with their entries. It fetches only those
+/// of the entries that it was sent while it was in step.
+#[test]
+fn a_follower_that_is_far_behind_gets_bodies_with_its_entries() {
+    let mut s = Scenario::cluster(3).with(|config| config.node.limits.in_step_entries_max = 16).registers();
+    let [_, _, away] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("request").to(away);
+    let appends = s.lose("append").to(away);
+    s.client(0).begin_many(100, Add(1, 1));
+    s.client(0).end(100);
+    s.stop(&appends);
+    s.converge();
+    assert!(s.counters(away).bodies_fetched <= 16, "{}", s.counters(away).bodies_fetched);
+}
+
+/// §7.1 [overload: bodies expire on followers while still queued at the leader]
+///
+/// 1. The leader receives no acknowledgements for 180 ms, so most of 100 requests wait there.
+/// 2. Requests may be ordered for 60 ms, and followers keep bodies for 120 ms.
+/// 3. The leader must drop the requests that are too old. So followers have the body of every
+///    entry.
+#[test]
+pub(crate) fn the_leader_orders_no_request_whose_body_followers_have_dropped() {
+    let setup = Scenario::cluster(3).with(|config| {
+        config.client.retransmit_initial = Duration::from_millis(250);
+        config.client.retransmit_min = Duration::from_millis(250);
+        config.client.retransmit_max = Duration::from_millis(250);
+        config.node.timing.tick = Duration::from_millis(20);
+        config.node.timing.fresh = Duration::from_millis(100);
+        config.node.timing.order_age_max = Duration::from_millis(60);
+        config.node.limits.unordered.age_max = Duration::from_millis(120);
+        config.node.limits.window_entries_max = 16;
+    });
+    let mut s = setup.registers();
+    let [leader, n2, n3] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let acks = s.lose("append_ack");
+    s.client(0).begin_many(100, Add(1, 1));
+    s.run_for(Duration::from_millis(180));
+    s.stop(&acks);
+    assert_eq!(s.client(0).values(100), (2..=101).collect::<Vec<u64>>());
+    assert_eq!(s.leader(), Some(leader));
+    assert_eq!([n2, n3].map(|id| s.counters(id).bodies_missing), [0, 0]);
+    s.converge();
+}
+
+/// §7.3 [the body of a truncated entry is gone everywhere]
+///
+/// 1. A request reaches only the leader and follower F. The leader orders it, and only F receives
+///    the entry.
+/// 2. The leader dies. Another leader replaces the entry in F's log.
+/// 3. Now only F has the body, and no log names it. The request must still be ordered, without a
+///    retransmission.
+#[test]
+pub(crate) fn the_request_of_a_replaced_entry_is_ordered_again() {
+    let mut s = Scenario::cluster(5).patient_clients().registers();
+    let [old, f, _, _, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("request").not_to(old).not_to(f);
+    s.lose("append").from(old).not_to(f);
+    let last = s.last(f);
+    s.client(0).begin(Add(1, 10));
+    s.until("F has the entry in its log", |world| world.node(f).unwrap().consensus().log().last() > last);
+    s.isolate(f, &[]);
+    s.kill(old);
+    s.until_another_leads(old);
+    s.heal();
+    assert_eq!(s.client(0).values(1), [11]);
+    assert_eq!(s.counters(f).entries_replaced, 1);
+    s.converge();
+}
+
+/// §7.1 [requests that were ordered long ago are ordered again]
+///
+/// 1. A follower receives all requests, but no Appends, while the group executes 10 000 requests.
+/// 2. The follower catches up.
+/// 3. It must send no hints for these requests, or the leader would order them again.
+#[test]
+pub(crate) fn a_follower_that_is_behind_sends_no_hints_for_old_requests() {
+    const MANY: u64 = 10_000;
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, f, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let before = s.counters(leader).requests_ordered;
+    let appends = s.lose("append").to(f);
+    for _ in 0..MANY / 50 {
+        s.client(0).begin_many(50, Add(1, 1));
+        s.client(0).end(50);
+    }
+    // Longer than the time after which a follower sends hints.
+    s.run_for(Duration::from_millis(200));
+    assert_eq!(s.leader(), Some(leader));
+    assert_eq!(s.counters(leader).requests_ordered - before, MANY);
+    s.stop(&appends);
+    s.converge();
+    assert_eq!(s.counters(leader).requests_ordered - before, MANY);
+}
+
+/// §7.1 [its hints move the log on, so that each snapshot is too old]
+///
+/// 1. The leader keeps 10 entries. A follower receives 40 requests, and none of their entries.
+/// 2. The follower waits for a snapshot. Its hints would make the leader order the requests again
+///    and again.
+#[test]
+pub(crate) fn a_follower_behind_a_short_log_sends_no_hints() {
+    let setup = Scenario::cluster(3).with(|config| {
+        (config.node.limits.retention.entries_max, config.node.limits.snapshots.hold_entries_max) = (10, 10);
+    });
+    let mut s = setup.registers();
+    let [leader, f, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    // The other follower may hint at a retransmission that arrives after its entry has left the log.
+    s.lose("hint").not_from(f);
+    let appends = s.lose("append").to(f);
+    s.client(0).begin_many(40, Add(1, 1));
+    s.client(0).end(40);
+    let ordered = s.counters(leader).requests_ordered;
+    s.stop(&appends);
+    let chunks = s.lose("snapshot_chunk");
+    s.run_for(Duration::from_millis(100));
+    s.stop(&chunks);
+    s.converge();
+    assert_eq!((s.counters(f).snapshots_installed, s.counters(leader).requests_ordered), (1, ordered));
+    assert_eq!(s.node(f).map(|node| node.unordered().len()), Some(0));
+}
+
+/// §7.1 [outdated hints occupy all places in flight]
+#[test]
+fn outdated_hints_do_not_delay_a_deaf_leader() {
+    let mut s = Scenario::cluster(3).with(|config| config.node.limits.fetch.in_flight_max = 1).registers();
+    let leader = s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("request").to(leader);
+    let hints = s.hold("hint");
+    for _ in 0..10 {
+        let ticket = s.submit(0, r2p2::client::Kind::Write, Add(1, 1).encode());
+        s.cancel(0, ticket);
+    }
+    // Longer than requests stay in an unordered set.
+    s.run_for(Duration::from_secs(4));
+    s.completions(0);
+    s.release(&hints);
+    let released = s.now();
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert!(s.counters(leader).bodies_missing > 10);
+    assert!(s.now().since(released) < Duration::from_millis(100), "{:?}", s.now().since(released));
+}
+
+/// §7.1 [each Hint moves the whole body]
+///
+/// 1. A follower learns of a write through a snapshot, so its log does not have the entry.
+/// 2. Much later it receives a copy of that write. The leader fetches it and answers from its
+///    cache.
+#[test]
+pub(crate) fn the_leader_fetches_a_copy_of_an_old_write_only_twice() {
+    let setup = Scenario::cluster(3).with(|config| {
+        (config.node.limits.retention.entries_max, config.node.limits.snapshots.hold_entries_max) = (10, 10);
+    });
+    let mut s = setup.registers();
+    let [leader, f, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let (entries, requests) = (s.lose("append|behind").to(f), s.lose("request").to(f));
+    s.client(0).begin_many(40, Add(1, 1));
+    s.client(0).end(40);
+    s.stop(&requests);
+    let copy = s.hold("request").to(f);
+    assert_eq!(s.client(0).value(Add(1, 1)), 42);
+    s.stop(&entries);
+    s.converge();
+    // Longer than `order_age_max`.
+    s.run_for(Duration::from_millis(1100));
+    let answered = s.counters(leader).requests_answered_from_cache;
+    let bodies = s.watch("bodies").from(f);
+    s.release(&copy);
+    s.run_for(Duration::from_secs(3));
+    assert_eq!((bodies.hits(), s.counters(leader).requests_answered_from_cache - answered), (2, 2));
+}
+
+/// §7.1: the hints about a request have ended, but no body has reached the leader.
+#[test]
+fn hints_begin_again_after_a_retransmission() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, f, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("request").not_to(f);
+    // The leader gives the body up when both its fetches and the hints have ended.
+    let bodies = s.lose("bodies").to(leader);
+    s.client(0).begin(Add(1, 1));
+    s.run_for(Duration::from_millis(400));
+    s.stop(&bodies);
+    // After a second, a retransmission would replace the request in the unordered set.
+    s.run_for(Duration::from_millis(550));
+    assert_eq!(s.client(0).outstanding(), 0);
+}
+
+/// §7.1: the same without a retransmission, when another node becomes the leader.
+#[test]
+fn hints_begin_again_for_a_new_leader() {
+    let mut s = Scenario::cluster(3).patient_clients().registers();
+    let [leader, f, successor] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("request").not_to(f);
+    s.lose("bodies").to(leader);
+    s.lose("vote").from(f);
+    s.client(0).begin(Add(1, 1));
+    s.run_for(Duration::from_millis(400));
+    s.kill(leader);
+    assert_eq!(s.until_another_leads(leader), successor);
+    assert_eq!(s.client(0).values(1), [2]);
+}

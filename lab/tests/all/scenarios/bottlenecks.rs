@@ -1,0 +1,204 @@
+//! The leader says that the group is overloaded, and which resource limits it (protocol.md §9).
+//!
+//! In each scenario one resource is scarce. Under light load no node may report an overload. Under
+//! heavy load the leader must name that resource all the time, and stay ready like its followers.
+//! The report must end within three seconds after the load.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::Mode;
+use hovercraft_core::consensus::Role;
+use hovercraft_core::node::{Bottleneck, StatusReport};
+use lab::Scenario;
+use lab::scenario::Setup;
+use r2p2::client::{Kind, Route};
+use simulator::registers::Request::Add;
+use simulator::world::DiskConfig;
+use simulator::{Latency, Party};
+
+const MS: Duration = Duration::from_millis(1);
+const CLIENTS: usize = 16;
+/// Length of a request that needs one datagram.
+const SHORT: usize = 24;
+
+fn cluster(nodes: u16) -> Setup {
+    Scenario::cluster(nodes).clients(CLIENTS).with(|config| {
+        config.node.timing.tick = 10 * MS;
+        config.read_at_once = 4;
+        // Few entries in flight are enough for a stall, which keeps the runs short.
+        config.node.limits.replier_queue_max = 8;
+    })
+}
+
+fn alone() -> Setup {
+    cluster(1).with(|config| (config.node.mode, config.client.fan_out) = (Mode::Unreplicated, Route::Sticky))
+}
+
+fn status(s: &Scenario, id: u16) -> StatusReport {
+    s.node(id).expect("the node runs").status(s.local_now(Party::Node(id)))
+}
+
+/// Returns the node that leads, or is unreplicated.
+fn leader(s: &Scenario) -> u16 {
+    let leads = |id: &u16| s.node(*id).is_some_and(|node| node.role() == Role::Leader);
+    s.running().into_iter().find(leads).expect("a node leads")
+}
+
+/// Keeps `each` requests of `len` bytes outstanding in each of the first `clients`, for `tenths` of
+/// a second. Returns the verdict of the leader after each tenth.
+fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: usize) -> Vec<Option<Bottleneck>> {
+    let mut body = Add(1, 1).encode().to_vec();
+    body.resize(len, 0);
+    let (body, first) = (Bytes::from(body), leader(s));
+    let verdict = |_| {
+        for _ in 0..100 {
+            for client in 0..clients {
+                s.completions(client);
+                let missing = each.saturating_sub(s.client(client).outstanding());
+                s.client(client).begin_many(missing, (Kind::Write, body.clone()));
+            }
+            s.run_for(MS);
+        }
+        assert_eq!(leader(s), first);
+        for report in s.running().into_iter().map(|id| status(s, id)) {
+            assert_eq!(report.unready(), None);
+            assert!(report.node == u32::from(first) || report.overload().is_none(), "only the leader judges");
+        }
+        let counters = s.counters(first);
+        let counts = [counters.requests_received, counters.requests_marked, counters.requests_over_full_link];
+        println!("received, marked, over a full link: {counts:?}");
+        status(s, first).overload()
+    };
+    (0..tenths).map(verdict).collect()
+}
+
+#[track_caller]
+fn is_limited_by(mut s: Scenario, len: usize, bottleneck: Bottleneck) {
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.run_for(100 * MS);
+    assert_eq!(offer(&mut s, (1, 1), len, 10), [None; 10], "one request at a time");
+    let heavy = offer(&mut s, (CLIENTS, 16), len, 40);
+    // Clients report a full link only once they no longer retransmit, which may take a second.
+    assert_eq!(heavy[25..], [Some(bottleneck); 15], "{heavy:?}");
+    s.until("the clients have sent everything", |world| world.clients().all(|client| client.outstanding() == 0));
+    assert_eq!(offer(&mut s, (1, 1), len, 30).last(), Some(&None));
+}
+
+fn with_slow_services(setup: Setup) -> Scenario {
+    let mut s = setup.registers();
+    s.running().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_time = MS / 2);
+    s
+}
+
+#[test]
+fn slow_services_are_a_limit_of_the_processor() {
+    is_limited_by(with_slow_services(cluster(3)), SHORT, Bottleneck::Processor);
+}
+
+/// A sync takes longer than the wait in the socket, but the disks keep up.
+#[test]
+fn a_leader_that_cannot_read_its_socket_is_limited_by_its_processor_and_not_by_its_disk() {
+    let setup = cluster(3).with(|config| {
+        (config.node.durable, config.disk.latency) = (true, 6 * MS);
+        config.node.limits.replier_queue_max = 256;
+    });
+    let mut s = setup.registers();
+    let leader = s.elect();
+    s.host_mut(leader).settings_mut().processing = Some(MS / 2);
+    is_limited_by(s, SHORT, Bottleneck::Processor);
+}
+
+/// The disk of the leader is fast, so it sees only late acknowledgements.
+#[test]
+pub(crate) fn slow_disks_of_the_followers_are_a_limit_of_the_disk() {
+    let mut s = cluster(3).with(|config| config.node.durable = true).registers();
+    let [_, followers @ ..] = s.cast::<3>();
+    for id in followers {
+        s.host_mut(id).volume_mut().set_speed(DiskConfig { latency: 10 * MS, jitter: MS });
+    }
+    is_limited_by(s, SHORT, Bottleneck::Disk);
+}
+
+#[test]
+fn long_requests_on_a_narrow_link_are_a_limit_of_the_link() {
+    let setup = cluster(3).with(|config| config.network.bandwidth = Some(20_000_000));
+    is_limited_by(setup.registers(), 4000, Bottleneck::Link);
+}
+
+/// The nodes have disks, and the leader must not blame them for the late acknowledgements.
+#[test]
+fn distant_followers_are_a_limit_of_the_link() {
+    let setup = cluster(3).with(|config| {
+        (config.node.durable, config.network.latency) = (true, Latency::jittered(5 * MS, MS / 100));
+        config.node.limits.window_entries_max = 24;
+    });
+    is_limited_by(setup.registers(), SHORT, Bottleneck::Link);
+}
+
+#[test]
+fn an_unreplicated_node_tells_its_processor_from_its_link() {
+    is_limited_by(with_slow_services(alone()), SHORT, Bottleneck::Processor);
+    let narrow = alone().with(|config| config.network.bandwidth = Some(20_000_000));
+    is_limited_by(narrow.registers(), 4000, Bottleneck::Link);
+}
+
+/// A thread that waits for a processor also acknowledges and answers late.
+#[test]
+fn followers_that_wait_for_a_processor_are_no_limit_of_the_link() {
+    let mut s = cluster(3).registers();
+    let [_, followers @ ..] = s.cast::<3>();
+    for id in followers {
+        s.host_mut(id).settings_mut().processing = Some(MS / 2);
+    }
+    let verdicts = offer(&mut s, (CLIENTS, 16), SHORT, 25);
+    assert_eq!(verdicts[15..], [Some(Bottleneck::Processor); 10], "{verdicts:?}");
+}
+
+/// The client holds most requests back, and the leader sees only a few in each period.
+#[test]
+fn a_client_that_holds_long_requests_back_for_a_narrow_link_shows_the_overload() {
+    let mut s = cluster(3).with(|config| config.network.bandwidth = Some(5_000_000)).registers();
+    s.elect();
+    let verdicts = offer(&mut s, (1, 16), 50_000, 40);
+    assert_eq!(verdicts[25..], [Some(Bottleneck::Link); 15], "{verdicts:?}");
+}
+
+fn set_disk(s: &mut Scenario, id: u16, latency: Duration) {
+    s.host_mut(id).volume_mut().set_speed(DiskConfig { latency, jitter: Duration::ZERO });
+}
+
+/// §7.7 [equally slow disks pass the leadership around]
+#[test]
+pub(crate) fn disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does() {
+    let mut s = cluster(3).with(|config| config.node.durable = true).registers();
+    let [first, a, b] = s.cast();
+    for id in [a, b, first] {
+        set_disk(&mut s, id, 1300 * MS);
+        s.client(0).begin(Add(1, 1));
+        s.run_for(100 * MS);
+        set_disk(&mut s, id, MS);
+        s.run_for(1500 * MS);
+    }
+    assert_eq!((leader(&s), s.counters(first).leadership_transferred_hang), (first, 0));
+    set_disk(&mut s, first, 60_000 * MS);
+    s.client(0).begin(Add(1, 1));
+    s.run_for(3000 * MS);
+    assert_ne!(leader(&s), first);
+    assert_eq!(s.counters(first).leadership_transferred_hang, 1);
+}
+
+/// The disks work for 300 ms between their stalls, as when a journal grows on a throttled device.
+#[test]
+fn disks_that_stall_for_seconds_are_a_limit_of_the_disk() {
+    let mut s = cluster(3).with(|config| config.node.durable = true).registers();
+    s.elect();
+    let mut verdicts = Vec::new();
+    for _ in 0..4 {
+        for (latency, tenths) in [(10 * MS, 3), (1500 * MS, 1), (10 * MS, 14)] {
+            (1..=3).for_each(|id| set_disk(&mut s, id, latency));
+            verdicts.extend(offer(&mut s, (4, 16), SHORT, tenths));
+        }
+    }
+    assert_eq!(verdicts[42..], [Some(Bottleneck::Disk); 30], "{verdicts:?}");
+}

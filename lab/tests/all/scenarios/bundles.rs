@@ -1,0 +1,237 @@
+//! Something happens to one operation of a bundle, or to the bundle as a whole (protocol.md §3.8).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::service::BoxError;
+use hovercraft_core::{Class, Context, Node, QueryContext, Reply, StateMachine};
+use lab::Scenario;
+use lab::scenario::Rule;
+use r2p2::client::{Completion, Kind, Outcome};
+use r2p2::wire::BUNDLE_MAX;
+use simulator::registers::Request::{self, Add, Get};
+use simulator::registers::decode_reply;
+use simulator::{Flight, Party, Registers, WorldConfig, bundles};
+
+const MS: Duration = Duration::from_millis(1);
+
+/// The register whose writes panic.
+const FATAL: u64 = 13;
+
+/// Registers that panic after a write to [`FATAL`].
+#[derive(Default)]
+struct Fragile(Registers);
+
+impl StateMachine for Fragile {
+    fn classify(request: &[u8]) -> Class {
+        Registers::classify(request)
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        self.0.apply(context, request, reply);
+        assert_eq!(self.0.value(FATAL), 0, "the scenario asks for a panic");
+    }
+
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        self.0.query(context, request, reply);
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.0.state_hash()
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.0.snapshot()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.0.restore(snapshot)
+    }
+}
+
+/// Returns a cluster whose client puts up to eight operations into a bundle, because earlier ones have
+/// shared their answers.
+fn bundling(change: impl FnOnce(&mut WorldConfig)) -> Scenario {
+    let setup = Scenario::cluster(3).with(|config| config.client.bundle_max = BUNDLE_MAX.into());
+    let mut s = setup.with(change).of(Fragile::default);
+    s.elect();
+    s.run_for(1000 * MS);
+    for (request, count) in [Add(0, 1), Get(0)].into_iter().flat_map(|request| [(request, 2), (request, 4)]) {
+        s.client(0).begin_together(vec![request; count]);
+        s.client(0).values(count);
+    }
+    s
+}
+
+fn operations_in(flight: &Flight<'_>) -> usize {
+    bundles::operations(flight.packet).count()
+}
+
+/// Counts the datagrams of this kind that have so many operations.
+fn watch(s: &mut Scenario, what: &'static str, count: usize) -> Rule {
+    s.watch(what).which(move |flight| operations_in(flight) == count)
+}
+
+/// Waits for `count` operations, and returns their completions in the order of their submission.
+fn ends(s: &mut Scenario, count: usize) -> Vec<Completion> {
+    let mut ends = s.client(0).end(count);
+    ends.sort_by_key(|end| end.ticket);
+    ends
+}
+
+/// Like [`ends`], and returns the number in each reply.
+fn replies(s: &mut Scenario, count: usize) -> Vec<Option<u64>> {
+    let value = |end: Completion| if let Outcome::Ok(reply) = end.outcome { decode_reply(&reply) } else { None };
+    ends(s, count).into_iter().map(value).collect()
+}
+
+/// Writes whose sum shows which of them have taken effect.
+const WRITES: [Request; 4] = [Add(1, 1), Add(1, 10), Add(1, 100), Add(1, 1000)];
+
+#[test]
+fn operations_of_one_turn_share_a_request_an_entry_and_an_answer() {
+    let mut s = bundling(|_| {});
+    let [leader, _, _] = s.cast();
+    let (requests, answers, last) =
+        (watch(&mut s, "request", 4).to(leader), watch(&mut s, "response", 4), s.last(leader));
+    s.client(0).begin_together(WRITES);
+    assert_eq!(replies(&mut s, 4), [1, 11, 111, 1111].map(Some));
+    assert_eq!((requests.hits(), s.last(leader) - last, answers.hits()), (1, 1, 1));
+}
+
+#[test]
+fn one_operation_times_out_and_the_others_are_answered() {
+    let mut s = bundling(|config| config.client.give_up = 1000 * MS);
+    let lost = s.lose("request");
+    for (write, waited) in WRITES.into_iter().zip([400, 0, 0, 0]) {
+        s.hand_in(0, waited * MS, Kind::Write, write.encode()).unwrap();
+    }
+    s.drive_client(0);
+    assert_eq!(s.client(0).end_within(601 * MS, 1)[0].outcome, Outcome::Unknown);
+    s.stop(&lost);
+    s.client(0).values(3);
+    assert_eq!(s.client(0).value(Get(1)), 1110);
+}
+
+#[test]
+fn a_cancelled_operation_is_not_repeated_and_a_late_bundle_cannot_execute_it() {
+    let mut s = bundling(|_| {});
+    let held = s.hold("request").which(|flight| operations_in(flight) == 4);
+    let tickets = s.client(0).begin_together(WRITES);
+    s.client(0).cancel(tickets[1]);
+    assert_eq!(replies(&mut s, 4).iter().map(Option::is_some).collect::<Vec<_>>(), [true, false, true, true]);
+    // This write fences the cancelled one.
+    assert_eq!(s.client(0).value(Add(1, 0)), 1101);
+    assert_eq!(held.hits(), 3, "each node has got the bundle once");
+    s.release(&held);
+    s.run_for(10 * MS);
+    assert_eq!(s.client(0).value(Get(1)), 1101);
+}
+
+#[test]
+fn only_the_operations_that_panic_are_skipped() {
+    for fatal in [&[0][..], &[2], &[3], &[1, 3], &[0, 1]] {
+        let mut s = bundling(|config| config.may_halt = true);
+        let [leader, _, _] = s.cast();
+        let index = s.last(leader) + 1;
+        s.client(0).begin_together((0..4).map(|at| if fatal.contains(&at) { Add(FATAL, 1) } else { Add(1, 1) }));
+        let skip = |position| move |node: &mut Node, now| node.skip_entry(now, index, position);
+        for (earlier, &position) in fatal.iter().enumerate() {
+            s.until("all services have panicked", |world| {
+                (1..=3).all(|id| world.applier(id).unwrap().halt().is_some_and(|halt| halt.position == position))
+            });
+            s.run_for(10 * MS);
+            let before = s.last(leader);
+            // Neither a late copy of an earlier command nor one for another operation decides anything.
+            for other in (0..4).filter(|other| *other != position) {
+                assert_eq!(s.command(skip(other)).is_ok(), fatal[..earlier].contains(&other));
+            }
+            assert_eq!(s.last(leader), before);
+            s.repeat("the skip is accepted", |world| world.command(skip(position)).map(Some));
+        }
+        let mut sums = 1..;
+        for (at, end) in (0..).zip(ends(&mut s, 4)) {
+            match end.outcome {
+                Outcome::ServiceError(_) if fatal.contains(&at) => {}
+                Outcome::Ok(reply) if !fatal.contains(&at) => assert_eq!(decode_reply(&reply), sums.next()),
+                other => panic!("operation {at} ends as {other:?}, and {fatal:?} panic"),
+            }
+        }
+        s.converge();
+    }
+}
+
+#[test]
+fn a_huge_reply_goes_alone_and_the_others_share_a_packet() {
+    let mut s = bundling(|_| {});
+    let (requests, answers) = (watch(&mut s, "request", 4), watch(&mut s, "response", 3));
+    s.client(0).begin_together([Get(0), Get(40_000 << 32), Get(100 << 32), Get(0)]);
+    let len = |end: Completion| if let Outcome::Ok(reply) = end.outcome { Some(reply.len()) } else { None };
+    let lengths: Vec<_> = ends(&mut s, 4).into_iter().map(len).collect();
+    assert_eq!(lengths, [8, 40_000, 100, 8].map(Some));
+    assert_eq!((requests.hits(), answers.hits()), (3, 1));
+}
+
+#[test]
+fn a_lost_shared_answer_costs_one_repetition_and_no_second_effect() {
+    let mut s = bundling(|_| {});
+    let lost = s.lose("response").to(Party::Client(0)).which(|flight| operations_in(flight) == 4).first(1);
+    s.client(0).begin_together(WRITES);
+    assert_eq!(replies(&mut s, 4), [1, 11, 111, 1111].map(Some));
+    assert_eq!((lost.hits(), (*s).client(0).counters().retransmissions), (1, 1));
+    assert_eq!(s.client(0).value(Get(1)), 1111);
+}
+
+#[test]
+fn a_bundle_takes_effect_once_whenever_its_leader_dies() {
+    for micros in (0..200).step_by(10) {
+        let mut s = bundling(|_| {});
+        let [leader, _, _] = s.cast();
+        s.client(0).begin_together(WRITES);
+        s.run_for(Duration::from_micros(micros));
+        s.kill(leader);
+        s.client(0).values(4);
+        assert_eq!(s.client(0).value(Get(1)), 1111, "the leader has died after {micros} µs");
+        s.converge();
+    }
+}
+
+#[test]
+fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
+    let mut s = bundling(|config| {
+        (config.may_halt, config.node.durable) = (true, true);
+        config.node.limits.retention.entries_max = 2;
+    });
+    let [leader, _, _] = s.cast();
+    let index = s.last(leader) + 1;
+    s.client(0).begin_together([Add(1, 1), Add(FATAL, 1), Add(1, 1), Add(FATAL, 1)]);
+    let halt_at = |s: &mut Scenario, position| {
+        s.until("all services have panicked", |world| {
+            let halt = |id| world.applier(id).and_then(|applier| applier.halt());
+            (1..=3).all(|id| halt(id).is_some_and(|halt| halt.position == position))
+        });
+        s.run_for(1000 * MS);
+    };
+    halt_at(&mut s, 1);
+    s.repeat("the skip is accepted", |world| world.command(|node, now| node.skip_entry(now, index, 1)).map(Some));
+    s.run_for(1000 * MS);
+    for _ in 0..2 {
+        (1..=3).for_each(|id| s.kill(id));
+        (1..=3).for_each(|id| s.start(id));
+        halt_at(&mut s, 3);
+        assert!(s.hosts_stopped().is_empty());
+    }
+    s.repeat("the skip is accepted", |world| world.command(|node, now| node.skip_entry(now, index, 3)).map(Some));
+    // A node without a snapshot stops when it learns of the decision. One restart must be enough.
+    let mut restarted = Vec::new();
+    for _ in 0..4 {
+        s.run_for(1000 * MS);
+        for id in s.hosts_stopped() {
+            assert!(!restarted.contains(&id), "n{id} stops again");
+            restarted.push(id);
+            s.start(id);
+        }
+    }
+    s.converge();
+    assert!((1..=3).all(|id| s.applier(id).unwrap().halt().is_none()));
+}

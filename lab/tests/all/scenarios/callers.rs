@@ -1,0 +1,106 @@
+//! Clients that act for callers in other programs, as `hovercraft http` does.
+
+use std::time::Duration;
+
+use hovercraft_core::service::{Typed, decode, encode};
+use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
+use lab::Scenario;
+use r2p2::client::{ActsFor, Kind, Outcome};
+use serde::{Deserialize, Serialize};
+use simulator::World;
+
+/// A service that records its clients and the ends of their sessions.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Visitors {
+    writes: u64,
+    opened: Vec<ClientId>,
+    ended: Vec<SessionEnd>,
+}
+
+/// The number of writes so far, and the client of the request.
+pub(super) type Seen = (u64, Option<ClientId>);
+
+impl Service for Visitors {
+    /// Whether the request writes.
+    type Request = bool;
+    type Reply = Seen;
+    type Event = ();
+
+    fn classify(writes: &bool) -> Class {
+        if *writes { Class::Write } else { Class::Read }
+    }
+
+    fn apply(&mut self, _: bool, context: &mut Context<'_>) -> Seen {
+        self.writes += 1;
+        (self.writes, context.client())
+    }
+
+    fn query(&self, _: bool, context: &QueryContext) -> Seen {
+        (self.writes, context.client())
+    }
+
+    fn session_opened(&mut self, client: ClientId, _: &mut Context<'_>) {
+        self.opened.push(client);
+    }
+
+    fn session_closed(&mut self, _: ClientId, reason: SessionEnd, _: &mut Context<'_>) {
+        self.ended.push(reason);
+    }
+}
+
+fn submit(world: &mut World, client: usize, kind: Kind) {
+    world.submit(client, kind, encode(&(kind == Kind::Write)));
+}
+
+fn answer(s: &mut Scenario, client: usize) -> Seen {
+    match &s.client(client).end(1)[0].outcome {
+        Outcome::Ok(reply) => decode(reply).expect("the reply is valid"),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// The first write is retransmitted until all nodes have restarted from their snapshots.
+#[test]
+pub(crate) fn an_anonymous_request_has_no_client_and_is_executed_once() {
+    let setup = Scenario::cluster(3).with(|config| {
+        (config.client.acts_for, config.client.direct_reads, config.node.durable) = (ActsFor::Anyone, true, true);
+    });
+    let mut s = setup.of(Typed::<Visitors>::default);
+    s.elect();
+    submit(&mut s, 0, Kind::Read);
+    assert_eq!(answer(&mut s, 0), (0, None));
+    let rule = s.lose("response");
+    submit(&mut s, 0, Kind::Write);
+    s.run_for(Duration::from_millis(300));
+    for id in 1..=3 {
+        assert!(s.take_snapshot(id));
+    }
+    s.run_for(Duration::from_millis(300));
+    (1..=3).for_each(|id| s.kill(id));
+    (1..=3).for_each(|id| s.start(id));
+    s.stop(&rule);
+    assert_eq!(answer(&mut s, 0), (1, None));
+    for kind in [Kind::Write, Kind::Read] {
+        submit(&mut s, 0, kind);
+        assert_eq!(answer(&mut s, 0), (2, None));
+    }
+    s.close(0);
+    s.run_for(Duration::from_millis(100));
+    let visitors = &s.service::<Typed<Visitors>>(1).0;
+    assert!(visitors.opened.is_empty() && visitors.ended.is_empty(), "the service hears nothing of the session");
+}
+
+#[test]
+pub(crate) fn an_abandoned_session_ends_at_once_and_counts_as_expired() {
+    let mut s = Scenario::cluster(3).clients(2).of(Typed::<Visitors>::default);
+    s.elect();
+    for client in 0..2 {
+        submit(&mut s, client, Kind::Write);
+        assert!(answer(&mut s, client).1.is_some());
+    }
+    s.abandon(0);
+    s.run_for(Duration::from_millis(100));
+    s.close(1);
+    s.run_for(Duration::from_millis(100));
+    assert_eq!(s.service::<Typed<Visitors>>(1).0.ended, [SessionEnd::Expired, SessionEnd::Closed]);
+}

@@ -1,0 +1,314 @@
+//! Membership changes that a fault interrupts, or that a node misses (protocol.md §7.6).
+
+use std::time::Duration;
+
+use hovercraft_core::node::StopReason;
+use simulator::registers::Request::{Add, Get};
+use simulator::world::DiskConfig;
+
+use super::operator::{
+    admit, carries_joint, durable, group, lead, outstanding, remove, removed, settle, start_if_down, voters,
+};
+
+/// §7.6: the leader crashes between any two of its outputs while a node joins or leaves. The next
+/// leader must complete the change or roll it back. The operator repeats the command until it is
+/// done.
+#[test]
+pub(crate) fn a_membership_change_survives_a_crash_of_the_leader_at_any_step() {
+    for joins in [true, false] {
+        for outputs in 0..60 {
+            let mut s = durable(group(3, 1)).seed(u64::from(outputs)).registers();
+            let [leader, other, _] = s.cast();
+            assert_eq!(s.client(0).value(Add(1, 1)), 1);
+            s.host_mut(leader).crash_after(outputs);
+            s.client(0).begin_many(5, Add(1, 1));
+            if joins {
+                s.repeat("the node is admitted", |world| {
+                    start_if_down(world, leader);
+                    world.admit(4, true)
+                });
+            } else {
+                s.repeat("the node is removed", |world| {
+                    start_if_down(world, leader);
+                    removed(world, other)
+                });
+            }
+            start_if_down(&mut s, leader);
+            s.host_mut(leader).spare();
+            settle(&mut s);
+            s.client(0).end(5);
+            assert_eq!(s.client(0).value(Get(1)), 6, "{outputs}");
+            assert_eq!(voters(&s).len(), if joins { 4 } else { 2 });
+        }
+    }
+}
+
+/// The same in memory, where the leader does not return: another leader completes the change, or it
+/// never took effect.
+#[test]
+pub(crate) fn a_new_leader_completes_or_discards_a_membership_change() {
+    for outputs in 0..40 {
+        let mut s = group(3, 1).seed(u64::from(outputs)).registers();
+        let [leader, _, _] = s.cast();
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        s.host_mut(leader).crash_after(outputs);
+        _ = s.admit(4, true);
+        s.run_for(Duration::from_millis(1));
+        s.kill(leader);
+        s.until_another_leads(leader);
+        s.client(0).begin_many(5, Add(1, 1));
+        if s.host(4).member().is_none() {
+            admit(&mut s, 4);
+        }
+        settle(&mut s);
+        remove(&mut s, leader);
+        s.client(0).end(5);
+        s.converge();
+        assert_eq!(voters(&s).len(), 3, "{outputs}");
+    }
+}
+
+/// §7.6: a voter that is being removed is elected while both majorities still decide. It completes
+/// the change by transferring leadership.
+#[test]
+pub(crate) fn a_leaving_node_that_is_elected_transfers_leadership() {
+    let mut s = durable(group(5, 0)).registers();
+    let [old, leaves, ..] = s.cast::<5>();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.remove(leaves).unwrap();
+    s.until("all nodes have the joint membership", |world| {
+        (1..=5).all(|id| world.node(id).is_some_and(|node| node.membership().is_joint()))
+    });
+    s.isolate(old, &[]);
+    // The nodes that stay may vote, but must not become candidates.
+    s.lose("vote").not_from(leaves);
+    s.until("the node that is leaving leads", |world| world.leader() == Some(leaves));
+    s.heal();
+    s.until("another node leads, and the change is complete", |world| {
+        world.leader() != Some(leaves) && world.members_settled()
+    });
+    assert_eq!(voters(&s).len(), 4);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+}
+
+/// §7.6: only one leader has a change in its log, and the next leader replaces that entry. From
+/// then on the previous membership must count again, also on that node.
+#[test]
+pub(crate) fn an_uncommitted_membership_change_is_rolled_back() {
+    for is_durable in [false, true] {
+        let mut s = if is_durable { durable(group(3, 1)) } else { group(3, 1) }.registers();
+        let [old, n2, n3] = s.cast();
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        s.isolate(old, &[]);
+        assert_eq!(s.admit(4, true), Ok(None), "the leader does not know yet that it is cut off");
+        assert_eq!(s.node(old).unwrap().membership().members.len(), 4);
+        s.until_another_leads(old);
+        assert_eq!(s.client(0).value(Add(1, 1)), 2);
+        s.heal();
+        s.converge();
+        assert_eq!(s.node(old).unwrap().membership().members.len(), 3, "the change was rolled back");
+        assert!(s.counters(old).entries_replaced > 0);
+        // It counts by the previous membership: two of three nodes elect it.
+        lead(&mut s, old);
+        s.kill(n2);
+        assert_eq!(s.client(0).value(Add(1, 1)), 3);
+        s.kill(n3);
+        s.client(0).begin(Add(1, 1));
+        s.run_for(Duration::from_millis(100));
+        assert_eq!(outstanding(&s), 1);
+    }
+}
+
+/// §7.6: a restarted node uses the latest membership in its log, although it does not know whether
+/// that entry is committed.
+#[test]
+pub(crate) fn a_restarted_node_uses_the_latest_membership_in_its_log() {
+    let mut s = durable(group(1, 1)).registers();
+    s.elect();
+    admit(&mut s, 2);
+    // The first half of the promotion is only on the disk of node 1.
+    let appends = s.lose("append").which(carries_joint);
+    s.until("the joint membership is on disk", |world| {
+        let node = world.node(1).unwrap();
+        node.membership().is_joint() && node.consensus().persisted() == node.consensus().log().last()
+    });
+    s.kill(2);
+    s.kill(1);
+    s.stop(&appends);
+    s.start(1);
+    s.run_for(Duration::from_secs(1));
+    assert_eq!(s.leader(), None, "both voters are needed, and one is down");
+    s.start(2);
+    settle(&mut s);
+    assert_eq!(voters(&s), [1, 2]);
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+}
+
+/// §7.6: while a node is cut off, all other nodes are replaced. It knows none of the current
+/// members, but must find its group again.
+#[test]
+pub(crate) fn a_node_finds_its_group_although_all_others_were_replaced() {
+    for is_durable in [false, true] {
+        let mut s = if is_durable { durable(group(3, 2)) } else { group(3, 2) }.registers();
+        let [n1, n2, absent] = s.cast();
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        s.isolate(absent, &[]);
+        for (old, new) in [(n1, 4), (n2, 5)] {
+            admit(&mut s, new);
+            settle(&mut s);
+            remove(&mut s, old);
+            s.kill(old);
+        }
+        assert_eq!(s.client(0).value(Add(1, 1)), 2);
+        let term = s.term(s.leader().unwrap());
+        if is_durable {
+            s.kill(absent);
+        }
+        s.heal();
+        if is_durable {
+            s.start(absent);
+        }
+        s.converge();
+        assert_eq!(s.term(absent), term, "the node found its group without an election");
+        assert_eq!(voters(&s), {
+            let mut all = [4, 5, absent];
+            all.sort_unstable();
+            all
+        });
+        // The group needs this node's vote now.
+        let follower = if s.leader() == Some(4) { 5 } else { 4 };
+        s.kill(follower);
+        assert_eq!(s.client(0).value(Add(1, 1)), 3);
+    }
+}
+
+/// §3.4: one address is enough to show a node without data that the group has gone on.
+#[test]
+pub(crate) fn nodes_without_data_are_refused_by_a_group_with_other_addresses() {
+    let mut s = durable(group(3, 2)).registers();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    for (old, new) in [(1, 1), (2, 4), (3, 5)] {
+        remove(&mut s, old);
+        s.kill(old);
+        s.replace_disk(old);
+        admit(&mut s, new);
+        settle(&mut s);
+    }
+    let assert_refused = |s: &mut lab::Scenario, id| {
+        s.start_with(id, simulator::world::Launch::default());
+        s.until("the node runs", |world| world.node(id).is_some());
+        s.until("the node stops", |world| world.host(id).stopped().is_some());
+    };
+    // The group does not name this node, but a later incarnation has the address of node 1.
+    assert_refused(&mut s, 2);
+    // The group names this node, but none of its other members is an initial one.
+    s.kill(1);
+    s.replace_disk(1);
+    assert_refused(&mut s, 1);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+}
+
+/// §3.4 [a new node moves before it has learnt its cluster, and all other members are replaced]
+///
+/// The log states the second address of the node, which may have a third one by then.
+#[test]
+pub(crate) fn a_node_that_has_moved_before_it_knew_its_cluster_finds_its_group() {
+    for moves_on in [false, true] {
+        let (mut s, absent) = (group(3, 2).registers(), 3);
+        s.lose("vote").from(absent);
+        s.lose("append").to(absent);
+        s.until_another_leads(absent);
+        s.move_host(absent);
+        s.until("the log states the new address", super::moves::states_addresses);
+        s.isolate(absent, &[]);
+        if moves_on {
+            s.move_host(absent);
+        }
+        for (old, new) in [(1, 4), (2, 5)] {
+            admit(&mut s, new);
+            settle(&mut s);
+            remove(&mut s, old);
+            s.kill(old);
+        }
+        assert!(s.node(absent).is_some_and(|node| !node.cluster().is_complete()));
+        s.heal();
+        s.publish_addresses();
+        s.converge();
+    }
+}
+
+/// §7.6: while a node is cut off, another node is replaced by its next incarnation, which then
+/// leads. The first node knows the leader's address, but not its identity, and must accept it.
+#[test]
+pub(crate) fn a_node_accepts_the_next_incarnation_of_a_peer() {
+    let mut s = group(5, 0).registers();
+    let [_, replaced, absent, _, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.isolate(absent, &[]);
+    s.kill(replaced);
+    admit(&mut s, replaced);
+    settle(&mut s);
+    lead(&mut s, replaced);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    let term = s.term(replaced);
+    s.heal();
+    s.converge();
+    assert_eq!(s.term(absent), term, "there was no election");
+}
+
+/// §7.6: a node is removed while it is cut off. The only member that could tell it is one that it
+/// does not know.
+#[test]
+pub(crate) fn a_removed_node_is_told_by_a_member_it_does_not_know() {
+    let mut s = group(3, 0).registers();
+    let [leader, other, leaves] = s.cast();
+    s.isolate(leaves, &[]);
+    remove(&mut s, leaves);
+    remove(&mut s, other);
+    admit(&mut s, other);
+    settle(&mut s);
+    lead(&mut s, other);
+    remove(&mut s, leader);
+    s.kill(leader);
+    s.heal();
+    s.until("the removed node stops", |world| matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. })));
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+}
+
+/// §7.4, §7.6: while a new node goes through the log, it passes memberships whose nodes are all
+/// gone. It must get the bodies from the current members.
+#[test]
+pub(crate) fn a_new_node_gets_the_bodies_although_their_nodes_are_gone() {
+    let mut s = group(2, 2).registers();
+    s.elect();
+    remove(&mut s, 2);
+    s.kill(2);
+    for round in 1..=10 {
+        assert_eq!(s.client(0).value(Add(1, 1)), round);
+    }
+    admit(&mut s, 3);
+    settle(&mut s);
+    remove(&mut s, 1);
+    s.kill(1);
+    admit(&mut s, 4);
+    settle(&mut s);
+    s.converge();
+    assert_eq!(voters(&s), [3, 4]);
+    assert_eq!(s.node(4).map(|node| node.applied()), Some(s.last(4)));
+}
+
+/// §7.7: a leader whose disk hangs must transfer leadership to a voter, and not to a learner that
+/// has executed as many entries.
+#[test]
+pub(crate) fn a_leader_whose_disk_hangs_transfers_leadership_to_a_voter() {
+    let mut s = durable(group(3, 1)).registers();
+    let [hangs, _, _] = s.cast();
+    s.repeat("the node is admitted", |world| world.admit(4, false));
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.converge();
+    s.host_mut(hangs).volume_mut().set_speed(DiskConfig { latency: Duration::from_secs(60), jitter: Duration::ZERO });
+    s.client(0).begin_many(10, Add(1, 1));
+    s.until_another_leads(hangs);
+    s.client(0).end(10);
+    assert!(s.counters(hangs).leadership_transferred_hang > 0);
+}

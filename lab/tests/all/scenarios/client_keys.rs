@@ -1,0 +1,274 @@
+//! Clients that have proved themselves with a key (protocol.md §3.5). The process that opens a
+//! sealed packet puts the number and the rights of the key into its header. Here the test does so.
+
+use std::time::Duration;
+
+use hovercraft_core::admin::{AdminCommand, AdminReply, MembersReport, RefusalReason};
+use hovercraft_core::service::{Typed, decode, encode, with_key};
+use lab::Scenario;
+use r2p2::message::{Message, MessageHead, write_packets};
+use r2p2::reassembly::{Reassembler, ReassemblyLimits};
+use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, ReplyStatus, Session};
+use r2p2::{Address, DigestKey, Instant};
+use simulator::registers::Request::{Add, Get};
+use simulator::registers::decode_reply;
+use simulator::world::request_address;
+
+use super::callers::{Seen, Visitors};
+
+const ALL: u8 = ClientKey::WRITE | ClientKey::OPERATE;
+
+/// A client that writes its own packets.
+struct Client {
+    at: Address,
+    key: ClientKey,
+    rid: u16,
+    session: u64,
+}
+
+impl Client {
+    /// Opens a session with a key.
+    fn open(s: &mut Scenario, number: u32, rights: u8) -> Self {
+        let at = Address::new([10, 9, 9, number as u8], 900);
+        let mut client = Self { at, key: ClientKey { number, rights }, rid: 0, session: 0 };
+        let answer = client.ask(s, 0, 1 << 40, b"").expect("the group opens a session");
+        client.session = answer.extensions.session.expect("the answer names the session").client;
+        client
+    }
+
+    /// Sends an operation of `session` to the group, and returns the answer.
+    fn ask(&mut self, s: &mut Scenario, session: u64, seq: u64, body: &[u8]) -> Option<Message> {
+        let packet = self.request(session, seq, body);
+        s.send_raw_to_group(self.at, packet);
+        s.run_for(Duration::from_millis(5));
+        self.answer(s)
+    }
+
+    /// Sends a command to one node, and returns its answer.
+    fn command(&mut self, s: &mut Scenario, node: u16, command: &AdminCommand) -> Option<Message> {
+        let extensions = Extensions { admin: true, key: Some(self.key), ..Extensions::default() };
+        let packet = self.write(extensions, &command.encode());
+        s.send_raw(self.at, request_address(node), packet);
+        s.run_for(Duration::from_millis(5));
+        self.answer(s)
+    }
+
+    fn request(&mut self, client: u64, seq: u64, body: &[u8]) -> bytes::Bytes {
+        // In a request for a session, the last field is the expiry time.
+        let session = Some(Session { client, seq, first_unacked: client.min(1) });
+        self.write(Extensions { session, key: Some(self.key), ..Extensions::default() }, body)
+    }
+
+    fn write(&mut self, extensions: Extensions, body: &[u8]) -> bytes::Bytes {
+        self.rid += 1;
+        let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: self.rid, extensions };
+        let mut packets = Vec::new();
+        write_packets(&head, body, 1400, &mut |packet| packets.push(packet)).expect("the request is short");
+        packets.remove(0)
+    }
+
+    fn answer(&self, s: &mut Scenario) -> Option<Message> {
+        let mut reassembler = Reassembler::new(ReassemblyLimits::default(), DigestKey::default());
+        let mut answers = s.mailbox(self.at).into_iter().filter_map(|packet| {
+            let message = reassembler.accept(Instant::ZERO, self.at, &packet).expect("nodes send valid packets")?;
+            let key = message.extensions.key.map(|key| key.number);
+            assert_eq!(key, Some(self.key.number), "every answer names the key for which it is to be sealed");
+            (message.rid == self.rid && message.kind == MessageType::Response).then_some(message)
+        });
+        answers.next()
+    }
+}
+
+/// The answer of the service, or why there is none.
+fn value(answer: Option<Message>) -> Result<u64, Option<ReplyStatus>> {
+    let answer = answer.ok_or(None)?;
+    match answer.extensions.status {
+        None => Ok(decode_reply(&answer.body).expect("the service answers with a value")),
+        status => Err(status),
+    }
+}
+
+/// Ids of sessions are log indexes and seqs count from 1, so anyone can guess them.
+#[test]
+pub(crate) fn a_client_cannot_use_the_session_of_another() {
+    let mut s = Scenario::cluster(3).registers();
+    s.elect();
+    let mut victim = Client::open(&mut s, 1, ALL);
+    let mut thief = Client::open(&mut s, 2, ALL);
+    let add = |amount| Add(1, amount).encode();
+    assert_eq!(value(victim.ask(&mut s, victim.session, 1, &add(5))), Ok(5));
+    // The thief repeats the victim's request, and then sends the next one before the victim does.
+    for (seq, amount) in [(1, 5), (2, 1)] {
+        let stolen = thief.ask(&mut s, victim.session, seq, &add(amount));
+        assert_eq!(value(stolen), Err(Some(ReplyStatus::Expired)), "seq {seq}");
+    }
+    assert_eq!(value(victim.ask(&mut s, victim.session, 2, &add(1))), Ok(6));
+    assert_eq!(value(thief.ask(&mut s, thief.session, 1, &Get(1).encode())), Ok(6));
+    s.converge();
+}
+
+#[test]
+pub(crate) fn an_idempotency_key_belongs_to_its_client_key() {
+    let mut s = Scenario::cluster(3).of(Typed::<Visitors>::default);
+    s.elect();
+    let writes = [1, 2, 1, 2].map(|number| {
+        let mut client = Client::open(&mut s, number, ALL);
+        let answer = client.ask(&mut s, client.session, 1, &with_key(&encode(&true), "order 1"));
+        decode::<Seen>(&answer.expect("the group answers").body).expect("the reply is valid").0
+    });
+    assert_eq!(writes, [1, 2, 1, 2]);
+}
+
+#[test]
+pub(crate) fn a_key_without_that_right_cannot_write() {
+    let mut s = Scenario::cluster(3).registers();
+    s.elect();
+    let mut reader = Client::open(&mut s, 1, 0);
+    assert_eq!(value(reader.ask(&mut s, reader.session, 1, &Get(1).encode())), Ok(0));
+    let refused = reader.ask(&mut s, reader.session, 2, &Add(1, 1).encode());
+    assert_eq!(value(refused), Err(Some(ReplyStatus::Refused)));
+    assert_eq!(value(reader.ask(&mut s, reader.session, 3, &Get(1).encode())), Ok(0));
+    s.converge();
+}
+
+#[test]
+pub(crate) fn a_key_without_that_right_cannot_operate_the_group() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, other, _] = s.cast();
+    let mut client = Client::open(&mut s, 1, ClientKey::WRITE);
+    let remove = AdminCommand::Remove { node: hovercraft_core::NodeId(other) };
+    for command in [remove.clone(), AdminCommand::Status, AdminCommand::Snapshots] {
+        let answer = client.command(&mut s, leader, &command).expect("the node answers");
+        let reply = AdminReply::decode(&answer.body);
+        let is_forbidden =
+            matches!(&reply, Some(AdminReply::Refused(refusal)) if refusal.reason == RefusalReason::Forbidden);
+        assert!(is_forbidden, "{command:?}: {reply:?}");
+    }
+    // Every client needs the members.
+    let members = client.command(&mut s, leader, &AdminCommand::Members).expect("the node answers");
+    assert_eq!(MembersReport::decode(&members.body).map(|report| report.membership.members.len()), Some(3));
+    let mut operator = Client::open(&mut s, 2, ALL);
+    let answer = operator.command(&mut s, leader, &remove).expect("the node answers");
+    assert!(matches!(AdminReply::decode(&answer.body), Some(AdminReply::Accepted { .. })));
+}
+
+#[test]
+pub(crate) fn a_revoked_key_loses_its_sessions_and_gets_no_new_ones() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, f, g] = s.cast();
+    let [mut operator, mut revoked] = [1, 2].map(|number| Client::open(&mut s, number, ALL));
+    // This request waits at the followers, and reaches a leader only behind the revocation.
+    let waiting = revoked.request(0, 78, b"");
+    [f, g].into_iter().for_each(|node| s.send_raw(revoked.at, request_address(node), waiting.clone()));
+    operator.command(&mut s, leader, &AdminCommand::Revoke { key: 2, undo: false });
+    s.kill(leader);
+    let leader = s.until_another_leads(leader);
+    s.run_for(Duration::from_millis(100));
+    let undo = AdminCommand::Revoke { key: 2, undo: true };
+    revoked.command(&mut s, leader, &undo);
+    assert_eq!(value(revoked.ask(&mut s, revoked.session, 1, &Add(1, 1).encode())), Err(None));
+    assert!(revoked.ask(&mut s, 0, 79, b"").is_none());
+    assert!([f, g].iter().all(|node| s.applier(*node).unwrap().sessions().len() == 1));
+    operator.command(&mut s, leader, &undo);
+    assert_eq!(value(revoked.ask(&mut s, revoked.session, 1, &Add(1, 1).encode())), Err(Some(ReplyStatus::Expired)));
+    Client::open(&mut s, 2, ALL);
+}
+
+#[test]
+pub(crate) fn a_greedy_client_delays_only_itself() {
+    let narrow = |config: &mut simulator::WorldConfig| {
+        config.node.limits.unordered.count_max = 500;
+        config.node.limits.window_entries_max = 8;
+    };
+    let mut s = Scenario::cluster(3).with(narrow).registers();
+    let leader = s.elect();
+    let [mut greedy, mut modest] = [2, 3].map(|number| Client::open(&mut s, number, ALL));
+    let stalled = s.hold("append_ack");
+    for seq in 1..=1000 {
+        s.send_raw_to_group(greedy.at, greedy.request(greedy.session, seq, &Add(1, 1).encode()));
+        s.run_for(Duration::from_micros(2));
+    }
+    assert!(s.counters(leader).requests_refused_full > 0);
+    assert!(modest.ask(&mut s, modest.session, 1, &Get(1).encode()).is_none());
+    s.release(&stalled);
+    s.run_for(Duration::from_millis(20));
+    let before = value(modest.answer(&mut s)).expect("the unordered set had room");
+    assert!(before <= 10, "{before} writes of the greedy client came first");
+}
+
+/// A session whose keep-alives wait too long expires, and its client loses its locks.
+#[test]
+fn a_flood_of_session_updates_delays_no_other_client() {
+    let mut s = Scenario::cluster(3).with(|config| config.node.limits.window_entries_max = 4).registers();
+    let leader = s.elect();
+    let [mut greedy, mut modest] = [2, 3].map(|number| Client::open(&mut s, number, ALL));
+    let (stalled, keep_alive) = (s.hold("append_ack"), [0; 9]);
+    for session in 100..3000 {
+        s.send_raw(greedy.at, request_address(leader), greedy.request(session, 0, &keep_alive));
+        s.run_for(Duration::from_micros(1));
+    }
+    modest.ask(&mut s, modest.session, 0, &keep_alive);
+    let last = s.last(leader);
+    s.release(&stalled);
+    s.run_for(Duration::from_millis(50));
+    let index = modest.answer(&mut s).and_then(|answer| answer.extensions.entry_index);
+    assert!(index.is_some_and(|index| index <= last + 1), "{index:?} after {last}");
+}
+
+/// Requests that reach only followers make the leader seem deaf.
+#[test]
+pub(crate) fn one_client_cannot_change_the_leader() {
+    for (numbers, is_believed) in [(&[2][..], false), (&[2, 3], true), (&[ClientKey::OWNER], true)] {
+        let mut s = Scenario::cluster(3).with(|config| config.node.digest_key = DigestKey::new([7; 16])).registers();
+        let [leader, follower, _] = s.cast();
+        let mut clients: Vec<_> = numbers.iter().map(|number| Client::open(&mut s, *number, 0)).collect();
+        for seq in 1..300 {
+            for client in &mut clients {
+                s.send_raw(client.at, request_address(follower), client.request(client.session, seq, &Get(1).encode()));
+            }
+            s.run_for(Duration::from_millis(5));
+        }
+        assert!(s.counters(leader).requests_ordered_by_hint > 16);
+        assert_eq!(s.leader() != Some(leader), is_believed, "{numbers:?}");
+    }
+}
+
+/// §7.1 [Two clients send only to followers, and each new leader hands over at once.]
+#[test]
+pub(crate) fn two_clients_change_the_leader_ever_more_rarely() {
+    let window = Duration::from_millis(50);
+    let cluster = Scenario::cluster(3).with(|config| {
+        (config.node.digest_key, config.node.timing.deaf_window) = (DigestKey::new([7; 16]), window);
+    });
+    let mut s = cluster.registers();
+    let mut leader = s.elect();
+    let mut clients = [2, 3].map(|number| Client::open(&mut s, number, 0));
+    let mut changes = Vec::new();
+    for seq in 1..3_000 {
+        for client in &mut clients {
+            let request = client.request(client.session, seq, &Get(1).encode());
+            s.send_raw(client.at, request_address(leader % 3 + 1), request);
+        }
+        s.run_for(Duration::from_millis(1));
+        if let Some(next) = s.leader().filter(|next| *next != leader) {
+            leader = next;
+            changes.push(s.now());
+        }
+    }
+    let pauses: Vec<_> = changes.windows(2).map(|two| two[1].since(two[0]).div_duration_f64(window) as u32).collect();
+    assert!(matches!(pauses[..], [15..=18, 31..=34]), "pauses of {pauses:?} windows");
+    assert!(s.counters(leader).leadership_transfers_postponed > 0);
+}
+
+#[test]
+fn two_bodies_under_one_seq_do_not_divide_the_replicas() {
+    let mut s = Scenario::cluster(3).registers();
+    let leader = s.elect();
+    let mut client = Client::open(&mut s, 2, ALL);
+    for node in 1..=3 {
+        s.send_raw(client.at, request_address(node), client.request(client.session, 1, &Add(1, node.into()).encode()));
+    }
+    s.run_for(Duration::from_millis(200));
+    assert_eq!(value(client.ask(&mut s, client.session, 2, &Get(1).encode())), Ok(leader.into()));
+    s.converge();
+}

@@ -1,0 +1,273 @@
+//! Client operations that are retransmitted, abandoned or answered twice (protocol.md §3, §7.8).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::service::BoxError;
+use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
+use lab::Scenario;
+use r2p2::client::Outcome;
+use simulator::registers::Request::{self, Add, Get, Set};
+use simulator::registers::decode_reply;
+use simulator::{Party, Registers};
+
+const CLIENT: Party = Party::Client(0);
+
+/// §3.3 [7 overtakes 6]: operations in flight at the same time may be ordered in any order. The
+/// execution of the later one must not fence the earlier one.
+#[test]
+pub(crate) fn a_later_operation_may_overtake_an_earlier_one() {
+    let mut s = Scenario::cluster(3).patient_clients().registers();
+    s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let six = s.hold("request").from(CLIENT);
+    s.client(0).begin(Add(1, 10));
+    s.stop(&six);
+    assert_eq!(s.client(0).value(Add(1, 100)), 101);
+    s.release(&six);
+    assert_eq!(s.client(0).values(1), [111]);
+    s.converge();
+}
+
+/// §3.3 [a timed-out SET 1 executed after SET 2]
+///
+/// 1. The client sends SET 1. The network delays all copies, and the client gives up.
+/// 2. The client sends SET 2 and gets the answer.
+/// 3. The copies of SET 1 arrive. They must not be executed.
+#[test]
+pub(crate) fn an_abandoned_write_is_fenced_by_the_next_one() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, _, _] = s.cast();
+    s.client(0).value(Set(1, 0));
+    let late = s.hold("request").from(CLIENT);
+    let ticket = s.client(0).begin(Set(1, 1));
+    s.run_for(Duration::from_millis(5));
+    s.client(0).cancel(ticket);
+    assert_eq!(s.client(0).end(1)[0].outcome, Outcome::Unknown);
+    s.stop(&late);
+    assert_eq!(s.client(0).value(Set(1, 2)), 0);
+    s.release(&late);
+    s.run_for(Duration::from_millis(100));
+    assert_eq!(s.service::<Registers>(leader).value(1), 2);
+    s.converge();
+}
+
+/// §3.3 [a timed-out SET 1 executed after SET 2]: as above, but the leader receives SET 2 only by
+/// Fetch from a follower. The fetched request must also say that SET 1 was given up.
+#[test]
+pub(crate) fn a_given_up_write_is_fenced_by_one_that_the_leader_fetches() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, _, _] = s.cast();
+    s.client(0).value(Set(1, 0));
+    let late = s.hold("request").from(CLIENT);
+    let ticket = s.client(0).begin(Set(1, 1));
+    s.run_for(Duration::from_millis(5));
+    s.client(0).cancel(ticket);
+    assert_eq!(s.client(0).end(1)[0].outcome, Outcome::Unknown);
+    s.stop(&late);
+    let deaf = s.lose("request").from(CLIENT).to(leader);
+    assert_eq!(s.client(0).value(Set(1, 2)), 0);
+    assert!(deaf.hits() > 0);
+    s.stop(&deaf);
+    s.release(&late);
+    s.run_for(Duration::from_millis(100));
+    assert_eq!(s.service::<Registers>(leader).value(1), 2, "SET 1 was given up, and SET 2 was answered");
+    s.converge();
+}
+
+/// §3.3: a client gives up SET 1 while SET 2 waits to be ordered. The next copy of SET 2 says so,
+/// and the entry of SET 2 must repeat it.
+///
+/// 1. An increment of client 1 fills the leader's window, because its Appends are lost.
+/// 2. Client 0 sends SET 1, which the network delays, and SET 2, which waits at the leader.
+/// 3. Client 0 gives up SET 1 and sends SET 2 again.
+/// 4. SET 2 is executed. Then SET 1 arrives, which must not be executed.
+#[test]
+pub(crate) fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
+    let setup = Scenario::cluster(3).clients(2).with(|config| config.node.limits.window_entries_max = 1);
+    let mut s = setup.registers();
+    let [leader, _, _] = s.cast();
+    s.client(0).value(Set(1, 0));
+    s.client(1).value(Add(2, 1));
+    let lost = s.lose("append").from(leader);
+    s.client(1).begin(Add(2, 1));
+    s.run_for(Duration::from_millis(1));
+    let late = s.hold("request").from(CLIENT).which(|flight| flight.packet.ends_with(&Set(1, 1).encode()));
+    let ticket = s.client(0).begin(Set(1, 1));
+    s.client(0).begin(Set(1, 2));
+    s.run_for(Duration::from_millis(1));
+    s.client(0).cancel(ticket);
+    s.run_for(Duration::from_millis(15));
+    s.stop(&late);
+    s.stop(&lost);
+    s.client(0).end(2);
+    s.release(&late);
+    s.run_for(Duration::from_millis(100));
+    assert_eq!(s.service::<Registers>(leader).value(1), 2, "SET 1 was given up, and SET 2 was answered");
+    s.converge();
+}
+
+/// §3.3 [an expired client retransmits an increment]
+///
+/// 1. An increment is executed, but its answer is lost.
+/// 2. The session expires after 600 s without use.
+/// 3. The client retransmits after 700 s. The increment must not be executed again, and the client
+///    must be told that its session has expired.
+///
+/// The leader's log either still has the request or not. This decides which part of the node
+/// detects the copy, but not the result.
+#[test]
+pub(crate) fn a_retransmission_in_an_expired_session_is_not_executed() {
+    for entries_kept in [1, 1000] {
+        let setup = Scenario::cluster(3).clients(2).with(|config| {
+            config.client.retransmit_initial = Duration::from_secs(700);
+            config.client.retransmit_min = Duration::from_secs(700);
+            config.client.retransmit_max = Duration::from_secs(800);
+            config.client.give_up = Duration::from_secs(3000);
+            config.node.timing.tick = Duration::from_millis(50);
+            config.node.timing.fresh = Duration::from_millis(500);
+            config.node.limits.retention.entries_max = entries_kept;
+        });
+        let mut s = setup.registers();
+        s.elect();
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        let answers = s.lose("response").to(CLIENT);
+        s.client(0).begin(Add(1, 1));
+        s.run_for(Duration::from_secs(650));
+        assert_eq!(s.client(1).value(Get(1)), 2, "the write was executed, and this read advances log time");
+        s.stop(&answers);
+        assert_eq!(s.client(0).end_within(Duration::from_secs(1000), 1)[0].outcome, Outcome::Expired);
+        assert_eq!(s.client(1).value(Get(1)), 2);
+        assert_eq!(s.client(0).value(Add(1, 1)), 3, "a new session serves the next operation");
+        s.converge();
+    }
+}
+
+/// §3.3: if there are too many sessions, the least recently used one ends.
+#[test]
+pub(crate) fn a_session_too_many_ends_the_one_that_was_unused_for_longest() {
+    let mut s = Scenario::cluster(3).clients(3).with(|config| config.sessions.sessions_max = 2).registers();
+    s.elect();
+    for (client, value) in [(0, 1), (1, 2), (0, 3), (2, 4), (0, 5)] {
+        assert_eq!(s.client(client).value(Add(1, 1)), value, "client {client}");
+    }
+    assert_eq!(s.client(1).call(Add(1, 1)), Outcome::Expired);
+    s.converge();
+}
+
+/// §3.3 [a new leader one hour ahead expires all sessions]: log time continues from the last entry,
+/// and advances only while there is a leader. An hour without a leader must not expire sessions.
+#[test]
+pub(crate) fn an_hour_without_a_leader_expires_no_session() {
+    let setup = Scenario::cluster(3).patient_clients().with(|config| {
+        config.node.timing.tick = Duration::from_millis(100);
+        config.node.timing.fresh = Duration::from_secs(1);
+    });
+    let mut s = setup.registers();
+    let [old, n2, n3] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.kill(old);
+    s.isolate(n2, &[]);
+    s.isolate(n3, &[]);
+    s.run_for(Duration::from_secs(3600));
+    s.heal();
+    let new = s.until_another_leads(old);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2, "the session is still valid");
+    let sessions = s.applier(new).unwrap().sessions();
+    assert_eq!(sessions.counters().opened, 1);
+    assert!(sessions.time() < r2p2::Instant::ZERO + Duration::from_secs(60), "{:?}", sessions.time());
+    s.converge();
+}
+
+/// §5.7, §7.8: the replier dies after the entry is committed and before its answer arrives. The
+/// leader must answer the retransmission from the session's cache.
+#[test]
+pub(crate) fn the_leader_answers_again_after_the_replier_crashed() {
+    for seed in 0..10 {
+        let mut s = Scenario::cluster(3).seed(seed).registers();
+        let [_, replier, _] = s.cast();
+        for n in 1..=5 {
+            assert_eq!(s.client(0).value(Add(1, 1)), n);
+        }
+        let answers = s.lose("response").from(replier);
+        s.client(0).begin_many(12, Add(1, 1));
+        s.until("an answer of the replier is lost", |_| answers.hits() > 0);
+        s.kill(replier);
+        assert_eq!(s.client(0).values(12), (6..=17).collect::<Vec<u64>>(), "seed {seed}");
+        s.converge();
+    }
+}
+
+/// §3.2 [a read answered again by another replica at a later index must not fill the gaps of the
+/// first answer]: both answers have several packets, and both lose some.
+#[test]
+pub(crate) fn fragments_of_two_answers_are_not_mixed() {
+    for seed in 0..20 {
+        let mut s = Scenario::cluster(3).seed(seed).clients(2).of(Wide::default);
+        s.elect();
+        s.lose("response").to(CLIENT).which(|flight| flight.packet.len() > 1000).every(3).first(20);
+        for round in 1..=10 {
+            s.client(0).begin(Get(1));
+            s.client(1).begin(Add(1, 1));
+            let Outcome::Ok(body) = s.client(0).end(1).remove(0).outcome else { panic!("seed {seed} round {round}") };
+            assert_eq!(body.len(), 16_000);
+            let words: BTreeSet<&[u8]> = body.chunks(8).collect();
+            assert_eq!(words.len(), 1, "seed {seed} round {round}: the reply mixes two answers");
+        }
+    }
+}
+
+/// Registers that answer each read with the value of register 1, repeated 2000 times. So a mixture
+/// of two answers is visible.
+#[derive(Default)]
+struct Wide(Registers);
+
+impl StateMachine for Wide {
+    fn classify(request: &[u8]) -> Class {
+        Registers::classify(request)
+    }
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        self.0.apply(context, request, reply);
+    }
+    fn query(&self, _: &QueryContext, _: &Bytes, reply: &mut Reply) {
+        reply.write(&self.0.value(1).to_be_bytes().repeat(2000));
+    }
+    fn snapshot(&self) -> Vec<u8> {
+        self.0.snapshot()
+    }
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.0.restore(snapshot)
+    }
+}
+
+/// §1, §3.3: after 65 536 requests a sessionless client uses a rid again. It then names a new
+/// request, even if the body is the same.
+#[test]
+pub(crate) fn a_reused_rid_names_a_new_request() {
+    let mut s = Scenario::cluster(3).registers();
+    s.elect();
+    let me = "10.9.9.9:777".parse().unwrap();
+    let mut send = |rid: u16, request: Request| {
+        let [high, low] = rid.to_be_bytes();
+        let mut packet = vec![0xcc, 8, 2, 0xc0, high, low, 0, 1];
+        packet.extend_from_slice(&request.encode());
+        s.send_raw_to_group(me, packet.into());
+        let mut answers = Vec::new();
+        s.run_until(Duration::from_millis(20), |world| {
+            answers.extend(world.mailbox(me));
+            !answers.is_empty()
+        });
+        answers.first().and_then(|answer| decode_reply(&answer[8..]))
+    };
+    assert_eq!(send(7, Add(1, 1)), Some(1));
+    assert_eq!(send(7, Add(1, 2)), Some(3), "the same rid with another body is a new request");
+    assert_eq!(send(7, Add(1, 1)), None, "the same rid with the same body is a copy");
+    // The documented limit: a request is remembered for 16 384 newer requests from the same address
+    // and port, or for 6 s.
+    for rid in 1000..17_400 {
+        assert!(send(rid, Get(1)).is_some(), "{rid}");
+    }
+    assert_eq!(send(7, Add(1, 1)), Some(4), "after 16 384 newer requests it is a new request");
+    s.converge();
+}

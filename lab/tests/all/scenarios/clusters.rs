@@ -1,0 +1,136 @@
+//! Clusters that share addresses, and nodes with different configurations (protocol.md §3.4,
+//! §7.12).
+
+use std::time::Duration;
+
+use hovercraft_core::log::entry::EntryKind;
+use hovercraft_core::message::{Envelope, Message, Refusal, Refused};
+use hovercraft_core::mutation::{self, Mutation};
+use hovercraft_core::node::{CommandError, StopReason};
+use hovercraft_core::session::SessionLimits;
+use hovercraft_core::{ClusterId, GroupId};
+use lab::Scenario;
+use r2p2::wire::{HEADER_LEN, Header, Packet};
+use simulator::registers::Request::{Add, Get};
+use simulator::world::peer_address;
+
+const OTHER: ClusterId = ClusterId(9 << 32 | 9);
+
+/// §3.4: a node was restored from a backup at its old address. It has another cluster, so its
+/// refusals have no effect. Within one cluster a refusal still stops a node.
+#[test]
+pub(crate) fn a_refusal_of_another_cluster_stops_no_node() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, other, _] = s.cast();
+    let (ours, theirs) = (envelope(&mut s, "append", leader), envelope(&mut s, "append_ack", other));
+    assert!(ours.cluster.is_complete() && ours.cluster == theirs.cluster);
+    let refused = Message::Refused(Refused {
+        reason: Refusal::OtherProcess,
+        boot_id: ours.boot_id,
+        process: ours.process,
+        stored: 0,
+    });
+    send(&mut s, other, leader, &Envelope { cluster: OTHER, term: 0, ..theirs }, &refused);
+    assert_eq!(s.counters(leader).peer_messages_ignored_other_cluster, 1);
+    assert_eq!(s.client(0).value(Get(1)), 2);
+    send(&mut s, other, leader, &Envelope { term: 0, ..theirs }, &refused);
+    assert!(s.host(leader).stopped().is_some());
+}
+
+/// §3.4: a client asks for the cluster first, and then names it in every request.
+#[test]
+fn a_client_learns_the_cluster_before_it_sends_to_all_nodes() {
+    let mut s = Scenario::cluster(3)
+        .with(|config| {
+            config.client.needs_cluster = true;
+            config.node.sessionless_clients = false;
+        })
+        .registers();
+    let (sender, seen) = std::sync::mpsc::channel();
+    let requests = s.watch("request").which(move |flight| sender.send(flight.packet.to_vec()).is_ok());
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.stop(&requests);
+    let cluster = s.node(1).map(|node| node.cluster().0);
+    let mut named = 0;
+    for packet in seen.try_iter() {
+        let extensions = Header::parse(&Packet::new_checked(&packet[..]).unwrap()).unwrap().extensions;
+        assert!(extensions.admin || extensions.cluster == cluster, "{extensions:?}");
+        named += u32::from(extensions.cluster.is_some());
+    }
+    assert!(named > 0);
+}
+
+/// §7.12: only the log determines how many sessions there are.
+#[test]
+pub(crate) fn replicas_with_different_configurations_stay_equal() {
+    let mut s = Scenario::cluster(3).clients(3).with(|config| config.node.durable = true).registers();
+    let [_, other, _] = s.cast();
+    s.kill(other);
+    s.host_mut(other).settings_mut().sessions = Some(SessionLimits { sessions_max: 1, ..SessionLimits::default() });
+    s.start(other);
+    for round in 1..=3 {
+        for client in 0..3 {
+            assert_eq!(s.client(client).value(Add(client as u64, 1)), round);
+        }
+    }
+    s.converge();
+}
+
+/// §7.9: the decision to skip an entry must come before any node executes it.
+#[test]
+pub(crate) fn an_executed_entry_cannot_be_skipped() {
+    let mut s = Scenario::cluster(3).registers();
+    assert!(matches!(skip_executed_entry(&mut s), Err(CommandError::CannotSkip { .. })));
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+}
+
+/// §7.9: a node whose state contains a skipped entry differs from the others, so it stops.
+#[test]
+fn a_node_that_has_executed_a_skipped_entry_stops() {
+    let mut s = Scenario::cluster(3).registers();
+    mutation::set(Some(Mutation::ExecutedSkipped));
+    let skipped = skip_executed_entry(&mut s);
+    mutation::set(None);
+    assert_eq!(skipped, Ok(()));
+    // The last node commits nothing alone, so it never learns of the decision.
+    s.until("a majority has stopped", |world| world.hosts_stopped().len() == 2);
+    for id in s.hosts_stopped() {
+        assert!(
+            matches!(s.host(id).stopped(), Some(StopReason::HasExecuted { .. })),
+            "n{id}: {:?}",
+            s.host(id).stopped()
+        );
+    }
+}
+
+/// Tells the leader to skip the entry of a write that was answered.
+fn skip_executed_entry(s: &mut Scenario) -> Result<(), CommandError> {
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.converge();
+    s.command(|node, now| {
+        let log = node.consensus().log();
+        let is_request = |index: &u64| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Request);
+        let index = (log.first()..=log.last()).find(is_request).expect("the write has an entry");
+        node.skip_entry(now, index, 0)
+    })
+}
+
+/// Returns the envelope of the next message of this kind from a node.
+fn envelope(s: &mut Scenario, kind: &'static str, from: u16) -> Envelope {
+    let (sender, captured) = std::sync::mpsc::channel();
+    let sent = s.watch(kind).from(from).which(move |flight| sender.send(flight.packet.to_vec()).is_ok());
+    s.client(0).value(Add(1, 1));
+    s.until("the message is sent", |_| sent.hits() > 0);
+    s.stop(&sent);
+    let packet = captured.recv().unwrap();
+    Message::parse(&packet[HEADER_LEN..].to_vec().into()).unwrap().0
+}
+
+fn send(s: &mut Scenario, from: u16, to: u16, envelope: &Envelope, message: &Message) {
+    assert_eq!(envelope.group, GroupId(1));
+    let mut packet = vec![0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1];
+    packet.extend_from_slice(&message.emit(envelope));
+    s.send_raw(peer_address(from), peer_address(to), packet.into());
+    s.run_for(Duration::from_micros(100));
+}

@@ -1,0 +1,191 @@
+//! Schedules of congestion control (protocol.md §9) that the swarm seldom or never has.
+
+use std::time::Duration;
+
+use hovercraft_core::Mode;
+use lab::Scenario;
+use lab::overload::{Experiment, Pace, Setup};
+use r2p2::client::{Kind, Outcome, Route};
+use simulator::registers::Request::{Add, Get};
+use simulator::{Party, Registers};
+
+const MS: Duration = Duration::from_millis(1);
+
+/// §9: the leader does not order a request whose client has given up, and ordered entries run.
+///
+/// 1. The first write fills the leader's window, and its execution takes longer than the client
+///    waits.
+/// 2. The second write waits in the leader's queue until the client has given it up.
+#[test]
+pub(crate) fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
+    let setup = Scenario::cluster(3).with(|config| {
+        (config.client.give_up, config.node.limits.window_entries_max) = (20 * MS, 1);
+    });
+    let mut s = setup.registers();
+    let [leader, ..] = s.cast::<3>();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.converge();
+    (1..=3).for_each(|id| s.host_mut(id).settings_mut().service_time = 80 * MS);
+    s.client(0).begin_many(2, Add(1, 1));
+    assert!(s.client(0).end(2).iter().all(|completion| completion.outcome == Outcome::Unknown));
+    s.run_for(400 * MS);
+    assert_eq!(s.service::<Registers>(leader).value(1), 2);
+    assert!(s.counters(leader).requests_refused_given_up > 0);
+}
+
+/// §9 [the leader fetches a request that was given up, and takes itself for deaf]
+///
+/// Only the followers receive a write. Its client gives up before their hints are due.
+#[test]
+pub(crate) fn followers_send_no_hints_for_a_request_that_was_given_up() {
+    let mut s = Scenario::cluster(3).with(|config| config.client.give_up = 5 * MS).registers();
+    let [leader, ..] = s.cast::<3>();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let (hints, lost) = (s.watch("hint"), s.lose("request").to(leader));
+    assert_eq!(s.client(0).call(Add(1, 1)), Outcome::Unknown);
+    s.run_for(300 * MS);
+    assert!(lost.hits() > 0);
+    assert_eq!((hints.hits(), s.service::<Registers>(leader).value(1)), (0, 1));
+}
+
+/// §9 [the leader dies, and its clients pause long after the election]
+///
+/// The leader falls silent, and 32 operations time out together. That is no sign of overload.
+#[test]
+pub(crate) fn a_client_does_not_pause_after_a_failover() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, ..] = s.cast::<3>();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.isolate(leader, &[]);
+    s.client(0).begin_many(32, Add(1, 1));
+    s.client(0).end(32);
+    s.client(0).begin_many(32, Add(1, 1));
+    s.client(0).end_within(10 * MS, 32);
+}
+
+/// §9 [a lock holder pauses, and its keep-alive waits behind the pause]
+///
+/// No write of a client is answered, as in a cluster that is far behind. So the client pauses for
+/// longer than its session lasts without a keep-alive.
+#[test]
+pub(crate) fn a_client_that_pauses_keeps_its_session() {
+    let setup = Scenario::cluster(3).with(|config| {
+        (config.client.give_up, config.client.session_expiry) = (600 * MS, Some(200 * MS));
+    });
+    let mut s = setup.registers();
+    let [leader, ..] = s.cast::<3>();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let write = Add(1, 1).encode();
+    s.lose("request").which(move |flight| flight.packet.ends_with(&write));
+    // The first operation that is given up causes no pause.
+    (0..2).for_each(|_| assert_eq!(s.client(0).call(Add(1, 1)), Outcome::Unknown));
+    assert!(s.clients().all(|client| client.core().window() < 1.0), "the client does not pause");
+    s.run_for(1_000 * MS);
+    assert_eq!(s.applier(leader).expect("the leader runs").sessions().counters().expired, 0);
+}
+
+/// §9 [keep-alives take effect and their answers are lost, and the client drops its locks]
+#[test]
+pub(crate) fn a_client_keeps_a_session_whose_keep_alives_get_no_answers() {
+    let mut s = Scenario::cluster(3).with(|config| config.client.session_expiry = Some(200 * MS)).registers();
+    let [leader, ..] = s.cast::<3>();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let lost = s.lose("response");
+    s.run_for(300 * MS);
+    s.client(0).begin(Add(1, 1));
+    s.run_for(300 * MS);
+    s.stop(&lost);
+    assert_eq!(s.client(0).values(1), [2]);
+    assert!(s.clients().all(|client| client.core().counters().sessions_opened == 1));
+    assert_eq!(s.applier(leader).expect("the leader runs").sessions().counters().expired, 0);
+}
+
+/// Lets clients keep 200 operations ready, and checks that they wait there and not in the cluster.
+fn assert_short_queue(mut setup: Setup, goodput_min: f64) {
+    // Timeouts would shrink the windows too, and hide a missing signal.
+    setup.world.client.retransmit_min = 500 * MS;
+    let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::InFlight(200))]);
+    experiment.offer(&flows, 800 * MS);
+    let span = experiment.offer(&flows, 200 * MS);
+    let measured = experiment.measure(&span, 0);
+    assert!(measured.latency(0.5) < 15 * MS && measured.goodput() > goodput_min, "{measured}");
+}
+
+/// §9: the service is the limit, so requests wait after they are committed.
+#[test]
+pub(crate) fn clients_slow_down_for_a_queue_before_the_service() {
+    assert_short_queue(Setup::new(1, 4, MS / 2), 1_500.0);
+}
+
+/// §9: the processor is the limit, so requests wait in the sockets of the node.
+#[test]
+pub(crate) fn clients_slow_down_for_a_queue_in_the_socket() {
+    let mut setup = Setup { datagram_time: MS / 5, ..Setup::new(1, 4, Duration::ZERO) };
+    (setup.world.nodes, setup.world.read_at_once) = (1, 8);
+    assert_short_queue(setup, 1_500.0);
+}
+
+/// §9: a link is the limit, and its queue is so long that it loses nothing. No request is marked.
+#[test]
+pub(crate) fn clients_slow_down_for_a_queue_in_the_network() {
+    let mut setup = Setup { len: 1_200, ..Setup::new(1, 4, Duration::ZERO) };
+    (setup.world.nodes, setup.world.network.bandwidth) = (1, Some(20_000_000));
+    assert_short_queue(setup, 1_200.0);
+}
+
+/// Turns a setup into that of an unreplicated node.
+fn alone(mut setup: Setup) -> Setup {
+    (setup.world.nodes, setup.world.node.mode, setup.world.client.fan_out) = (1, Mode::Unreplicated, Route::Sticky);
+    setup
+}
+
+/// §9 [each request is ordered just before its deadline, and none is answered in time]
+///
+/// The service needs 25 ms, and 300 clients offer 18 times as much as it can do. They give up after
+/// a second, so even their longest pauses leave an overload. The nodes need the first
+/// requests to learn how slow the service is.
+#[test]
+pub(crate) fn a_slow_service_answers_hundreds_of_clients_in_time() {
+    let mut writes = Setup::new(1, 300, 25 * MS);
+    writes.world.client.give_up = 1000 * MS;
+    let mut direct_reads = Setup { kind: Kind::Read, ..writes.clone() };
+    direct_reads.world.client.direct_reads = true;
+    let unreplicated = alone(Setup { kind: Kind::Read, ..writes.clone() });
+    for (setup, capacity) in [(writes, 40.0), (direct_reads, 120.0), (unreplicated, 40.0)] {
+        let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::Rate(18.0 * capacity))]);
+        experiment.offer(&[setup.flow(Pace::Rate(capacity / 2.0))], 2000 * MS);
+        experiment.offer(&flows, 2500 * MS);
+        let (start, mut unready) = (experiment.world().now(), None);
+        for _ in 0..15 {
+            experiment.offer(&flows, 100 * MS);
+            let world = experiment.world();
+            let status = |id| Some(world.node(id)?.status(world.local_now(Party::Node(id))));
+            unready = unready.or((1..=world.hosts()).find_map(|id| status(id)?.unready()));
+        }
+        let measured = experiment.measure(&(start..experiment.world().now()), 0);
+        println!("{measured}");
+        assert!(measured.goodput() > 0.7 * capacity, "{measured}");
+        assert_eq!((unready, experiment.elections()), (None, 0));
+    }
+}
+
+/// §7.8 [a queue of reads multiplies itself]
+///
+/// A read takes longer than several timeouts of its client. Its first answer is lost.
+#[test]
+pub(crate) fn an_unreplicated_node_executes_a_waiting_read_once() {
+    let setup = Scenario::cluster(1).with(|config| {
+        (config.node.mode, config.client.fan_out) = (Mode::Unreplicated, Route::Sticky);
+    });
+    let mut s = setup.registers();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.host_mut(1).settings_mut().service_time = 100 * MS;
+    let (copies, lost) = (s.watch("request"), s.lose("*").from(1));
+    s.client(0).begin(Get(1));
+    s.run_for(110 * MS);
+    s.stop(&lost);
+    s.client(0).end(1);
+    s.run_for(1000 * MS);
+    assert!(copies.hits() > 2, "{}", copies.hits());
+    assert_eq!(s.applier(1).expect("the node runs").counters().reads_executed, 2);
+}

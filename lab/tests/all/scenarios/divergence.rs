@@ -1,0 +1,225 @@
+//! A bug of the service makes replicas differ (protocol.md §7.13).
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::service::BoxError;
+use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
+use lab::Scenario;
+use simulator::Registers;
+use simulator::registers::Request::{Add, Get};
+use simulator::world::Program;
+
+/// The register that the bug changes.
+const DAMAGED: u64 = 9;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[test]
+pub(super) fn a_diverged_follower_fetches_a_fresh_state() {
+    for (durable, loss) in [(false, 0.0), (true, 0.0), (false, 0.1), (true, 0.1)] {
+        let setup = Scenario::cluster(3).with(|config| (config.node.durable, config.network.loss) = (durable, loss));
+        let mut s = setup.of(Buggy::default);
+        let [leader, bad, good] = s.cast();
+        damage(&mut s, &[bad]);
+        until_repaired(&mut s, bad);
+        if durable {
+            s.kill(bad);
+            s.start(bad);
+        }
+        assert_eq!(s.client(0).value(Add(DAMAGED, 1)), 1);
+        s.converge();
+        assert_eq!([leader, good].map(|id| s.counters(id).states_diverged), [0, 0]);
+    }
+}
+
+#[test]
+fn a_busy_group_repairs_two_replicas_of_five_and_loses_no_write() {
+    let mut s = Scenario::cluster(5).of(Buggy::default);
+    let [leader, follower, ..] = s.cast::<5>();
+    damage(&mut s, &[leader, follower]);
+    for count in 1..=500 {
+        assert_eq!(s.client(0).value(Add(2, 1)), count);
+        s.run_for(Duration::from_millis(2));
+    }
+    assert_eq!([leader, follower].map(|id| s.counters(id).states_repaired), [1, 1]);
+    s.converge();
+}
+
+#[test]
+pub(super) fn a_wrong_reply_is_found_without_a_state_hash() {
+    let mut s = Scenario::cluster(3).of(|| Buggy { has_no_hash: true, ..Buggy::default() });
+    let [_, bad, _] = s.cast();
+    damage(&mut s, &[bad]);
+    s.run_for(SECOND);
+    assert_eq!(s.counters(bad).states_diverged, 0, "no reply has differed yet");
+    // The first write begins a period, and the last one removes the wrong reply from the cache.
+    for register in [1, DAMAGED, 1] {
+        s.client(0).value(Add(register, 0));
+    }
+    until_repaired(&mut s, bad);
+}
+
+#[test]
+pub(super) fn a_diverged_leader_transfers_leadership() {
+    let mut s = Scenario::cluster(3).of(Buggy::default);
+    let leader = s.elect();
+    damage(&mut s, &[leader]);
+    s.until_another_leads(leader);
+    until_repaired(&mut s, leader);
+}
+
+#[test]
+pub(super) fn a_diverged_replica_answers_nothing() {
+    let mut s = Scenario::cluster(3).of(Buggy::default);
+    let [leader, _, _] = s.cast();
+    s.client(0).value(Add(1, 1));
+    // The client retransmits an executed write, which the leader would answer from its cache.
+    let lost = s.lose("response");
+    let transfers = s.lose("timeout_now");
+    s.excuse_state(leader);
+    s.service::<Buggy>(leader).error.set(1);
+    s.client(0).begin(Add(1, 1));
+    until_diverged(&mut s, leader);
+    s.stop(&lost);
+    let answers = s.watch("response").from(leader).which(|flight| flight.packet.ends_with(&2_u64.to_be_bytes()));
+    s.run_for(SECOND);
+    assert_eq!(answers.hits(), 0);
+    s.stop(&transfers);
+    s.client(0).end(1);
+    assert_eq!(s.client(0).value(Get(DAMAGED)), 0);
+}
+
+#[test]
+fn a_diverged_replica_still_counts_for_the_quorum() {
+    let mut s = Scenario::cluster(3).of(Buggy::default);
+    let [leader, bad, _] = s.cast();
+    let chunks = s.lose("snapshot_chunk");
+    damage(&mut s, &[bad]);
+    until_diverged(&mut s, bad);
+    s.kill(leader);
+    assert_eq!(s.client(0).value(Add(DAMAGED, 0)), 0);
+    s.stop(&chunks);
+    until_repaired(&mut s, bad);
+}
+
+#[test]
+pub(super) fn a_diverged_replica_serves_no_snapshot() {
+    let mut s = Scenario::cluster(5).with(|config| config.node.durable = true).of(Buggy::default);
+    let [_, bad, worse, ..] = s.cast::<5>();
+    let hashes = s.lose("state_hash");
+    damage(&mut s, &[bad, worse]);
+    s.run_for(SECOND);
+    assert!(s.take_snapshot(worse));
+    let fetches = s.lose("snapshot_fetch");
+    s.stop(&hashes);
+    until_diverged(&mut s, bad);
+    until_diverged(&mut s, worse);
+    s.stop(&fetches);
+    let others = s.lose("snapshot_fetch").not_to(worse);
+    let (asked, served) = (s.watch("snapshot_fetch").to(worse), s.watch("snapshot_chunk").from(worse));
+    s.until("the diverged replica is asked", |_| asked.hits() > 0);
+    s.run_for(SECOND);
+    assert_eq!(served.hits(), 0);
+    s.stop(&others);
+    until_repaired(&mut s, bad);
+    until_repaired(&mut s, worse);
+}
+
+#[test]
+pub(super) fn without_a_majority_replicas_only_report() {
+    let mut s = Scenario::cluster(3).of(Buggy::default);
+    let all = s.cast::<3>();
+    damage(&mut s, &all);
+    s.run_for(3 * SECOND);
+    for id in all {
+        let status = s.node(id).unwrap().status(s.now());
+        assert_eq!((status.disputed_at, s.counters(id).states_diverged), (Some(s.last(id)), 0));
+    }
+    assert_eq!(s.client(0).value(Add(2, 1)), 1);
+}
+
+#[test]
+fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
+    let mut s = Scenario::cluster(3).of(Buggy::default);
+    let all @ [leader, one, two] = s.cast::<3>();
+    damage(&mut s, &all);
+    s.run_for(3 * SECOND);
+    // After the first repair, a majority convicts the other follower.
+    s.accept_state_of_leader(one);
+    s.run_for(2 * SECOND);
+    for id in all {
+        let status = s.node(id).unwrap().status(s.now());
+        assert_eq!((status.disputed_at, status.diverged_at), (None, None));
+        assert_eq!(s.service::<Buggy>(id).registers.value(DAMAGED), u64::from(leader));
+    }
+    assert_eq!([leader, one, two].map(|id| s.counters(id).states_repaired), [0, 1, 1]);
+}
+
+#[test]
+pub(super) fn the_states_of_other_versions_of_the_service_are_not_compared() {
+    let setup = Scenario::cluster(3).with(|config| config.node.durable = true);
+    let mut s = setup.of_programs(vec![Program::new(Registers::default), Program::new(Buggy::default)]);
+    let [_, upgraded, _] = s.cast();
+    s.restart_with(upgraded, 1);
+    damage(&mut s, &[upgraded]);
+    s.run_for(3 * SECOND);
+    assert_eq!(s.counters(upgraded).states_diverged, 0);
+    assert_eq!(s.node(upgraded).unwrap().status(s.now()).confirmed, s.last(upgraded));
+}
+
+/// Executes a write that damages the state of each of these replicas in another way.
+fn damage(s: &mut Scenario, replicas: &[u16]) {
+    for id in replicas {
+        s.excuse_state(*id);
+        s.service::<Buggy>(*id).error.set(u64::from(*id));
+    }
+    s.client(0).value(Add(1, 1));
+}
+
+fn until_diverged(s: &mut Scenario, id: u16) {
+    s.until("the replica knows that it has diverged", |world| world.node(id).unwrap().diverged_at().is_some());
+}
+
+fn until_repaired(s: &mut Scenario, id: u16) {
+    s.until("the replica is repaired", |world| world.node(id).unwrap().counters().states_repaired == 1);
+    assert_eq!(s.service::<Buggy>(id).registers.value(DAMAGED), 0);
+}
+
+/// Registers whose next write also adds `error` to [`DAMAGED`].
+#[derive(Default)]
+struct Buggy {
+    registers: Registers,
+    error: Cell<u64>,
+    has_no_hash: bool,
+}
+
+impl StateMachine for Buggy {
+    const VERSION: u32 = 2;
+
+    fn classify(request: &[u8]) -> Class {
+        Registers::classify(request)
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        self.registers.apply(context, &Add(DAMAGED, self.error.take()).encode(), &mut Reply::new(8));
+        self.registers.apply(context, request, reply);
+    }
+
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        self.registers.query(context, request, reply);
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.registers.state_hash().filter(|_| !self.has_no_hash)
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.registers.snapshot()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.registers.restore(snapshot)
+    }
+}

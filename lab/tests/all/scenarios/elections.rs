@@ -1,0 +1,186 @@
+//! How nodes notice that a leader is gone, elect the next one, and answer in place of dead repliers
+//! (protocol.md §7.3).
+
+use std::time::Duration;
+
+use hovercraft_core::MemberId;
+use lab::scenario::Scenario;
+use simulator::Party;
+use simulator::registers::Request::{Add, Get};
+
+/// Time for a few round trips, and for the system to report the end of a process. It is far below
+/// every timeout.
+const AT_ONCE: Duration = Duration::from_millis(2);
+
+/// The leader and its term.
+fn leader_and_term(s: &Scenario) -> (Option<u16>, u64) {
+    let leader = s.leader();
+    (leader, leader.map_or(0, |id| s.term(id)))
+}
+
+/// When a leader dies, the system closes its connections, so the other nodes know at once. They ask
+/// for votes in turn. So one election suffices, whatever the size of the group.
+#[test]
+pub(crate) fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
+    for nodes in [3, 5, 9] {
+        let mut s = Scenario::cluster(nodes).patient_clients().registers();
+        s.elect();
+        for round in 1..=u64::from(nodes - 1) / 2 {
+            assert_eq!(s.client(0).value(Add(1, 1)), 2 * round - 1);
+            s.run_for(Duration::from_millis(10));
+            let (leader, term) = leader_and_term(&s);
+            s.kill(leader.unwrap());
+            s.client(0).begin(Add(1, 1));
+            s.client(0).end_within(AT_ONCE, 1);
+            assert_eq!(leader_and_term(&s).1, term + 1, "one election in a group of {nodes} nodes");
+        }
+        assert_eq!(s.failovers().len(), usize::from(nodes - 1) / 2);
+    }
+}
+
+/// §7.3 [both are told that they could win, stand in the same term, and split the votes]
+///
+/// The leader dies, and both other nodes ask each other for a pre-vote. One of them must give way,
+/// so that the first election succeeds.
+#[test]
+pub(crate) fn of_two_possible_candidates_one_gives_way() {
+    // Requests take longer (500 µs) than a node waits for its turn.
+    let slow = |config: &mut simulator::WorldConfig| {
+        config.network.latency = simulator::Latency::jittered(Duration::from_micros(500), Duration::ZERO);
+    };
+    for seed in 0..10 {
+        let mut s = Scenario::cluster(3).seed(seed).with(slow).registers();
+        let [old, _, _] = s.cast();
+        s.client(0).value(Add(1, 1));
+        s.run_for(Duration::from_millis(10));
+        let (_, term) = leader_and_term(&s);
+        s.kill(old);
+        assert_eq!(s.until_another_leads(old), if old == 1 { 2 } else { 1 }, "the node whose turn comes first wins");
+        assert_eq!(leader_and_term(&s).1, term + 1);
+    }
+}
+
+/// §7.3: a node asked by another node with a shorter log must stand for election at once.
+///
+/// 1. One follower misses an entry.
+/// 2. The leader dies, and that follower asks first.
+/// 3. The other follower must stand at once and win.
+#[test]
+pub(crate) fn a_node_with_a_longer_log_stands_at_once() {
+    let mut s = Scenario::cluster(3).patient_clients().registers();
+    let [old, first, second] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let lost = s.lose("append").to(first);
+    s.client(0).begin(Add(1, 1));
+    s.client(0).end(1);
+    s.kill(old);
+    s.stop(&lost);
+    s.client(0).begin(Add(1, 1));
+    s.client(0).end_within(AT_ONCE, 1);
+    assert_eq!(s.leader(), Some(second));
+    assert_eq!(s.client(0).value(Get(1)), 3);
+}
+
+/// A connection to the leader breaks although both processes live. One node suspects the leader. No
+/// other node may follow it, and it must give up the suspicion.
+#[test]
+pub(crate) fn a_broken_connection_causes_no_election() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, other, _] = s.cast();
+    s.run_for(Duration::from_millis(10));
+    let before = leader_and_term(&s);
+    s.break_connection(other, leader);
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.run_for(Duration::from_millis(100));
+    assert_eq!(leader_and_term(&s), before);
+    let counters = s.counters(other);
+    assert_eq!((counters.leader_suspected_process_ended, counters.leader_suspicions_withdrawn), (1, 1));
+    s.converge();
+}
+
+/// The connection of an earlier process ends, while another process runs under the same node id.
+/// The nodes must not suspect the running process.
+#[test]
+pub(crate) fn the_end_of_an_earlier_process_causes_no_election() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, n2, n3] = s.cast();
+    s.run_for(Duration::from_millis(10));
+    let before = leader_and_term(&s);
+    let member: MemberId = s.host(leader).member().unwrap();
+    for id in [n2, n3] {
+        s.notify_exit(id, member, 7);
+        assert_eq!((s.counters(id).process_exits_outdated, s.counters(id).leader_suspected_process_ended), (1, 0));
+    }
+    s.run_for(Duration::from_millis(100));
+    assert_eq!(leader_and_term(&s), before);
+}
+
+/// The last heartbeat of a dead leader arrives after the system has reported its end. It must not
+/// delay the election.
+#[test]
+pub(crate) fn a_late_heartbeat_does_not_delay_the_election() {
+    let mut s = Scenario::cluster(3).patient_clients().registers();
+    let [old, _, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let last = s.hold("heartbeat").from(old);
+    s.until("a heartbeat is in flight", |_| last.hits() > 0);
+    s.kill(old);
+    let suspects = |world: &simulator::World| {
+        let mut others = world.running().into_iter().filter_map(|id| world.node(id));
+        others.all(|node| node.counters().leader_suspected_process_ended > 0)
+    };
+    s.until("both followers know of the leader's end", suspects);
+    s.release(&last);
+    s.client(0).begin(Add(1, 1));
+    s.client(0).end_within(AT_ONCE, 1);
+}
+
+/// A replier dies before it answers, and the clients never retransmit. The leader must answer in
+/// its place, both writes and reads.
+#[test]
+pub(crate) fn the_leader_answers_for_a_dead_replier() {
+    for leader_dies in [false, true] {
+        let mut s = Scenario::cluster(3).patient_clients().registers();
+        let [leader, follower, _] = s.cast();
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        let dies = if leader_dies { leader } else { follower };
+        let lost = s.lose("response").from(dies).to(Party::Client(0));
+        s.client(0).begin_many(20, Add(1, 1));
+        s.client(0).begin_many(20, Get(1));
+        s.run_for(Duration::from_millis(20));
+        assert!(lost.hits() > 0);
+        s.kill(dies);
+        s.run_for(AT_ONCE);
+        assert_eq!(s.client(0).outstanding(), 0, "leader dies: {leader_dies}");
+    }
+}
+
+/// §7.3: the entries whose answers the dead leader owed leave a short log as soon as they are
+/// applied.
+#[test]
+fn a_leader_with_a_short_log_answers_for_its_predecessor() {
+    let setup = Scenario::cluster(5).with(|config| config.node.limits.retention.entries_max = 2);
+    let mut s = setup.patient_clients().registers();
+    let [old, ..] = s.cast::<5>();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("append_ack").to(old);
+    s.client(0).begin_many(10, Add(1, 1));
+    s.run_for(Duration::from_millis(2));
+    s.kill(old);
+    assert_eq!(s.client(0).values(10), (2..=11).collect::<Vec<u64>>());
+}
+
+/// No node is told of the leader's end. They must notice its silence, and elect the next leader
+/// within 16 ms.
+#[test]
+pub(crate) fn a_dead_leader_is_replaced_after_silence_alone() {
+    let mut s = Scenario::cluster(3).with(|config| config.ends.never = 1.0).patient_clients().registers();
+    let [old, _, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    // After 5 s without pauses the nodes expect short silences only.
+    s.run_for(Duration::from_secs(5));
+    s.kill(old);
+    s.client(0).begin(Add(1, 1));
+    // A tick is 1 ms here.
+    s.client(0).end_within(Duration::from_millis(16), 1);
+}

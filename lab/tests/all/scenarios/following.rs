@@ -1,0 +1,163 @@
+//! Clients follow their group when its members change (protocol.md §7.6, §7.10).
+
+use std::time::Duration;
+
+use hovercraft_core::{Mode, NodeId};
+use lab::Scenario;
+use lab::scenario::Setup;
+use r2p2::client::Route;
+use simulator::World;
+use simulator::flight::Party;
+use simulator::registers::Request::{Add, Get};
+
+use super::operator::{Load, admit, group, lead, remove, settle};
+
+/// A cluster with two clients that know only the first three nodes. They send requests in the way
+/// that the mode requires.
+fn clients(mode: Mode, unicast: bool) -> Setup {
+    group(3, 3).clients(2).with(|config| {
+        config.unicast = unicast;
+        config.node.mode = mode;
+        config.client.fan_out = if mode == Mode::Raft { Route::Sticky } else { Route::Group };
+    })
+}
+
+fn nodes(s: &Scenario, client: usize) -> Vec<NodeId> {
+    let world: &World = s;
+    world.client(client).nodes().iter().map(|(node, _)| *node).collect()
+}
+
+const NEW: [NodeId; 3] = [NodeId(4), NodeId(5), NodeId(6)];
+
+/// All three nodes are replaced, one after the other, under load. No operation may fail, and each
+/// must take effect once.
+#[test]
+pub(crate) fn clients_follow_a_group_whose_nodes_are_all_replaced() {
+    for mode in [Mode::Hovercraft, Mode::Raft] {
+        for unicast in [true, false] {
+            for seed in 0..10 {
+                let setup = clients(mode, unicast).seed(seed).with(|config| {
+                    config.network.loss = 0.01;
+                    config.node.durable = seed % 2 == 1;
+                });
+                let mut s = setup.registers();
+                s.elect();
+                let mut load = Load::default();
+                for old in 1..=3 {
+                    load.more(&mut s);
+                    admit(&mut s, old + 3);
+                    load.more(&mut s);
+                    settle(&mut s);
+                    load.more(&mut s);
+                    remove(&mut s, old);
+                    s.kill(old);
+                    load.more(&mut s);
+                    load.rest(&mut s);
+                }
+                load.finish(&mut s);
+                settle(&mut s);
+                for client in 0..2 {
+                    s.client(client).value(Get(1));
+                    s.run_for(Duration::from_millis(500));
+                    assert_eq!(nodes(&s, client), NEW, "{mode:?} unicast {unicast} seed {seed}");
+                }
+                s.converge();
+            }
+        }
+    }
+}
+
+/// A client that was idle while two of three nodes were replaced must find the group through the
+/// node that remains.
+///
+/// 1. Client 1 is idle while nodes 1 and 2 are replaced by 4 and 5. Node 4 leads.
+/// 2. Client 1 sends an operation. It knows only node 3 of the current members, which does not
+///    lead. In mode `raft` node 3 even ignores requests.
+/// 3. Node 3 must name the members, and the operation must succeed.
+#[test]
+pub(crate) fn an_idle_client_finds_the_group_through_one_known_node() {
+    for mode in [Mode::Hovercraft, Mode::Raft] {
+        let mut s = clients(mode, true).registers();
+        s.elect();
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        assert_eq!(s.client(1).value(Add(1, 1)), 2);
+        for old in [1, 2] {
+            admit(&mut s, old + 3);
+            settle(&mut s);
+            remove(&mut s, old);
+            s.kill(old);
+            s.client(0).value(Add(1, 1));
+        }
+        lead(&mut s, 4);
+        assert_eq!(nodes(&s, 1), [1, 2, 3].map(NodeId), "client 1 does not know the new nodes yet");
+        assert_eq!(s.client(1).value(Add(1, 1)), 5);
+        s.run_for(Duration::from_millis(500));
+        assert_eq!(nodes(&s, 1), [3, 4, 5].map(NodeId));
+        let world: &World = &s;
+        let asked = world.client(1).search_counters().asked_in_silence;
+        assert_eq!(asked > 0, mode == Mode::Raft, "only in mode raft does no node answer");
+        // The client now knows the new members, so it needs no node that it was configured with.
+        admit(&mut s, 6);
+        settle(&mut s);
+        remove(&mut s, 3);
+        s.kill(3);
+        assert_eq!(s.client(1).value(Add(1, 1)), 6);
+    }
+}
+
+/// A client learns of a newer epoch from a node that dies before it can name the members. The
+/// client must ask another node.
+#[test]
+pub(crate) fn a_client_asks_another_node_for_the_members_if_the_first_one_dies() {
+    let mut s = clients(Mode::Raft, true).registers();
+    s.elect();
+    s.client(0).value(Add(1, 1));
+    lead(&mut s, 1);
+    let questions =
+        s.hold("request").from(Party::Client(0)).to(Party::Node(1)).which(|flight| flight.packet.ends_with(b"members"));
+    admit(&mut s, 4);
+    settle(&mut s);
+    s.client(0).value(Add(1, 1));
+    s.run_for(Duration::from_millis(1));
+    assert!(questions.hits() > 0, "node 1 is asked, but does not receive the question");
+    s.kill(1);
+    s.until_another_leads(1);
+    assert_eq!(s.client(0).value(Add(1, 1)), 3);
+    s.run_for(Duration::from_secs(1));
+    assert_eq!(nodes(&s, 0), [1, 2, 3, 4].map(NodeId), "a dead node is still a member");
+}
+
+/// A node that starts from a snapshot has not executed the entries that changed the membership. Its
+/// answers must name the current epoch all the same, after it joined and after a restart.
+#[test]
+pub(crate) fn a_node_started_from_a_snapshot_names_the_current_epoch() {
+    let setup = clients(Mode::Hovercraft, true).with(|config| {
+        config.node.durable = true;
+        config.node.limits.retention.entries_max = 20;
+        config.node.limits.snapshots.after_entries = 50;
+    });
+    let mut s = setup.registers();
+    s.elect();
+    admit(&mut s, 4);
+    settle(&mut s);
+    for register in 0..300 {
+        s.client(0).value(Add(1000 + register, 1));
+    }
+    s.converge();
+    admit(&mut s, 5);
+    settle(&mut s);
+    s.converge();
+    let epoch = s.members().expect("there is a leader").epoch;
+    let named = |s: &Scenario, id| {
+        let world: &World = s;
+        world.applier(id).map(|applier| (applier.membership_epoch(), applier.counters().writes_applied < 250))
+    };
+    assert_eq!(named(&s, 5), Some((epoch, true)), "after it joined from a snapshot");
+    for register in 0..100 {
+        s.client(0).value(Add(1000 + register, 1));
+    }
+    s.converge();
+    s.kill(5);
+    s.start(5);
+    assert_eq!(named(&s, 5), Some((epoch, true)), "after it restarted from its own snapshot");
+}

@@ -1,0 +1,242 @@
+//! Leaders that die, pause, receive nothing, or return (protocol.md §7.1, §7.3, §7.5, §7.7).
+
+use std::time::Duration;
+
+use hovercraft_core::consensus::Role;
+use lab::Scenario;
+use lab::scenario::Rule;
+use simulator::Party;
+use simulator::registers::Request::{Add, Get, Set};
+
+/// Longer than an election, and shorter than the time for which nodes keep requests that are not
+/// ordered.
+const SOON: Duration = Duration::from_millis(500);
+
+/// §7.1 [a leader deaf to client multicast]: it learns of the requests from hints of the followers.
+/// It must transfer leadership to a node that receives the requests itself.
+#[test]
+pub(crate) fn a_leader_deaf_to_client_multicast_transfers_leadership() {
+    let mut s = Scenario::cluster(3).with(|config| config.client.unicast_after = 1_000_000).registers();
+    let [deaf, _, _] = s.cast();
+    s.lose("request").to(deaf);
+    for round in 1..=40 {
+        assert_eq!(s.client(0).value(Add(1, 1)), round);
+        s.client(0).begin_many(2, Get(1));
+        s.client(0).end(2);
+    }
+    for _ in 0..1000 {
+        if s.leader().is_some_and(|leader| leader != deaf) {
+            break;
+        }
+        s.client(0).value(Get(1));
+    }
+    assert_ne!(s.leader(), Some(deaf), "the deaf leader has transferred leadership");
+    let counters = s.counters(deaf);
+    assert!(
+        counters.requests_ordered_by_hint > 0 && counters.leadership_transferred_multicast_lost > 0,
+        "{counters:?}"
+    );
+}
+
+/// §7.3: the leader dies before it receives a request. The new leader must order the request,
+/// without a retransmission by the client.
+#[test]
+pub(crate) fn a_new_leader_orders_requests_that_the_old_one_never_received() {
+    let mut s = Scenario::cluster(3).patient_clients().registers();
+    let [old, _, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.kill(old);
+    s.client(0).begin(Add(1, 1));
+    s.client(0).end_within(SOON, 1);
+    assert_eq!(s.client(0).value(Get(1)), 2);
+    s.converge();
+}
+
+/// §7.3: requests must survive a change of the leader and take effect once.
+///
+/// 1. All nodes receive 50 requests. The leader orders them, but its Appends are lost, so it cannot
+///    commit them.
+/// 2. The next leader orders and commits the same requests.
+/// 3. The old leader returns. It has the requests in its log first, and then in its unordered set.
+///    They must not be executed again.
+#[test]
+pub(crate) fn requests_survive_a_change_of_leader_and_take_effect_once() {
+    for seed in 0..4 {
+        let setup = Scenario::cluster(5).with(|config| config.client.congestion_control = false);
+        let mut s = setup.seed(seed).patient_clients().registers();
+        let [old, _, _, _, _] = s.cast();
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        s.lose("append").from(old);
+        let last = s.last(old);
+        s.client(0).begin_many(50, Add(1, 1));
+        s.until("the old leader has ordered the requests", |world| {
+            world.node(old).unwrap().consensus().log().last() == last + 50
+        });
+        s.isolate(old, &[]);
+        s.client(0).end_within(SOON, 50);
+        assert_eq!(s.client(0).value(Get(1)), 51, "seed {seed}");
+        s.heal();
+        // Longer than requests stay in an unordered set.
+        s.run_for(Duration::from_secs(4));
+        assert_eq!(s.counters(old).entries_replaced, 50, "seed {seed}");
+        assert_eq!(s.client(0).value(Get(1)), 51, "seed {seed}");
+        s.converge();
+    }
+}
+
+/// §7.5 [it votes twice in one term]
+///
+/// 1. An in-memory node votes for the leader of a term, and dies.
+/// 2. Another process starts under the same node id, without any state.
+/// 3. A candidate that does not know that term asks it for a vote. That vote must not count.
+#[test]
+pub(crate) fn a_restarted_in_memory_node_does_not_vote_again() {
+    let mut s = Scenario::cluster(3).registers();
+    let [first, _, _] = s.cast();
+    // First let all nodes hear each other, so that each knows the process of the others.
+    s.isolate(first, &[]);
+    let second = s.until_another_leads(first);
+    s.heal();
+    s.converge();
+    s.isolate(second, &[]);
+    let third = s.until_another_leads(second);
+    let voter = (1..=3).find(|id| ![second, third].contains(id)).unwrap();
+    let term = s.term(third);
+    assert!(s.term(second) < term, "this candidate does not know the latest term");
+    s.kill(voter);
+    s.heal();
+    s.isolate(third, &[]);
+    s.start(voter);
+    s.until("the voter is refused, because its process is a new one", |world| world.host(voter).stopped().is_some());
+    s.run_for(Duration::from_millis(500));
+    assert_ne!(s.node(second).unwrap().consensus().role(), Role::Leader, "the second vote in one term must not count");
+}
+
+/// §7.5 [late votes elect the second process in the term of the first]
+#[test]
+pub(crate) fn a_restarted_in_memory_node_inherits_no_votes() {
+    let mut s = Scenario::cluster(3).registers();
+    s.lose("vote").not_from(1);
+    s.lose("refused");
+    let votes = s.hold("vote_reply").to(1);
+    s.until("a pre-vote for n1 is on its way", |_| votes.hits() > 0);
+    s.run_for(Duration::from_millis(1));
+    s.kill(1);
+    s.start(1);
+    let asked = s.watch("vote").from(1);
+    s.until("the second process asks for pre-votes", |_| asked.hits() > 0);
+    s.release(&votes);
+    s.run_for(Duration::from_millis(1));
+    assert_eq!(s.term(1), 0, "the second process must not become a candidate");
+}
+
+/// §7.5 [it acknowledges, forgets, and elects one that has missed it]: the group has had only one
+/// leader. So its followers never had a reason to send each other messages.
+#[test]
+pub(crate) fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
+    for seed in 1..=5 {
+        let mut s = Scenario::cluster(3).seed(seed).registers();
+        // Hashes introduce followers to each other too, but only after they have executed entries.
+        s.lose("state_hash");
+        let [leader, forgets, other] = s.cast();
+        s.run_for(Duration::from_millis(100));
+        s.isolate(other, &[]);
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        s.kill(forgets);
+        s.heal();
+        s.isolate(leader, &[]);
+        s.start(forgets);
+        s.until("the follower is refused, because its process is a new one", |world| {
+            world.host(forgets).stopped().is_some()
+        });
+        s.run_for(Duration::from_millis(500));
+        assert_ne!(
+            s.node(other).unwrap().consensus().role(),
+            Role::Leader,
+            "seed {seed}: a node without its old state must not elect a leader"
+        );
+        s.heal();
+        assert_eq!(s.client(0).value(Get(1)), 1, "seed {seed}");
+    }
+}
+
+/// §7.7: a deposed leader must not answer a read from its old state.
+///
+/// 1. The leader pauses. Another leader is elected and commits a write.
+/// 2. A read arrives in the socket of the paused leader.
+/// 3. The old leader continues, and does not hear the other nodes yet. The read must return the
+///    latest write.
+#[test]
+pub(crate) fn a_deposed_leader_serves_no_stale_read_after_a_pause() {
+    let mut s = Scenario::cluster(3).clients(2).registers();
+    let [old, n2, n3] = s.cast();
+    assert_eq!(s.client(1).value(Set(1, 10)), 0);
+    assert_eq!(s.client(0).value(Get(1)), 10);
+    s.pause(old);
+    // The old leader does not hear the other nodes, not even after the pause.
+    let news: Vec<Rule> = [n2, n3].map(|id| s.lose("*").from(id).to(old)).into();
+    s.until_another_leads(old);
+    assert_eq!(s.client(0).value(Set(1, 20)), 10);
+    // At first only the paused node receives the read.
+    let requests = s.hold("request").from(Party::Client(1)).not_to(old);
+    s.client(1).begin(Get(1));
+    s.run_for(Duration::from_millis(1));
+    s.resume(old);
+    s.run_for(Duration::from_millis(1));
+    s.release(&requests);
+    news.iter().for_each(|rule| s.stop(rule));
+    assert_eq!(s.client(1).values(1), [20]);
+    s.converge();
+}
+
+/// §7.7 [heartbeats that reach some followers but bring back no acknowledgement keep them from
+/// electing a leader that has a quorum]
+#[test]
+pub(crate) fn a_leader_that_receives_no_acknowledgements_is_replaced() {
+    let mut s = Scenario::cluster(5).registers();
+    let [old, n2, n3, n4, n5] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    for id in [n2, n3, n4, n5] {
+        s.block(Party::Node(id), Party::Node(old));
+    }
+    s.until_another_leads(old);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+}
+
+/// §7.7: the leader reaches only one node, which belongs to a connected majority. That majority
+/// must elect another leader.
+#[test]
+pub(crate) fn a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes() {
+    for seed in 1..=5 {
+        let mut s = Scenario::cluster(5).seed(seed).registers();
+        let [old, a, b, both, alone] = s.cast();
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        for (one, other) in [(old, a), (old, b), (alone, old), (alone, a), (alone, b), (alone, both)] {
+            s.block(Party::Node(one), Party::Node(other));
+            s.block(Party::Node(other), Party::Node(one));
+        }
+        s.until_another_leads(old);
+        for expected in 2..=9 {
+            assert_eq!(s.client(0).value(Add(1, 1)), expected, "seed {seed}");
+        }
+    }
+}
+
+/// §7.7: two of three nodes do not hear each other. The leader must stay, or change once, and all
+/// operations must succeed.
+#[test]
+pub(crate) fn a_cut_link_causes_one_election_at_most() {
+    for seed in 1..=5 {
+        let mut s = Scenario::cluster(3).seed(seed).registers();
+        let [leader, cut, _] = s.cast();
+        let term = s.term(leader);
+        s.block(Party::Node(leader), Party::Node(cut));
+        s.block(Party::Node(cut), Party::Node(leader));
+        for expected in 1..=15 {
+            assert_eq!(s.client(0).value(Add(1, 1)), expected, "seed {seed}");
+            s.run_for(Duration::from_millis(200));
+        }
+        let last = (1..=3).map(|id| s.term(id)).max().expect("there are nodes");
+        assert!(last <= term + 1, "seed {seed}: {} elections", last - term);
+    }
+}

@@ -1,0 +1,112 @@
+//! Sessions that their clients keep alive (protocol.md §5.11).
+
+use std::time::Duration;
+
+use hovercraft_core::client::AROUND_GATEWAY_AFTER;
+use hovercraft_multicast::gateway::GatewayConfig;
+use lab::Scenario;
+use simulator::Party;
+use simulator::registers::Request::{Add, Get};
+
+const EXPIRY: Duration = Duration::from_secs(2);
+
+fn cluster() -> Scenario {
+    let cluster = Scenario::cluster(3);
+    cluster.with(|config| (config.client.session_expiry, config.client.direct_reads) = (Some(EXPIRY), true)).registers()
+}
+
+#[test]
+pub(crate) fn an_idle_session_survives_a_deaf_leader() {
+    let mut s = cluster();
+    let leader = s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.block(Party::Client(0), Party::Node(leader));
+    s.run_for(EXPIRY * 2);
+    assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(1));
+}
+
+/// §5.11 [After slow answers the client repeats its keep-alive only when the session has expired.]
+/// The swarm found this with seed 18442243200650684355.
+#[test]
+pub(crate) fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
+    let expiry = Duration::from_millis(120);
+    let cluster = Scenario::cluster(5).with(|config| {
+        config.client.session_expiry = Some(expiry);
+        // A client has such a timeout after answers that took this long.
+        config.client.retransmit_min = expiry;
+    });
+    let mut s = cluster.registers();
+    let leader = s.elect();
+    s.block(Party::Client(0), Party::Node(leader));
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let session = |s: &Scenario| s.clients().next().and_then(|client| client.core().session());
+    let first = session(&s);
+    s.run_for(expiry * 10);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!((session(&s), s.leader()), (first, Some(leader)));
+}
+
+/// §5.11 [All services pause, and the sessions of living clients expire.]
+#[test]
+pub(crate) fn an_idle_session_survives_a_pause_of_all_services() {
+    let cluster = Scenario::cluster(3).with(|config| {
+        (config.client.session_expiry, config.node.limits.replier_queue_max) = (Some(EXPIRY / 2), 1);
+    });
+    let mut s = cluster.registers();
+    let leader = s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    (1..=3).for_each(|id| s.host_mut(id).settings_mut().service_delay = EXPIRY * 2);
+    s.run_for(EXPIRY * 3);
+    assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(1));
+}
+
+/// Two clients with open sessions of 200 ms, behind a gateway with one credit.
+fn behind_a_gateway() -> Scenario {
+    let cluster = Scenario::cluster(3).clients(2).with(|config| {
+        config.gateway = Some(GatewayConfig { in_flight_max: 1, ..GatewayConfig::default() });
+        (config.client.session_expiry, config.client.unicast_after) = (Some(EXPIRY / 10), AROUND_GATEWAY_AFTER);
+    });
+    let mut s = cluster.registers();
+    s.elect();
+    assert_eq!([0, 1].map(|client| s.client(client).value(Add(1, 1))), [1, 2]);
+    s
+}
+
+/// §5.11: these clients cannot go around the gateway, so no follower gets a copy of its own.
+#[test]
+pub(crate) fn idle_sessions_survive_a_leader_that_does_not_hear_the_gateway() {
+    let mut s = behind_a_gateway();
+    let leader = s.elect();
+    s.lose("request").to(leader);
+    s.lose("request").not_from(Party::Gateway).not_to(Party::Gateway);
+    s.run_for(EXPIRY);
+    assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(2));
+}
+
+/// §9 [under overload all idle sessions expire]
+#[test]
+pub(crate) fn idle_sessions_survive_a_gateway_without_credits() {
+    let mut s = behind_a_gateway();
+    s.run_for(Duration::from_millis(1));
+    s.lose("feedback");
+    assert_eq!(s.client(0).value(Add(1, 1)), 3);
+    s.run_for(EXPIRY / 4);
+    assert_eq!(s.gateway().map(|gateway| gateway.in_flight()), Some(1));
+    assert_eq!(s.applier(1).map(|applier| applier.sessions().len()), Some(2));
+}
+
+#[test]
+fn a_late_answer_to_a_direct_read_does_not_extend_a_lease() {
+    let mut s = cluster();
+    s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.run_for(EXPIRY / 20);
+    let until = |s: &Scenario| s.clients().next().and_then(|client| client.session_until());
+    let (before, answers) = (until(&s), s.hold("response"));
+    s.client(0).begin(Get(1));
+    s.lose("request");
+    s.run_for(EXPIRY / 20);
+    s.release(&answers);
+    assert!(s.client(0).end(1)[0].attempts > 1);
+    assert_eq!(until(&s), before);
+}

@@ -1,0 +1,418 @@
+//! Membership changes: nodes that join, leave, are replaced, or return without their state
+//! (protocol.md §7.5, §7.6).
+
+use std::time::Duration;
+
+use hovercraft_core::admin::Overview;
+use hovercraft_core::membership::{ChangeError, MemberRole};
+use hovercraft_core::node::{CommandError, StopReason};
+use hovercraft_core::{Incarnation, MemberId, NodeId};
+use lab::Scenario;
+use simulator::registers::Request::{Add, Get};
+use simulator::world::{DiskConfig, addresses};
+use simulator::{Party, World};
+
+use super::operator::{Load, admit, durable, group, lead, outstanding, remove, settle, settle_except, voters};
+
+/// §7.4, §7.6: a new node catches up from the log, from the first entry on, while the group works.
+/// Then it becomes a voter.
+#[test]
+pub(crate) fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
+    let mut s = group(3, 1).registers();
+    let [leader, n2, n3] = s.cast();
+    for round in 1..=300 {
+        assert_eq!(s.client(0).value(Add(1, 1)), round);
+    }
+    let me = admit(&mut s, 4);
+    assert_eq!(me, MemberId::new(NodeId(4), Incarnation(1)));
+    s.client(0).begin_many(100, Add(1, 1));
+    settle(&mut s);
+    s.client(0).end(100);
+    s.converge();
+    assert_eq!(voters(&s), [1, 2, 3, 4]);
+    // Node 4 counts now: two of four nodes are not a majority.
+    s.kill(leader);
+    s.until_another_leads(leader);
+    assert_eq!(s.client(0).value(Get(1)), 400);
+    let follower = if s.leader() == Some(n2) { n3 } else { n2 };
+    s.kill(follower);
+    s.run_for(Duration::from_millis(500));
+    s.client(0).begin(Add(1, 1));
+    s.run_for(Duration::from_millis(100));
+    assert_eq!(outstanding(&s), 1, "two of four nodes cannot commit");
+}
+
+/// §7.6: a learner that is not to be promoted gets the whole log, but its acknowledgements do not
+/// count, and it never leads.
+#[test]
+pub(crate) fn learners_neither_vote_nor_lead() {
+    let mut s = group(2, 2).registers();
+    let [leader, other] = s.cast();
+    for spare in [3, 4] {
+        s.repeat("the node is admitted", |world| world.admit(spare, false));
+    }
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    settle(&mut s);
+    s.converge();
+    assert_eq!(voters(&s), [1, 2]);
+    s.kill(other);
+    s.client(0).begin(Add(1, 1));
+    s.run_for(Duration::from_millis(300));
+    assert_eq!(outstanding(&s), 1, "one of two voters cannot commit, whatever learners acknowledge");
+    s.kill(leader);
+    s.run_for(Duration::from_millis(500));
+    assert_eq!(s.leader(), None, "learners do not lead");
+}
+
+/// §7.6: a removed follower is told and stops. The other nodes are not affected.
+#[test]
+pub(crate) fn a_removed_follower_is_told_and_stops() {
+    let mut s = group(3, 0).registers();
+    let [leader, leaves, _] = s.cast();
+    s.client(0).begin_many(20, Add(1, 1));
+    remove(&mut s, leaves);
+    s.client(0).end(20);
+    s.until("the removed node stops", |world| matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. })));
+    let term = s.term(leader);
+    s.run_for(Duration::from_secs(1));
+    assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
+    assert_eq!(s.client(0).value(Get(1)), 20);
+    s.converge();
+}
+
+/// §7.6: a node is removed while it is cut off. When it returns it asks for votes. It must be told
+/// of its removal, and cause no election.
+#[test]
+pub(crate) fn a_node_removed_while_cut_off_causes_no_election() {
+    for is_durable in [false, true] {
+        let mut s = if is_durable { durable(group(3, 0)) } else { group(3, 0) }.registers();
+        let [leader, leaves, _] = s.cast();
+        s.isolate(leaves, &[]);
+        remove(&mut s, leaves);
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        s.run_for(Duration::from_millis(300));
+        let term = s.term(leader);
+        s.heal();
+        s.until("the removed node stops", |world| {
+            matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. }))
+        });
+        s.run_for(Duration::from_millis(300));
+        assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
+        if is_durable {
+            s.start(leaves);
+            s.until("the removed node stops again", |world| world.host(leaves).stopped().is_some());
+        }
+        assert_eq!(s.client(0).value(Get(1)), 1);
+    }
+}
+
+/// §7.6 [a voter that was removed has the longest log, and refuses its vote to those who are left]
+///
+/// 1. One of two nodes is removed. The leader crashes before the last step of the change is on its
+///    disk.
+/// 2. After its restart the leader needs the vote of the removed node.
+/// 3. It must get the vote and complete the removal.
+#[test]
+pub(crate) fn a_leader_that_forgot_a_removal_can_complete_it() {
+    let mut forgotten = 0;
+    for seed in 0..10 {
+        let mut s = durable(group(2, 1)).seed(seed).registers();
+        let [leader, leaves] = s.cast();
+        // With this learner the leader continues to send its Appends to all nodes.
+        s.repeat("a learner is admitted", |world| world.admit(3, false));
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        s.converge();
+        s.host_mut(leader)
+            .volume_mut()
+            .set_speed(DiskConfig { latency: Duration::from_millis(20), jitter: Duration::ZERO });
+        s.repeat("the removal is in the leader's log", |world| {
+            _ = world.remove(leaves);
+            let members = world.node(leader).expect("the node runs").membership();
+            Ok(members.of_node(NodeId(leaves)).is_none().then_some(()))
+        });
+        s.run_for(Duration::from_millis(1));
+        s.kill(leader);
+        s.start(leader);
+        forgotten += u32::from(s.node(leader).expect("the node runs").membership().of_node(NodeId(leaves)).is_some());
+        assert_eq!(s.client(0).value(Add(1, 1)), 2);
+        s.until("the removal is complete", |world| world.members_settled());
+        assert_eq!(voters(&s), [leader]);
+    }
+    // The entry may also have reached the disk although it was not synced. So not every seed loses
+    // it.
+    assert!((1..10).contains(&forgotten), "{forgotten}");
+}
+
+/// §7.6: a leader that is to be removed transfers leadership first. The operator repeats the
+/// command until it is done.
+#[test]
+pub(crate) fn a_leader_transfers_leadership_before_it_is_removed() {
+    let mut s = group(3, 0).registers();
+    let [old, n2, n3] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(s.remove(old), Err(CommandError::NotNow));
+    s.client(0).begin_many(20, Add(1, 1));
+    remove(&mut s, old);
+    s.client(0).end(20);
+    assert_eq!(voters(&s), [n2, n3]);
+    s.until("the removed node stops", |world| world.host(old).stopped().is_some());
+    assert_eq!(s.client(0).value(Get(1)), 21);
+    assert_eq!(s.counters(s.leader().unwrap()).elections_won, 1, "the only election is the requested one");
+}
+
+/// §7.6: one of three nodes is dead. It is removed, and another node takes its place.
+#[test]
+pub(crate) fn a_dead_node_can_be_replaced() {
+    let mut s = group(3, 1).registers();
+    let [_, dead, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.kill(dead);
+    remove(&mut s, dead);
+    admit(&mut s, 4);
+    settle(&mut s);
+    assert_eq!(voters(&s).len(), 3);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.converge();
+}
+
+/// §7.6: all three nodes are replaced, one after the other, under load. No operation may be lost or
+/// executed twice.
+#[test]
+pub(crate) fn all_nodes_can_be_replaced_under_load() {
+    for seed in 0..5 {
+        for is_durable in [false, true] {
+            let setup = group(3, 3).seed(seed).clients(2).with(|config| config.network.loss = 0.01);
+            let mut s = if is_durable { durable(setup) } else { setup }.registers();
+            s.elect();
+            let mut load = Load::default();
+            for old in 1..=3 {
+                load.more(&mut s);
+                admit(&mut s, old + 3);
+                load.more(&mut s);
+                settle(&mut s);
+                load.more(&mut s);
+                remove(&mut s, old);
+                s.kill(old);
+            }
+            load.finish(&mut s);
+            settle(&mut s);
+            assert_eq!(voters(&s), [4, 5, 6], "seed {seed}");
+            s.converge();
+        }
+    }
+}
+
+/// §7.5: a restarted in-memory node joins as its next incarnation, catches up and votes. The group
+/// does not wait for the promises of the earlier incarnation.
+#[test]
+pub(crate) fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
+    let mut s = group(3, 0).registers();
+    let [_, forgets, other] = s.cast();
+    for round in 1..=3u32 {
+        assert_eq!(s.client(0).value(Add(1, 1)), u64::from(round));
+        s.kill(forgets);
+        let me = admit(&mut s, forgets);
+        assert_eq!(me, MemberId::new(NodeId(forgets), Incarnation(round + 1)));
+        settle(&mut s);
+        s.converge();
+    }
+    // The group needs this node's vote now.
+    s.kill(other);
+    assert_eq!(s.client(0).value(Add(1, 1)), 4);
+}
+
+/// §7.6: at no moment of a replacement do the members count as ready, and no other node may stop.
+#[test]
+pub(crate) fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
+    let mut s = group(3, 0).registers();
+    let [leader, forgets, other] = s.cast();
+    let overview = |world: &World| {
+        let statuses = (1..=3).filter_map(|id| Some(world.node(id)?.status(world.now())));
+        Overview::new(world.node(leader).expect("the leader runs").members_report(), statuses.collect())
+    };
+    s.until("all members are ready", |world| overview(world).unready(None).is_empty());
+    s.kill(forgets);
+    for step in 0.. {
+        assert!(step < 100_000, "the node becomes ready");
+        if s.node(forgets).is_none() && step % 2000 == 0 {
+            _ = s.admit(forgets, true);
+        }
+        s.run_for(Duration::from_micros(5));
+        let has_vote = s.node(forgets).is_some_and(|node| {
+            node.committed_membership().get(node.me()).is_some_and(|member| member.role == MemberRole::Voter)
+        });
+        let (is_ready, verdict) = (overview(&s).unready(None).is_empty(), overview(&s).without(NodeId(other)));
+        assert!(has_vote || !is_ready && !verdict.objections.is_empty(), "step {step}");
+        if is_ready {
+            assert_eq!(verdict.objections, [""; 0]);
+            break;
+        }
+    }
+    s.kill(other);
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+}
+
+/// §7.6: a new node that has executed everything is not ready while it cannot get its vote. A
+/// permanent learner needs none.
+#[test]
+pub(crate) fn a_node_that_waits_for_its_vote_is_not_ready() {
+    let mut s = group(3, 2).registers();
+    let [_, n2, n3] = s.cast();
+    s.repeat("the learner is admitted", |world| world.admit(4, false));
+    s.until("the learner is ready", |world| world.node(4).is_some_and(|node| node.ready_until().is_some()));
+    admit(&mut s, 5);
+    // Without a majority the leader cannot commit the promotion, but it still sends heartbeats.
+    let held = [n2, n3].map(|voter| s.hold("the messages of a voter").from(voter));
+    let status = |world: &World| world.node(5).expect("the node runs").status(world.now());
+    s.until("the new node has executed the log", |world| status(world).behind_us.is_some());
+    assert_eq!(status(&s).unready().as_deref(), Some("it has no vote yet"));
+    assert_eq!(s.node(5).expect("the node runs").ready_until(), None);
+    held.iter().for_each(|rule| s.release(rule));
+    s.until("the new node is ready", |world| status(world).unready().is_none());
+    assert_eq!(voters(&s), [1, 2, 3, 5]);
+}
+
+/// §7.5: a leader restarts without its state, in memory or because its disk was replaced. It must
+/// be able to rejoin, and to lead again.
+#[test]
+pub(crate) fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
+    for is_durable in [false, true] {
+        let mut s = if is_durable { durable(group(3, 0)) } else { group(3, 0) }.registers();
+        let [old, _, _] = s.cast();
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        s.kill(old);
+        if is_durable {
+            s.replace_disk(old);
+        }
+        s.until_another_leads(old);
+        admit(&mut s, old);
+        settle(&mut s);
+        assert_eq!(s.client(0).value(Add(1, 1)), 2);
+        s.converge();
+        assert_eq!(voters(&s), [1, 2, 3]);
+        lead(&mut s, old);
+        assert_eq!(s.client(0).value(Add(1, 1)), 3, "the node leads as its next incarnation");
+        s.converge();
+    }
+}
+
+/// §7.5: two of three nodes have lost their state. The third one must decide nothing alone, and the
+/// two must decide nothing without it.
+#[test]
+pub(crate) fn a_majority_that_lost_its_state_decides_nothing() {
+    let mut s = group(3, 0).registers();
+    let [remembers, n2, n3] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.kill(n2);
+    s.kill(n3);
+    s.client(0).begin(Add(1, 1));
+    for _ in 0..100 {
+        for id in [n2, n3] {
+            assert!(!s.admit(id, true).is_ok_and(|me| me.is_some()), "without a majority no node can be admitted");
+        }
+        s.run_for(Duration::from_millis(10));
+    }
+    assert_eq!(outstanding(&s), 1, "nothing can be committed");
+    assert_eq!(s.commit(remembers), s.node(remembers).unwrap().applied());
+    // The two nodes start under their old identities. The third node must refuse them.
+    s.start(n2);
+    s.start(n3);
+    s.until("both nodes are refused and stop", |world| {
+        world.host(n2).stopped().is_some() && world.host(n3).stopped().is_some()
+    });
+    assert_eq!(outstanding(&s), 1);
+}
+
+/// §7.6: a group grows from one node to five and shrinks to one again, under load.
+#[test]
+pub(crate) fn a_group_grows_to_five_nodes_and_shrinks_to_one() {
+    let mut s = group(1, 4).clients(2).registers();
+    s.elect();
+    let mut load = Load::default();
+    for id in 2..=5 {
+        load.more(&mut s);
+        admit(&mut s, id);
+        settle(&mut s);
+        assert_eq!(voters(&s).len(), usize::from(id));
+    }
+    load.more(&mut s);
+    for id in 1..=4 {
+        remove(&mut s, id);
+        load.more(&mut s);
+    }
+    load.finish(&mut s);
+    assert_eq!((voters(&s), s.leader()), (vec![5], Some(5)));
+}
+
+/// §7.6: impossible changes are refused, and the error names the reason.
+#[test]
+pub(crate) fn impossible_changes_are_refused_with_a_reason() {
+    let mut s = group(1, 2).registers();
+    s.elect();
+    let because = |error: ChangeError| CommandError::Change(error);
+    let [n1, n2] = [1, 2].map(|id| MemberId::new(NodeId(id), Incarnation(1)));
+    assert_eq!(s.remove(1), Err(because(ChangeError::LastVoter(n1))));
+    assert_eq!(s.remove(9), Err(because(ChangeError::Unknown(NodeId(9)))));
+    assert_eq!(s.request_transfer(Some(9)), Err(because(ChangeError::Unknown(NodeId(9)))));
+    s.repeat("the node is admitted", |world| world.admit(2, false));
+    assert_eq!(s.request_transfer(Some(2)), Err(because(ChangeError::NotCaughtUp(n2))));
+    let there = s.command(|node, now| node.admit(now, NodeId(3), addresses(2), true, Incarnation(0)));
+    assert_eq!(there, Err(because(ChangeError::AddressTaken(n2))));
+    assert_eq!(s.remove(1), Err(because(ChangeError::LastVoter(n1))), "a learner does not count as a voter");
+    remove(&mut s, 2);
+    s.kill(2);
+    admit(&mut s, 2);
+    settle(&mut s);
+    // While a change is in progress, others are refused. It cannot be committed without the
+    // acknowledgements of node 2.
+    let acks = s.lose("append_ack").from(2);
+    assert_eq!(s.admit(3, true), Ok(None));
+    assert_eq!(s.admit(3, true), Err(because(ChangeError::UnderWay)));
+    assert_eq!(s.remove(2), Err(because(ChangeError::UnderWay)));
+    s.stop(&acks);
+    settle_except(&mut s, 3);
+}
+
+/// §7.6: one of three nodes is dead. Another one cannot be removed, because the remaining node
+/// would not be a majority.
+#[test]
+pub(crate) fn a_removal_that_would_leave_no_majority_is_refused() {
+    let mut s = group(3, 0).registers();
+    let [leader, dead, other] = s.cast();
+    s.kill(dead);
+    s.run_for(Duration::from_millis(200));
+    let refused = s.remove(other);
+    assert!(
+        matches!(refused, Err(CommandError::Change(ChangeError::NoQuorum(id, 1, 2))) if id.node() == NodeId(other)),
+        "{refused:?}"
+    );
+    assert_eq!(s.client(0).value(Add(1, 1)), 1, "the group still works");
+    // The same holds for a new leader, which has not noticed yet that a node is missing.
+    s.request_transfer(Some(other)).unwrap();
+    let new = s.until_another_leads(leader);
+    assert!(s.remove(leader).is_err());
+    assert_eq!(s.leader(), Some(new));
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+}
+
+/// §7.10: a backup of a deposed leader would lack the writes of its successor.
+#[test]
+pub(crate) fn a_leader_that_is_cut_off_is_no_source_for_a_backup() {
+    let mut s = group(3, 0).registers();
+    let [old, ..] = s.cast::<3>();
+    let seen_at = |s: &Scenario, leader: u16, heard: &[u16]| {
+        let node = |id| s.node(id).expect("the node runs");
+        let statuses = heard.iter().map(|id| node(*id).status(s.local_now(Party::Node(*id))));
+        Overview::new(node(leader).members_report(), statuses.collect())
+    };
+    assert!(seen_at(&s, old, &[1, 2, 3]).confirmed_leader().is_ok());
+    // The followers take the broken connections for the end of the leader, and elect another at once.
+    s.isolate(old, &[]);
+    (1..=3).filter(|id| *id != old).for_each(|id| s.break_connection(id, old));
+    s.until_another_leads(old);
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let overview = seen_at(&s, old, &[old]);
+    let status = overview.leader().expect("the old leader has not noticed its successor");
+    assert!(status.applied == status.last && status.last < s.commit(s.leader().expect("another node leads")));
+    assert!(overview.confirmed_leader().is_err());
+}

@@ -1,0 +1,109 @@
+//! Messages between nodes that are lost or arrive too early or too late (protocol.md §5, §6.6).
+
+use std::time::Duration;
+
+use lab::Scenario;
+use simulator::Registers;
+use simulator::registers::Request::{Add, Set};
+
+/// §6.6: a notice must commit nothing on a follower whose log has diverged.
+///
+/// 1. Follower F alone receives an entry from the old leader.
+/// 2. Another leader is elected without F and the old leader, and commits other entries.
+/// 3. F receives the new leader's notices and heartbeats, but none of its Appends.
+/// 4. The commit index of F must not move.
+#[test]
+pub(crate) fn a_commit_notice_commits_nothing_in_a_divergent_log() {
+    let mut s = Scenario::cluster(5).clients(2).registers();
+    let [old, f, _, _, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("append").from(old).not_to(f);
+    let last = s.last(f);
+    s.client(0).begin(Set(1, 100));
+    s.until("only F has the entry", |world| world.node(f).unwrap().consensus().log().last() > last);
+    s.heal();
+    s.isolate(old, &[]);
+    s.isolate(f, &[]);
+    s.until("one of the other three nodes leads", |world| {
+        world.leader().is_some_and(|leader| leader != old && leader != f)
+    });
+    let new = s.leader().unwrap();
+    s.client(1).value(Add(1, 10));
+    s.client(1).value(Add(1, 10));
+    s.heal();
+    s.isolate(old, &[]);
+    let appends = s.lose("append").to(f);
+    let heard = s.watch("heartbeat|commit_notice").from(new).to(f);
+    let commit = s.commit(f);
+    s.run_for(Duration::from_millis(50));
+    assert!(heard.hits() > 0);
+    assert_eq!(s.leader(), Some(new));
+    assert_eq!(s.commit(f), commit, "F must not commit an entry that it cannot have verified");
+    s.stop(&appends);
+    s.heal();
+    s.converge();
+}
+
+/// §5.4 [the very last Append, notice or acknowledgement of an idle system is lost]
+///
+/// Neither a later message nor a retransmission by the client makes up for the loss. The
+/// group must repair it within 100 ms.
+#[test]
+pub(crate) fn the_last_message_of_an_idle_group_is_repeated_if_it_is_lost() {
+    // Followers in a group of three commit early. In a group of five they wait for a notice.
+    for nodes in [3, 5] {
+        for what in ["append", "commit_notice", "append_ack"] {
+            for victims in 1..u64::from(nodes) {
+                let mut s = Scenario::cluster(nodes).patient_clients().registers();
+                let leader = s.elect();
+                assert_eq!(s.client(0).value(Add(1, 1)), 1);
+                s.run_for(Duration::from_millis(200));
+                let lost = s.lose(what).first(victims);
+                let _ = if what == "append_ack" { lost.to(leader) } else { lost.not_to(leader) };
+                s.client(0).begin(Add(1, 1));
+                let healed = s.run_until(Duration::from_millis(100), |world| {
+                    (1..=nodes).all(|id| world.service::<Registers>(id).value(1) == 2)
+                });
+                assert!(healed, "{what} lost {victims} times with {nodes} nodes");
+                assert_eq!(s.client(0).values(1), [2]);
+            }
+        }
+    }
+}
+
+/// §5.6: a replier that cannot know that an entry is committed gets a commit notice at once.
+#[test]
+pub(crate) fn an_answer_does_not_wait_for_a_heartbeat() {
+    let mut s = Scenario::cluster(5).clients(2).patient_clients().registers();
+    s.elect();
+    (0..2).for_each(|client| _ = s.client(client).value(Add(1, 1)));
+    let heartbeats = s.lose("heartbeat");
+    // Two clients send at the same time, so the leader does not answer all operations itself.
+    (0..2).for_each(|client| _ = s.client(client).begin_many(8, Add(1, 1)));
+    (0..2).for_each(|client| _ = s.client(client).end_within(Duration::from_millis(5), 8));
+    s.stop(&heartbeats);
+}
+
+/// §5.5 [a report per reply doubles the datagrams of a busy group]
+///
+/// A follower reports the entries that it has applied and answered with its next acknowledgement.
+#[test]
+pub(crate) fn followers_report_applied_entries_with_their_acknowledgements() {
+    let mut s = Scenario::cluster(3).clients(2).registers();
+    let [_, f, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.client(0).begin_many(64, Add(1, 1));
+    s.client(0).end(64);
+    let (appends, acks) = (s.watch("append").to(f), s.watch("append_ack").from(f));
+    let before = s.counters(f).replies_assigned;
+    for _ in 0..200 {
+        // Two clients send at the same time, so the leader does not answer all operations itself.
+        s.client(0).begin(Add(1, 1));
+        s.client(1).begin(Add(1, 1));
+        s.client(0).end(1);
+        s.client(1).end(1);
+    }
+    let replies = s.counters(f).replies_assigned - before;
+    assert!(replies >= 100, "{replies}");
+    assert!(acks.hits() <= appends.hits() + replies / 4, "{} for {} Appends", acks.hits(), appends.hits());
+}

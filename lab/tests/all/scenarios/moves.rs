@@ -1,0 +1,154 @@
+//! Members whose addresses change (protocol.md §7.14).
+
+use std::cell::RefCell;
+use std::net::Ipv4Addr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use lab::Scenario;
+use r2p2::Address;
+use r2p2::client::Outcome;
+use simulator::registers::Request::{Add, Get};
+use simulator::world::peer_address;
+use simulator::{Flight, World};
+
+/// §7.14: each node gets another address in turn, while clients send requests. No request fails,
+/// and the log states the new addresses.
+#[test]
+pub(crate) fn all_nodes_move_one_after_the_other_and_no_request_fails() {
+    for is_durable in [false, true] {
+        let mut s = Scenario::cluster(3).with(|config| config.node.durable = is_durable).clients(2).registers();
+        s.elect();
+        let mut count = 0;
+        for id in 1..=3 {
+            s.move_host(id);
+            for _ in 0..20 {
+                s.client(0).begin(Add(1, 1));
+                s.client(1).begin(Get(1));
+                count += 1;
+                assert!(matches!(s.client(0).end(1).remove(0).outcome, Outcome::Ok(_)));
+                assert!(matches!(s.client(1).end(1).remove(0).outcome, Outcome::Ok(_)));
+            }
+            s.until("the log states the new address", states_addresses);
+        }
+        assert_eq!(s.client(0).value(Get(1)), count);
+        s.converge();
+    }
+}
+
+/// §7.14: all nodes have other addresses after a restart. Each node knows those of the others from
+/// its configuration alone.
+#[test]
+pub(crate) fn a_restarted_group_finds_itself_at_new_addresses() {
+    let mut s = Scenario::cluster(3).with(|config| config.node.durable = true).registers();
+    s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.run_for(Duration::from_millis(300));
+    for id in 1..=3 {
+        s.kill(id);
+        s.move_host(id);
+    }
+    for id in 1..=3 {
+        s.start(id);
+    }
+    for to in 1..=3 {
+        for of in 1..=3 {
+            s.tell_address(to, of);
+        }
+    }
+    s.until("a node leads", |world| world.leader().is_some());
+    s.until("the log states the new addresses", states_addresses);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+}
+
+/// §7.14 [a stranger repeats a member's datagram from its own address, and the group sends
+/// everything for that member to the stranger]
+#[test]
+pub(crate) fn a_repeated_datagram_does_not_move_a_member() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, follower, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.run_for(Duration::from_millis(100));
+    let thief = Address::v4(Ipv4Addr::new(10, 9, 0, 9), 9100);
+    let seen = Rc::new(RefCell::new(None));
+    let there = Rc::clone(&seen);
+    let keep = move |flight: &Flight<'_>| {
+        *there.borrow_mut() = Some(flight.packet.clone());
+        true
+    };
+    s.watch("append_ack").from(follower).to(leader).which(keep);
+    s.run_for(Duration::from_millis(100));
+    let packet = seen.take().expect("a follower acknowledges heartbeats");
+    let to = peer_address(leader);
+    s.send_raw(thief, to, packet);
+    s.run_for(Duration::from_millis(100));
+    assert_eq!(s.mailbox(thief).len(), 1, "the stranger gets one question");
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.run_for(Duration::from_millis(100));
+    assert_eq!(s.mailbox(thief).len(), 0, "and nothing else");
+}
+
+/// §7.14 [a NAT gives each answer of a member another port]
+#[test]
+pub(crate) fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, follower, _] = s.cast();
+    let seen = Rc::new(RefCell::new(None));
+    let there = Rc::clone(&seen);
+    s.watch("located").from(follower).to(leader).which(move |flight: &Flight<'_>| {
+        *there.borrow_mut() = Some(flight.packet.to_vec());
+        true
+    });
+    s.move_host(follower);
+    s.until("the log states the new address", states_addresses);
+    let mut located = seen.take().expect("the member has proved its address");
+    let mut questions = 0;
+    for port in 9100..9110 {
+        let source = Address::v4(Ipv4Addr::new(10, 9, 0, 9), port);
+        s.send_raw(source, peer_address(leader), located.clone().into());
+        s.run_for(Duration::from_millis(1));
+        let Some(locate) = s.mailbox(source).pop() else { break };
+        questions += 1;
+        // The number is the end of a Locate, and has the same place in a Located.
+        let number = locate.len() - 8..locate.len();
+        located[number.clone()].copy_from_slice(&locate[number]);
+    }
+    assert_eq!(questions, 1, "only the first wrong number causes another question");
+}
+
+/// §7.14: all nodes move at once while they run, in a network without multicast. Only the name
+/// server knows where they are, and the gateway does not ask it.
+#[test]
+fn nodes_clients_and_the_gateway_follow_when_all_nodes_move_at_once() {
+    let mut s = Scenario::cluster(3)
+        .with(|config| (config.unicast, config.gateway) = (true, Some(Default::default())))
+        .registers();
+    s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    (1..=3).for_each(|id| s.move_host(id));
+    s.run_for(Duration::from_millis(500));
+    s.publish_addresses();
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.until("the log states the new addresses", states_addresses);
+    s.until("the gateway knows them", |world| world.gateway().is_some_and(|gateway| gateway.epoch() > 1));
+}
+
+/// §7.14, §7.5: a new container has the name of a member, but not its state.
+#[test]
+fn a_process_without_state_is_refused_at_a_new_address() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, follower, _] = s.cast();
+    s.run_for(Duration::from_millis(300));
+    s.kill(follower);
+    s.move_host(follower);
+    s.start(follower);
+    s.publish_addresses();
+    s.until("the process is refused", |world| world.host(follower).stopped().is_some());
+    assert_eq!(s.node(leader).expect("it runs").membership().epoch, 1);
+}
+
+pub(super) fn states_addresses(world: &World) -> bool {
+    let Some(leader) = world.leader().and_then(|leader| world.node(leader)) else { return false };
+    let members = &leader.committed_membership().members;
+    members.iter().all(|(id, member)| member.addresses == world.host(id.node().0).addresses())
+}

@@ -1,0 +1,111 @@
+//! Networks that drop multicast (protocol.md §7.15).
+
+use std::time::Duration;
+
+use hovercraft_core::Mode;
+use hovercraft_multicast::gateway::GatewayConfig;
+use lab::Scenario;
+use r2p2::server::Via;
+use simulator::Party;
+use simulator::registers::Request::{Add, Get};
+
+use crate::common::{call_pair, read_pairs_at_once};
+
+/// §7.15: multicast reaches no node, from the beginning or from some time on. The leader stays, and
+/// operations take no longer than before, except for the first ones.
+#[test]
+pub(crate) fn a_group_works_without_multicast() {
+    for is_lost_later in [false, true] {
+        let mut s = Scenario::cluster(3).registers();
+        if is_lost_later {
+            s.elect();
+            assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        }
+        let rule = s.lose_when(|flight| flight.via == Via::Group);
+        s.until("a node leads", |world| world.leader().is_some());
+        s.run_for(Duration::from_secs(1));
+        let leader = s.leader().expect("a node leads");
+        let term = s.term(leader);
+        let done = u64::from(is_lost_later);
+        s.client(0).value(Add(1, 1));
+        let began = s.now();
+        for count in 2..=50 {
+            assert_eq!(s.client(0).value(Add(1, 1)), count + done);
+        }
+        assert!(s.now().since(began) < Duration::from_millis(50), "the client waits for retransmissions");
+        s.run_for(Duration::from_secs(5));
+        assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
+
+        // It works again, so the copies end.
+        s.remove_rule(rule);
+        s.run_for(Duration::from_secs(1));
+        let copies = s.counters(leader).multicast_copies_sent;
+        assert!(copies > 0);
+        assert_eq!(s.client(0).value(Get(1)), 50 + done);
+        s.run_for(Duration::from_secs(1));
+        assert_eq!(s.counters(leader).multicast_copies_sent, copies);
+    }
+}
+
+/// Runs one operation every 10 ms for so many seconds.
+fn work(s: &mut Scenario, seconds: u32) {
+    for _ in 0..seconds * 100 {
+        s.client(0).value(Add(1, 1));
+        s.run_for(Duration::from_millis(10));
+    }
+}
+
+/// §7.15: multicast fails for one follower. Within a second, that follower alone gets copies of
+/// requests.
+#[test]
+fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
+    for (sender, gateway) in [(Party::Client(0), None), (Party::Gateway, Some(GatewayConfig::default()))] {
+        let mut s =
+            Scenario::cluster(3).with(|config| (config.client.remote, config.gateway) = (true, gateway)).registers();
+        let [_, deaf, other] = s.cast();
+        work(&mut s, 1);
+        let rule =
+            s.lose_when(move |flight| (flight.from, flight.to, flight.via) == (sender, Party::Node(deaf), Via::Group));
+        work(&mut s, 1);
+        let waste =
+            |s: &Scenario| [deaf, other].map(|id| (s.counters(id).bodies_fetched, s.counters(id).requests_duplicate));
+        let before = waste(&s);
+        work(&mut s, 1);
+        assert!(before[0].0 > 0);
+        assert_eq!(waste(&s), before, "{sender:?}: each request arrives once");
+        s.remove_rule(rule);
+        work(&mut s, 1);
+        let before = waste(&s);
+        work(&mut s, 1);
+        assert_eq!(waste(&s), before, "{sender:?}: the copies have ended");
+    }
+}
+
+/// §7.15: multicast fails for the aggregator alone, and later works again.
+#[test]
+pub(crate) fn an_aggregator_works_without_multicast() {
+    let mut s = Scenario::cluster(5)
+        .with(|config| {
+            (config.node.mode, config.aggregators) = (Mode::HovercraftPlusPlus, 1);
+            read_pairs_at_once(config);
+        })
+        .registers();
+    let [leader, ..] = s.cast::<5>();
+    let work = |s: &mut Scenario, seconds: u32| {
+        for _ in 0..seconds * 100 {
+            call_pair(s, 0, Add(1, 1));
+            s.run_for(Duration::from_millis(10));
+        }
+    };
+    let rule = s.lose_when(|flight| (flight.to, flight.via) == (Party::Aggregator(0), Via::Group));
+    work(&mut s, 1);
+    let before = s.counters(leader).agg_commits_received;
+    work(&mut s, 1);
+    assert!(s.counters(leader).agg_commits_received >= before + 100);
+    s.remove_rule(rule);
+    work(&mut s, 5);
+    let copied = |s: &Scenario| s.aggregator(0).expect("it runs").totals().appends_forwarded;
+    let before = copied(&s);
+    work(&mut s, 1);
+    assert_eq!(copied(&s), before);
+}

@@ -1,0 +1,391 @@
+//! Nodes whose data was replaced by an old copy (protocol.md §7.5).
+
+use std::time::Duration;
+
+use hovercraft_core::node::StopReason;
+use hovercraft_core::storage::starts::STARTS_MAX;
+use lab::Scenario;
+use lab::scenario::Rule;
+use simulator::registers::Request::{Add, Get};
+
+fn cluster() -> Scenario {
+    Scenario::cluster(3).with(|config| config.node.durable = true).registers()
+}
+
+fn is_outdated(s: &Scenario, id: u16) -> bool {
+    s.node(id).is_some_and(|node| node.old_copy().is_some())
+        || matches!(s.host(id).stopped(), Some(StopReason::OldCopy { .. }))
+}
+
+/// An old copy under a running cluster: the node joins as a new member and receives everything.
+#[test]
+fn a_node_with_an_old_copy_joins_as_a_new_member() {
+    let mut s = cluster();
+    let [_, other, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.converge();
+    s.kill(other);
+    let copy = s.host(other).volume().copy();
+    s.start(other);
+    // The copy lacks this one write.
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.converge();
+    s.kill(other);
+    s.put_back_data(other, copy);
+    s.start(other);
+    s.until("the node stops", |world| matches!(world.host(other).stopped(), Some(StopReason::OldCopy { .. })));
+    s.start(other);
+    s.until("the node is admitted", |world| world.node(other).is_some());
+    assert_eq!(s.node(other).unwrap().me().incarnation().0, 2);
+    s.until("it votes again", |world| {
+        world.members_settled() && world.members().is_some_and(|all| all.voters().count() == 3)
+    });
+    s.converge();
+    assert_eq!(s.client(0).value(Get(1)), 2);
+}
+
+/// How the data of a node is copied in [`lose_a_write_after_a_start`].
+#[derive(Clone, Copy, Debug)]
+struct Copying {
+    nodes: u16,
+    of_leader: bool,
+    while_running: bool,
+}
+
+const OF_STOPPED_FOLLOWER: Copying = Copying { nodes: 3, of_leader: false, while_running: false };
+
+/// Copies the data of a node in an idle cluster, and restarts that node. A minority crashes as soon
+/// as it has welcomed the new process, and the other nodes commit a write. Then all nodes stop, and
+/// the copy is put back. Returns the node with the copy, and the minority.
+fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
+    let mut s = Scenario::cluster(copying.nodes).with(|config| config.node.durable = true).registers();
+    let leader = s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.run_for(Duration::from_millis(300));
+    let mut followers = (1..=copying.nodes).filter(|id| *id != leader);
+    let forgets = if copying.of_leader { leader } else { followers.next().unwrap() };
+    let absent: Vec<u16> = followers.take(usize::from(copying.nodes / 2)).collect();
+    let running = s.host(forgets).volume().copy();
+    s.kill(forgets);
+    let copy = if copying.while_running { running } else { s.host(forgets).volume().copy() };
+    let welcomes: Vec<Rule> = absent.iter().map(|id| s.watch("welcome").from(*id).to(forgets)).collect();
+    s.start(forgets);
+    s.until("the minority welcomes the process", |_| welcomes.iter().all(|welcome| welcome.hits() > 0));
+    absent.iter().for_each(|id| s.kill(*id));
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.running().into_iter().for_each(|id| s.kill(id));
+    s.put_back_data(forgets, copy);
+    (s, forgets, absent)
+}
+
+/// Starts the node with the old copy and the nodes that lack the write. They are a majority, and
+/// must wait for the others.
+#[track_caller]
+fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
+    absent.iter().chain([&forgets]).for_each(|id| s.start(*id));
+    s.run_for(Duration::from_millis(500));
+    assert_eq!(s.leader(), None, "nodes without the write must not lead");
+    s.heal();
+    s.until("the old copy is noticed", |world| world.node(forgets).is_some_and(|node| node.old_copy().is_some()));
+    (1..=s.hosts()).filter(|id| *id != forgets && !absent.contains(id)).for_each(|id| s.start(id));
+    assert_eq!(s.client(0).value(Get(1)), 2);
+    s.until("the old copy is given up", |world| {
+        matches!(world.host(forgets).stopped(), Some(StopReason::OldCopy { .. }))
+    });
+}
+
+/// §7.5 [the cluster is idle between the copy and the next start]
+#[test]
+pub(crate) fn an_old_copy_that_lacks_only_a_start_is_noticed() {
+    for nodes in [3, 5] {
+        for (of_leader, while_running) in [(false, false), (false, true), (true, false), (true, true)] {
+            let (mut s, forgets, absent) = lose_a_write_after_a_start(Copying { nodes, of_leader, while_running });
+            the_write_survives(&mut s, forgets, &absent);
+        }
+    }
+}
+
+/// §7.5 [the old copy is started several times alone, and so has as many batches as it had lost]
+#[test]
+pub(crate) fn an_old_copy_is_noticed_after_several_starts() {
+    let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
+    for _ in 0..5 {
+        s.start(forgets);
+        s.run_for(Duration::from_millis(10));
+        s.kill(forgets);
+    }
+    the_write_survives(&mut s, forgets, &absent);
+}
+
+/// §7.5 [the introduction of an old copy is lost, and its vote arrives]
+#[test]
+pub(crate) fn an_old_copy_is_not_heard_before_its_introduction() {
+    let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
+    s.lose("members_query").from(forgets);
+    the_write_survives(&mut s, forgets, &absent);
+}
+
+/// §7.5 [one query is lost, and an old copy votes although its witness runs]
+#[test]
+pub(crate) fn an_old_copy_is_refused_before_it_votes_although_datagrams_are_lost() {
+    let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
+    // Any other message would make the old copy introduce itself at once.
+    s.lose("vote|vote_reply|members|state_hash|probe|locate|welcome");
+    s.lose("members_query").from(absent[0]);
+    s.start(absent[0]);
+    let queries = s.lose("members_query").from(forgets);
+    s.start(forgets);
+    // The old copy withholds its vote for 20 ticks of 1 ms.
+    s.run_for(Duration::from_millis(10));
+    s.stop(&queries);
+    s.run_for(Duration::from_millis(8));
+    assert!(queries.hits() > 0 && is_outdated(&s, forgets));
+}
+
+/// §7.5 [a follower restarts, and a leader that its log does not name yet ignores it for ever]
+#[test]
+pub(crate) fn a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_name() {
+    let mut s = Scenario::cluster(3).with(|config| (config.node.durable, config.spares) = (true, 1)).registers();
+    let [_, lags, _] = s.cast();
+    let appends = s.lose("append|bodies").to(lags);
+    s.repeat("the node is admitted", |world| world.admit(4, true));
+    s.until("it votes", |world| {
+        world.members_settled() && world.members().is_some_and(|all| all.voters().count() == 4)
+    });
+    s.request_transfer(Some(4)).unwrap();
+    s.until("it leads", |world| world.leader() == Some(4));
+    s.run_for(Duration::from_millis(300));
+    s.kill(lags);
+    // The follower learns the membership from the old members first.
+    let queries = s.lose("members_query").from(lags).to(4);
+    s.start(lags);
+    s.run_for(Duration::from_millis(50));
+    assert_eq!(s.node(lags).unwrap().membership().voters().count(), 3);
+    s.stop(&queries);
+    s.stop(&appends);
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.converge();
+}
+
+/// §3.7 [the lost majority has replaced a claim, and has granted the lock to another client]
+#[test]
+pub(crate) fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
+    let mut s = cluster();
+    let [leader, first, second] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.converge();
+    let appends = s.lose("append").from(leader);
+    s.client(0).begin(Add(1, 1));
+    s.until("the write is ordered", |_| appends.hits() > 0);
+    [first, second].into_iter().for_each(|id| s.kill(id));
+    s.until("the leader steps down", |world| world.leader().is_none());
+    s.recover(leader).unwrap();
+    let outcome = s.client(0).end_within(Duration::from_secs(20), 1).remove(0).outcome;
+    assert!(!matches!(outcome, r2p2::client::Outcome::Ok(_)), "{outcome:?}");
+}
+
+/// §3.7 [an entry names a lost node as its replier, and that node joins again]
+#[test]
+pub(crate) fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
+    let mut s = cluster();
+    let [leader, first, second] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.converge();
+    let appends = s.lose("append").from(leader);
+    (0..3).for_each(|_| _ = s.client(0).begin(Add(1, 1)));
+    s.run_for(Duration::from_millis(5));
+    assert!(appends.hits() > 0);
+    [first, second].into_iter().for_each(|id| s.kill(id));
+    s.until("the leader steps down", |world| world.leader().is_none());
+    s.recover(leader).unwrap();
+    s.heal();
+    for id in [first, second] {
+        s.replace_disk(id);
+        s.start_with(id, simulator::world::Launch { join: true, ..Default::default() });
+        s.until("the node has joined", |world| world.node(id).is_some() && world.members_settled());
+    }
+    for ended in s.client(0).end_within(Duration::from_secs(20), 3) {
+        assert!(!matches!(ended.outcome, r2p2::client::Outcome::Ok(_)), "{:?}", ended.outcome);
+    }
+}
+
+/// §7.5 [the copy is older than the leader's process, so the node never hears a leader]
+#[test]
+pub(crate) fn an_old_copy_hears_members_that_have_restarted_since() {
+    let mut s = cluster();
+    let [first, forgets, second] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let copy = s.host(forgets).volume().copy();
+    for id in [first, second] {
+        s.kill(id);
+        s.start(id);
+        s.run_for(Duration::from_millis(200));
+    }
+    s.kill(forgets);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.put_back_data(forgets, copy);
+    s.start(forgets);
+    s.until("the old copy is given up", |world| {
+        matches!(world.host(forgets).stopped(), Some(StopReason::OldCopy { .. }))
+    });
+}
+
+/// A node that was away for more starts of another node than the data keeps still accepts it.
+#[test]
+fn many_restarts_of_complete_data_are_no_old_copy() {
+    let mut s = cluster();
+    let [_, restarts, away] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.kill(away);
+    for n in 0..STARTS_MAX as u64 + 5 {
+        s.kill(restarts);
+        s.start(restarts);
+        // Some processes end before their start is stored, or before they are welcomed.
+        s.run_for(Duration::from_micros(100 * (n % 8)));
+    }
+    s.start(away);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.run_for(Duration::from_millis(200));
+    assert!((1..=3).all(|id| !is_outdated(&s, id)));
+    s.converge();
+}
+
+/// Nodes 1 and 2 have a write that node 3 lacks, and node 2 forgets it. Its vote would let node 3
+/// lead.
+#[test]
+pub(crate) fn a_node_with_an_old_copy_elects_no_leader() {
+    let mut s = cluster();
+    let [leader, forgets, absent] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.converge();
+    let copy = s.host(forgets).volume().copy();
+    s.kill(absent);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.kill(forgets);
+    s.put_back_data(forgets, copy);
+    s.start(forgets);
+    s.run_for(Duration::from_millis(5));
+    s.kill(leader);
+    s.start(absent);
+    s.run_for(Duration::from_secs(2));
+    assert!(is_outdated(&s, forgets));
+    assert_eq!(s.leader(), None, "nodes without the write must not lead");
+    s.start(leader);
+    assert_eq!(s.client(0).value(Get(1)), 2);
+}
+
+/// §7.5 [late votes elect the second process in the term of the first]: both have the same boot id.
+#[test]
+pub(crate) fn a_node_with_an_old_copy_inherits_no_votes() {
+    let mut s = cluster();
+    let copy = s.host(1).volume().copy();
+    s.lose("vote").not_from(1);
+    s.lose("refused");
+    let votes = s.hold("vote_reply").to(1);
+    s.until("a pre-vote for n1 is on its way", |_| votes.hits() > 0);
+    s.kill(1);
+    s.put_back_data(1, copy);
+    s.start(1);
+    let asked = s.lose("vote").from(1);
+    s.until("the second process asks for pre-votes", |_| asked.hits() > 0);
+    s.release(&votes);
+    s.run_for(Duration::from_millis(1));
+    assert_eq!(s.term(1), 0, "the second process must not become a candidate");
+}
+
+/// The members keep what they know about each other on disk, and followers know it about followers.
+#[test]
+fn an_old_copy_is_found_after_a_restart_of_all_nodes() {
+    let mut s = cluster();
+    let [leader, forgets, witness] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.converge();
+    let copy = s.host(forgets).volume().copy();
+    // The witness learns how much the other follower has stored, but not the write itself.
+    let appends = s.lose("append|bodies").to(witness);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.run_for(Duration::from_millis(300));
+    for id in 1..=3 {
+        s.kill(id);
+    }
+    s.stop(&appends);
+    s.put_back_data(forgets, copy);
+    s.start(witness);
+    s.start(forgets);
+    s.run_for(Duration::from_secs(2));
+    assert!(is_outdated(&s, forgets) && s.leader().is_none());
+    s.start(leader);
+    assert_eq!(s.client(0).value(Get(1)), 2);
+    s.until("the old copy is given up", |world| world.host(forgets).stopped().is_some());
+}
+
+/// With durability `os`, a power failure takes the end of every log. If no majority is beyond
+/// doubt, the operator lets the newest node continue alone.
+#[test]
+fn after_a_power_failure_an_operator_decides() {
+    let mut s = cluster();
+    let all = s.cast::<3>();
+    let mut copies = Vec::new();
+    for (id, n) in all.into_iter().zip(1..) {
+        assert_eq!(s.client(0).value(Add(1, 1)), n);
+        s.run_for(Duration::from_millis(300));
+        copies.push((id, s.host(id).volume().copy()));
+    }
+    for (id, copy) in copies {
+        s.kill(id);
+        s.put_back_data(id, copy);
+    }
+    for id in all {
+        s.start(id);
+    }
+    s.run_for(Duration::from_secs(5));
+    let [oldest, older, newest] = all;
+    assert_eq!([oldest, older, newest].map(|id| is_outdated(&s, id)), [true, true, false]);
+    assert_eq!(s.leader(), None);
+    s.recover(newest).unwrap();
+    // The sessions end with the earlier history.
+    assert_eq!(s.client(0).call(Get(1)), r2p2::client::Outcome::Expired);
+    assert_eq!(s.client(0).value(Get(1)), 3);
+}
+
+/// Late messages of an earlier process are no evidence against the present one.
+#[test]
+fn late_messages_of_an_earlier_process_stop_no_node() {
+    let mut s = cluster();
+    let [leader, other, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let held = s.hold("append_ack|members_query|state_hash").from(other);
+    for n in 2..=5 {
+        assert_eq!(s.client(0).value(Add(1, 1)), n);
+    }
+    s.stop(&held);
+    s.kill(other);
+    s.start(other);
+    for n in 6..=9 {
+        assert_eq!(s.client(0).value(Add(1, 1)), n);
+    }
+    s.run_for(Duration::from_millis(300));
+    s.release(&held);
+    s.run_for(Duration::from_millis(300));
+    assert!(s.counters(leader).peer_messages_ignored_unintroduced > 0);
+    assert_eq!((s.host(other).stopped(), is_outdated(&s, other)), (None, false));
+    s.converge();
+}
+
+/// The member that knows of the later data may answer late.
+#[test]
+fn a_restarted_node_votes_when_all_members_have_confirmed_its_data() {
+    let mut s = cluster();
+    let [leader, other, third] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.kill(leader);
+    s.kill(other);
+    let answers = s.lose("welcome").to(other);
+    s.start(other);
+    s.run_for(Duration::from_millis(10));
+    let early = s.counters(other);
+    s.stop(&answers);
+    s.until("the others elect a leader", |world| world.leader().is_some());
+    assert!(early.votes_unconfirmed > 0, "n{third} has asked for a vote");
+    assert_eq!(s.client(0).value(Get(1)), 1);
+}

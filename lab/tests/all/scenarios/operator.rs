@@ -1,0 +1,131 @@
+//! Steps of an operator who changes the members, and load meanwhile.
+
+use std::time::Duration;
+
+use hovercraft_core::message::{Append, Message};
+use hovercraft_core::node::CommandError;
+use hovercraft_core::{MemberId, Membership, NodeId};
+use lab::Scenario;
+use lab::scenario::Setup;
+use r2p2::client::Outcome;
+use simulator::registers::Request::{Add, Get};
+use simulator::{Flight, World};
+
+/// A group of `nodes` nodes, and `spares` further hosts.
+pub(super) fn group(nodes: u16, spares: u16) -> Setup {
+    Scenario::cluster(nodes).with(|config| config.spares = spares)
+}
+
+pub(super) fn durable(setup: Setup) -> Setup {
+    setup.with(|config| config.node.durable = true)
+}
+
+/// Load on a group whose members change: both clients add to register 1.
+#[derive(Default)]
+pub(super) struct Load {
+    begun: u64,
+    ended: u64,
+}
+
+impl Load {
+    /// Starts 20 operations, and leaves time for some of them to complete.
+    pub(super) fn more(&mut self, s: &mut Scenario) {
+        for client in 0..2 {
+            s.client(client).begin_many(10, Add(1, 1));
+        }
+        self.begun += 20;
+        s.run_for(Duration::from_micros(200));
+        self.take(s);
+    }
+
+    fn take(&mut self, s: &mut Scenario) {
+        for client in 0..2 {
+            for (_, completion) in s.completions(client) {
+                assert!(matches!(completion.outcome, Outcome::Ok(_)), "{:?}", completion.outcome);
+                self.ended += 1;
+            }
+        }
+    }
+
+    /// Waits until all operations have been answered. Then every client knows the current group.
+    pub(super) fn rest(&mut self, s: &mut Scenario) {
+        s.until("all operations are answered", |world| (0..2).all(|client| world.client(client).outstanding() == 0));
+        self.take(s);
+    }
+
+    /// Checks that all operations were answered and took effect once.
+    pub(super) fn finish(mut self, s: &mut Scenario) {
+        self.rest(s);
+        assert_eq!(self.ended, self.begun);
+        assert_eq!(s.client(0).value(Get(1)), self.begun);
+    }
+}
+
+/// Admits a node and starts it.
+#[track_caller]
+pub(super) fn admit(s: &mut Scenario, id: u16) -> MemberId {
+    s.repeat("the node is admitted", |world| world.admit(id, true))
+}
+
+/// Removes a node.
+#[track_caller]
+pub(super) fn remove(s: &mut Scenario, id: u16) {
+    s.repeat("the node is removed", |world| removed(world, id));
+}
+
+/// Tries once more to remove a node. Returns `Some` when the removal is complete.
+pub(super) fn removed(world: &mut World, id: u16) -> Result<Option<()>, CommandError> {
+    let is_member = world.members().is_some_and(|members| members.of_node(NodeId(id)).is_some());
+    if is_member {
+        world.remove(id)?;
+    }
+    Ok((!is_member && world.members_settled()).then_some(()))
+}
+
+/// Transfers leadership to a node.
+#[track_caller]
+pub(super) fn lead(s: &mut Scenario, id: u16) {
+    s.repeat("the node leads", |world| {
+        world.request_transfer(Some(id))?;
+        Ok((world.leader() == Some(id)).then_some(()))
+    });
+}
+
+/// Waits until no membership change is in progress and all future voters vote.
+#[track_caller]
+pub(super) fn settle(s: &mut Scenario) {
+    s.until("no membership change is in progress", World::members_settled);
+}
+
+/// Same as [`settle`], for a node that was admitted but not started.
+#[track_caller]
+pub(super) fn settle_except(s: &mut Scenario, id: u16) {
+    s.until("the node is a learner", |world| {
+        world.members().is_some_and(|members| members.of_node(NodeId(id)).is_some() && !members.is_joint())
+    });
+}
+
+/// Starts a node if it is down.
+pub(super) fn start_if_down(world: &mut World, id: u16) {
+    if world.node(id).is_none() {
+        world.start(id);
+    }
+}
+
+/// The voters in the leader's committed membership.
+pub(super) fn voters(s: &Scenario) -> Vec<u16> {
+    s.members().expect("there is a leader").incoming().map(|id| id.node().0).collect()
+}
+
+/// Number of operations of the first client that are in flight.
+pub(super) fn outstanding(s: &Scenario) -> usize {
+    let world: &World = s;
+    world.client(0).outstanding()
+}
+
+/// Whether an Append carries a joint membership.
+pub(super) fn carries_joint(flight: &Flight<'_>) -> bool {
+    let Some(Message::Append(Append { entries, .. })) = flight.message() else { return false };
+    let membership = |body: &bytes::Bytes| Membership::parse(body).is_some_and(|membership| membership.is_joint());
+    entries.0.iter().any(|item| item.body.as_ref().is_some_and(membership))
+}

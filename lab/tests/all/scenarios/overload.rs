@@ -1,0 +1,135 @@
+//! Nodes that do not run for a while: they are stopped, or their machine is overloaded (protocol.md
+//! §7.1, §7.3, §7.7).
+
+use std::time::Duration;
+
+use hovercraft_core::Mode;
+use lab::Scenario;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use simulator::registers::Request::Add;
+
+use crate::common::{begin_pair, read_pairs_at_once};
+
+const MS: Duration = Duration::from_millis(1);
+
+/// §7.1 [requests that were ordered long ago are ordered again]
+///
+/// 1. The group executes 10 000 requests. Their copies for one follower are late, so it fetches the
+///    bodies.
+/// 2. The copies arrive while that follower is paused for more than 20 ms. When it reads them, its
+///    log has forgotten the requests.
+/// 3. It must send no hints for them. Otherwise the leader would order them again, and take itself
+///    for deaf.
+#[test]
+pub(crate) fn a_resumed_follower_sends_no_hints_for_old_requests() {
+    const MANY: u64 = 10_000;
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, paused, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let before = s.counters(leader).requests_ordered;
+    let late = s.hold("request").to(paused);
+    for _ in 0..MANY / 50 {
+        s.client(0).begin_many(50, Add(1, 1));
+        s.client(0).end(50);
+    }
+    s.converge();
+    s.stop(&late);
+    s.pause(paused);
+    s.release(&late);
+    s.run_for(21 * MS);
+    s.resume(paused);
+    s.run_for(500 * MS);
+    assert_eq!(s.leader(), Some(leader));
+    assert_eq!(s.counters(leader).requests_ordered - before, MANY);
+    assert_eq!(s.counters(leader).leadership_transferred_multicast_lost, 0);
+}
+
+/// §7.7: the followers do not run for longer than an election timeout, but for less time than they
+/// would tolerate from a leader. The leader must stay in office.
+#[test]
+pub(crate) fn a_leader_stays_in_office_while_its_followers_do_not_run() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, a, b] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let term = s.term(leader);
+    for _ in 0..20 {
+        [a, b].into_iter().for_each(|id| s.pause(id));
+        s.run_for(60 * MS);
+        [a, b].into_iter().for_each(|id| s.resume(id));
+        s.run_for(20 * MS);
+    }
+    assert_eq!((s.leader(), s.term(leader)), (Some(leader), term));
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+}
+
+/// Runs nodes on an overloaded machine for 10 minutes. Each one runs for up to 20 ms, and then
+/// waits for a processor for up to `wait`. Returns the number of terms.
+fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
+    let mut s: Scenario = Scenario::cluster(3).seed(seed).with(|config| config.node.timing.tick = 5 * MS).registers();
+    let leader = s.elect();
+    let first = s.term(leader);
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let mut next = [Duration::ZERO; 3];
+    let mut runs = [true; 3];
+    let mut now = Duration::ZERO;
+    while now < Duration::from_secs(600) {
+        let (at, which) = next.iter().copied().zip(0..).min().expect("there are nodes");
+        s.run_for(at - now);
+        now = at;
+        runs[which] = !runs[which];
+        let id = which as u16 + 1;
+        if runs[which] {
+            s.resume(id)
+        } else {
+            s.pause(id)
+        }
+        let longest = if runs[which] { 20 * MS } else { wait };
+        next[which] = now + longest.mul_f64(rng.random_range(0.0..1.0));
+    }
+    (1..=3).for_each(|id| s.resume(id));
+    s.converge();
+    (1..=3).map(|id| s.term(id)).max().expect("there are nodes") - first
+}
+
+/// §7.3: idle nodes on an overloaded machine must learn how long others can be silent, and stop
+/// electing leaders in place of living ones.
+#[test]
+pub(crate) fn an_overloaded_machine_causes_few_elections() {
+    for seed in 1..=3 {
+        let terms = terms_on_an_overloaded_machine(seed, 300 * MS);
+        println!("seed {seed}: {terms} terms in 10 minutes");
+        assert!(terms <= 10, "seed {seed}: {terms} terms");
+    }
+}
+
+/// §8: a leader that does not run for a while must not blame the aggregator for that. The AggCommit
+/// is in its socket.
+#[test]
+pub(crate) fn a_leader_that_did_not_run_keeps_its_aggregator() {
+    let setup = Scenario::cluster(5).with(|config| {
+        config.node.mode = Mode::HovercraftPlusPlus;
+        config.aggregators = 1;
+        read_pairs_at_once(config);
+    });
+    let mut s = setup.registers();
+    let [leader, ..] = s.cast::<5>();
+    s.until("the aggregator is armed", |world| {
+        world.node(leader).is_some_and(|node| node.counters().aggregator_arms_confirmed > 0)
+    });
+    for _ in 0..20 {
+        let sent = s.watch("append").from(leader);
+        begin_pair(&mut s, 0, Add(1, 1));
+        let is_ordered = s.run_until(100 * MS, |_| sent.hits() > 0);
+        assert!(is_ordered, "n{leader} leads no longer");
+        s.stop(&sent);
+        s.pause(leader);
+        s.run_for(8 * MS);
+        s.resume(leader);
+        s.client(0).end(2);
+    }
+    // The simulator lets a timeout come between two datagrams that wait in a socket. After one miss
+    // the leader is lenient enough.
+    let missed = s.counters(leader).agg_commits_missed;
+    assert!(missed <= 1, "the aggregator was abandoned {missed} times");
+}

@@ -1,0 +1,180 @@
+//! Direct reads: reads that a client sends to a single node (protocol.md §5.8).
+
+use std::time::Duration;
+
+use lab::Scenario;
+use lab::scenario::{Rule, Setup};
+use r2p2::client::Outcome;
+use simulator::Party;
+use simulator::registers::Request::{Get, Set};
+use simulator::registers::decode_reply;
+
+/// A cluster whose two clients distribute direct reads over the nodes.
+fn cluster(nodes: u16) -> Setup {
+    Scenario::cluster(nodes).clients(2).with(|config| config.client.direct_reads = true)
+}
+
+#[test]
+fn nodes_share_direct_reads_and_the_log_hardly_grows() {
+    let mut s = cluster(3).registers();
+    let [leader, ..] = s.cast::<3>();
+    assert_eq!(s.client(0).value(Set(1, 10)), 0);
+    let before = s.last(leader);
+    for _ in 0..10 {
+        s.client(1).begin_many(48, Get(1));
+        assert_eq!(s.client(1).values(48), [10; 48]);
+    }
+    let entries = s.last(leader) - before;
+    assert!(entries < 480 / 4, "{entries} entries for 480 reads");
+    for id in 1..=3 {
+        let counters = s.counters(id);
+        // The shares follow the times of the answers, which vary a little.
+        assert!((130..=190).contains(&counters.direct_reads_received), "n{id}: {}", counters.direct_reads_received);
+    }
+    s.converge();
+}
+
+/// A direct read must see every write acknowledged before it, whichever node it is sent to, and
+/// however far behind that node is.
+#[test]
+fn a_direct_read_waits_until_its_node_has_caught_up() {
+    let mut s = cluster(3).registers();
+    let [_, n2, n3] = s.cast();
+    s.client(1).value(Get(1));
+    let appends: Vec<Rule> = [n2, n3].map(|id| s.hold("append").to(id).every(3)).into();
+    for value in 1..=20 {
+        s.client(0).value(Set(1, value));
+        s.client(1).begin_many(24, Get(1));
+        assert_eq!(s.client(1).values(24), [value; 24]);
+    }
+    appends.iter().for_each(|rule| s.release(rule));
+    s.converge();
+}
+
+/// §5.8 [an old leader names a place, and another one's entry comes there]
+///
+/// 1. The old leader and node 2 pause. Acknowledgements for the old leader wait in its socket.
+/// 2. Another leader is elected and commits writes.
+/// 3. Client 1 starts reads. Some go to the two paused nodes.
+/// 4. Both nodes continue, and do not hear the new leader at first. The old leader still believes
+///    that it leads, and names log positions for the reads of node 2.
+/// 5. All reads must return the latest write.
+#[test]
+pub(crate) fn no_read_uses_a_log_position_from_a_deposed_leader() {
+    let setup = cluster(5).with(|config| {
+        // Nodes that were away catch up one entry at a time, so they pass every log position.
+        // Clients do not retransmit before that.
+        config.node.limits.catch_up_entries_max = 1;
+        config.client.retransmit_min = Duration::from_millis(300);
+    });
+    let mut s = setup.registers();
+    let [old, n2, n3, n4, n5] = s.cast();
+    assert_eq!(s.client(0).value(Set(1, 10)), 0);
+    assert_eq!(s.client(1).value(Get(1)), 10);
+    // Acknowledgements of a majority wait in the old leader's socket. So it still hears a quorum
+    // when it continues.
+    let acknowledgements = s.hold("append_ack").to(old);
+    s.client(0).begin(Set(1, 11));
+    s.run_for(Duration::from_millis(1));
+    s.pause(old);
+    s.pause(n2);
+    s.release(&acknowledgements);
+    s.run_for(Duration::from_millis(1));
+    let mut news = Vec::new();
+    for id in [old, n2] {
+        news.push(s.lose("request").from(Party::Client(0)).to(id));
+        news.extend([n3, n4, n5].map(|from| s.lose("*").from(from).to(id)));
+    }
+    s.until_another_leads(old);
+    assert_eq!(s.client(0).values(1), [10]);
+    for value in 12..=30 {
+        assert_eq!(s.client(0).value(Set(1, value)), value - 1);
+    }
+    s.client(1).begin_many(40, Get(1));
+    s.run_for(Duration::from_micros(100));
+    s.resume(old);
+    s.resume(n2);
+    s.run_for(Duration::from_millis(1));
+    news.iter().for_each(|rule| s.stop(rule));
+    assert_eq!(s.client(1).values(40), [30; 40]);
+    s.converge();
+}
+
+/// A node must not use the answer to a question that it asked before it restarted.
+///
+/// 1. Node 2 asks the leader for a log position for its reads. The answer is delayed, and node 2
+///    dies.
+/// 2. Other writes are committed. Node 2 restarts with an old log, gets new reads and asks again.
+/// 3. The delayed answer arrives. The new reads must wait for a position requested after the
+///    restart.
+#[test]
+pub(crate) fn a_restarted_node_ignores_positions_requested_before_the_restart() {
+    let setup = cluster(3).with(|config| {
+        config.node.durable = true;
+        config.node.limits.catch_up_entries_max = 1;
+        config.client.retransmit_min = Duration::from_millis(300);
+    });
+    let mut s = setup.registers();
+    let [_, n2, _] = s.cast();
+    assert_eq!(s.client(0).value(Set(1, 10)), 0);
+    // Before the restart node 2 has asked more questions than it will ask until the delayed answer
+    // arrives.
+    for _ in 0..5 {
+        s.client(1).begin_many(24, Get(1));
+        assert_eq!(s.client(1).values(24), [10; 24]);
+    }
+    let places = s.hold("read_place").to(n2);
+    s.client(1).begin_many(24, Get(1));
+    s.run_for(Duration::from_millis(2));
+    s.kill(n2);
+    for value in 11..=30 {
+        assert_eq!(s.client(0).value(Set(1, value)), value - 1);
+    }
+    let appends = s.hold("append").to(n2);
+    s.start(n2);
+    s.run_for(Duration::from_millis(1));
+    let later = s.client(1).begin_many(24, Get(1));
+    s.run_for(Duration::from_millis(1));
+    s.release(&places);
+    s.run_for(Duration::from_micros(200));
+    s.release(&appends);
+    let ended = s.client(1).end(48);
+    let later: Vec<_> = ended.iter().filter(|done| later.contains(&done.ticket)).collect();
+    let is_new = |outcome: &Outcome| matches!(outcome, Outcome::Ok(reply) if decode_reply(reply) == Some(30));
+    assert!(later.len() == 24 && later.iter().all(|done| is_new(&done.outcome)), "{ended:?}");
+    s.converge();
+}
+
+/// §3.3: the next operation fences an abandoned write, and only the log can do that. So this read
+/// must go through the log.
+#[test]
+fn a_read_fences_an_abandoned_write() {
+    let mut s = cluster(3).registers();
+    s.cast::<3>();
+    assert_eq!(s.client(1).value(Get(1)), 0);
+    let copies = s.hold("request").from(Party::Client(1));
+    let ticket = s.client(1).begin(Set(1, 7));
+    s.run_for(Duration::from_millis(1));
+    s.client(1).cancel(ticket);
+    s.stop(&copies);
+    s.client(1).end(1);
+    assert_eq!(s.client(1).value(Get(1)), 0);
+    s.release(&copies);
+    s.run_for(Duration::from_millis(10));
+    assert_eq!(s.client(1).value(Get(1)), 0, "the late copies of the write must not be executed");
+}
+
+/// A node that does not answer costs one timeout, and not one for each read.
+#[test]
+fn an_unresponsive_node_is_sent_no_reads_for_a_while() {
+    let mut s = cluster(3).registers();
+    let [_, gone, _] = s.cast();
+    s.client(1).value(Get(1));
+    s.block(Party::Client(1), Party::Node(gone));
+    let requests = s.watch("request").from(Party::Client(1));
+    for _ in 0..100 {
+        s.client(1).value(Get(1));
+    }
+    // A retransmission goes to all three nodes.
+    assert!(requests.hits() <= 100 + 3 * 3, "{}", requests.hits());
+}

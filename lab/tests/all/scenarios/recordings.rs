@@ -1,0 +1,106 @@
+//! Recorded answers (protocol.md §3.5). A seal keeps an attacker from changing a packet, but rids
+//! recur, so a long recording has an answer for each. These tests write the rid instead.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_multicast::gateway::GatewayConfig;
+use lab::Scenario;
+use r2p2::client::{NotExecuted, Outcome};
+use simulator::Party;
+use simulator::registers::Request::{Add, Get};
+use simulator::world::{client_address, request_address};
+
+use super::routers;
+
+const CLIENT: Party = Party::Client(0);
+
+/// An attacker on the link of the client.
+struct Recorder {
+    answers: Rc<RefCell<Vec<Bytes>>>,
+}
+
+impl Recorder {
+    fn start(s: &mut Scenario) -> Self {
+        let answers = Rc::new(RefCell::new(Vec::new()));
+        let recorded = answers.clone();
+        s.watch("*").to(CLIENT).which(move |flight| {
+            recorded.borrow_mut().push(flight.packet.clone());
+            false
+        });
+        Self { answers }
+    }
+
+    /// Lets `act` run, and withholds all requests of the client for `time`. Answers each of them
+    /// with everything that was recorded before.
+    fn answer(&self, s: &mut Scenario, time: Duration, act: impl FnOnce(&mut Scenario)) {
+        let (answers, rids) = (self.answers.take(), Rc::new(RefCell::new(Vec::new())));
+        let seen = rids.clone();
+        s.lose("request").from(CLIENT).which(move |flight| {
+            seen.borrow_mut().push([flight.packet[4], flight.packet[5]]);
+            true
+        });
+        act(s);
+        s.run_for(time);
+        assert!(!answers.is_empty() && !rids.borrow().is_empty());
+        for rid in rids.take() {
+            for answer in &answers {
+                let packet = [&answer[..4], &rid, &answer[6..]].concat();
+                s.send_raw(request_address(1), client_address(0), packet.into());
+            }
+        }
+        s.run_for(Duration::from_millis(1));
+    }
+}
+
+/// §3.5 [A recorded answer confirms a write while no node runs. A recorded DROP denies one.]
+#[test]
+pub(crate) fn no_recorded_packet_completes_a_request_behind_a_router() {
+    let mut s = routers::one_worker().with(|config| config.client.nonce_seed = Some(77)).registers();
+    routers::await_worker(&mut s);
+    let recorder = Recorder::start(&mut s);
+    assert_eq!([s.client(0).value(Add(1, 1)), s.client(0).value(Get(1))], [1, 1]);
+    s.resign(1);
+    s.kill(1);
+    s.run_for(Duration::from_millis(1));
+    assert_eq!(s.client(0).call(Add(1, 1)), Outcome::NotExecuted(NotExecuted::Dropped));
+    recorder
+        .answer(&mut s, Duration::from_millis(1), |s| _ = [s.client(0).begin(Add(1, 1)), s.client(0).begin(Get(1))]);
+    assert!(!s.has_completions_of(0));
+}
+
+/// The nonce travels in the log, so any node can answer.
+#[test]
+fn no_recorded_packet_completes_a_sessionless_request_behind_a_gateway() {
+    let cluster = Scenario::cluster(3).with(|config| {
+        (config.plain_clients, config.client.nonce_seed) = (1, Some(77));
+        config.gateway = Some(GatewayConfig::default());
+    });
+    let mut s = cluster.registers();
+    let [_, one, other] = s.cast();
+    let recorder = Recorder::start(&mut s);
+    (0..12).for_each(|_| _ = s.client(0).begin(Get(1)));
+    assert!(
+        s.client(0).end(12).iter().all(|read| matches!(read.outcome, Outcome::Ok(_)) && read.entry_index.is_none())
+    );
+    assert!([one, other].iter().all(|id| s.applier(*id).is_some_and(|applier| applier.counters().replies_sent > 0)));
+    recorder.answer(&mut s, Duration::from_millis(1), |s| _ = s.client(0).begin(Add(1, 1)));
+    assert!(!s.has_completions_of(0));
+}
+
+/// §3.5 [A recorded answer confirms a keep-alive, and the client relies on an expired lease.]
+#[test]
+pub(crate) fn no_recorded_answer_extends_a_lease() {
+    let expiry = Duration::from_millis(400);
+    let mut s = Scenario::cluster(3).with(|config| config.client.session_expiry = Some(expiry)).registers();
+    s.elect();
+    let recorder = Recorder::start(&mut s);
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.run_for(expiry * 3 / 8);
+    let until = |s: &Scenario| s.clients().next().and_then(|client| client.session_until());
+    let before = until(&s);
+    recorder.answer(&mut s, expiry / 4, |s| _ = s.client(0).begin(Add(1, 1)));
+    assert_eq!((until(&s), s.has_completions_of(0)), (before, false));
+}

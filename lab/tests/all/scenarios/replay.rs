@@ -1,0 +1,347 @@
+//! Nodes restart with a program that executes the stored requests differently (protocol.md §7.13).
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::node::{ChangedReplies, StatusReport, StopReason};
+use hovercraft_core::service::BoxError;
+use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachine};
+use lab::Scenario;
+use r2p2::wire::{Header, Packet};
+use simulator::registers::Request::{Add, Get};
+use simulator::world::Program;
+use simulator::{Party, Registers, World, WorldConfig};
+
+/// The register whose behaviour the programs change.
+const CHANGED: u64 = 9;
+
+/// The build that panics on an addition to that register.
+const PANICKING: u64 = 13;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[test]
+pub(super) fn nodes_that_all_get_a_changed_program_stop_and_can_go_back() {
+    for nodes in [1, 3] {
+        let mut c = Cluster::new(nodes, |_| {});
+        c.write(1);
+        let index = c.write(CHANGED);
+        c.write(1);
+        c.restart_all(2, None);
+        let changed = c.until_one_stops();
+        assert!(changed.is_by_upgrade());
+        assert_eq!((changed.equal_at() + 1, changed.index()), (index, index));
+        c.restart_all(1, None);
+        assert_eq!(c.s.client(0).value(Add(CHANGED, 1)), 2);
+        c.s.converge();
+    }
+}
+
+#[test]
+fn one_node_with_a_changed_program_stops_and_another_build_with_the_same_behaviour_does_not() {
+    let mut c = Cluster::new(3, |_| {});
+    let [_, changed, rebuilt] = c.s.cast();
+    c.write(CHANGED);
+    c.restart(changed, 2, None);
+    c.until_one_stops();
+    c.restart(changed, 1, None);
+    c.s.kill(rebuilt);
+    c.s.host_mut(rebuilt).settings_mut().build = 77;
+    c.s.start(rebuilt);
+    c.write(CHANGED);
+    c.until_healthy();
+    assert_eq!(c.all().map(|id| c.s.counters(id).states_diverged).sum::<u64>(), 0);
+}
+
+#[test]
+fn an_acknowledged_write_on_which_a_changed_program_panics_is_not_skipped() {
+    let mut c = Cluster::new(3, |_| {});
+    let index = c.write(CHANGED);
+    c.all().for_each(|id| c.s.host_mut(id).settings_mut().may_halt = true);
+    c.restart_all(PANICKING, None);
+    c.s.run_for(2 * SECOND);
+    let refused = c.s.command(|node, now| node.skip_entry(now, index, 0)).unwrap_err().to_string();
+    assert!(refused.contains("a majority executed it"), "{refused}");
+    c.restart_all(1, None);
+    assert_eq!(c.s.client(0).value(Get(CHANGED)), 1);
+}
+
+#[test]
+fn a_changed_program_stops_also_while_no_other_node_runs() {
+    let mut c = Cluster::new(3, |_| {});
+    c.write(CHANGED);
+    c.all().for_each(|id| c.s.kill(id));
+    c.restart(1, 2, None);
+    c.until_one_stops();
+}
+
+#[test]
+fn a_node_that_is_asked_to_stop_stores_the_hash_of_its_last_reply() {
+    let mut c = Cluster::new(3, |_| {});
+    let [leader, ..] = c.s.cast::<3>();
+    // The first write begins a period, so the second one has no hash of its own.
+    c.s.client(0).value(Add(1, 1));
+    c.s.client(0).value(Add(CHANGED, 1));
+    assert!(!c.s.store_last_hash(leader));
+    assert!(c.s.run_until(Duration::from_millis(20), |world| world.store_last_hash(leader)));
+    c.s.run_for(Duration::from_millis(20));
+    c.restart(leader, 2, None);
+    c.until_one_stops();
+}
+
+/// The replay is slow, so that clients, operators and the leader have time to use the wrong state.
+#[test]
+pub(super) fn an_unverified_state_causes_no_answer_no_snapshot_and_no_new_version() {
+    let mut c = Cluster::new(3, |config| config.node.limits.window_entries_max = 4);
+    c.s.client(0).value(Add(1, 1));
+    c.s.client(1).value(Add(1, 1));
+    let lost = c.s.lose("response").to(Party::Client(1));
+    c.s.client(1).begin(Add(CHANGED, 1));
+    (0..40).for_each(|_| _ = c.s.client(0).value(Add(1, 1)));
+    c.s.run_for(SECOND);
+    for id in c.all() {
+        let settings = c.s.host_mut(id).settings_mut();
+        (settings.program, settings.service_delay) = (1, SECOND / 4);
+    }
+    c.restart_all(2, None);
+    c.s.stop(&lost);
+    // The nodes also answer the client's questions about the members.
+    let answers = c.s.watch("response").to(Party::Client(1));
+    let answers = answers.which(|flight| {
+        !Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet)).unwrap().extensions.admin
+    });
+    c.s.run_for(SECOND);
+    for id in c.all() {
+        assert!(c.s.take_snapshot(id));
+        assert_eq!(c.s.node(id).unwrap().ready_until(), None);
+    }
+    c.until_one_stops();
+    assert_eq!(answers.hits(), 0);
+    for id in c.all() {
+        let settings = c.s.host_mut(id).settings_mut();
+        (settings.program, settings.service_delay) = (0, Duration::ZERO);
+    }
+    c.restart_all(1, None);
+    assert_eq!(c.s.client(0).value(Get(CHANGED)), 1);
+    c.until_healthy();
+}
+
+#[test]
+pub(super) fn an_accepted_change_is_not_asked_again_and_hides_no_later_one() {
+    for nodes in [1, 3] {
+        let mut c = Cluster::new(nodes, |_| {});
+        c.write(CHANGED);
+        c.restart_all(2, None);
+        let index = c.until_one_stops().index();
+        c.restart_all(2, Some(index));
+        assert_eq!(c.s.client(0).value(Get(CHANGED)), 2);
+        c.until_healthy();
+        c.restart_all(2, None);
+        c.until_healthy();
+        let later = c.write(CHANGED);
+        c.restart_all(3, Some(index));
+        assert_eq!(c.until_one_stops().index(), later);
+    }
+}
+
+#[test]
+pub(super) fn replicas_that_accept_from_different_snapshots_end_with_the_state_of_the_leader() {
+    let mut c = Cluster::new(3, |_| {});
+    let mut indices = Vec::new();
+    for id in c.all() {
+        assert!(c.s.take_snapshot(id));
+        indices.push(c.write(CHANGED));
+    }
+    c.all().for_each(|id| c.s.kill(id));
+    c.all().zip(indices).for_each(|(id, index)| c.restart(id, 2, Some(index)));
+    let leader = c.s.elect();
+    c.s.until("a dispute", |world| status(world, leader).unwrap().disputed_at.is_some());
+    c.until_healthy();
+    // Node 1 has doubled all three writes, and node 3 only the last one.
+    assert_eq!(c.s.client(0).value(Get(CHANGED)), 7 - u64::from(leader));
+    c.restart_all(2, None);
+    c.until_healthy();
+}
+
+#[test]
+fn nodes_that_accept_one_after_the_other_end_with_equal_states() {
+    let mut c = Cluster::new(3, |_| {});
+    let index = c.write(CHANGED);
+    for id in c.all() {
+        c.restart(id, 2, Some(index));
+        c.until_healthy();
+    }
+    c.write(CHANGED);
+    c.restart_all(2, None);
+    c.until_healthy();
+}
+
+#[test]
+fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise() {
+    let mut c = Cluster::new(3, |_| {});
+    let [_, follower, _] = c.s.cast();
+    c.write(CHANGED);
+    c.factor.set(2);
+    c.s.kill(follower);
+    c.s.start(follower);
+    c.s.until("the repair", |world| world.node(follower).unwrap().counters().states_repaired == 1);
+    c.until_healthy();
+    assert_eq!(c.s.service::<Scaling<1>>(follower).registers.value(CHANGED), 1);
+
+    for nodes in [1, 3] {
+        let mut c = Cluster::new(nodes, |_| {});
+        c.write(CHANGED);
+        c.factor.set(2);
+        c.all().for_each(|id| c.s.kill(id));
+        c.all().for_each(|id| c.s.start(id));
+        assert!(!c.until_one_stops().is_by_upgrade());
+    }
+}
+
+#[test]
+pub(super) fn a_later_version_that_breaks_the_old_behaviour_is_blamed_within_a_second() {
+    let mut c = Cluster::new(3, |_| {});
+    let [_, upgraded, _] = c.s.cast();
+    let equal_at = c.write(1);
+    c.s.host_mut(upgraded).settings_mut().program = 1;
+    c.restart(upgraded, 2, None);
+    c.until_healthy();
+    c.write(CHANGED);
+    let difference = status(&c.s, upgraded).unwrap().difference.expect("the replica has diverged");
+    assert_eq!(difference.affected_from, equal_at + 1);
+    assert!(difference.upgrade.unwrap().contains("runs version 2 (build 0000000000000002)"));
+}
+
+#[test]
+fn a_node_that_continues_alone_still_compares_its_replay() {
+    for (build, stops) in [(1, false), (2, true)] {
+        // The replay is so slow that the operator is faster.
+        let mut c = Cluster::new(3, |config| config.node.limits.window_entries_max = 2);
+        c.write(CHANGED);
+        c.all().for_each(|id| c.s.kill(id));
+        c.s.host_mut(1).settings_mut().service_delay = SECOND / 10;
+        c.restart(1, build, None);
+        c.s.recover(1).unwrap();
+        c.s.run_for(SECOND);
+        assert_eq!(c.s.host(1).stopped().is_some(), stops);
+    }
+}
+
+/// A durable cluster whose nodes begin with version 1 and build 1.
+struct Cluster {
+    s: Scenario,
+    /// The factor of the service that starts next.
+    factor: Rc<Cell<u64>>,
+}
+
+impl Cluster {
+    fn new(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
+        let factor = Rc::new(Cell::new(1));
+        let setup = Scenario::cluster(nodes).clients(2).with(|config| config.client.give_up = 60 * SECOND).with(change);
+        let setup = setup.with(|config| config.node.durable = true);
+        let s = setup.of_programs(vec![Scaling::<1>::program(&factor), Scaling::<2>::program(&factor)]);
+        let mut cluster = Self { s, factor };
+        cluster.all().for_each(|id| cluster.s.excuse_state(id));
+        cluster.restart_all(1, None);
+        cluster.s.elect();
+        cluster
+    }
+
+    fn all(&self) -> std::ops::RangeInclusive<u16> {
+        1..=self.s.hosts()
+    }
+
+    /// Adds 1 to a register, and waits until the hash of that entry is stored. Returns its index.
+    fn write(&mut self, register: u64) -> LogIndex {
+        self.s.client(0).value(Add(register, 1));
+        let index = self.s.last(self.s.leader().expect("a leader has ordered the write"));
+        self.s.run_for(SECOND);
+        index
+    }
+
+    /// Restarts a node with the build whose factor is its number.
+    fn restart(&mut self, id: u16, build: u64, accepts: Option<LogIndex>) {
+        self.s.kill(id);
+        self.factor.set(build);
+        let settings = self.s.host_mut(id).settings_mut();
+        (settings.build, settings.accept_changed_replies) = (build, accepts);
+        self.s.start(id);
+    }
+
+    fn restart_all(&mut self, build: u64, accepts: Option<LogIndex>) {
+        self.all().for_each(|id| self.s.kill(id));
+        self.all().for_each(|id| self.restart(id, build, accepts));
+    }
+
+    #[track_caller]
+    fn until_one_stops(&mut self) -> ChangedReplies {
+        self.s.until("a node stops", |world| !world.hosts_stopped().is_empty());
+        match self.s.host(self.s.hosts_stopped()[0]).stopped() {
+            Some(StopReason::ChangedReplies(changed)) => *changed,
+            other => panic!("the node has stopped because of {other:?}"),
+        }
+    }
+
+    /// Waits until all nodes are ready, and a quorum has confirmed the state of each. The nodes
+    /// then have time to store that.
+    #[track_caller]
+    fn until_healthy(&mut self) {
+        let all = self.all();
+        self.s.repeat("all nodes agree", |world| {
+            let is_healthy = |id| {
+                status(world, id)
+                    .is_some_and(|of| of.unready().is_none() && of.disputed_at.is_none() && of.confirmed == of.last)
+            };
+            let is_done = all.clone().all(is_healthy);
+            world.run_for(SECOND / 10);
+            Ok(is_done.then_some(()))
+        });
+    }
+}
+
+fn status(world: &World, id: u16) -> Option<StatusReport> {
+    world.node(id).map(|node| node.status(world.local_now(Party::Node(id))))
+}
+
+/// Registers that multiply each addition to [`CHANGED`] by `factor`. They have no state hash.
+struct Scaling<const VERSION: u32> {
+    registers: Registers,
+    factor: u64,
+}
+
+impl<const VERSION: u32> Scaling<VERSION> {
+    /// Returns a program whose nodes read their factor when they start.
+    fn program(factor: &Rc<Cell<u64>>) -> Program {
+        let factor = Rc::clone(factor);
+        Program::new(move || Self { registers: Registers::default(), factor: factor.get() })
+    }
+}
+
+impl<const VERSION: u32> StateMachine for Scaling<VERSION> {
+    const VERSION: u32 = VERSION;
+
+    fn classify(request: &[u8]) -> Class {
+        Registers::classify(request)
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        let is_changed = *request == Add(CHANGED, 1).encode();
+        assert!(!is_changed || self.factor != PANICKING, "a mistake of the new program");
+        let request = if is_changed { Add(CHANGED, self.factor).encode() } else { request.clone() };
+        self.registers.apply(context, &request, reply);
+    }
+
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        self.registers.query(context, request, reply);
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.registers.snapshot()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.registers.restore(snapshot)
+    }
+}

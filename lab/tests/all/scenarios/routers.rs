@@ -1,0 +1,39 @@
+//! Workers behind a router (protocol.md §9).
+
+use std::time::Duration;
+
+use hovercraft_core::Mode;
+use hovercraft_multicast::router::RouterConfig;
+use lab::Scenario;
+use lab::scenario::Setup;
+use r2p2::wire::Policy;
+use simulator::registers::Request::Add;
+
+/// One worker behind a router, and a client without a session.
+pub(super) fn one_worker() -> Setup {
+    Scenario::cluster(1).with(|config| {
+        (config.node.mode, config.router) = (Mode::Unreplicated, Some(RouterConfig::default()));
+        (config.plain_clients, config.client.policy) = (1, Some(Policy::LoadBalanced));
+    })
+}
+
+pub(super) fn await_worker(s: &mut Scenario) {
+    s.until("the worker has registered", |world| world.router().is_some_and(|router| router.workers().count() == 1));
+}
+
+/// §9 [The router removes the restarted worker, and refuses all requests until its next
+/// announcement.] The swarm found this with seed 382445019005.
+#[test]
+pub(crate) fn a_worker_stays_although_its_last_process_leaves_late() {
+    let mut s = one_worker().registers();
+    await_worker(&mut s);
+    let leaving = s.hold("feedback").first(1);
+    s.resign(1);
+    assert_eq!(leaving.hits(), 1);
+    s.kill(1);
+    s.start(1);
+    s.run_for(Duration::from_millis(1));
+    s.release(&leaving);
+    s.run_for(Duration::from_millis(1));
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+}

@@ -1,0 +1,364 @@
+//! A leader that falls silent is replaced soon, and overload never looks like that (protocol.md
+//! §7.1, §7.3, §7.7, §7.15). All scenarios have the default tick of 5 ms.
+
+use std::time::Duration;
+
+use lab::Scenario;
+use lab::overload::{Experiment, Flow, Pace, Setup};
+use r2p2::client::Kind;
+use r2p2::server::Via;
+use simulator::registers::Request::Add;
+use simulator::{NetworkConfig, Party, WorldConfig};
+
+const MS: Duration = Duration::from_millis(1);
+
+/// Three nodes with two clients, of which the second has an open session.
+fn cluster(change: impl FnOnce(&mut WorldConfig)) -> (Scenario, [u16; 3]) {
+    let setup = Scenario::cluster(3).clients(2).with(|config| {
+        (config.node.timing.tick, config.network.in_order) = (5 * MS, true);
+        // Each request is sent once to all nodes, so the load does not depend on the answers.
+        (config.plain_clients, config.client.congestion_control) = (1, false);
+    });
+    let mut s = setup.patient_clients().with(change).registers();
+    let nodes = s.cast();
+    assert_eq!(s.client(1).value(Add(1, 1)), 1);
+    s.run_for(20 * MS);
+    (s, nodes)
+}
+
+/// Sends one write in each of the next milliseconds.
+fn load(s: &mut Scenario, millis: u32) {
+    for _ in 0..millis {
+        s.client(0).begin(Add(2, 1));
+        s.run_for(MS);
+    }
+}
+
+/// Pauses some nodes under load.
+fn stall(s: &mut Scenario, nodes: &[u16], millis: u32) {
+    nodes.iter().for_each(|id| s.pause(*id));
+    load(s, millis);
+    nodes.iter().for_each(|id| s.resume(*id));
+}
+
+fn suspicions(s: &Scenario) -> u64 {
+    (1..=3).map(|id| s.counters(id).leader_suspected_silent).sum()
+}
+
+#[track_caller]
+fn assert_one_election(s: &Scenario, leader: u16) {
+    let won: u64 = (1..=3).map(|id| s.counters(id).elections_won).sum();
+    assert_eq!((s.leader(), won), (Some(leader), 1), "the first leader stays");
+}
+
+/// §7.3: the leader's machine fails, at any phase of the ticks. No client retransmits.
+#[test]
+pub(crate) fn under_load_a_silent_leader_is_replaced_within_37_ms() {
+    for phase in 0..5 {
+        let (mut s, [old, ..]) = cluster(|_| {});
+        load(&mut s, 20 + phase);
+        s.pause(old);
+        s.client(1).begin(Add(1, 1));
+        s.client(1).end_within(37 * MS, 1);
+    }
+}
+
+/// §7.3: three times such a stall is below the short limit, although some contain three ticks.
+#[test]
+pub(crate) fn stalls_of_11_ms_do_not_delay_the_failover() {
+    let (mut s, [old, ..]) = cluster(|_| {});
+    for _ in 0..5 {
+        stall(&mut s, &[old], 11);
+        load(&mut s, 20);
+    }
+    s.pause(old);
+    s.client(1).begin(Add(1, 1));
+    s.client(1).end_within(38 * MS, 1);
+}
+
+/// §7.3: followers wait three times as long as a stall that they remember, and forget it in 20 s.
+#[test]
+fn a_stall_of_15_ms_delays_the_failover_only_while_it_is_remembered() {
+    for (since, expected) in [(0, 43..48), (20_000, 34..38)] {
+        let (mut s, [old, ..]) = cluster(|_| {});
+        load(&mut s, 20);
+        stall(&mut s, &[old], 15);
+        s.run_for(since * MS);
+        load(&mut s, 20);
+        s.pause(old);
+        let began = s.now();
+        s.client(1).begin(Add(1, 1));
+        s.client(1).end(1);
+        let took = s.now().since(began);
+        assert!(expected.contains(&took.as_millis()), "{took:?} after {since} ms");
+    }
+}
+
+/// §7.3 [each long read on the network thread moves the leader]
+#[test]
+pub(crate) fn long_operations_move_the_leader_only_once() {
+    let (mut s, [first, ..]) = cluster(|_| {});
+    let term = s.term(first);
+    for _ in 0..4 {
+        load(&mut s, 250);
+        let leader = s.leader().expect("a node leads");
+        stall(&mut s, &[leader], 70);
+    }
+    load(&mut s, 20);
+    assert_eq!(s.term(first), term + 1);
+}
+
+/// §7.3: the first pause of a leader is tolerated if it is shorter than the short limit.
+#[test]
+fn a_first_pause_of_33_ms_causes_no_suspicion() {
+    for phase in 0..5 {
+        let (mut s, [leader, ..]) = cluster(|_| {});
+        load(&mut s, 20 + phase);
+        stall(&mut s, &[leader], 33);
+        load(&mut s, 10);
+        assert_eq!(suspicions(&s), 0);
+    }
+}
+
+/// §7.3 [a client that sends only to followers moves the leader]
+#[test]
+fn requests_that_reach_only_followers_cause_no_suspicion() {
+    let (mut s, [leader, ..]) = cluster(|_| {});
+    s.lose("request|hint").to(leader);
+    load(&mut s, 300);
+    assert_eq!(suspicions(&s), 0);
+}
+
+/// §7.3: the leader has a small share of a core, and its debts to the scheduler grow with the load.
+#[test]
+pub(crate) fn a_leader_that_stalls_under_load_gets_more_time() {
+    let (mut s, [leader, ..]) = cluster(|_| {});
+    for millis in [9, 9, 19, 29, 49, 99] {
+        load(&mut s, 1);
+        stall(&mut s, &[leader], millis);
+    }
+    assert_eq!(suspicions(&s), 0);
+}
+
+/// §7.3 [busy processes appear, and the first long stall of the leader causes an election]
+#[test]
+pub(crate) fn followers_that_stall_themselves_do_not_shorten_their_wait() {
+    let (mut s, [leader, a, b]) = cluster(|_| {});
+    stall(&mut s, &[a, b], 11);
+    load(&mut s, 10);
+    stall(&mut s, &[leader], 50);
+    assert_eq!(suspicions(&s), 0);
+}
+
+/// Links of 10 Mbit/s, whose queues hold `millis` of traffic.
+fn narrow(s: &mut Scenario, millis: usize) {
+    let (bandwidth, queue_max) = (Some(10_000_000), millis * 1250);
+    s.set_network(NetworkConfig { bandwidth, queue_max, in_order: true, ..NetworkConfig::default() });
+}
+
+/// Fills the links of all nodes for `millis`, with datagrams from outside the network.
+fn burst(s: &mut Scenario, millis: usize) {
+    for _ in 0..millis {
+        s.send_raw_to_group("10.99.0.1:9".parse().expect("it is an address"), vec![0; 1250].into());
+    }
+}
+
+/// §7.3: a queue appears in front of all followers at once. If it is long, they suspect together.
+/// Their pre-votes then wait in the same queues, behind the packets of the leader.
+#[test]
+fn a_sudden_queue_causes_no_election() {
+    for (millis, is_suspected) in [(30, false), (60, true)] {
+        let (mut s, [leader, ..]) = cluster(|_| {});
+        narrow(&mut s, 100);
+        load(&mut s, 20);
+        let appends = s.hold("append").from(leader);
+        load(&mut s, 1);
+        burst(&mut s, millis);
+        s.release(&appends);
+        load(&mut s, 200);
+        assert_eq!(suspicions(&s) > 0, is_suspected);
+        assert_one_election(&s, leader);
+    }
+}
+
+/// Makes both followers send a Hint every 25 ms. The leader answers each with Fetches, in vain.
+fn exchange_hints(s: &mut Scenario, leader: u16) {
+    s.lose("request").to(leader);
+    s.lose("bodies").to(leader);
+}
+
+/// §7.3: one follower is cut off from the leader, and asks for pre-votes. The other one receives no
+/// heartbeats, but other packets. It must neither suspect the leader nor vote.
+#[test]
+pub(crate) fn any_packet_of_the_leader_shows_that_it_lives() {
+    // The leader repeats its Fetches so often that they leave no silence between them.
+    let (mut s, [leader, cut, other]) = cluster(|config| config.node.limits.fetch.retry_max = 10 * MS);
+    exchange_hints(&mut s, leader);
+    load(&mut s, 50);
+    s.block(Party::Node(leader), Party::Node(cut));
+    let heartbeats = s.lose("heartbeat");
+    load(&mut s, 350);
+    s.stop(&heartbeats);
+    load(&mut s, 50);
+    assert_eq!([cut, other].map(|id| s.counters(id).leader_suspected_silent), [1, 0]);
+    assert_one_election(&s, leader);
+}
+
+/// §7.3 [a node that has stopped leading answers Fetches, and is never replaced]
+#[test]
+pub(crate) fn other_packets_keep_a_leader_in_office_for_400_ms_at_most() {
+    let (mut s, [old, ..]) = cluster(|config| config.node.timing.deaf_window = 10_000 * MS);
+    exchange_hints(&mut s, old);
+    load(&mut s, 50);
+    s.lose("heartbeat").from(old);
+    load(&mut s, 410);
+    assert!(s.leader().is_some_and(|leader| leader != old));
+}
+
+/// §7.7: the leader's link drops all acknowledgements for a while, but Hints arrive.
+#[test]
+pub(crate) fn any_packet_of_a_follower_shows_that_it_lives() {
+    let (mut s, [leader, ..]) = cluster(|_| {});
+    exchange_hints(&mut s, leader);
+    s.lose("fetch");
+    load(&mut s, 50);
+    let acks = s.lose("append_ack");
+    load(&mut s, 300);
+    s.stop(&acks);
+    load(&mut s, 50);
+    assert_one_election(&s, leader);
+}
+
+/// §7.3: a leader has a heartbeat and other datagrams to send at once. The heartbeat leaves
+/// first, so a queue that overflows does not drop it.
+#[test]
+pub(crate) fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
+    let (mut s, [leader, a, _]) = cluster(|_| {});
+    let kinds = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
+    let seen = kinds.clone();
+    s.watch("append|heartbeat").from(leader).to(a).which(move |flight| {
+        seen.borrow_mut().push((flight.at, flight.what));
+        true
+    });
+    for _ in 0..4 {
+        // After the pause, a tick and the repetition of an Append are due together.
+        let acks = s.lose("append_ack");
+        load(&mut s, 1);
+        s.pause(leader);
+        s.run_for(10 * MS);
+        s.resume(leader);
+        s.stop(&acks);
+        s.run_for(MS);
+    }
+    let kinds = kinds.borrow();
+    let together: Vec<_> = kinds.windows(2).filter(|two| two[0].0 == two[1].0 && two[0].1 != two[1].1).collect();
+    assert!(!together.is_empty(), "a heartbeat and an Append leave in one batch: {kinds:?}");
+    assert!(together.iter().all(|two| two[0].1 == "heartbeat"), "{together:?}");
+}
+
+/// §7.15 [multicast between the nodes fails under load, and the followers elect another leader]
+#[test]
+pub(crate) fn the_loss_of_multicast_under_load_causes_no_suspicion() {
+    let (mut s, [leader, ..]) = cluster(|_| {});
+    load(&mut s, 20);
+    s.lose("*").from(leader).which(|flight| flight.via == Via::Group);
+    load(&mut s, 150);
+    assert_eq!(suspicions(&s), 0);
+    s.client(1).begin(Add(1, 1));
+    s.client(1).end_within(MS, 1);
+}
+
+/// §7.15 [a full link drops heartbeats, and the copies of all Appends fill it further]
+#[test]
+pub(crate) fn dropped_heartbeats_cause_no_copies_of_appends() {
+    let (mut s, [leader, ..]) = cluster(|_| {});
+    s.lose("heartbeat");
+    let copies = s.watch("append").which(|flight| flight.via == Via::Unicast);
+    load(&mut s, 200);
+    assert_eq!(copies.hits(), 0);
+    assert_one_election(&s, leader);
+}
+
+/// §7.1 [an overloaded leader hands its overload to the next one]
+///
+/// The leader's link drops every fourth packet of a flood, and so spoils all of its long requests.
+/// Its ACKs are lost too. Followers still hint at such requests when the flood has ended.
+#[test]
+pub(crate) fn a_leader_whose_link_drops_requests_is_not_deaf() {
+    let (mut s, [leader, ..]) = cluster(|config| config.plain_clients = 0);
+    s.lose("request").to(leader).every(4);
+    s.lose("ack");
+    for _ in 0..200 {
+        s.client(0).begin((Kind::Write, vec![0; 6000]));
+        s.run_for(5 * MS);
+    }
+    s.run_for(1000 * MS);
+    assert!(s.counters(leader).requests_ordered_by_hint > 50, "{:?}", s.counters(leader));
+    assert_one_election(&s, leader);
+}
+
+/// §7.7 [each long operation moves the leader]: an entry takes longer than the hang timeout on
+/// every node, and the leader is the last to finish it.
+#[test]
+pub(crate) fn a_leader_whose_service_is_as_busy_as_all_others_stays() {
+    let (mut s, [leader, a, b]) = cluster(|_| {});
+    for (id, millis) in [(leader, 1300), (a, 1200), (b, 1200)] {
+        s.host_mut(id).settings_mut().service_delay = millis * MS;
+    }
+    s.client(1).begin(Add(1, 1));
+    s.run_for(1500 * MS);
+    assert_one_election(&s, leader);
+}
+
+/// Eight clients without congestion control offer three times as much as the leader can read, and
+/// its socket overflows. The followers are fast. A ninth client only keeps its session alive.
+fn flood_the_leader(time: Duration) -> (Experiment, u16) {
+    let mut setup = Setup::new(1, 9, Duration::ZERO);
+    let world = &mut setup.world;
+    (world.client.congestion_control, world.client.session_expiry) = (false, Some(200 * MS));
+    (world.network.socket_max, world.read_at_once) = (128 << 10, 8);
+    let mut experiment = Experiment::new(&setup);
+    let leader = experiment.world().leader().expect("an experiment begins with a leader");
+    experiment.world_mut().host_mut(leader).settings_mut().datagram_time = MS / 2;
+    experiment.offer(&[Flow { clients: 0..8, ..setup.flow(Pace::Rate(3000.0)) }], time);
+    (experiment, leader)
+}
+
+/// §7.1 [the leader fetches the requests that it had no time to read]
+#[test]
+pub(crate) fn followers_add_no_hints_to_the_load_of_a_flooded_leader() {
+    let (experiment, leader) = flood_the_leader(600 * MS);
+    let counters = experiment.world().node(leader).expect("the leader runs").counters();
+    assert!(counters.requests_marked > 100 && counters.hints_received + counters.hints_ignored <= 6, "{counters:?}");
+    assert_eq!(experiment.elections(), 0);
+}
+
+/// §5.11: keep-alives wait in the leader's socket, or are dropped there. Followers pass their
+/// copies on, to the other socket.
+#[test]
+pub(crate) fn an_idle_session_survives_a_flood_of_the_leader() {
+    let (experiment, _) = flood_the_leader(600 * MS);
+    assert_eq!((experiment.expired_sessions(), experiment.elections()), (0, 0));
+}
+
+/// §7.3, §7.15: long requests of clients without congestion control fill all links at once.
+#[test]
+fn full_links_cause_no_election_and_few_copies() {
+    let mut setup = Setup { len: 32_000, ..Setup::new(1, 16, Duration::ZERO) };
+    setup.world.client.congestion_control = false;
+    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(100_000_000), 400 << 10);
+    let mut experiment = Experiment::new(&setup);
+    experiment.offer(&[setup.flow(Pace::InFlight(64))], 600 * MS);
+    let counters = (1..=3).filter_map(|id| experiment.world().node(id)).map(|node| *node.counters());
+    let copies: u64 = counters.map(|counters| counters.multicast_copies_sent).sum();
+    assert!(copies <= 120, "{copies} copies are more than one of each heartbeat for each follower");
+    let packets = [1, 2, 3].map(|id| experiment.world().host(id).packets());
+    let (sent, received) = packets.iter().fold((0, 0), |sum, packets| (sum.0 + packets.sent, sum.1 + packets.received));
+    // ACKs are short, and replace the copies that clients would otherwise send.
+    let acks: u64 = experiment.world().clients().map(|c| c.counters().acks + c.counters().acks_ignored).sum();
+    assert!(
+        (sent - acks) * 4 < received,
+        "the nodes have sent {sent} datagrams, {acks} of them ACKs, and received {received}"
+    );
+    assert_eq!(experiment.elections(), 0);
+}

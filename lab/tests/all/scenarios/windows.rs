@@ -1,0 +1,413 @@
+//! Flows between nodes over long and narrow paths (protocol.md §5.3, §7.1, §7.2, §7.4).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::message::PIECE_LEN;
+use hovercraft_core::service::BoxError;
+use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
+use lab::Scenario;
+use lab::overload::{self, Experiment, Pace};
+use r2p2::client::{Kind, Outcome};
+use simulator::{NetworkConfig, Party, WorldConfig};
+
+const MS: Duration = Duration::from_millis(1);
+
+/// A service whose state is so many bytes that never change.
+struct Ballast(usize);
+
+impl StateMachine for Ballast {
+    fn classify(_: &[u8]) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut Reply) {}
+
+    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+
+    fn state_hash(&self) -> Option<u64> {
+        Some(0)
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        vec![1; self.0]
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.0 = snapshot.len();
+        Ok(())
+    }
+}
+
+/// Three durable nodes with the default timing, and the leader first. Only the nodes have windows,
+/// and datagrams keep their order.
+fn cluster(state_len: usize, change: impl FnOnce(&mut WorldConfig)) -> (Scenario, [u16; 3]) {
+    let setup = Scenario::cluster(3).patient_clients().with(|config| {
+        (config.node.timing.tick, config.node.durable, config.network.in_order) = (5 * MS, true, true);
+        config.client.congestion_control = false;
+        change(config);
+    });
+    let mut s = setup.of(move || Ballast(state_len));
+    let cast = s.cast();
+    write(&mut s, 1, 0);
+    s.converge();
+    (s, cast)
+}
+
+fn body(len: usize) -> Bytes {
+    vec![7; len].into()
+}
+
+/// Executes `count` writes of `len` bytes, ten at a time.
+fn write(s: &mut Scenario, count: usize, len: usize) {
+    for done in (0..count).step_by(10) {
+        let count = (count - done).min(10);
+        s.client(0).begin_many(count, (Kind::Write, body(len)));
+        s.client(0).end(count);
+    }
+}
+
+/// Begins `count` writes of `len` bytes in every millisecond, until `is_done` or for `millis`.
+/// Returns the time that has passed, and the latencies of the answers so far.
+fn load(
+    s: &mut Scenario,
+    (count, len): (usize, usize),
+    millis: u32,
+    is_done: impl Fn(&Scenario) -> bool,
+) -> (Duration, Vec<Duration>) {
+    let (begun, mut latencies) = (s.now(), Vec::new());
+    while s.now().since(begun) < millis * MS && !is_done(s) {
+        s.client(0).begin_many(count, (Kind::Write, body(len)));
+        s.run_for(MS);
+        for (at, completion) in s.completions(0) {
+            assert!(matches!(completion.outcome, Outcome::Ok(_)), "{completion:?}");
+            latencies.push(at.since(completion.submitted));
+        }
+    }
+    (s.now().since(begun), latencies)
+}
+
+/// Stops a node, lets it miss `count` writes of `len` bytes, and starts it again `one_way` away.
+fn miss(s: &mut Scenario, id: u16, count: usize, len: usize, one_way: Duration) {
+    s.kill(id);
+    write(s, count, len);
+    s.run_for(60 * MS);
+    s.set_distance(Party::Node(id), one_way);
+    s.start(id);
+}
+
+/// Does as [`miss`], but a snapshot removes the missed entries from the journal of the `leader`.
+fn miss_a_snapshot(s: &mut Scenario, leader: u16, id: u16, count: usize, one_way: Duration) {
+    s.kill(id);
+    write(s, count, 0);
+    assert!(s.take_snapshot(leader));
+    miss(s, id, 0, 0, one_way);
+}
+
+/// Loses a hundredth of the datagrams from other nodes to this one, at random.
+fn lose_some(s: &mut Scenario, id: u16) {
+    use rand::{Rng, SeedableRng};
+    let mut rng = rand::rngs::SmallRng::seed_from_u64(1);
+    s.lose("*").to(id).not_from(Party::Client(0)).which(move |_| rng.random_bool(0.01));
+}
+
+/// §7.2: a node at a second site was down, and the clients go on writing.
+#[test]
+pub(crate) fn a_distant_node_catches_up_under_load() {
+    for (count, len, one_way, round_trips) in [(2000, 500, 30, 13), (2000, 500, 100, 13), (150, 30_000, 30, 15)] {
+        let (mut s, [leader, _, far]) = cluster(0, |_| {});
+        miss(&mut s, far, count, len, one_way * MS);
+        let is_near = |s: &Scenario| s.last(far) + u64::from(one_way) + 10 >= s.last(leader);
+        let (took, _) = load(&mut s, (1, 500), 2 * one_way * round_trips, is_near);
+        println!("{len} bytes, {one_way} ms: {took:?}, {} fetched", s.counters(far).bodies_fetched);
+        assert!(is_near(&s), "{len} bytes, {one_way} ms: at {} of {}", s.last(far), s.last(leader));
+        let fetched = s.counters(far).bodies_fetched;
+        assert!(len > PIECE_LEN || fetched < count as u64 / 10, "{fetched} short bodies were fetched");
+    }
+}
+
+/// §7.2: random loss costs the lost Appends, and not the whole window behind each of them.
+#[test]
+pub(crate) fn a_distant_node_catches_up_although_datagrams_are_lost() {
+    let (mut s, [leader, _, far]) = cluster(0, |_| {});
+    miss(&mut s, far, 2000, 1000, 30 * MS);
+    lose_some(&mut s, far);
+    let (before, goal) = (s.counters(leader).appends_unicast, s.last(leader));
+    let (took, _) = load(&mut s, (1, 100), 1500, |s| s.last(far) >= goal);
+    let sent = s.counters(leader).appends_unicast - before;
+    println!("{took:?}, {sent} Appends");
+    assert!(s.last(far) >= goal && sent < 2600, "at {} of {goal} after {sent} Appends", s.last(far));
+}
+
+/// §7.2 [each report of a gap starts the transfer again]
+///
+/// The leader has dropped the lost entries from its memory when the follower reports the gap.
+#[test]
+fn gaps_in_entries_from_the_journal_cost_only_the_lost_appends() {
+    let (mut s, [leader, _, far]) = cluster(0, |config| config.node.limits.retention.entries_max = 50);
+    miss(&mut s, far, 1300, 1000, 30 * MS);
+    s.set_network(NetworkConfig { bandwidth: Some(20_000_000), in_order: true, ..NetworkConfig::default() });
+    lose_some(&mut s, far);
+    let (before, goal) = (s.counters(leader).appends_unicast, s.last(leader));
+    let (took, _) = load(&mut s, (0, 0), 2000, |s| s.last(far) >= goal);
+    let sent = s.counters(leader).appends_unicast - before;
+    println!("{took:?}, {sent} Appends");
+    assert!(s.last(far) >= goal && sent < 1600, "at {} of {goal} after {sent} Appends", s.last(far));
+}
+
+/// Narrows all links to 20 Mbit/s, and runs light load until the node `id` has all entries so far.
+/// It needs about 2 MB for that. Checks that it uses the link, and that clients hardly wait.
+fn share_a_narrow_link(s: &mut Scenario, leader: u16, id: u16) {
+    s.set_network(NetworkConfig { bandwidth: Some(20_000_000), in_order: true, ..NetworkConfig::default() });
+    let (goal, term) = (s.last(leader), s.term(leader));
+    let (took, mut latencies) = load(s, (1, 20), 1600, |s| s.last(id) >= goal);
+    latencies.sort_unstable();
+    let median = latencies[latencies.len() / 2];
+    println!("{took:?}, median {median:?}, longest {:?}", latencies.last());
+    assert!(s.last(id) >= goal && median < 20 * MS, "at {} of {goal}; clients wait for {median:?}", s.last(id));
+    assert_eq!(s.term(leader), term);
+}
+
+/// §7.2 [a node that catches up fills the leader's link, and every write waits behind it]
+#[test]
+pub(crate) fn a_node_that_catches_up_leaves_room_for_clients() {
+    let (mut s, [leader, _, away]) = cluster(0, |_| {});
+    miss(&mut s, away, 500, 4000, Duration::ZERO);
+    share_a_narrow_link(&mut s, leader, away);
+}
+
+/// §7.2 [a node that restarts under load never catches up]
+///
+/// Clients offer twice as much as links of 20 Mbit/s carry, and a follower is down for 3 s. The
+/// clients must keep a part of their rate while it catches up, and get all of it back afterwards.
+#[test]
+pub(crate) fn a_node_catches_up_behind_a_link_that_clients_keep_full() {
+    let mut setup = overload::Setup { len: 4000, ..overload::Setup::new(1, 16, Duration::ZERO) };
+    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
+    (setup.world.node.durable, setup.world.client.give_up) = (true, 1000 * MS);
+    let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::Rate(1000.0))]);
+    let leader = experiment.world().leader().expect("an experiment begins with a leader");
+    let away = leader % 3 + 1;
+    experiment.world_mut().kill(away);
+    experiment.offer(&flows, 3000 * MS);
+    experiment.world_mut().start(away);
+    let second = |_| {
+        let span = experiment.offer(&flows, 1000 * MS);
+        let last = |id| experiment.world().node(id).expect("the node runs").consensus().log().last();
+        (experiment.measure(&span, 0).answered(), last(leader) - last(away))
+    };
+    let seconds: Vec<_> = (0..11).map(second).collect();
+    println!("answers, and entries behind: {seconds:?}");
+    assert!(seconds.iter().all(|(answered, _)| *answered > 80));
+    assert!(seconds[9..].iter().all(|(answered, behind)| *answered > 450 && *behind < 50));
+    assert_eq!(experiment.elections(), 0);
+}
+
+/// §7.2 [the help begins while clients are nearly idle, and keeps them so]
+///
+/// A follower returns with a long backlog, and loses most Appends at first. Then the load rises to
+/// a quarter of the link.
+#[test]
+pub(crate) fn a_help_that_begins_in_a_lull_leaves_clients_a_share() {
+    let mut setup = overload::Setup { len: 4000, ..overload::Setup::new(1, 16, Duration::ZERO) };
+    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
+    (setup.world.node.durable, setup.world.client.give_up) = (true, 1000 * MS);
+    let mut experiment = Experiment::new(&setup);
+    let leader = experiment.world().leader().expect("an experiment begins with a leader");
+    let away = leader % 3 + 1;
+    experiment.world_mut().kill(away);
+    experiment.offer(&[setup.flow(Pace::Rate(500.0))], 8000 * MS);
+    experiment.world_mut().start(away);
+    let (until, mut packets) = (experiment.world().now() + 1500 * MS, 0);
+    experiment.world_mut().lose_when(move |flight| {
+        let is_lossy = flight.at < until && flight.to == Party::Node(away) && flight.what == "fragment";
+        packets += u32::from(is_lossy);
+        is_lossy && packets % 3 == 0
+    });
+    experiment.offer(&[setup.flow(Pace::Rate(40.0))], 1500 * MS);
+    let second = |_| {
+        let span = experiment.offer(&[setup.flow(Pace::Rate(150.0))], 1000 * MS);
+        let last = |id| experiment.world().node(id).expect("the node runs").consensus().log().last();
+        (experiment.measure(&span, 0).answered(), last(leader) - last(away))
+    };
+    let seconds: Vec<_> = (0..5).map(second).collect();
+    println!("answers, and entries behind: {seconds:?}");
+    assert!(seconds[3..].iter().all(|(answered, behind)| *answered > 75 && *behind > 100));
+}
+
+/// §7.2 [one write of 50 kB stops a follower for ever, whose link queues 30 kB]
+#[test]
+pub(crate) fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
+    for (mode, mbit) in [(Mode::Hovercraft, 5), (Mode::Hovercraft, 100), (Mode::Raft, 20)] {
+        let (mut s, [leader, _, away]) = cluster(0, |config| config.node.mode = mode);
+        miss(&mut s, away, 20, 50_000, Duration::ZERO);
+        let bandwidth = Some(mbit * 1_000_000);
+        s.set_network(NetworkConfig { bandwidth, queue_max: 30_000, in_order: true, ..NetworkConfig::default() });
+        let (goal, term) = (s.last(leader), s.term(leader));
+        let (took, _) = load(&mut s, (0, 0), 5000, |s| s.last(away) >= goal);
+        println!("{mode:?}, {mbit} Mbit/s: {took:?} for 8 Mbit");
+        assert_eq!((s.last(away), s.term(leader)), (goal, term), "{mode:?}, {mbit} Mbit/s");
+    }
+}
+
+/// §7.2 [a queue makes a follower look silent, and the leader fills it with bodies that it has]
+#[test]
+fn a_follower_that_was_only_unheard_is_sent_no_long_bodies() {
+    let (mut s, [leader, _, unheard]) = cluster(0, |_| {});
+    let (appends, acks) = (s.lose("append").to(unheard), s.lose("*").from(unheard));
+    s.client(0).begin_many(20, (Kind::Write, body(50_000)));
+    s.run_for(100 * MS);
+    let fragments = s.watch("fragment").from(leader);
+    [appends, acks].iter().for_each(|rule| s.stop(rule));
+    s.client(0).end(20);
+    s.converge();
+    assert_eq!(fragments.hits(), 0);
+}
+
+/// §7.1 [each window of pieces goes round all followers]
+#[test]
+pub(crate) fn bodies_that_only_the_leader_has_are_asked_of_the_leader() {
+    let mut s =
+        Scenario::cluster(9).patient_clients().with(|config| config.node.timing.tick = 5 * MS).of(|| Ballast(0));
+    let [leader, followers @ ..] = s.cast::<9>();
+    write(&mut s, 1, 0);
+    followers.iter().for_each(|id| _ = s.lose("request").to(*id));
+    for _ in 0..30 {
+        write(&mut s, 1, 100);
+    }
+    let in_vain: u64 = followers.iter().map(|id| s.counters(*id).bodies_unavailable).sum();
+    println!("{in_vain} questions in vain");
+    assert!(in_vain < 100 && s.counters(leader).bodies_sent > 100, "{in_vain} questions in vain");
+}
+
+/// §7.1 [the followers pause for 256 ms after they have asked each other]
+#[test]
+pub(crate) fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers() {
+    let mut s =
+        Scenario::cluster(9).patient_clients().with(|config| config.node.timing.tick = 5 * MS).of(|| Ballast(0));
+    let [leader, followers @ ..] = s.cast::<9>();
+    write(&mut s, 1, 0);
+    followers.iter().for_each(|id| _ = s.lose("request").to(*id));
+    for _ in 0..10 {
+        let index = s.last(leader) + 1;
+        s.client(0).begin((Kind::Write, body(60_000)));
+        s.run_for(200 * MS);
+        assert_eq!(followers.map(|id| s.last(id) >= index), [true; 8]);
+    }
+}
+
+/// §7.4: a snapshot leaves room for clients too.
+#[test]
+pub(crate) fn a_snapshot_leaves_room_for_clients() {
+    let (mut s, [leader, _, away]) = cluster(2 << 20, |config| config.node.limits.retention.entries_max = 100);
+    miss_a_snapshot(&mut s, leader, away, 200, Duration::ZERO);
+    share_a_narrow_link(&mut s, leader, away);
+    assert_eq!(s.counters(away).snapshots_installed, 1);
+}
+
+/// §7.4: a snapshot of 1024 chunks crosses a round trip of 60 ms. Only lost chunks are sent twice.
+#[test]
+pub(crate) fn a_snapshot_fills_a_long_path() {
+    for (is_lossy, millis, sent_max) in [(false, 900, 1050), (true, 2200, 1150)] {
+        let (mut s, [leader, near, far]) = cluster(8 << 20, |config| config.node.limits.retention.entries_max = 20);
+        miss_a_snapshot(&mut s, leader, far, 50, 30 * MS);
+        if is_lossy {
+            lose_some(&mut s, far);
+        }
+        let (took, _) = load(&mut s, (0, 0), millis, |s| s.counters(far).snapshots_installed > 0);
+        let sent = s.counters(leader).snapshot_chunks_sent + s.counters(near).snapshot_chunks_sent;
+        println!("{took:?}, {sent} chunks");
+        assert!(s.counters(far).snapshots_installed == 1 && sent < sent_max, "{sent} chunks in {took:?}");
+    }
+}
+
+/// §7.1: a distant node that hears no client fetches all bodies, and keeps up.
+#[test]
+pub(crate) fn a_distant_node_fetches_bodies_as_fast_as_they_are_written() {
+    let (mut s, [leader, near, far]) = cluster(0, |_| {});
+    s.set_distance(Party::Node(far), 30 * MS);
+    s.lose("request").to(far);
+    load(&mut s, (2, 500), 600, |_| false);
+    let sent = |s: &Scenario| s.counters(leader).bodies_sent + s.counters(near).bodies_sent;
+    let before = sent(&s);
+    load(&mut s, (2, 500), 300, |_| false);
+    let (behind, sent) = (s.last(leader) - s.last(far), sent(&s) - before);
+    println!("{behind} behind, {sent} bodies");
+    assert!(behind < 250 && sent < 700, "{behind} entries behind; {sent} bodies were sent for 600 writes");
+}
+
+/// §7.1 [after an overload the follower fetches one body in each round trip]
+///
+/// A distant node gets 300 Appends of one entry each, and no body until it has given all of them up.
+#[test]
+pub(crate) fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
+    let (mut s, [leader, _, far]) = cluster(0, |_| {});
+    s.set_distance(Party::Node(far), 5 * MS);
+    s.lose("request").to(far);
+    let lost = s.lose("bodies").to(far);
+    load(&mut s, (1, 500), 300, |_| false);
+    s.run_for(600 * MS);
+    s.stop(&lost);
+    let (last, begun) = (s.last(leader), s.now());
+    s.until("the node has caught up", |world| {
+        world.node(far).is_some_and(|node| node.consensus().log().last() >= last)
+    });
+    let took = s.now().since(begun);
+    println!("{took:?}");
+    assert!(took < 110 * MS, "300 bodies took {took:?}, and a round trip takes 10 ms");
+}
+
+/// §5.4: a follower 100 ms away acknowledges every Append, so the leader soon repeats none.
+#[test]
+pub(crate) fn appends_to_a_distant_follower_are_not_repeated() {
+    let (mut s, [leader, _, far]) = cluster(0, |_| {});
+    for step in 1..=10 {
+        s.set_distance(Party::Node(far), step * 10 * MS);
+        s.run_for(20 * MS);
+    }
+    let repeats = [(); 2].map(|()| {
+        let before = s.counters(leader).appends_retransmitted;
+        for _ in 0..8 {
+            write(&mut s, 1, 0);
+            s.run_for(250 * MS);
+        }
+        s.counters(leader).appends_retransmitted - before
+    });
+    assert_eq!(repeats[1], 0, "{repeats:?}");
+}
+
+/// §5.3 [the group orders only 32 entries for each node in one round trip]
+#[test]
+pub(crate) fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
+    for has_slow_disks in [false, true] {
+        let (mut s, [_, near, far]) = cluster(0, |config| {
+            config.disk.latency = if has_slow_disks { 15 * MS } else { config.disk.latency };
+        });
+        if !has_slow_disks {
+            s.set_distance(Party::Node(far), 15 * MS);
+            load(&mut s, (1, 20), 100, |_| false);
+            s.kill(near);
+        }
+        load(&mut s, (6, 20), 350, |_| false);
+        let (_, latencies) = load(&mut s, (6, 20), 50, |_| false);
+        let longest = latencies.iter().max();
+        println!("{} answers, longest {longest:?}", latencies.len());
+        assert!(longest.is_some_and(|longest| *longest < 65 * MS), "{longest:?} with slow disks: {has_slow_disks}");
+    }
+}
+
+/// §5.3: requests wait at the leader and not in the queues of slow nodes, so a crash loses few
+/// answers.
+#[test]
+pub(crate) fn the_queues_of_slow_nodes_stay_short() {
+    let (mut s, cast @ [leader, ..]) = cluster(0, |_| {});
+    cast.into_iter().for_each(|id| s.host_mut(id).settings_mut().service_time = MS);
+    s.client(0).begin_many(800, (Kind::Write, body(20)));
+    let mut longest = 0;
+    for _ in 0..70 {
+        s.run_for(10 * MS);
+        let status = s.node(leader).expect("the leader runs").status(s.local_now(Party::Node(leader)));
+        longest = status.peers.iter().map(|peer| peer.owed).fold(longest, u64::max);
+    }
+    assert!((32..48).contains(&longest), "{longest}");
+}

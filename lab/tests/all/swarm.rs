@@ -1,0 +1,271 @@
+//! Short swarms, and the seeds of runs that failed in the past.
+
+use bytes::Bytes;
+use hovercraft_core::service::BoxError;
+use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
+use lab::swarm::{self, registers};
+use simulator::checkers::Violation;
+use simulator::swarm::coverage::STATES;
+use simulator::swarm::{Case, Verdict, seed_of};
+use simulator::{Registers, Simulation};
+
+#[test]
+fn a_short_swarm_is_clean() {
+    for number in 0..40 {
+        let report = swarm::run(seed_of(1, number));
+        assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {}", report.seed);
+    }
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run() {
+    for number in [0, 1, 23, 38] {
+        let seed = seed_of(1, number);
+        let report = swarm::run(seed);
+        assert_eq!(report, swarm::run(seed), "the whole report is equal");
+        assert_ne!(report.trace, swarm::run(seed + 1).trace);
+    }
+}
+
+#[test]
+fn every_situation_has_a_counter() {
+    let report = swarm::run(seed_of(1, 1));
+    for (name, counter) in STATES {
+        assert!(report.tally.contains_key(counter), "{name}: no core has the counter {counter}");
+    }
+}
+
+#[test]
+fn a_logged_error_fails_the_run_at_once() {
+    let case = Case::of(seed_of(1, 1));
+    let report = Simulation::from(swarm::check_of(Complaining::default)).run(&case);
+    let Verdict::Safety(Violation::ErrorLogged { what }) = &report.verdict else { panic!("{}", report.verdict) };
+    assert!(what.contains("test error") && what.contains("index=2"), "{what}");
+    assert!(report.time < registers().run(&case).time, "the run did not end at the error");
+}
+
+#[test]
+fn the_log_order_proves_histories_linearizable() {
+    let simulation = registers().without_search();
+    for number in 0..10 {
+        let without = "schemas,overload,catch-up,starts,histories,rekeying,exercise";
+        let case = Case::parse(&simulation, &format!("--seed {} --without {without}", seed_of(2, number))).unwrap();
+        assert_eq!(simulation.run(&case).verdict, Verdict::Clean, "{case}");
+    }
+}
+
+#[test]
+fn every_feature_changes_some_run() {
+    let simulation = registers();
+    for name in simulation.features() {
+        let smaller = (0..10_000).find_map(|seed| simulation.without(&Case::of(seed), name));
+        let smaller = smaller.unwrap_or_else(|| panic!("no seed draws the feature {name}"));
+        assert!(simulation.without(&smaller, name).is_none(), "{name}: leaving it out twice makes no difference");
+    }
+}
+
+/// Seeds of runs that failed when the swarm drew fewer options than today. The comments name the
+/// bug. Bugs that could be reduced to a schedule also have a test of their own.
+#[test]
+fn kept_seeds_are_clean() {
+    // These runs are older than bundles, which would change their schedules.
+    let older = KEPT.iter().map(|seed| format!("--seed {seed} --without ordered-lone-reads,bundles"));
+    for case in older.chain(KEPT_WITH_BUNDLES.iter().map(|seed| format!("--seed {seed}"))) {
+        let report = registers().run(&Case::parse(&registers(), &case).unwrap());
+        assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay {case}");
+    }
+}
+
+const KEPT_WITH_BUNDLES: &[u64] = &[
+    // Each node classified the operations of a bundle, and only the new program knew a read among them.
+    18442242499471217595,
+    // A check expected a backup to have the first part of a bundle in which the service had panicked.
+    18442241943621275977,
+    // A check expected a session of 25 ms to outlast direct reads to three dead nodes in turn.
+    875041335023,
+];
+
+const KEPT: &[u64] = &[
+    // A node answered a skipped request behind a NAT, and a check had not told its copy the port.
+    18442251034987038639,
+    // A release left out a node, and a check waited for the next incarnation of that node.
+    132687130523,
+    // The budget of the drill had no price for new state hashes, for Hints, and for a client's probe.
+    18442242661490377430,
+    // Clients with direct reads starved at the busy leader, while other clients used the followers.
+    679914930718,
+    // A check took a client for alone, although its requests waited behind the keep-alives of others.
+    463240987466,
+    // A node that had joined kept the addresses of the leader's report in place of those of a snapshot.
+    876172637170,
+    // A check took the waiting requests of a router, which a busy worker refused, for one exchange.
+    153438857169,
+    // Only the leader had a long body, and a follower searched all other nodes for each of its pieces.
+    18442247578526792744,
+    // A leader kept the copy of a request for a session from behind a NAT, and never ordered it.
+    424349876271,
+    // A check limited the entries before the first version of the service, which must stay in memory.
+    153916691401,
+    // A check read the settings of a deposed leader, because the command had crashed the real one.
+    836260823570,
+    // A check took the address of a replayed message for that of its author.
+    512132901435,
+    545550709108,
+    // A check waited for a timer that the service had cancelled.
+    18442248292778773358,
+    635007523603,
+    // A follower fetched an earlier long request while a check measured the traffic of the drill.
+    688658230936,
+    // A witness restarted with an old commit index, forgot a newer member, and accepted its old copy.
+    217903098191,
+    // A short queue lost the copies for the last nodes in every round of a long request, without end.
+    18442241840594081407,
+    // A check refused an answer to the address of a valid token, which an attacker can pass on to a client.
+    18442244137248207899,
+    // A worker behind a router executed two copies of a request, and the client joined both replies.
+    342571446768,
+    // A write of a new client waited as a direct read of the old version, and the new one failed it.
+    33516522129,
+    // An operator joined the packets of two status reports.
+    8196980753821780235,
+    // The client's copies replaced a long request before a follower told a deaf leader of it.
+    649375366689,
+    // A deaf leader answered each copy of a request itself, and never heard the client pull the reply.
+    18442244629227200497,
+    // A follower was as far behind as clients wait, and dropped each body just before its turn.
+    674646699929,
+    // A client with a list of the nodes sent every request twice after an overload.
+    7002765,
+    // Each late answer of a distant replier counted as the loss of a long request.
+    530975436,
+    // A voter had moved before it knew its cluster, and so believed none of the new members.
+    591882783917,
+    // While its window grew, a distant client sent old operations, gave them up, and slowed down.
+    852632808480,
+    640500862951,
+    // A client took a distant replier for a queue, long after the last real one.
+    98134040459,
+    // A client replaced its session, whose keep-alives had taken effect.
+    1003819,
+    // Followers gave bodies up, and then fetched one in each round trip.
+    5003059,
+    // A snapshot that waited for a slow service counted as all the entries that it covers.
+    520801177198,
+    // The answer to a first copy counted for the latest one, so all waiting operations were repeated.
+    572034493130,
+    // The replica with workers got a pull before it had sent the answer.
+    1051094737852,
+    // Copies of long requests kept a link full, and keep-alives were lost in its queue.
+    150408825771,
+    18442244468547711493,
+    // A lone client with long requests was slow for seconds after an overload.
+    614451720907,
+    // A leader with a queue in its socket fetched hinted requests, and took itself for deaf.
+    870301732297,
+    // Long requests expired in the leader's queue, behind short ones that had passed them.
+    259356065842,
+    // A client dropped its session, whose keep-alives waited in a full link.
+    863637619118,
+    // Copies of waiting operations filled the leader's socket, and keep-alives expired behind them.
+    18442244396386711514,
+    // With a deaf leader, no follower answered a long request again.
+    889577611888,
+    // The operator waited to take a node back to the old program, which a group with a dead member
+    // cannot afford. So it never replaced that member.
+    636942137856,
+    // Two entries opened a session for one client behind a NAT. The first one took the introduction
+    // of the second out of the unordered set.
+    18442245983965799278,
+    // The leader took such a copy out of its set, and left it in its queue.
+    18442261181768973794,
+    // Nodes that got the new program after the faults did not ask the name server.
+    18442244228555846998,
+    // Late votes for a leader elected a second process with its identity in the same term.
+    18442243751765312595,
+    // A late copy of an Append caused the fetch of a body that had already left the log. A new
+    // leader then ordered that request again.
+    11087354963147021438,
+    // A leader whose term was not on disk yet kept expired requests in its queue.
+    8157678674570731661,
+    6238072747940578789,
+    10451216379200822465,
+    13802505617680978881,
+    // A follower behind the start of the leader's log counted as one that could catch up from the
+    // log.
+    16028540878717345921,
+    // Some operations were never answered.
+    6084615746693132202,
+    // Bodies that came inside an Append stayed in the unordered set.
+    4410558688192404036,
+    // A follower asked forever for a body that no node had.
+    37298458219269883,
+    // A corrupted first-unacknowledged seq fenced off operations that their client still waited
+    // for.
+    13396751468150002767,
+    4125174528762773866,
+    // Followers whose window was full of entries not known to be committed refused the Appends that
+    // would have told them the commit index.
+    12307397265540006527,
+    // A late pre-vote was counted in a later round.
+    2769642170016244320,
+    // A learner waited for a snapshot from a node whose disk hung, although other nodes had one.
+    2879582776707249853,
+    // An idle node dropped a long direct read for ever, because executed reads still counted.
+    18442246088389002767,
+    // The imposter named an incarnation that had become valid.
+    18442243528641336913,
+    // Keep-alives that a deaf leader did not answer held the only credit of a gateway.
+    874926221200,
+    387674790145,
+    // Hints of a follower that needed a snapshot moved the leader's log beyond each snapshot.
+    713782715988,
+    // Each snapshot was too old when the follower asked for it again.
+    533216048786,
+    // An entry whose answer the leader had inherited left the log before the leader answered.
+    389267515629,
+    // Short bodies inside an Append stayed in the unordered set while its first entry lacked a long
+    // one.
+    171676150287,
+    // A deaf leader ignored Hints about an unanswered request that only its own log still had.
+    20593402625,
+    // The swarm waited for the uncommitted move of a node that was cut off from the leader for
+    // good.
+    18442242589703097758,
+    // A leader with a slow disk stayed in office.
+    735101292931,
+    // The swarm did not wait until a leader without a quorum had resigned.
+    18442245892457014038,
+    // The drill expected an answer from a replier that needed a snapshot.
+    361764953863,
+    // The operator took a node for dead that it had just replaced.
+    279528992417,
+];
+
+/// Registers that log an error from index 20 on.
+#[derive(Default)]
+struct Complaining(Registers);
+
+impl StateMachine for Complaining {
+    fn classify(request: &[u8]) -> Class {
+        Registers::classify(request)
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        if context.index() >= 20 {
+            tracing::error!(index = context.index(), "test error");
+        }
+        self.0.apply(context, request, reply);
+    }
+
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        self.0.query(context, request, reply);
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.0.snapshot()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.0.restore(snapshot)
+    }
+}

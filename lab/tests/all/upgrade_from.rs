@@ -1,0 +1,178 @@
+//! Tests of a user's upgrade with `upgrade_from`. Correct pairs of programs must pass. A few runs
+//! must find each typical mistake, and say what to do.
+
+mod programs;
+
+use std::panic::catch_unwind;
+
+use hovercraft_core::mutation::{self, Mutation};
+use hovercraft_core::service::Parallel;
+use simulator::checkers::Violation;
+use simulator::swarm::{Case, Options, Report, Verdict, seed_of};
+use simulator::{Simulation, check};
+
+use self::programs::bytewise::Counter;
+use self::programs::rewritten::Titles;
+use self::programs::*;
+
+/// Number of runs of a correct pair, and within which each mistake must be found.
+const RUNS: usize = 24;
+
+type Old = v1::Queue<CORRECT>;
+
+/// Executes runs with an upgrade on this thread, which has the mutation.
+#[expect(clippy::disallowed_methods, reason = "a developer chooses other seeds through the environment")]
+fn reports(simulation: impl Into<Simulation>) -> impl Iterator<Item = Report> {
+    let simulation = simulation.into();
+    let from = std::env::var("SWEEP_FROM").map_or(0, |from| from.parse().expect("SWEEP_FROM is a number"));
+    let count = std::env::var("SWEEP_COUNT").map_or(RUNS, |count| count.parse().expect("SWEEP_COUNT is a number"));
+    let seeds = (from..).map(|number| seed_of(1, number)).filter(|seed| Options::draw(*seed).upgrades());
+    seeds.take(count).map(move |seed| simulation.run(&Case::of(seed)))
+}
+
+/// Checks that all runs are clean, and that they have upgraded nodes and refused a late rollback.
+#[track_caller]
+fn assert_clean(simulation: impl Into<Simulation>, is_raised: bool) {
+    let mut refused = 0;
+    for report in reports(simulation) {
+        assert!(!report.has_failed(), "seed {}: {}\n{}", report.seed, report.verdict, report.log.join("\n"));
+        assert!(report.tally["programs_replaced"] > 0, "seed {}", report.seed);
+        refused += report.tally["programs_refused"];
+    }
+    assert_eq!(refused > 0, is_raised);
+}
+
+/// Checks that the first failure blames the upgrade, with these words.
+#[track_caller]
+fn assert_found(simulation: impl Into<Simulation>, words: &[&str]) {
+    let Report { seed, verdict, .. } = reports(simulation).find(Report::has_failed).expect("the mistake is found");
+    println!("seed {seed}: {verdict}\n");
+    let Verdict::Safety(Violation::UpgradeUnsafe { what }) = &verdict else { panic!("seed {seed}: {verdict}") };
+    assert!(words.iter().all(|word| what.contains(word)), "seed {seed}: {what}");
+}
+
+fn extended<const MISTAKE: u8>() -> Simulation {
+    check(v2::Queue::<MISTAKE>::default).invariant(v2::Queue::is_consistent).upgrade_from(Old::default).into()
+}
+
+fn migrated<const MISTAKE: u8>() -> Simulation {
+    let is_consistent = |titles: &Titles<MISTAKE>| titles.is_migrated && titles.waiting.len() as u64 <= titles.issued;
+    check(Titles::<MISTAKE>::default).invariant(is_consistent).upgrade_from(Old::default).into()
+}
+
+#[test]
+fn appended_variants_and_new_fields_pass() {
+    assert_clean(extended::<CORRECT>(), true);
+}
+
+#[test]
+fn a_migration_to_other_requests_passes() {
+    assert_clean(migrated::<CORRECT>(), true);
+}
+
+#[test]
+fn a_parallel_service_passes() {
+    assert_clean(check(Parallel::<v2::Queue<CORRECT>>::default).upgrade_from(Parallel::<Old>::default), true);
+}
+
+#[test]
+fn state_machines_that_read_each_others_snapshots_pass() {
+    assert_clean(check(Counter::<2, 8, 8>::default).upgrade_from(Counter::<1, 4, 8>::default), true);
+}
+
+#[test]
+fn the_service_of_the_projects_own_swarm_passes() {
+    assert_clean(lab::swarm::registers(), true);
+}
+
+#[test]
+fn an_equal_program_of_the_same_version_passes() {
+    assert_clean(check(Old::default).upgrade_from(Old::default), false);
+}
+
+#[test]
+fn a_program_that_does_not_fit_fails_before_any_run() {
+    let refused = catch_unwind(|| check(Old::default).upgrade_from(v2::Queue::<CORRECT>::default)).unwrap_err();
+    let message = refused.downcast_ref::<String>().expect("the panic has a message");
+    assert!(message.contains("cannot take over") && message.contains("version 2"), "{message}");
+}
+
+#[test]
+fn other_behaviour_without_a_higher_version_is_found() {
+    assert_found(check(v1::Queue::<NEWEST_FIRST>::default).upgrade_from(Old::default), &["Take", "raise VERSION"]);
+}
+
+#[test]
+fn new_behaviour_before_the_change_is_found_and_reduced() {
+    let failure = check(v2::Queue::<NEWEST_FIRST>::default).upgrade_from(Old::default).find(RUNS as u64);
+    let failure = failure.expect("the mistake is found");
+    let text = failure.to_string();
+    println!("{text}");
+    for words in ["the upgrade is not safe", "Take", "with the old program", "`Context::version` is at least 2"] {
+        assert!(text.contains(words), "{text}");
+    }
+    assert!(text.contains(" and 0 faults") && failure.shrunk.case.options().upgrades(), "{text}");
+    assert!(failure.page.is_some() && text.contains("HOVERCRAFT_REPLAY='--seed "), "{text}");
+}
+
+#[test]
+fn a_reply_that_depends_on_a_new_field_is_found() {
+    assert_found(extended::<NEW_FIELD_IN_READ>(), &["Last", "such as a new field"]);
+    assert_found(extended::<NEW_FIELD_IN_WRITE>(), &["Add(", "such as a new field"]);
+}
+
+#[test]
+fn a_read_that_becomes_a_write_is_found() {
+    assert_found(extended::<READ_BECOMES_WRITE>(), &["`Last` is a read in the old program, but a write"]);
+}
+
+#[test]
+fn a_new_variant_before_the_change_is_found() {
+    assert_found(extended::<NEW_REPLY>(), &["Empty", "new variants of replies and events"]);
+    assert_found(extended::<NEW_EVENT>(), &["Queued", "new variants of replies and events"]);
+    assert_found(extended::<NEW_VARIANT_IN_STATE>(), &["Add(", "Store new variants only"]);
+}
+
+#[test]
+fn a_migration_that_fails_or_is_not_deterministic_is_found() {
+    assert_found(migrated::<MIGRATION_PANICS>(), &["cannot migrate", "jobs are waiting"]);
+    assert_found(migrated::<MIGRATION_DIFFERS>(), &["right after the change", ".issued"]);
+}
+
+#[test]
+fn a_snapshot_that_the_old_program_cannot_read_is_found() {
+    let pair = check(Counter::<2, 8, 8>::default).upgrade_from(Counter::<1, 4, 4>::default);
+    assert_found(pair, &["with the old program cannot restore", "8 bytes are no counter"]);
+}
+
+#[test]
+fn old_clients_send_the_requests_of_the_old_check() {
+    // Only old clients add jobs, so the invariant fails only if the cluster gets their requests.
+    let old = check(Old::default).requests(|_, _| v1::Request::Add(v1::Kind::Print));
+    let new = check(v2::Queue::<CORRECT>::default).requests(|_, _| v2::Request::Added);
+    let failed = reports(new.invariant(|queue| queue.added() == 0).upgrade_from_check(old)).find(Report::has_failed);
+    let Report { verdict, log, .. } = failed.expect("an old client adds a job");
+    assert!(matches!(verdict, Verdict::Safety(Violation::InvariantBroken { .. })), "{verdict}");
+    assert!(log.iter().all(|call| !call.contains("Mail") && !call.contains("Take")), "{log:?}");
+}
+
+/// The mistakes of the framework that upgrades of typed services find.
+pub(crate) const ABOUT_SCHEMAS: [(Mutation, fn() -> Simulation); 5] = [
+    (Mutation::NewFieldsKept, extended::<CORRECT>),
+    (Mutation::UnknownRequestExecuted, extended::<CORRECT>),
+    (Mutation::UndecodableIsRead, extended::<CORRECT>),
+    (Mutation::SnapshotOfProgram, extended::<CORRECT>),
+    (Mutation::MigrationSkipped, migrated::<CORRECT>),
+];
+
+#[test]
+fn every_mutation_about_schemas_is_found() {
+    for (mutation, simulation) in ABOUT_SCHEMAS {
+        mutation::set(Some(mutation));
+        let failed = reports(simulation()).find(Report::has_failed);
+        mutation::set(None);
+        let Report { seed, verdict, .. } = failed.unwrap_or_else(|| panic!("{mutation} is not found"));
+        println!("{mutation}: {verdict}\n");
+        assert_eq!(simulation().run(&Case::of(seed)).verdict, Verdict::Clean, "without {mutation}");
+    }
+}

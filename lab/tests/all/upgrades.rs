@@ -1,0 +1,367 @@
+//! Rolling upgrades (protocol.md §7.11).
+//!
+//! The nodes get a new program one by one. Its service answers some requests differently. The group
+//! must switch to the new behaviour at one log entry, when every member supports it.
+
+mod harness;
+mod operating;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use hovercraft_core::message::{CommitNotice, Envelope, Message};
+use hovercraft_core::node::StopReason;
+use hovercraft_core::{GroupId, Incarnation, MemberId, Membership, Node, NodeConfig, NodeId, StateMachine};
+use r2p2::message::write_packets;
+use r2p2::wire::{Extensions, MessageType, Policy};
+use r2p2::{Instant, MessageHead};
+use simulator::world::{addresses, peer_address};
+use simulator::{Party, Registers, WorldConfig};
+
+use self::harness::Upgrade;
+
+const A_WHILE: Duration = Duration::from_millis(40);
+
+fn bad_network(config: &mut WorldConfig) {
+    config.network.loss = 0.05;
+    config.network.duplicate = 0.05;
+    config.network.reorder = 0.1;
+}
+
+fn short_log(config: &mut WorldConfig) {
+    let limits = &mut config.node.limits;
+    limits.retention.entries_max = 20;
+    limits.snapshots.after_entries = 50;
+    limits.snapshots.retry_after = Duration::from_millis(50);
+}
+
+/// Installs the new program on every node in turn, while messages are lost and nodes crash.
+fn roll(seed: u64) {
+    let nodes = if seed.is_multiple_of(3) { 5 } else { 3 };
+    let mut upgrade = Upgrade::new(seed, nodes, |config| {
+        bad_network(config);
+        if seed.is_multiple_of(2) {
+            short_log(config);
+        }
+    });
+    upgrade.run_for(A_WHILE);
+    let first = seed as u16 % nodes;
+    for step in 0..nodes {
+        let id = (first + step) % nodes + 1;
+        upgrade.install(id, 2);
+        upgrade.run_for(A_WHILE);
+        // A node crashes between two of its outputs, and restarts with the program it had.
+        let victim = (id + seed as u16) % nodes + 1;
+        upgrade.world.host_mut(victim).crash_after(20 + seed as u32 % 17);
+        upgrade.run_for(A_WHILE);
+        upgrade.world.host_mut(victim).spare();
+        if upgrade.world.node(victim).is_none() {
+            upgrade.world.start(victim);
+        }
+        assert!(step + 1 == nodes || !upgrade.has_switched);
+        upgrade.run_for(A_WHILE);
+    }
+    upgrade.wait_until_switched();
+    upgrade.run_for(A_WHILE);
+    upgrade.finish();
+}
+
+#[test]
+fn a_rolling_upgrade_switches_at_one_entry_when_all_members_can() {
+    (0..30).for_each(roll);
+}
+
+#[test]
+fn a_new_group_uses_the_version_of_its_first_leader() {
+    for version in [1, 2] {
+        let mut upgrade = Upgrade::beginning_with(version, 1, 3, |_| {});
+        upgrade.world.elect();
+        upgrade.run_for(A_WHILE);
+        assert!(upgrade.journal.lock().unwrap().values().all(|by| *by == version));
+        assert!(upgrade.journal.lock().unwrap().len() > 10);
+        upgrade.finish();
+    }
+}
+
+/// Upgrades every node and waits until the group has switched.
+fn upgraded(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Upgrade {
+    let mut upgrade = Upgrade::new(seed, 3, change);
+    upgrade.run_for(A_WHILE);
+    for id in 1..=3 {
+        upgrade.install(id, 2);
+        upgrade.run_for(A_WHILE);
+    }
+    upgrade.wait_until_switched();
+    upgrade
+}
+
+/// A node with the old program must stop when it finds the new version, in its journal or in its
+/// snapshot.
+fn an_old_program_stops(seed: u64, change: impl FnOnce(&mut WorldConfig)) {
+    let mut upgrade = upgraded(seed, change);
+    upgrade.run_for(5 * A_WHILE);
+    let old = upgrade.world.leader().expect("there is a leader") % 3 + 1;
+    upgrade.install(old, 1);
+    upgrade.run_until(Duration::from_secs(5), |upgrade| upgrade.world.host(old).stopped().is_some());
+    assert_eq!(
+        upgrade.world.host(old).stopped(),
+        Some(&StopReason::Misfit(hovercraft_core::service::Misfit::TooOld { has: 1, needed: 2 }))
+    );
+    // The new program can continue with the same data.
+    upgrade.install(old, 2);
+    upgrade.run_for(A_WHILE);
+    upgrade.finish();
+}
+
+#[test]
+fn an_old_program_stops_at_an_entry_of_a_newer_version() {
+    (0..5).for_each(|seed| an_old_program_stops(seed, |_| {}));
+}
+
+#[test]
+fn an_old_program_stops_at_a_snapshot_of_a_newer_version() {
+    (0..5).for_each(|seed| an_old_program_stops(seed, short_log));
+}
+
+/// All nodes restart from snapshots taken after the switch. No log contains the entry that switched
+/// the version.
+fn restart_from_snapshots(seed: u64) {
+    let mut upgrade = upgraded(seed, short_log);
+    upgrade.run_for(5 * A_WHILE);
+    let change =
+        *upgrade.journal.lock().unwrap().iter().find(|(_, version)| **version == 2).expect("the version has changed").0;
+    for id in 1..=3 {
+        let first = upgrade.world.node(id).expect("the node runs").consensus().log().first();
+        assert!(
+            first > change,
+            "the log of n{id} begins at {first} and still has the entry {change} that switched the version"
+        );
+        upgrade.world.kill(id);
+    }
+    for id in 1..=3 {
+        upgrade.world.start(id);
+        assert_eq!(upgrade.world.node(id).expect("the node runs").service_version(), 2);
+    }
+    upgrade.run_for(A_WHILE);
+    // A node far behind gets the version with the snapshot that it receives.
+    let behind = upgrade.world.elect() % 3 + 1;
+    upgrade.world.isolate(behind, &[]);
+    upgrade.run_for(5 * A_WHILE);
+    upgrade.world.heal();
+    upgrade.run_until(Duration::from_secs(5), |upgrade| {
+        upgrade.world.node(behind).is_some_and(|node| node.counters().snapshots_installed > 0)
+    });
+    assert_eq!(upgrade.world.node(behind).expect("the node runs").service_version(), 2);
+    let proposed = |id| upgrade.world.node(id).map_or(0, |node| node.counters().versions_proposed);
+    assert_eq!((1..=3).map(proposed).sum::<u64>(), 0, "no leader has to propose the version again");
+    upgrade.finish();
+}
+
+#[test]
+fn a_snapshot_contains_the_version_in_force() {
+    (0..5).for_each(restart_from_snapshots);
+}
+
+#[test]
+fn a_member_that_is_down_delays_the_switch_until_it_is_removed() {
+    for seed in 0..5 {
+        let mut upgrade = Upgrade::new(seed, 3, |_| {});
+        upgrade.run_for(A_WHILE);
+        upgrade.world.kill(3);
+        for id in 1..=2 {
+            upgrade.install(id, 2);
+            upgrade.run_until(Duration::from_secs(5), |upgrade| upgrade.world.leader().is_some());
+            upgrade.run_for(A_WHILE);
+        }
+        upgrade.run_for(Duration::from_secs(2));
+        assert!(!upgrade.has_switched, "n3 may come back with the old program");
+        upgrade.run_until(Duration::from_secs(5), |upgrade| {
+            _ = upgrade.world.remove(3);
+            upgrade.world.members_settled() && upgrade.world.members().is_some_and(|members| members.members.len() == 2)
+        });
+        upgrade.wait_until_switched();
+        upgrade.run_for(A_WHILE);
+        upgrade.finish();
+    }
+}
+
+/// A switch that was not committed has no effect.
+///
+/// 1. Two nodes run the new program. One of them leads, but its Appends no longer arrive.
+/// 2. The third node gets the new program. The leader appends the entry that switches the version.
+///    No other node receives it.
+/// 3. Another node becomes leader and orders other entries in that place.
+/// 4. The old version must stay in force until a later leader switches.
+#[test]
+fn an_uncommitted_switch_has_no_effect() {
+    for seed in 0..10 {
+        let mut upgrade = Upgrade::new(seed, 3, |_| {});
+        upgrade.run_for(A_WHILE);
+        let leader = upgrade.world.leader().expect("there is a leader");
+        let last = leader % 3 + 1;
+        let other = 6 - leader - last;
+        upgrade.install(other, 2);
+        upgrade.run_for(A_WHILE);
+        upgrade.install(leader, 2);
+        upgrade.run_for(A_WHILE);
+        upgrade.run_until(Duration::from_secs(5), |upgrade| {
+            upgrade.world.leader().is_some_and(|id| id != last) || {
+                _ = upgrade.world.request_transfer(Some(leader));
+                false
+            }
+        });
+        let leader = upgrade.world.leader().expect("the loop above waits for a leader");
+        // The other nodes still hear this leader, but receive none of the entries that it orders.
+        let rule = move |flight: &simulator::Flight<'_>| {
+            flight.from == Party::Node(leader) && matches!(flight.what, "append" | "bodies")
+        };
+        upgrade.world.lose_when(rule);
+        upgrade.install(last, 2);
+        upgrade.run_until(Duration::from_secs(5), |upgrade| {
+            upgrade.world.node(leader).is_some_and(|node| node.service_version() == 2)
+        });
+        assert!(!upgrade.has_switched);
+        upgrade.world.isolate(leader, &[]);
+        upgrade.run_until(Duration::from_secs(5), |upgrade| upgrade.world.leader().is_some_and(|id| id != leader));
+        upgrade.run_for(Duration::from_millis(500));
+        assert!(!upgrade.has_switched, "the other nodes do not know the version of the old leader's program");
+        let by = |id: u16| upgrade.world.node(id).map(Node::service_version);
+        assert_eq!((by(leader), by(last)), (Some(2), Some(1)));
+        upgrade.world.heal();
+        upgrade.wait_until_switched();
+        let replaced = upgrade.world.node(leader).expect("the node runs").counters().entries_replaced;
+        assert!(replaced > 0, "the entry of the old leader was replaced");
+        upgrade.run_for(A_WHILE);
+        upgrade.finish();
+    }
+}
+
+fn member(id: u16) -> MemberId {
+    MemberId::new(NodeId(id), Incarnation(1))
+}
+
+/// Counts warnings about peers with another message version.
+struct Warnings(Arc<AtomicU64>);
+
+impl tracing::Subscriber for Warnings {
+    fn enabled(&self, metadata: &tracing::Metadata<'_>) -> bool {
+        *metadata.level() == tracing::Level::WARN
+    }
+
+    fn new_span(&self, _: &tracing::span::Attributes<'_>) -> tracing::span::Id {
+        tracing::span::Id::from_u64(1)
+    }
+
+    fn event(&self, event: &tracing::Event<'_>) {
+        struct Text<'a>(&'a AtomicU64);
+        impl tracing::field::Visit for Text<'_> {
+            fn record_debug(&mut self, field: &tracing::field::Field, value: &dyn std::fmt::Debug) {
+                let is_it = field.name() == "message" && format!("{value:?}").contains("a peer is not understood");
+                self.0.fetch_add(u64::from(is_it), Ordering::Relaxed);
+            }
+        }
+        event.record(&mut Text(&self.0));
+    }
+
+    fn record(&self, _: &tracing::span::Id, _: &tracing::span::Record<'_>) {}
+    fn record_follows_from(&self, _: &tracing::span::Id, _: &tracing::span::Id) {}
+    fn enter(&self, _: &tracing::span::Id) {}
+    fn exit(&self, _: &tracing::span::Id) {}
+}
+
+/// Nodes with different versions of the internal messages cannot work together. The operator must
+/// see one warning for each peer, and a counter.
+#[test]
+fn a_peer_with_another_message_version_is_reported_once() {
+    let membership = Membership::of_voters((1..=3).map(|id| (member(id), addresses(id))));
+    let config = NodeConfig::new(member(1), membership);
+    let mut node = Node::new(Instant::ZERO, config, Registers::classify_in);
+    let warnings = Arc::new(AtomicU64::new(0));
+    let guard = tracing::subscriber::set_default(Warnings(Arc::clone(&warnings)));
+    let mut said = Vec::new();
+    for (from, version) in [(2, 98), (2, 98), (3, 98), (2, 98), (3, 99), (9, 98)] {
+        let envelope = Envelope::new(GroupId(0), member(from), 1, 1);
+        let mut body = Message::CommitNotice(CommitNotice { commit: 0 }).emit(&envelope);
+        body[0] = version;
+        let (kind, extensions) = (MessageType::RaftMessage, Extensions::default());
+        let head = MessageHead { kind, policy: Policy::Fixed, rid: 1, extensions };
+        write_packets(&head, &body, 1472, &mut |packet| {
+            node.handle_peer_packet(Instant::ZERO, peer_address(from), &packet);
+        })
+        .expect("the message fits one packet");
+        said.push(warnings.load(Ordering::Relaxed));
+    }
+    drop(guard);
+    assert_eq!(said, [1, 1, 2, 2, 3, 3], "n9 is not a member, so it causes no warning");
+    let counters = node.counters();
+    assert_eq!((counters.peer_messages_ignored_other_version, counters.peer_messages_ignored_malformed), (6, 0));
+}
+
+/// The mistakes that the tests of this file find.
+pub(crate) const ABOUT_VERSIONS: [hovercraft_core::mutation::Mutation; 15] = {
+    use hovercraft_core::mutation::Mutation;
+    [
+        Mutation::VersionBeforeAllCan,
+        Mutation::VersionOfProgram,
+        Mutation::SnapshotWithoutVersion,
+        Mutation::SilentProgramBelieved,
+        Mutation::SchemasNotCompared,
+        Mutation::AwaitedNodeLeftBehind,
+        Mutation::HoldIgnored,
+        Mutation::StoredVersionsUnchecked,
+        Mutation::NoSnapshotAtChange,
+        Mutation::OldVersionReplayed,
+        Mutation::FailedChangeCounts,
+        Mutation::ChangeSkipped,
+        Mutation::LaterFormatAccepted,
+        Mutation::FormatAloneIgnored,
+        Mutation::FoundedInOwnFormat,
+    ]
+};
+
+mod mutations {
+    use hovercraft_core::mutation::{self, Mutation};
+
+    use super::*;
+
+    /// Whether a test fails with this mutation.
+    fn is_found(mutation: Mutation, test: impl Fn(u64) + std::panic::UnwindSafe) -> bool {
+        mutation::set(Some(mutation));
+        let found = std::panic::catch_unwind(|| (0..10).for_each(test)).is_err();
+        mutation::set(None);
+        found
+    }
+
+    #[test]
+    fn every_mutation_about_versions_is_found() {
+        assert!(is_found(Mutation::VersionBeforeAllCan, roll));
+        assert!(is_found(Mutation::VersionOfProgram, roll));
+        assert!(is_found(Mutation::SnapshotWithoutVersion, restart_from_snapshots));
+    }
+
+    #[test]
+    fn every_mutation_about_operating_an_upgrade_is_found() {
+        assert!(is_found(Mutation::SilentProgramBelieved, operating::silent_member));
+        assert!(is_found(Mutation::SchemasNotCompared, operating::other_schemas));
+        assert!(is_found(Mutation::AwaitedNodeLeftBehind, operating::awaited_node));
+        assert!(is_found(Mutation::HoldIgnored, operating::hold));
+        assert!(is_found(Mutation::StoredVersionsUnchecked, operating::release_without));
+        assert!(is_found(Mutation::NoSnapshotAtChange, operating::restart_without_previous));
+        assert!(is_found(Mutation::OldVersionReplayed, operating::join_without_previous));
+        assert!(is_found(Mutation::FailedChangeCounts, operating::failed_migration));
+        assert!(is_found(Mutation::ChangeSkipped, operating::failed_migration));
+    }
+
+    #[test]
+    fn every_mutation_about_formats_is_found() {
+        use operating::*;
+        assert!(is_found(Mutation::FormatAloneIgnored, |_| {
+            the_format_changes_when_all_members_know_the_next_one_and_each_can_go_back_until_then()
+        }));
+        assert!(is_found(Mutation::LaterFormatAccepted, |_| a_program_of_an_earlier_release_refuses_the_next_format()));
+        assert!(is_found(Mutation::FoundedInOwnFormat, |_| {
+            a_leader_of_the_next_release_founds_a_cluster_that_earlier_programs_can_use()
+        }));
+    }
+}

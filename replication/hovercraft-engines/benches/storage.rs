@@ -1,0 +1,96 @@
+//! `cargo bench -p hovercraft-runtime --bench storage`: compares the store with a plain append and
+//! fdatasync of the same number of bytes. Both run alternately on the same disk.
+//!
+//! Only the ratio is meaningful, because disks differ and have other users.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::log::entry::ENTRY_LEN;
+use hovercraft_core::storage::{Persist, Storage, StoredRecord};
+use hovercraft_core::{Addresses, GroupId, Incarnation, MemberId, Membership, NodeId};
+use hovercraft_runtime::storage::{DiskStorage, Safety, store_config};
+use r2p2_udp::Clock;
+
+/// Length of each request in bytes.
+const BODY: usize = 64;
+/// Number of turns for each of the two, and number of syncs in a turn.
+const TURNS: usize = 20;
+const SYNCS: usize = 25;
+
+fn main() {
+    hovercraft_engines::install();
+    let directory = std::env::temp_dir().join(format!("hovercraft-bench-{}", std::process::id()));
+    fs::create_dir_all(&directory).expect("the directory for temporary files is writable");
+    println!("in {}, {BODY} B per request, {} syncs each", directory.display(), TURNS * SYNCS);
+    println!("{:>8} {:>12} {:>12} {:>8} {:>14}", "entries", "bare", "store", "ratio", "CPU per entry");
+    for entries in [1, 32, 512] {
+        measure(&directory.join(entries.to_string()), entries);
+    }
+    fs::remove_dir_all(&directory).expect("this process owns the directory");
+}
+
+fn measure(directory: &Path, entries: u64) {
+    let member = MemberId::new(NodeId(1), Incarnation(1));
+    let address = "127.0.0.1:1".parse().expect("the address is valid");
+    let membership =
+        Membership::of_voters([(member, Addresses { peers: address, requests: address, group_requests: None })]);
+    let mut store = DiskStorage::create(directory, GroupId(1), member, &membership, &store_config(Safety::Synced))
+        .expect("the directory is empty");
+    store.load().expect("a new store can be loaded");
+    let mut bare = File::create(directory.join("bare")).expect("the directory is writable");
+    let record = StoredRecord { term: 1, entry: [7; ENTRY_LEN], body: Bytes::from_static(&[7; BODY]) };
+    let bytes = vec![7; entries as usize * (ENTRY_LEN + BODY + 12)];
+    let (mut bare_time, mut store_time, mut cpu) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
+    let mut batch = Persist {
+        number: 0,
+        hard_state: None,
+        boot_ids: Vec::new(),
+        peers: Vec::new(),
+        starts: Default::default(),
+        hashes: Default::default(),
+        compacted: None,
+        starts_afresh: false,
+        is_repair: false,
+        first: 1,
+        records: vec![record; entries as usize],
+    };
+    let clock = Clock::new();
+    for _ in 0..TURNS {
+        let began = clock.now();
+        for _ in 0..SYNCS {
+            bare.write_all(&bytes).and_then(|()| bare.sync_data()).expect("the disk has space");
+        }
+        let (turn, cpu_before) = (clock.now(), cpu_time());
+        for _ in 0..SYNCS {
+            batch.number += 1;
+            store.write(&batch).and_then(|()| store.sync()).expect("the disk has space");
+            batch.first += entries;
+        }
+        bare_time += turn.since(began);
+        store_time += clock.now().since(turn);
+        cpu += cpu_time() - cpu_before;
+    }
+    let per_sync = |time: Duration| format!("{:.1} us", time.as_secs_f64() * 1e6 / (TURNS * SYNCS) as f64);
+    println!(
+        "{entries:>8} {:>12} {:>12} {:>7.0}% {:>14}",
+        per_sync(bare_time),
+        per_sync(store_time),
+        100.0 * bare_time.as_secs_f64() / store_time.as_secs_f64(),
+        format!("{:.2} us", cpu.as_secs_f64() * 1e6 / (TURNS * SYNCS) as f64 / entries as f64),
+    );
+}
+
+/// Processor time of all threads of this process.
+fn cpu_time() -> Duration {
+    // SAFETY: a timespec of zeros is valid, and the call only overwrites it.
+    let time = unsafe {
+        let mut time: libc::timespec = std::mem::zeroed();
+        libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time);
+        time
+    };
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}

@@ -1,0 +1,46 @@
+//! The databases of a durable node: sled for its registers, and redb for its tables.
+//!
+//! The runtime knows them only as [`Engines`]. The crate `hovercraft` calls [`install`] before it
+//! starts a node or runs a command.
+
+mod database;
+mod tables;
+#[cfg(test)]
+mod tests;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use hovercraft_core::storage::StorageError;
+use hovercraft_core::table::Engine;
+use hovercraft_runtime::storage::{self, Activity, Engines};
+use hovercraft_storage::file_system::Database;
+
+use self::database::Sled;
+use self::tables::Redb;
+
+/// Lets the nodes of this process keep data on disk. Further calls change nothing.
+pub fn install() {
+    storage::install(&SledAndRedb);
+}
+
+struct SledAndRedb;
+
+impl Engines for SledAndRedb {
+    fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
+        Ok(Arc::new(Sled::open(directory)?))
+    }
+
+    fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
+        Ok(Arc::new(Sled::copy(directory)?))
+    }
+
+    fn open_tables(
+        &self,
+        path: &Path,
+        activity: &Arc<Activity>,
+        is_read_only: bool,
+    ) -> Result<Arc<dyn Engine>, StorageError> {
+        Ok(Arc::new(Redb::open(path, activity, is_read_only)?))
+    }
+}

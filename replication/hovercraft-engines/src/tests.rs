@@ -1,0 +1,158 @@
+//! Tests of a store on real files. The crate `hovercraft-storage` tests crashes and damage.
+
+use std::fs;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use hovercraft_core::id::{GroupId, Incarnation, MemberId, NodeId};
+use hovercraft_core::log::entry::ENTRY_LEN;
+use hovercraft_core::membership::{Addresses, Membership};
+use hovercraft_core::snapshot::Archive;
+use hovercraft_core::storage::{Journal, Persist, Storage, Stored, StoredRecord};
+
+use hovercraft_runtime::entropy;
+use hovercraft_runtime::storage::archive::FileArchive;
+use hovercraft_runtime::storage::{DiskStorage, Safety, files, store_config};
+use hovercraft_storage::directory::{self, create_directory, names_in};
+
+use super::database::LOG_FILE;
+use super::*;
+
+const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
+
+/// A directory that is removed when this value is dropped.
+struct TempStore(PathBuf);
+
+impl TempStore {
+    fn new() -> Self {
+        install();
+        Self(std::env::temp_dir().join(format!("hovercraft-store-{:016x}", entropy::draw())))
+    }
+
+    fn load(&self, safety: Safety, segment_bytes: u64) -> Result<(DiskStorage, Stored), StorageError> {
+        let config = store_config(safety).with_segment_bytes(segment_bytes);
+        let address = "127.0.0.1:1".parse().unwrap();
+        let first =
+            Membership::of_voters([(N1, Addresses { peers: address, requests: address, group_requests: None })]);
+        let mut store = match DiskStorage::open(&self.0, GroupId(1), N1.node(), &config)? {
+            Some(store) => store,
+            None => DiskStorage::create(&self.0, GroupId(1), N1, &first, &config)?,
+        };
+        store.load().map(|stored| (store, stored))
+    }
+
+    fn inspect(&self) -> Result<Stored, StorageError> {
+        Ok(DiskStorage::inspect(&files(), &self.0, GroupId(1), N1.node())?.expect("the store exists").1)
+    }
+}
+
+impl Drop for TempStore {
+    fn drop(&mut self) {
+        _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Returns a batch with the entry `index`, whose term is `index` too.
+fn batch(index: u64, len: usize) -> Persist {
+    let record = StoredRecord { term: index, entry: [0; ENTRY_LEN], body: Bytes::from(vec![7; len]) };
+    Persist { number: index, first: index, records: vec![record], ..Persist::default() }
+}
+
+#[test]
+fn a_store_in_use_is_refused() {
+    let directory = TempStore::new();
+    let first = directory.load(Safety::Synced, 4096).unwrap();
+    assert!(matches!(directory.load(Safety::Synced, 4096), Err(StorageError::InUse(_))));
+    drop(first);
+    assert!(directory.load(Safety::Synced, 4096).is_ok());
+}
+
+#[test]
+fn missing_directories_are_created_once() {
+    let root = TempStore::new();
+    let path = root.0.join("a/b");
+    for _ in 0..2 {
+        create_directory(&files(), &path, Safety::Synced).unwrap();
+        assert!(path.is_dir());
+    }
+    fs::write(path.join("file"), "").unwrap();
+    assert!(create_directory(&files(), &path.join("file"), Safety::Synced).is_err());
+}
+
+#[test]
+fn an_open_snapshot_can_be_read_after_its_removal() {
+    let directory = TempStore::new();
+    let mut archive = FileArchive::open(&files(), &directory.0, Safety::Synced).unwrap();
+    let info = archive.put(7, 3, b"meta", Box::new(vec![5; 100_000])).unwrap();
+    let (mut opened, mut state) = (archive.open(info.id).unwrap().unwrap(), Vec::new());
+    archive.remove(info.id).unwrap();
+    opened.state.read_to_end(&mut state).unwrap();
+    assert_eq!((state, names_in(&files(), &directory.0)), (vec![5; 100_000], Ok(Vec::new())));
+}
+
+/// After damage to sled's log, the store is either complete or reported as damaged.
+#[test]
+fn registers_with_missing_values_are_damage() {
+    let directory = TempStore::new();
+    let (mut store, _) = directory.load(Safety::Synced, 4096).unwrap();
+    (1..=5).for_each(|index| store.write(&batch(index, 2000)).unwrap());
+    drop(store);
+    let (expected, log) = (directory.inspect().unwrap(), directory.0.join("registers").join(LOG_FILE));
+    let good = fs::read(&log).unwrap();
+    let len = good.iter().rposition(|byte| *byte != 0).unwrap();
+    let mut refused = 0;
+    for at in (0..len).step_by(len / 60) {
+        fs::write(&log, [&good[..at], &[good[at] ^ 1], &good[at + 1..]].concat()).unwrap();
+        match directory.inspect() {
+            Ok(stored) => assert_eq!(stored, expected, "byte {at}"),
+            Err(error) => {
+                assert!(matches!(error, StorageError::Damaged(_)), "byte {at}: {error}");
+                refused += 1;
+            }
+        }
+    }
+    assert!(refused > 0);
+}
+
+/// Under load, one window follows another. With `sync` there are none.
+#[test]
+fn batches_survive_in_mapped_windows() {
+    for safety in [Safety::Written, Safety::Synced] {
+        let directory = TempStore::new();
+        let (mut store, _) = directory.load(safety, 1 << 20).unwrap();
+        for index in 1..=if safety == Safety::Written { 1000 } else { 150 } {
+            if !store.write_nonblocking(&batch(index, 1000)).unwrap() {
+                store.write(&batch(index, 1000)).and_then(|()| store.sync()).unwrap();
+                // Whether a window opens depends on the current speed of the machine.
+                assert!(!store.prepare_nonblocking().unwrap() || safety == Safety::Written);
+            }
+        }
+        drop(store);
+        assert_eq!(directory.inspect().unwrap().log.last(), if safety == Safety::Written { 1000 } else { 150 });
+    }
+}
+
+#[test]
+fn segments_that_are_removed_and_reused_beside_a_reader_are_no_damage() {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    let directory = TempStore::new();
+    let (mut store, _) = directory.load(Safety::Written, 4096).unwrap();
+    let (mut journal, written) = (store.journal(), AtomicU64::new(1));
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for n in 2..150 {
+                store.write(&Persist { compacted: Some((n - 1, n - 1)), ..batch(n, 3000) }).unwrap();
+                store.sync().unwrap();
+                written.store(n, Ordering::Relaxed);
+            }
+        });
+        while !writer.is_finished() {
+            journal.scrub().unwrap();
+            let n = written.load(Ordering::Relaxed);
+            assert!(journal.read(n, usize::MAX).unwrap().iter().all(|record| record.term == n));
+        }
+    });
+    drop(store);
+    assert!(!directory::segment_path(&directory.0, 50).exists() && directory.inspect().is_ok());
+}

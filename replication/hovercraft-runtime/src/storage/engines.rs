@@ -1,0 +1,47 @@
+//! The databases of a durable node: [`Engines`].
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+use hovercraft_core::storage::StorageError;
+use hovercraft_core::table::Engine;
+use hovercraft_storage::file_system::Database;
+
+use super::Activity;
+
+/// The engines of this process.
+static INSTALLED: OnceLock<&'static dyn Engines> = OnceLock::new();
+
+/// The databases in which a durable node keeps its registers and its tables.
+///
+/// The crate `hovercraft-engines` implements this trait. It is a crate of its own, so that a program
+/// whose nodes are in memory, such as the demo, does not compile any database.
+pub trait Engines: Sync {
+    /// See [`FileSystem::open_database`](hovercraft_storage::file_system::FileSystem::open_database).
+    fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;
+
+    /// See [`FileSystem::copy_database`](hovercraft_storage::file_system::FileSystem::copy_database).
+    fn copy_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;
+
+    /// Opens a file of tables, or creates it. A file that `is_read_only` stays as it is.
+    fn open_tables(
+        &self,
+        path: &Path,
+        activity: &Arc<Activity>,
+        is_read_only: bool,
+    ) -> Result<Arc<dyn Engine>, StorageError>;
+}
+
+/// Makes these the engines of this process, unless it has some already.
+pub fn install(engines: &'static dyn Engines) {
+    INSTALLED.get_or_init(|| engines);
+}
+
+/// Returns the engines of this process, or an error that says that it has none.
+pub(crate) fn installed() -> Result<&'static dyn Engines, StorageError> {
+    INSTALLED.get().copied().ok_or_else(|| {
+        let why =
+            "this program has no storage engines, so its nodes can only be in memory; use the program `hovercraft`";
+        StorageError::Io(why.to_owned())
+    })
+}

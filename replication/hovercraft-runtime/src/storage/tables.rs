@@ -1,0 +1,139 @@
+//! The tables of a durable node on this machine: the core's [`Store`] on the installed engine.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use hovercraft_core::storage::StorageError;
+use hovercraft_core::table::Store;
+use hovercraft_storage::tables::TableFiles;
+use r2p2_udp::Clock;
+
+use super::{engines, files};
+use crate::metrics::TableCounters;
+
+/// Duration of a read from which on it has probably waited for the disk.
+const SLOW_READ: Duration = Duration::from_micros(40);
+/// Time after a slow read during which reading ahead is worth its cost.
+const COLD_FOR: Duration = Duration::from_millis(20);
+
+/// The store of a node, and what its files do.
+#[derive(Clone, Debug)]
+pub(crate) struct Tables {
+    store: Arc<Store>,
+    activity: Arc<Activity>,
+}
+
+impl Tables {
+    /// Opens the tables in `directory`, for the journal with the boot id `owner`.
+    pub(crate) fn open(directory: &Path, owner: u64) -> Result<Self, StorageError> {
+        Self::with_access(directory, owner, false)
+    }
+
+    /// Opens the tables for reading, and changes no file. Fails with [`StorageError::InUse`] while
+    /// their node runs.
+    pub(crate) fn inspect(directory: &Path, owner: u64) -> Result<Self, StorageError> {
+        Self::with_access(directory, owner, true)
+    }
+
+    fn with_access(directory: &Path, owner: u64, is_read_only: bool) -> Result<Self, StorageError> {
+        let activity = Arc::new(Activity::default());
+        let (engines, own) = (engines()?, Arc::clone(&activity));
+        let files = TableFiles::new(&files(), directory, move |path| engines.open_tables(path, &own, is_read_only));
+        Ok(Self { store: Store::open(files.with_read_only(is_read_only), owner)?, activity })
+    }
+
+    pub(crate) fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// Makes a write fail that waits for room on the disk, because the node stops.
+    pub(crate) fn interrupt(&self) {
+        self.activity.is_interrupted.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn counters(&self) -> TableCounters {
+        let (of, value) = (&self.activity, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
+        TableCounters {
+            reads: value(&of.reads),
+            slow_reads: value(&of.slow_reads),
+            prefetches: value(&of.prefetches),
+            prefetches_dropped: value(&of.prefetches_dropped),
+            bytes_written: value(&of.bytes_written),
+            waits_for_room: value(&of.waits_for_room),
+        }
+    }
+}
+
+/// The state that all files and threads of one store share.
+#[derive(Debug)]
+pub struct Activity {
+    clock: Clock,
+    /// Time in nanoseconds until which the tables count as cold.
+    cold_until: AtomicU64,
+    is_interrupted: AtomicBool,
+    reads: AtomicU64,
+    slow_reads: AtomicU64,
+    prefetches: AtomicU64,
+    prefetches_dropped: AtomicU64,
+    bytes_written: AtomicU64,
+    waits_for_room: AtomicU64,
+}
+
+impl Default for Activity {
+    fn default() -> Self {
+        let [cold_until, reads, slow_reads, prefetches, prefetches_dropped, bytes_written, waits_for_room] =
+            Default::default();
+        let (clock, is_interrupted) = (Clock::new(), AtomicBool::new(false));
+        Self {
+            clock,
+            cold_until,
+            is_interrupted,
+            reads,
+            slow_reads,
+            prefetches,
+            prefetches_dropped,
+            bytes_written,
+            waits_for_room,
+        }
+    }
+}
+
+impl Activity {
+    /// Calls `read`, and counts it as a read of the disk.
+    pub fn time_read<T>(&self, read: impl FnOnce() -> T) -> T {
+        let (began, result, now) = (self.clock.now(), read(), self.clock.now());
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        if now.since(began) >= SLOW_READ {
+            self.slow_reads.fetch_add(1, Ordering::Relaxed);
+            self.cold_until.store((now + COLD_FOR).as_nanos(), Ordering::Relaxed);
+        }
+        result
+    }
+
+    /// Whether a recent read has waited for the disk.
+    pub fn is_cold(&self) -> bool {
+        self.clock.now().as_nanos() < self.cold_until.load(Ordering::Relaxed)
+    }
+
+    /// Whether the node stops, so that no write may wait for room.
+    pub fn is_interrupted(&self) -> bool {
+        self.is_interrupted.load(Ordering::Relaxed)
+    }
+
+    /// Counts a key to read ahead, which was queued or dropped.
+    pub fn count_prefetch(&self, is_queued: bool) {
+        if is_queued { &self.prefetches } else { &self.prefetches_dropped }.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts bytes that were written to a file.
+    pub fn count_written(&self, bytes: usize) {
+        self.bytes_written.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Counts a write that waits for room on the disk.
+    pub fn count_full_disk(&self) {
+        self.waits_for_room.fetch_add(1, Ordering::Relaxed);
+    }
+}

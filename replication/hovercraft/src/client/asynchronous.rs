@@ -1,0 +1,531 @@
+//! A client for asynchronous programs, in which any number of tasks share one socket.
+//!
+//! One task, the driver, receives replies and sends requests and retransmissions. A caller queues
+//! its request, wakes the driver and waits for the completion. So requests of several tasks share
+//! a bundle, and leave in one system call.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::marker::PhantomData;
+use std::os::fd::OwnedFd;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_core::Stream;
+use hovercraft_core::service::Interface;
+use r2p2::Instant;
+use r2p2::client::{Completion, Event, Kind, NotExecuted, Outcome, SubmitError, Ticket};
+use r2p2::wire::{INBOX_BYTES, MESSAGE_COST};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
+use tokio::task::AbortHandle;
+
+use hovercraft_runtime::client::{ClientOptions, ConnectError, Connection, Obstacle, decode_event, decode_reply};
+
+/// Size of the events that wait in a subscription, from which it only counts further ones, in bytes.
+/// One repaired message can release the client's whole inbox at once.
+const FEED_BYTES: usize = 2 * INBOX_BYTES;
+
+/// A client of the service `S` for asynchronous programs.
+///
+/// Clones are cheap and share one socket and one session. Any number of tasks can use them at the
+/// same time. Operations in flight are concurrent: the group may execute them in any order. To
+/// execute one after another, await the first before you start the second.
+///
+/// The service takes all clones for one client, which holds the same locks. If the tasks serve
+/// different users, set [`ClientOptions::acts_for`], or give each user a client.
+///
+/// # Backpressure
+/// The client sends only as many operations as the group and the network can take, and keeps at
+/// most [`ClientOptions::outstanding_max`]. Further calls wait for room, in the order in which they
+/// were first polled. They need no memory beside their own futures.
+///
+/// All waiting counts towards [`ClientOptions::give_up`]. An operation that an overload has held
+/// back for half of that time is not sent any more, and ends as [`NotExecuted::Overloaded`]. An
+/// operation that was never sent never ends as [`Outcome::Unknown`].
+///
+/// # Dropped futures
+/// A future does nothing until it is polled. If it is dropped before it has completed, for example
+/// by a timeout or in `select!`, the client gives the operation up. One that was still waiting is
+/// never executed. One that was sent may have been executed or not, as after [`Outcome::Unknown`].
+/// The group may still execute a copy that is on its way, but not after it has executed a later
+/// operation of this client.
+///
+/// So do not drop the future of a write whose outcome matters. Await it in a task of its own
+/// (`tokio::spawn(client.write(&request))`), which continues if its caller is cancelled.
+///
+/// # Runtime
+/// The client needs a tokio runtime with I/O and time. When that runtime ends, operations in flight
+/// complete as [`Outcome::Unknown`], and those that wait as [`NotExecuted::NeverSent`].
+///
+/// ```no_run
+/// use hovercraft::ClusterConfig;
+/// use hovercraft::client::AsyncClient;
+///
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let client = AsyncClient::<bytes::Bytes>::connect(&ClusterConfig::default().client_options())?;
+/// let (first, second) = tokio::join!(client.write(b"increment"), client.write(b"increment"));
+/// println!("{first:?}, {second:?}");
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct AsyncClient<S = Bytes> {
+    driver: Arc<Driver>,
+    interface: PhantomData<fn() -> S>,
+}
+
+impl<S> Clone for AsyncClient<S> {
+    fn clone(&self) -> Self {
+        Self { driver: Arc::clone(&self.driver), interface: PhantomData }
+    }
+}
+
+impl<S: Interface> AsyncClient<S> {
+    /// Opens a socket and sends nothing yet. The first operation shows whether the group answers.
+    ///
+    /// # Errors
+    /// Why no socket can send to the group, and what to do about it.
+    ///
+    /// # Panics
+    /// Outside of a tokio runtime, or if the runtime has no I/O or no time.
+    pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
+        let connection = Connection::open(&options.with_interface::<S>()?)?;
+        Ok(Self { driver: Arc::new(Driver::start(connection)?), interface: PhantomData })
+    }
+
+    /// Sends a request that may change the service's state, and returns the outcome.
+    pub fn write(&self, request: &S::Request) -> impl Future<Output = Outcome<S::Reply>> + Send + use<S> {
+        self.run(Kind::Write, request)
+    }
+
+    /// Sends a request that only reads, and returns the outcome. The service alone decides whether
+    /// a request is a read, see [`Client::read`](hovercraft_runtime::client::Client::read).
+    pub fn read(&self, request: &S::Request) -> impl Future<Output = Outcome<S::Reply>> + Send + use<S> {
+        self.run(Kind::Read, request)
+    }
+
+    /// Returns a stream of the messages that the service sends to this client. Each subscription
+    /// gets every event.
+    ///
+    /// Messages that arrive while there is no subscription wait for the first one, as far as the
+    /// group keeps them. A subscription that falls 16 MiB behind learns how many messages it has
+    /// missed.
+    ///
+    /// With [`ClientOptions::session_expiry`], the client keeps its session alive while it only
+    /// waits for events, and reports [`Event::ContactLost`] if that fails. Otherwise the group ends
+    /// the session after a time without operations.
+    pub fn subscribe(&self) -> Subscription<S> {
+        let mut state = self.driver.shared.state();
+        state.subscriptions += 1;
+        let id = state.subscriptions;
+        state.feeds.insert(id, Feed::default());
+        // The driver delivers what has arrived before.
+        self.driver.shared.changed.notify_one();
+        Subscription { driver: Arc::clone(&self.driver), id, interface: PhantomData }
+    }
+
+    /// Ends the session, so that the service knows at once that this client is gone. Completes when
+    /// the group has confirmed it, after [`ClientOptions::give_up`] at the latest. The next
+    /// operation opens another session.
+    pub fn close(&self) -> impl Future<Output = ()> + Send + use<S> {
+        self.end(Connection::begin_close)
+    }
+
+    /// Like [`close`](Self::close), but the service learns that the session has expired. This is
+    /// for a server whose caller has vanished. That caller may still rely on its leases, which a
+    /// service may end at once when a session is closed.
+    pub fn abandon(&self) -> impl Future<Output = ()> + Send + use<S> {
+        self.end(Connection::begin_abandon)
+    }
+
+    /// Keeps the session alive now, and opens one if there is none. Returns whether the group has
+    /// confirmed that within [`ClientOptions::give_up`]. The session then exists for its expiry
+    /// time, counted from this call.
+    pub fn renew(&self) -> impl Future<Output = bool> + Send + use<S> {
+        let driver = Arc::clone(&self.driver);
+        async move {
+            let (renewed, confirmed) = oneshot::channel();
+            let patience = {
+                let mut state = driver.shared.state();
+                let asked = state.connection.begin_renewal();
+                state.renewing.retain(|(_, caller)| !caller.is_closed());
+                state.renewing.push((asked, renewed));
+                state.connection.core().core().config().give_up
+            };
+            driver.shared.changed.notify_one();
+            tokio::time::timeout(patience, confirmed).await == Ok(Ok(()))
+        }
+    }
+
+    fn end(&self, begin: fn(&mut Connection)) -> impl Future<Output = ()> + Send + use<S> {
+        let driver = Arc::clone(&self.driver);
+        async move {
+            let (closed, confirmed) = oneshot::channel();
+            {
+                let mut state = driver.shared.state();
+                if state.has_ended {
+                    return;
+                }
+                begin(&mut state.connection);
+                state.closing.push(closed);
+            }
+            driver.shared.changed.notify_one();
+            _ = confirmed.await;
+        }
+    }
+
+    /// Why the client gets no replies, as far as it can see. Call this after an operation has ended
+    /// without one, or after [`Event::ContactLost`].
+    pub fn obstacle(&self) -> Obstacle {
+        self.driver.shared.state().connection.obstacle()
+    }
+
+    /// The future owns everything that it needs, so that it can run in a task of its own.
+    fn run(&self, kind: Kind, request: &S::Request) -> impl Future<Output = Outcome<S::Reply>> + Send + use<S> {
+        let (driver, request) = (Arc::clone(&self.driver), S::encode_request(request));
+        async move { decode_reply::<S>(driver.run(kind, request).await) }
+    }
+}
+
+/// Stream of the events of a client. [`AsyncClient::subscribe`] returns it.
+#[derive(Debug)]
+pub struct Subscription<S = Bytes> {
+    driver: Arc<Driver>,
+    id: u64,
+    interface: PhantomData<fn() -> S>,
+}
+
+impl<S: Interface> Subscription<S> {
+    /// Returns the next event, or `None` when the runtime of the client has ended. A dropped future
+    /// loses no event.
+    pub async fn next(&mut self) -> Option<Event<S::Event>> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+}
+
+impl<S: Interface> Stream for Subscription<S> {
+    type Item = Event<S::Event>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut state = self.driver.shared.state();
+        let Some(feed) = state.feeds.get_mut(&self.id) else { return Poll::Ready(None) };
+        let Some(event) = feed.take() else {
+            feed.waker = Some(context.waker().clone());
+            return Poll::Pending;
+        };
+        drop(state);
+        Poll::Ready(Some(decode_event::<S>(event)))
+    }
+}
+
+impl<S> Drop for Subscription<S> {
+    fn drop(&mut self) {
+        self.driver.shared.state().feeds.remove(&self.id);
+    }
+}
+
+/// Events that a subscription has not taken yet.
+#[derive(Debug, Default)]
+struct Feed {
+    events: VecDeque<Event>,
+    /// Cost of `events`.
+    bytes: usize,
+    /// Sum of the later events, for which there was no room.
+    missed: u64,
+    has_session_ended: bool,
+    /// The silence of [`Event::ContactLost`], if that is the last event.
+    silence: Option<Duration>,
+    waker: Option<Waker>,
+}
+
+impl Feed {
+    /// Returns the room that an event takes, in bytes.
+    fn cost(event: &Event) -> usize {
+        MESSAGE_COST + if let Event::Message { body, .. } = event { body.len() } else { 0 }
+    }
+
+    fn push(&mut self, event: Event) {
+        let has_room = self.bytes < FEED_BYTES && self.missed == 0 && !self.has_session_ended;
+        self.silence = None;
+        match event {
+            Event::ContactLost { silence } => self.silence = Some(silence),
+            event if has_room => {
+                self.bytes += Self::cost(&event);
+                self.events.push_back(event);
+            }
+            Event::Missed { count } => self.missed += count,
+            Event::SessionEnded => self.has_session_ended = true,
+            _ => self.missed += 1,
+        }
+        self.wake();
+    }
+
+    fn take(&mut self) -> Option<Event> {
+        if let Some(event) = self.events.pop_front() {
+            self.bytes -= Self::cost(&event);
+            return Some(event);
+        }
+        if self.missed > 0 {
+            return Some(Event::Missed { count: std::mem::take(&mut self.missed) });
+        }
+        if std::mem::take(&mut self.has_session_ended) {
+            return Some(Event::SessionEnded);
+        }
+        self.silence.take().map(|silence| Event::ContactLost { silence })
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+/// Handle of the driver task, which ends with the last client and its last operation.
+#[derive(Debug)]
+struct Driver {
+    shared: Arc<Shared>,
+    task: AbortHandle,
+}
+
+/// State that the driver task shares with the callers.
+#[derive(Debug)]
+struct Shared {
+    state: Mutex<State>,
+    /// Wakes the driver task when a caller has given it something to do.
+    changed: Notify,
+    /// Has a permit for each operation that the client core may have, sent or not.
+    room: Semaphore,
+}
+
+#[derive(Debug)]
+struct State {
+    connection: Connection,
+    waiting: BTreeMap<Ticket, oneshot::Sender<Outcome>>,
+    /// Callers that wait for the end of the session.
+    closing: Vec<oneshot::Sender<()>>,
+    /// Callers that wait for a renewal of the session, with the time at which each has asked.
+    renewing: Vec<(Instant, oneshot::Sender<()>)>,
+    /// The subscriptions by their numbers.
+    feeds: BTreeMap<u64, Feed>,
+    /// Number of subscriptions so far.
+    subscriptions: u64,
+    /// Whether the driver task has ended, together with its runtime.
+    has_ended: bool,
+}
+
+impl Driver {
+    fn start(connection: Connection) -> Result<Self, ConnectError> {
+        let socket =
+            connection.socket().and_then(|socket| socket.try_clone_to_owned()).map_err(ConnectError::Runtime)?;
+        // SAFETY: an `OwnedFd` is open, and names the same file, until it is dropped.
+        let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) };
+        let socket = socket.map_err(|error| ConnectError::Runtime(error.into()))?;
+        let room = Semaphore::new(connection.core().core().config().outstanding_max);
+        let state = State {
+            connection,
+            waiting: BTreeMap::new(),
+            closing: Vec::new(),
+            renewing: Vec::new(),
+            feeds: BTreeMap::new(),
+            subscriptions: 0,
+            has_ended: false,
+        };
+        let shared = Arc::new(Shared { state: Mutex::new(state), changed: Notify::new(), room });
+        let task = tokio::spawn(drive(EndOnDrop(Arc::clone(&shared)), socket)).abort_handle();
+        Ok(Self { shared, task })
+    }
+
+    async fn run(&self, kind: Kind, request: Bytes) -> Outcome {
+        let (_permit, waited) = self.shared.wait_for_room().await;
+        match Operation::submit(&self.shared, kind, request, waited) {
+            Ok(mut operation) => {
+                // Without a driver task nothing answers any more.
+                let outcome = (&mut operation.answer).await.unwrap_or(Outcome::Unknown);
+                operation.has_ended = true;
+                outcome
+            }
+            Err(outcome) => outcome,
+        }
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Shared {
+    /// Returns a permit for one operation, and the time for which its caller has waited.
+    ///
+    /// The wait needs no timer. All permits belong to earlier calls, whose timeouts end earlier.
+    async fn wait_for_room(&self) -> (SemaphorePermit<'_>, Duration) {
+        if let Ok(permit) = self.room.try_acquire() {
+            return (permit, Duration::ZERO);
+        }
+        let began = self.state().connection.now();
+        let permit = self.room.acquire().await.expect("the semaphore is never closed");
+        (permit, self.state().connection.now().since(began))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Receives, sends and completes operations until the task is aborted.
+async fn drive(shared: EndOnDrop, socket: AsyncFd<OwnedFd>) {
+    loop {
+        let patience = shared.0.state().turn();
+        tokio::select! {
+            () = shared.0.changed.notified() => {}
+            ready = socket.readable() => match ready {
+                // The next turn reads everything that has arrived by then.
+                Ok(mut ready) => ready.clear_ready(),
+                Err(_) => return,
+            },
+            () = tokio::time::sleep(patience) => {}
+        }
+    }
+}
+
+/// Ends all operations when the driver task ends, so that no caller waits for ever.
+struct EndOnDrop(Arc<Shared>);
+
+impl Drop for EndOnDrop {
+    fn drop(&mut self) {
+        let mut state = self.0.state();
+        state.has_ended = true;
+        // The core knows which operations were never sent.
+        let tickets: Vec<Ticket> = state.waiting.keys().copied().collect();
+        let completions = state.connection.give_up(tickets);
+        state.complete(completions);
+        state.waiting.clear();
+        state.closing.clear();
+        state.renewing.clear();
+        for mut feed in std::mem::take(&mut state.feeds).into_values() {
+            feed.wake();
+        }
+    }
+}
+
+impl State {
+    /// Does everything that is due, and returns the time until the next turn is due at the latest.
+    fn turn(&mut self) -> Duration {
+        let completions = self.connection.poll().unwrap_or_else(|error| {
+            tracing::warn!(%error, "the client's socket has failed");
+            self.connection.give_up(self.waiting.keys().copied())
+        });
+        self.complete(completions);
+        if !self.feeds.is_empty() && self.deliver_events() {
+            // The acknowledgement. A failed socket is noticed by the next turn.
+            _ = self.connection.flush();
+        }
+        if !self.connection.core().core().is_updating() {
+            self.closing.drain(..).for_each(|caller| _ = caller.send(()));
+        }
+        if !self.renewing.is_empty() {
+            let used = self.connection.core().core().session_used();
+            self.renewing.extract_if(.., |(asked, _)| used >= Some(*asked)).for_each(|(_, caller)| _ = caller.send(()));
+            if !self.connection.core().core().is_renewing() {
+                self.renewing.clear();
+            }
+        }
+        self.connection.poll_after()
+    }
+
+    /// Hands events to all subscriptions. Returns whether there were any.
+    fn deliver_events(&mut self) -> bool {
+        let mut has_any = false;
+        while let Some(event) = self.connection.poll_event() {
+            self.feeds.values_mut().for_each(|feed| feed.push(event.clone()));
+            has_any = true;
+        }
+        has_any
+    }
+
+    fn complete(&mut self, completions: Vec<Completion>) {
+        for completion in completions {
+            if let Some(caller) = self.waiting.remove(&completion.ticket) {
+                // The caller may have dropped its future.
+                _ = caller.send(completion.outcome);
+            }
+        }
+    }
+}
+
+/// An operation in flight. It is given up if its caller drops it before it is complete.
+struct Operation<'a> {
+    shared: &'a Shared,
+    ticket: Ticket,
+    answer: oneshot::Receiver<Outcome>,
+    has_ended: bool,
+}
+
+impl<'a> Operation<'a> {
+    /// Queues an operation whose caller has `waited` for room.
+    ///
+    /// # Errors
+    /// The outcome of an operation that cannot be sent.
+    fn submit(shared: &'a Shared, kind: Kind, request: Bytes, waited: Duration) -> Result<Self, Outcome> {
+        let mut state = shared.state();
+        if state.has_ended {
+            return Err(Outcome::NotExecuted(NotExecuted::NeverSent));
+        }
+        let ticket = match state.connection.submit_after(waited, kind, request) {
+            Ok(ticket) => ticket,
+            Err(SubmitError::TooLarge { limit, .. }) => return Err(Outcome::TooLarge { limit }),
+            Err(SubmitError::Full { .. }) => unreachable!("the semaphore has as many permits as the client has room"),
+        };
+        let (caller, answer) = oneshot::channel();
+        state.waiting.insert(ticket, caller);
+        shared.changed.notify_one();
+        Ok(Self { shared, ticket, answer, has_ended: false })
+    }
+}
+
+impl Drop for Operation<'_> {
+    fn drop(&mut self) {
+        if self.has_ended {
+            return;
+        }
+        let mut state = self.shared.state();
+        if state.waiting.remove(&self.ticket).is_some() {
+            let completions = state.connection.give_up([self.ticket]);
+            state.complete(completions);
+            // The room may have let another operation go, which has a timer now.
+            self.shared.changed.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_subscription_learns_what_it_has_missed() {
+        let (mut feed, fitting) = (Feed::default(), (FEED_BYTES / MESSAGE_COST) as u64);
+        let message = |number| Event::Message { number, body: Bytes::new() };
+        for number in 1..=fitting + 2 {
+            feed.push(message(number));
+        }
+        feed.push(Event::Missed { count: 3 });
+        feed.push(Event::SessionEnded);
+        for number in 1..=fitting {
+            assert_eq!(feed.take(), Some(message(number)));
+        }
+        assert_eq!(feed.take(), Some(Event::Missed { count: 5 }));
+        assert_eq!((feed.take(), feed.take()), (Some(Event::SessionEnded), None));
+        feed.push(message(1));
+        let lost = |seconds| Event::ContactLost { silence: Duration::from_secs(seconds) };
+        feed.push(lost(1));
+        feed.push(lost(2));
+        assert_eq!([(); 3].map(|()| feed.take()), [Some(message(1)), Some(lost(2)), None]);
+    }
+}

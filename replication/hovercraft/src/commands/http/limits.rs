@@ -1,0 +1,149 @@
+//! The limits of the server. Connections, streams and sessions each have their own part of the open
+//! files, so that none of them can crowd out another.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use serde_json::{Value, json};
+
+use super::caller::KeyFile;
+use super::lock;
+use super::problem::Problem;
+
+/// Open files for the runtime, the log, and files that are read now and then.
+const FILES_RESERVED: usize = 64;
+/// Least limit of open files with which the server starts.
+const FILES_MIN: usize = 128;
+/// Open files of a client of the cluster: its socket with two duplicates, an epoll instance, an
+/// eventfd, and a socket for the name server.
+const FILES_OF_CLIENT: usize = 6;
+/// Maximum number of streams, of sessions, of calls and of key files, however many files may be
+/// open. It bounds the memory.
+const EACH_MAX: usize = 1024;
+
+/// The limits that fit into a limit of open files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Limits {
+    /// Maximum number of connections that carry no event stream.
+    pub(super) connections: usize,
+    /// Maximum number of calls in flight. Calls occupy at most half of the connections, so a new
+    /// connection always has room.
+    pub(super) calls: usize,
+    pub(super) streams: usize,
+    pub(super) sessions: usize,
+    /// Maximum number of key files that tokens stand for. Each key file needs a client of the
+    /// cluster.
+    pub(super) keys: usize,
+}
+
+impl Limits {
+    pub(super) fn within(files: usize, has_tokens: bool) -> Result<Self, String> {
+        if files < FILES_MIN {
+            return Err(format!("it may open {files} files, and needs {FILES_MIN}; raise `ulimit -n`"));
+        }
+        let files = files - FILES_RESERVED;
+        let connections = (files / 4).min(2 * EACH_MAX);
+        let keys = if has_tokens { (files / 8 / FILES_OF_CLIENT).min(EACH_MAX) } else { 1 };
+        let half = (files - connections - keys * FILES_OF_CLIENT) / 2;
+        let [streams, sessions] = [FILES_OF_CLIENT + 1, FILES_OF_CLIENT].map(|each| (half / each).min(EACH_MAX));
+        Ok(Self { connections, calls: connections / 2, streams, sessions, keys })
+    }
+}
+
+/// Room for a limited number of streams, sessions or calls.
+#[derive(Debug)]
+pub(super) struct Slots {
+    /// Name of the things that take slots, in the plural.
+    name: &'static str,
+    max: usize,
+    taken: Mutex<Taken>,
+}
+
+#[derive(Debug, Default)]
+struct Taken {
+    by_key: BTreeMap<KeyFile, usize>,
+    total: usize,
+    refused: u64,
+}
+
+/// One of the [`Slots`]. Dropping it gives it back.
+#[derive(Debug)]
+pub(super) struct Slot {
+    of: Arc<Slots>,
+    key: KeyFile,
+}
+
+impl Slots {
+    pub(super) fn new(name: &'static str, max: usize) -> Arc<Self> {
+        Arc::new(Self { name, max, taken: Mutex::default() })
+    }
+
+    /// Takes a slot for a caller with this key file. The key of a token gets at most half of the
+    /// slots that other keys leave free, so that one caller cannot exclude the others.
+    pub(super) fn take(self: &Arc<Self>, key: &KeyFile) -> Result<Slot, Problem> {
+        let (Self { name, max, .. }, mut taken) = (&**self, lock(&self.taken));
+        let (own, free) = (taken.by_key.get(key).copied().unwrap_or(0), max - taken.total);
+        if free == 0 || key.is_some() && own >= free {
+            taken.refused += 1;
+            if taken.refused.is_power_of_two() {
+                tracing::warn!(max, refused = taken.refused, "the server refuses further {name}");
+            }
+            let detail = match free {
+                0 => format!("this server has {max} {name}, which is its limit"),
+                _ => format!("this client key has {own} {name}, which is its share of {max}"),
+            };
+            return Err(Problem::unavailable(
+                "the server is full",
+                format!("{detail}; try later, or at another server"),
+            ));
+        }
+        taken.total += 1;
+        taken.by_key.insert(key.clone(), own + 1);
+        Ok(Slot { of: Arc::clone(self), key: key.clone() })
+    }
+
+    pub(super) fn report(&self) -> Value {
+        let taken = lock(&self.taken);
+        json!({ "used": taken.total, "max": self.max, "refused": taken.refused })
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut taken = lock(&self.of.taken);
+        taken.total -= 1;
+        if let Some(own) = taken.by_key.remove(&self.key).filter(|own| *own > 1) {
+            taken.by_key.insert(self.key.clone(), own - 1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn all_limits_together_fit_the_open_files() {
+        assert!(Limits::within(FILES_MIN - 1, false).is_err());
+        for (files, has_tokens) in
+            [FILES_MIN, 1024, 16_384, usize::MAX].into_iter().flat_map(|n| [(n, false), (n, true)])
+        {
+            let Limits { connections, calls, streams, sessions, keys } = Limits::within(files, has_tokens).unwrap();
+            assert!(FILES_RESERVED + connections + streams + (streams + sessions + keys) * FILES_OF_CLIENT <= files);
+            assert!([calls, streams, sessions, keys].iter().all(|max| (1..=EACH_MAX).contains(max)), "{files}");
+        }
+    }
+
+    #[test]
+    fn a_key_leaves_slots_for_others() {
+        let slots = Slots::new("streams", 8);
+        let all_of = |key: KeyFile| (0..9).filter_map(|_| slots.take(&key).ok()).collect::<Vec<_>>();
+        let [first, second] = ["a", "b"].map(|name| all_of(Some(Path::new(name).into())));
+        assert_eq!((first.len(), second.len()), (4, 2));
+        drop((first, second));
+        assert_eq!(all_of(None).len(), 8);
+        assert_eq!(slots.report(), json!({ "used": 0, "max": 8, "refused": 13 }));
+    }
+}

@@ -1,0 +1,45 @@
+//! The command `http` and its server: a replicated service as JSON over HTTP.
+//!
+//! | request | does |
+//! |---|---|
+//! | `POST /call` | sends the request in its body without a client, and returns the reply |
+//! | `POST /sessions` | opens a session, and returns its secret |
+//! | `POST /sessions/…/call` | sends a request in that session |
+//! | `POST /sessions/…/keep-alive` | keeps it alive |
+//! | `GET /sessions/…/events` | streams the messages to it, from `Last-Event-ID` on |
+//! | `DELETE /sessions/…` | closes it |
+//! | `POST /events` | sends a request in a new session, and streams its messages |
+//! | `GET /events?request=…` | the same for a read |
+//! | `GET /limits` | returns the limits of the server, and their use |
+//! | `GET /openapi.json` | describes all of this for tools |
+//!
+//! A session lives in the process that has opened it, so no other process uses its sequence
+//! numbers. The server keeps no other state that a caller depends on. A caller may repeat a call at
+//! another process, because the group itself remembers idempotency keys.
+
+mod answer;
+mod backlog;
+mod caller;
+mod command;
+mod connections;
+mod events;
+mod limits;
+mod openapi;
+mod problem;
+mod routes;
+mod secret;
+mod server;
+mod session;
+mod sessions;
+mod sites;
+mod state;
+mod tokens;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub(crate) use self::command::command;
+
+/// Locks a mutex. A panic while one request is answered must not make all others fail.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,242 @@
+//! The answer to each request: first the checks of its sender, and then the work for its path.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::tls::Certified;
+use bytes::Bytes;
+use hovercraft_core::service::KEY_OF_SESSION;
+use hovercraft_runtime::client::Kind;
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Method, Request, Response, StatusCode};
+use serde_json::{Map, Value, json};
+
+use super::answer::{Body, Call, idempotency_key, no_content, read_body, response};
+use super::caller::Caller;
+use super::connections::Connection;
+use super::events::{self, COMMENT, event, query_parameter};
+use super::openapi;
+use super::problem::Problem;
+use super::session::{Lifetime, Session};
+use super::state::State;
+
+/// Expiry time of a session whose caller has chosen none, and of the session of a stream.
+const EXPIRY_DEFAULT: Duration = Duration::from_secs(10);
+/// The expiry times of a session that a caller can choose, in seconds. Every cluster permits the
+/// longest of them.
+const EXPIRY_RANGE: std::ops::RangeInclusive<f64> = 1.0..=120.0;
+
+type Answer = Result<Response<Body>, Problem>;
+
+/// A connection, and what is known about its other end.
+#[derive(Debug)]
+pub(super) struct Peer {
+    pub(super) connection: Connection,
+    /// Address at which the connection has arrived.
+    pub(super) local: IpAddr,
+    pub(super) tls: Option<Arc<Certified>>,
+    /// Whether the connection comes from another user although the server serves only its own user.
+    pub(super) is_other_user: bool,
+}
+
+/// Answers a request.
+pub(super) async fn answer(state: &Arc<State>, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
+    let (head, body) = request.into_parts();
+    let (answer, origin) = match state.sites().check(&head, peer.local, peer.tls.as_deref()) {
+        Ok(Some(origin)) if head.method == Method::OPTIONS => (Ok(preflight()), Some(origin)),
+        Ok(origin) => (admit(state, peer, head, body).await, origin),
+        Err(problem) => (Err(problem), None),
+    };
+    let mut response = answer.unwrap_or_else(Problem::response);
+    let headers = response.headers_mut();
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    // A reply may have bytes of any client, which a browser must not take for a page or a script.
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    if let Some(origin) = origin {
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+    }
+    response
+}
+
+/// Answers a CORS preflight, which tells a browser which requests a permitted page may send.
+/// Browsers send preflights without the token.
+fn preflight() -> Response<Body> {
+    let mut response = no_content();
+    for (name, value) in [
+        ("access-control-allow-methods", "GET, POST, DELETE"),
+        ("access-control-allow-headers", "authorization, content-type, idempotency-key, last-event-id"),
+        ("access-control-allow-private-network", "true"),
+        ("access-control-max-age", "600"),
+    ] {
+        response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
+    }
+    response
+}
+
+/// Authenticates the caller, and answers its request. The server never reads the body of a request
+/// that it has not admitted.
+async fn admit(state: &Arc<State>, peer: &Peer, head: Parts, body: Incoming) -> Answer {
+    if peer.is_other_user {
+        let detail =
+            "this server acts with the key of its user; to serve others too, start it with --tokens or --any-user";
+        return Err(Problem::forbidden("not the user of this server", detail));
+    }
+    let caller = state.authenticate(&head.headers)?;
+    peer.connection.prove();
+    let body = read_body(body).await?;
+    // Keep-alives have no limit, so they must not protect connections from being displaced.
+    let _busy = (!head.uri.path().ends_with("/keep-alive")).then(|| peer.connection.busy());
+    Exchange { state, connection: &peer.connection, caller, head, body }.route().await
+}
+
+/// A complete request of an admitted caller.
+struct Exchange<'a> {
+    state: &'a Arc<State>,
+    connection: &'a Connection,
+    caller: Caller,
+    head: Parts,
+    body: Bytes,
+}
+
+impl Exchange<'_> {
+    async fn route(&self) -> Answer {
+        let session = |secret| self.state.sessions().find(secret, &self.caller);
+        let only = |allowed| Err(Problem::wrong_method(allowed, format!("this path accepts only {allowed}")));
+        let path: Vec<&str> = self.head.uri.path().split('/').skip(1).collect();
+        match (&self.head.method, &path[..]) {
+            (&Method::POST, ["call"]) => self.call(None).await,
+            (&Method::POST, ["sessions"]) => self.open_session().await,
+            (&Method::POST, ["sessions", secret, "call"]) => self.call(Some(session(secret)?)).await,
+            // These two take no slot, so that a flood of calls cannot make sessions expire.
+            (&Method::POST, ["sessions", secret, "keep-alive"]) => {
+                session(secret)?.keep_alive().await.map(|()| no_content())
+            }
+            (&Method::DELETE, ["sessions", secret]) => session(secret)?.close().await.map(|()| no_content()),
+            (&Method::GET, ["sessions", secret, "events"]) => self.read_events(&*session(secret)?),
+            (&Method::POST, ["events"]) => self.begin_stream(&self.body).await,
+            (&Method::GET, ["events"]) => {
+                let text = query_parameter(self.head.uri.query().unwrap_or_default(), "request")
+                    .ok_or_else(|| Problem::invalid("name the request that begins the stream: /events?request=…"))?;
+                self.begin_stream(&text).await
+            }
+            (&Method::GET, ["limits"]) => Ok(json_response(StatusCode::OK, &self.state.report())),
+            (&Method::GET, ["openapi.json"]) => Ok(openapi::answer(self.state.app(), self.state.has_tokens())),
+            (_, ["call" | "sessions"] | ["sessions", _, "call" | "keep-alive"]) => only("POST"),
+            (_, ["sessions", _]) => only("DELETE"),
+            (_, ["limits" | "openapi.json"] | ["sessions", _, "events"]) => only("GET"),
+            (_, ["events"]) => only("GET, POST"),
+            _ => {
+                let detail = "GET /openapi.json describes the paths, such as POST /call and POST /sessions";
+                Err(Problem::new(StatusCode::NOT_FOUND, "no such path", detail))
+            }
+        }
+    }
+
+    async fn call(&self, session: Option<Arc<Session>>) -> Answer {
+        let (app, mut key) = (self.state.app(), idempotency_key(&self.head.headers)?);
+        // A reply such as "you hold the lock" is true only in its own session.
+        if let Some(key) = key.as_mut().filter(|_| session.is_some()) {
+            key.insert(0, KEY_OF_SESSION);
+        }
+        let call = Call::parse(app, &self.body, key.as_deref())?;
+        let _slot = self.state.room().calls.take(self.caller.key())?;
+        let reply = match session {
+            Some(session) => session.call(&call).await?,
+            None => {
+                call.send(&self.state.shared_client(&self.caller).map_err(|error| Problem::no_client(&error))?).await?
+            }
+        };
+        Ok(response(StatusCode::OK, app.codec.media_type, reply))
+    }
+
+    async fn open_session(&self) -> Answer {
+        let expiry = expiry(&self.body)?;
+        let (room, key) = (self.state.room(), self.caller.key());
+        let (slot, _call) = (room.sessions.take(key)?, room.calls.take(key)?);
+        let held = Session::open(self.state, &self.caller, (Lifetime::Requests, expiry), Arc::new(slot)).await?;
+        let secret = self.state.sessions().insert(held);
+        Ok(json_response(StatusCode::CREATED, &json!({ "session": secret, "expiry": expiry.as_secs_f64() })))
+    }
+
+    fn read_events(&self, session: &Session) -> Answer {
+        let last = self.last_event_id()?.unwrap_or(0);
+        let slot = self.state.room().streams.take(self.caller.key())?;
+        let reader = session.read_after(last)?;
+        self.connection.become_stream(Arc::new(slot));
+        Ok(events::stream(Arc::clone(self.state), self.caller.clone(), COMMENT, reader, None))
+    }
+
+    /// Sends a request in a session that ends with this connection, and streams its messages.
+    async fn begin_stream(&self, text: &[u8]) -> Answer {
+        let call = Call::parse(self.state.app(), text, None)?;
+        if call.kind() == Kind::Write && self.head.method == Method::GET {
+            return Err(Problem::wrong_method("POST", "this request writes; send it as the body of POST /events"));
+        }
+        if idempotency_key(&self.head.headers)?.is_some() {
+            return Err(Problem::invalid(
+                "each stream is a new session, in which no request repeats; use POST /sessions",
+            ));
+        }
+        if self.last_event_id()?.is_some() {
+            let detail = "it has ended with its connection; to resume streams, open a session with POST /sessions";
+            return Err(Problem::new(StatusCode::GONE, "the session has ended", detail));
+        }
+        let slot = Arc::new(self.state.room().streams.take(self.caller.key())?);
+        // From here on the slot pays for the connection, so streams that open slowly delay no call.
+        self.connection.become_stream(Arc::clone(&slot));
+        let begin = async {
+            let held = Session::open(self.state, &self.caller, (Lifetime::Connection, EXPIRY_DEFAULT), slot).await?;
+            let first = event("reply", None, &held.session().call(&call).await?);
+            let reader = held.session().read_after(0)?;
+            Ok(events::stream(Arc::clone(self.state), self.caller.clone(), first, reader, Some(held)))
+        };
+        let mut response = begin.await.unwrap_or_else(Problem::response);
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        Ok(response)
+    }
+
+    fn last_event_id(&self) -> Result<Option<u64>, Problem> {
+        let Some(value) = self.head.headers.get("last-event-id").filter(|value| !value.is_empty()) else {
+            return Ok(None);
+        };
+        let id = value.to_str().ok().and_then(|text| text.parse().ok());
+        id.map(Some).ok_or_else(|| Problem::invalid("Last-Event-ID is the id of an event, which is a number"))
+    }
+}
+
+/// The expiry time in the body of `POST /sessions`.
+fn expiry(body: &[u8]) -> Result<Duration, Problem> {
+    let invalid = || {
+        let (least, most) = EXPIRY_RANGE.into_inner();
+        Problem::invalid(format!("the body is empty, or {{\"expiry\": SECONDS}} with {least} to {most} seconds"))
+    };
+    let body = if body.trim_ascii().is_empty() { b"{}" } else { body };
+    let mut fields: Map<String, Value> = serde_json::from_slice(body).map_err(|_| invalid())?;
+    let seconds = fields.remove("expiry").map_or(Some(EXPIRY_DEFAULT.as_secs_f64()), |seconds| seconds.as_f64());
+    let seconds = seconds.filter(|seconds| fields.is_empty() && EXPIRY_RANGE.contains(seconds));
+    seconds.map(Duration::from_secs_f64).ok_or_else(invalid)
+}
+
+fn json_response(status: StatusCode, value: &Value) -> Response<Body> {
+    response(status, "application/json", format!("{value}\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_expiry_time_is_optional_and_bounded() {
+        let seconds = |body: &str| expiry(body.as_bytes()).ok().map(|expiry| expiry.as_secs_f64());
+        assert_eq!(
+            ["", "{}", r#"{"expiry": 1}"#, r#"{"expiry": 120.0}"#].map(seconds),
+            [10.0, 10.0, 1.0, 120.0].map(Some)
+        );
+        for wrong in ["5", r#"{"expiry": 0.9}"#, r#"{"expiry": 121}"#, r#"{"expiry": "5"}"#, r#"{"expires": 5}"#] {
+            assert_eq!(seconds(wrong), None, "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,354 @@
+//! The session of one caller.
+//!
+//! A service knows a caller by its session, so each one has a client of the cluster to itself. That
+//! client keeps the session alive for as long as this process runs. So this process has to notice
+//! when the caller is gone, and end the session for it.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::client::{AsyncClient, Subscription};
+use bytes::Bytes;
+use hovercraft_program::AnyApp;
+use hovercraft_runtime::client::{ActsFor, ClientOptions, Event, Frontend, Obstacle};
+use hyper::StatusCode;
+use serde_json::json;
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+use super::answer::Call;
+use super::backlog::Backlog;
+use super::caller::Caller;
+use super::events::event;
+use super::limits::Slot;
+use super::lock;
+use super::problem::{Executed, Problem};
+use super::state::State;
+
+/// The sign of life that a session needs from its caller.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Lifetime {
+    /// The caller must send at least one request per expiry time.
+    Requests,
+    /// The caller must keep the connection of the session's only stream open.
+    Connection,
+}
+
+/// Reason why a session or a stream has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum End {
+    /// The caller has closed the session.
+    Closed,
+    /// The caller gives no sign of life.
+    Silent,
+    /// The cluster has ended the session.
+    ByCluster,
+    /// The cluster has not confirmed the session for its expiry time, or refuses its key.
+    Lost(Obstacle),
+    Stopping,
+    /// Another stream has taken the place of this one.
+    Replaced,
+    /// The token of this stream is no longer valid.
+    Unauthorized,
+}
+
+impl End {
+    /// Returns the reason twice: as a word for programs, and as a sentence for people.
+    fn explain(self) -> (&'static str, String) {
+        let (reason, detail) = match self {
+            Self::Closed => ("closed", "the caller has closed the session"),
+            Self::Silent => ("expired", "the caller has not kept the session alive"),
+            Self::ByCluster => ("expired", "the cluster no longer knows the session"),
+            Self::Lost(Obstacle::Key(refusal)) => return ("refused", refusal.to_string()),
+            Self::Lost(obstacle) => return ("lost", format!("the server has lost the cluster: {obstacle}")),
+            Self::Stopping => ("stopping", "the server stops"),
+            Self::Replaced => ("replaced", "another stream reads the events of this session"),
+            Self::Unauthorized => ("refused", "the server no longer accepts the token"),
+        };
+        (reason, detail.to_owned())
+    }
+
+    /// Returns the event `end`, which tells the caller why its stream ends.
+    pub(super) fn event(self) -> Bytes {
+        let (reason, detail) = self.explain();
+        event("end", None, json!({ "reason": reason, "detail": detail }).to_string().as_bytes())
+    }
+
+    fn problem(self) -> Problem {
+        Problem::new(StatusCode::GONE, "the session has ended", format!("{}; open another one", self.explain().1))
+    }
+}
+
+/// The part of a session that streams and calls wait for.
+#[derive(Debug, Default)]
+struct Progress {
+    backlog: Backlog,
+    /// Number of streams that the session has had. Only the newest stream continues.
+    streams: u64,
+    /// Id of the last event that the newest stream has delivered. The stream's end closes it.
+    delivered: Option<watch::Receiver<u64>>,
+    end: Option<End>,
+    /// Whether the cluster has confirmed the end in time, once that is known.
+    is_end_confirmed: Option<bool>,
+}
+
+/// The session of one caller.
+#[derive(Debug)]
+pub(super) struct Session {
+    client: AsyncClient<Bytes>,
+    caller: Caller,
+    expiry: Duration,
+    lifetime: Lifetime,
+    /// Time of the caller's last request.
+    heard: Mutex<Instant>,
+    progress: watch::Sender<Progress>,
+    /// The session's share of the open files. It is held for as long as the session's client
+    /// exists.
+    _slot: Arc<Slot>,
+}
+
+/// Ends a session when it is dropped, for example together with a request whose caller has left.
+#[derive(Debug)]
+pub(super) struct Held(Arc<Session>);
+
+/// The position of a stream in the events of its session.
+#[derive(Debug)]
+pub(super) struct Reader {
+    progress: watch::Receiver<Progress>,
+    number: u64,
+    /// Id of the last event that the stream has delivered.
+    last: watch::Sender<u64>,
+}
+
+impl Session {
+    /// Opens a session in the cluster.
+    pub(super) async fn open(
+        state: &State,
+        caller: &Caller,
+        (lifetime, expiry): (Lifetime, Duration),
+        slot: Arc<Slot>,
+    ) -> Result<Held, Problem> {
+        let options = state.options_for(caller);
+        if options.frontend == Frontend::Router {
+            let detail = "a router sends each request to another server, so it has no sessions; use POST /call";
+            return Err(Problem::new(StatusCode::NOT_IMPLEMENTED, "no sessions", detail));
+        }
+        let options = ClientOptions { session_expiry: Some(expiry), acts_for: ActsFor::OneCaller, ..options };
+        let client = AsyncClient::connect(&options).map_err(|error| Problem::no_client(&error))?;
+        let (heard, progress) = (Mutex::new(Instant::now()), watch::Sender::default());
+        let session = Arc::new(Self { client, caller: caller.clone(), expiry, lifetime, heard, progress, _slot: slot });
+        let (app, stopping, (opened, is_open)) = (state.app(), state.stopping(), oneshot::channel());
+        let held = Held(Arc::clone(&session));
+        // A task of its own completes the opening even if the caller leaves. Only then it knows the
+        // session, and can end it.
+        tokio::spawn(async move {
+            let messages = session.client.subscribe();
+            if session.client.renew().await {
+                session.hear();
+                _ = opened.send(());
+                session.run(app, messages, stopping, options.give_up).await;
+            }
+        });
+        match is_open.await {
+            Ok(()) => Ok(held),
+            Err(_) => Err(Problem::not_accepted(held.0.client.obstacle())),
+        }
+    }
+
+    /// Collects messages until the session ends, and then tells the cluster.
+    async fn run(
+        &self,
+        app: &'static AnyApp,
+        mut messages: Subscription,
+        mut stopping: watch::Receiver<bool>,
+        patience: Duration,
+    ) {
+        let end = loop {
+            let deadline = *lock(&self.heard) + self.expiry;
+            tokio::select! {
+                message = self.next_message(&mut messages) => if let Err(end) = self.take(app, message) {
+                    break end;
+                },
+                () = tokio::time::sleep_until(deadline), if self.lifetime == Lifetime::Requests => {
+                    if *lock(&self.heard) + self.expiry <= Instant::now() {
+                        break End::Silent;
+                    }
+                }
+                end = self.ended() => break end,
+                _ = stopping.wait_for(|is_stopping| *is_stopping) => break End::Stopping,
+            }
+        };
+        let (end, began) = (self.end(end), Instant::now());
+        match end {
+            End::Closed => self.client.close().await,
+            // The caller was promised its expiry time, after which the cluster ends the session.
+            End::Stopping if self.lifetime == Lifetime::Requests => {}
+            _ => self.client.abandon().await,
+        }
+        let is_confirmed = began.elapsed() < patience && !matches!(self.client.obstacle(), Obstacle::Key(_));
+        self.progress.send_modify(|progress| progress.is_end_confirmed = Some(is_confirmed));
+    }
+
+    /// Returns the next event, as soon as it displaces no message that the stream has yet to deliver.
+    /// One repaired message can release many times the backlog at once, which even a prompt caller
+    /// would miss. A dropped future loses no event.
+    async fn next_message(&self, messages: &mut Subscription) -> Option<Event> {
+        let mut changes = self.progress.subscribe();
+        loop {
+            let awaited = {
+                let progress = changes.borrow_and_update();
+                progress.backlog.displaced_next().zip(progress.delivered.clone())
+            };
+            let Some((displaced, mut delivered)) = awaited else { break };
+            tokio::select! {
+                _ = delivered.wait_for(|last| *last >= displaced) => break,
+                // Another stream may have replaced this one.
+                _ = changes.changed() => {}
+            }
+        }
+        messages.next().await
+    }
+
+    fn take(&self, app: &'static AnyApp, event: Option<Event>) -> Result<(), End> {
+        match event.ok_or(End::Stopping)? {
+            Event::Message { number, body } => match (app.codec.show_event)(&body) {
+                Ok(text) => self.progress.send_modify(|progress| progress.backlog.push(number, &text)),
+                Err(reason) => self.pass_unreadable(number, &reason),
+            },
+            Event::Unreadable { number, reason } => self.pass_unreadable(number, &reason),
+            Event::Missed { count } => self.progress.send_modify(|progress| progress.backlog.miss(count)),
+            Event::ContactLost { .. } => return Err(End::Lost(self.client.obstacle())),
+            Event::SessionEnded => {
+                let obstacle = self.client.obstacle();
+                return Err(if matches!(obstacle, Obstacle::Key(_)) { End::Lost(obstacle) } else { End::ByCluster });
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn pass_unreadable(&self, number: u64, reason: &str) {
+        tracing::warn!(number, reason, "this program cannot decode a message of the service; upgrade it");
+        self.progress.send_modify(|progress| progress.backlog.push_unreadable(number, reason));
+    }
+
+    /// Notes a sign of life of the caller.
+    pub(super) fn hear(&self) {
+        *lock(&self.heard) = Instant::now();
+    }
+
+    /// Whether a caller has the key with which the session was opened.
+    pub(super) fn belongs_to(&self, caller: &Caller) -> bool {
+        self.caller.key() == caller.key()
+    }
+
+    /// Sends a request in this session.
+    pub(super) async fn call(&self, call: &Call) -> Result<Bytes, Problem> {
+        self.check_open()?;
+        tokio::select! {
+            biased;
+            reply = call.send(&self.client) => reply,
+            end = self.ended() => Err(end.problem().executed(Executed::without_reply(call.kind()))),
+        }
+    }
+
+    /// Keeps the session alive. It succeeds only if the cluster confirms that, because the caller
+    /// then relies on the session for another expiry time.
+    pub(super) async fn keep_alive(&self) -> Result<(), Problem> {
+        self.check_open()?;
+        let is_confirmed = tokio::select! {
+            is_confirmed = self.client.renew() => is_confirmed,
+            _ = self.ended() => false,
+        };
+        self.check_open()?;
+        if is_confirmed { Ok(()) } else { Err(Problem::not_accepted(self.client.obstacle())) }
+    }
+
+    /// Closes the session for its caller, and waits until the cluster has confirmed that.
+    pub(super) async fn close(&self) -> Result<(), Problem> {
+        match self.end(End::Closed) {
+            End::Closed => {}
+            other => return Err(other.problem()),
+        }
+        if self.wait(|progress| progress.is_end_confirmed).await {
+            return Ok(());
+        }
+        let detail = format!("{}. The session ends after its expiry time at the latest", self.client.obstacle());
+        Err(Problem::new(StatusCode::GATEWAY_TIMEOUT, "no reply in time", detail).executed(Executed::Perhaps))
+    }
+
+    /// Begins a stream after the event with the id `last`. An earlier stream ends, because its
+    /// connection may be broken without a sign.
+    pub(super) fn read_after(&self, last: u64) -> Result<Reader, Problem> {
+        let newest = self.progress.borrow().backlog.newest();
+        if last > newest {
+            return Err(Problem::invalid(format!(
+                "Last-Event-ID is {last}, but this session has had {newest} messages"
+            )));
+        }
+        let (mut number, (last, delivered)) = (0, watch::channel(last));
+        self.progress.send_modify(|progress| {
+            progress.delivered = Some(delivered);
+            progress.streams += 1;
+            number = progress.streams;
+        });
+        Ok(Reader { progress: self.progress.subscribe(), number, last })
+    }
+
+    /// Completes when the session has ended.
+    pub(super) async fn ended(&self) -> End {
+        self.wait(|progress| progress.end).await
+    }
+
+    fn check_open(&self) -> Result<(), Problem> {
+        self.progress.borrow().end.map_or(Ok(()), |end| Err(end.problem()))
+    }
+
+    /// Ends the session, unless it has already ended. Returns the reason that was recorded first.
+    fn end(&self, mut end: End) -> End {
+        self.progress.send_modify(|progress| end = *progress.end.get_or_insert(end));
+        end
+    }
+
+    async fn wait<T>(&self, get: fn(&Progress) -> Option<T>) -> T {
+        let mut changes = self.progress.subscribe();
+        let progress = changes.wait_for(|progress| get(progress).is_some()).await;
+        progress.ok().and_then(|progress| get(&progress)).expect("this session has the sender")
+    }
+}
+
+impl Held {
+    pub(super) const fn session(&self) -> &Arc<Session> {
+        &self.0
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.0.end(End::Silent);
+    }
+}
+
+impl Reader {
+    /// Returns the next event, or why the stream ends. A dropped future loses no event.
+    pub(super) async fn next(&mut self) -> Result<Bytes, End> {
+        let mut is_over = false;
+        loop {
+            {
+                let progress = self.progress.borrow_and_update();
+                if progress.streams != self.number {
+                    return Err(End::Replaced);
+                }
+                let last = *self.last.borrow();
+                if let Some((id, event)) = progress.backlog.after(last) {
+                    self.last.send_replace(id);
+                    return Ok(event);
+                }
+                if let Some(end) = progress.end.or(is_over.then_some(End::Stopping)) {
+                    return Err(end);
+                }
+            }
+            is_over = self.progress.changed().await.is_err();
+        }
+    }
+}

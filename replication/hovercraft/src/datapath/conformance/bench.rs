@@ -1,0 +1,147 @@
+//! The tools of one check. They panic if the datapath does not behave.
+
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use r2p2::{Address, Instant};
+use socket2::{Domain, SockRef, Socket, Type};
+
+use crate::datapath::{Clock, Provider};
+use crate::datapath::{Datapath, ReceiveBatch, Setup, SocketId, SocketOptions, TransmitBatch, Wake};
+
+/// The first socket of a datapath.
+pub(super) const FIRST: SocketId = SocketId(0);
+
+/// Opens datapaths of one provider, and moves datagrams between them.
+pub(super) struct Bench {
+    provider: Provider,
+    ip: Ipv4Addr,
+    patience: Duration,
+    clock: Clock,
+}
+
+impl Bench {
+    pub(super) fn new(provider: Provider, ip: Ipv4Addr, patience: Duration) -> Self {
+        Self { provider, ip, patience, clock: Clock::new() }
+    }
+
+    /// Runs a check, and returns the message of its panic. A thread that hangs is left behind.
+    pub(super) fn run(self, name: &str, check: fn(&Self)) -> Result<(), String> {
+        let (limit, (running, ended)) = (3 * self.patience, mpsc::channel::<()>());
+        let work = move || {
+            let _running = running;
+            check(&self);
+        };
+        let thread =
+            std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(|error| error.to_string())?;
+        if ended.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
+            return Err(format!("the check has not ended after {limit:?}"));
+        }
+        thread.join().map_err(|panic| match panic.downcast::<String>() {
+            Ok(message) => *message,
+            Err(panic) => panic.downcast_ref::<&str>().copied().unwrap_or("it has panicked").to_owned(),
+        })
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.clock.now()
+    }
+
+    /// Returns the time at which an event counts as lost.
+    pub(super) fn give_up(&self) -> Instant {
+        self.now() + self.patience
+    }
+
+    pub(super) fn bind(&self) -> UdpSocket {
+        let socket = UdpSocket::bind((self.ip, 0)).expect("the address of the suite belongs to this machine");
+        SockRef::from(&socket).set_multicast_if_v4(&self.ip).expect("the address has an interface");
+        socket
+    }
+
+    /// Returns a socket that has joined a group. With port 0 the system chooses the port.
+    pub(super) fn join(&self, group: Ipv4Addr, port: u16) -> UdpSocket {
+        let join = || {
+            let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+            socket.set_reuse_address(true)?;
+            socket.bind(&SocketAddr::from((group, port)).into())?;
+            socket.join_multicast_v4(&group, &self.ip).map(|()| socket)
+        };
+        join().expect("this machine can join a multicast group").into()
+    }
+
+    pub(super) fn open_with(
+        &self,
+        sockets: Vec<UdpSocket>,
+        options: SocketOptions,
+        spin: Duration,
+    ) -> Box<dyn Datapath> {
+        let mut setup = Setup::new(self.clock);
+        setup.set_spin(spin);
+        for socket in sockets {
+            setup.add_socket(socket, options);
+        }
+        self.provider.open(setup).expect("the datapath opens")
+    }
+
+    /// Opens a datapath with one socket.
+    pub(super) fn open(&self, options: SocketOptions) -> Box<dyn Datapath> {
+        self.open_with(vec![self.bind()], options, Duration::ZERO)
+    }
+
+    /// Opens a sender and a receiver with one socket each.
+    pub(super) fn pair(&self, options: SocketOptions) -> [Box<dyn Datapath>; 2] {
+        [self.open(options), self.open(options)]
+    }
+
+    /// Opens a datapath with one socket for each way to wait: blocking, spinning first, and only
+    /// spinning.
+    pub(super) fn each_spin(&self) -> impl Iterator<Item = Box<dyn Datapath>> {
+        let spins = [Duration::ZERO, Duration::from_micros(50), Duration::MAX];
+        spins.into_iter().map(|spin| self.open_with(vec![self.bind()], SocketOptions::default(), spin))
+    }
+
+    /// Waits until a socket is readable.
+    pub(super) fn wait_readable(&self, datapath: &mut dyn Datapath) {
+        let give_up = self.give_up();
+        let wake = wait_unwoken(datapath, give_up);
+        assert_eq!(wake, Wake::Readable, "a datagram was sent, so the wait has to report a readable socket");
+    }
+
+    /// Receives until `count` datagrams were delivered, and checks that there are no more.
+    pub(super) fn receive(&self, datapath: &mut dyn Datapath, socket: SocketId, count: usize) -> ReceiveBatch {
+        let (mut batch, give_up) = (ReceiveBatch::new(), self.give_up());
+        while batch.len() < count {
+            assert!(self.now() < give_up, "only {} of {count} datagrams have arrived", batch.len());
+            if wait_unwoken(datapath, give_up) == Wake::Readable && datapath.readable(socket) {
+                take(datapath, socket, count + 1, &mut batch);
+            }
+        }
+        assert_eq!(batch.len(), count, "more datagrams have arrived than were sent");
+        batch
+    }
+}
+
+/// Waits until a socket is readable or the deadline has passed. Any wait may also end without a
+/// reason.
+pub(super) fn wait_unwoken(datapath: &mut dyn Datapath, deadline: Instant) -> Wake {
+    let mut wakes = (0..100).map(|_| datapath.wait(Some(deadline)).expect("the datapath can wait"));
+    wakes.find(|wake| *wake != Wake::Woken).expect("waits end as woken all the time, although nothing uses the waker")
+}
+
+pub(super) fn take(datapath: &mut dyn Datapath, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> usize {
+    datapath.receive(socket, budget, batch).expect("the socket is usable")
+}
+
+/// Sends one batch from the first socket, with a copy of each packet for each receiver.
+pub(super) fn send(datapath: &mut dyn Datapath, to: &[Address], packets: impl IntoIterator<Item = Vec<u8>>) {
+    let mut batch = TransmitBatch::new();
+    packets.into_iter().for_each(|packet| batch.push_many(FIRST, to, Bytes::from(packet)));
+    datapath.transmit(&mut batch).expect("a datagram that cannot be sent is counted, and is no error");
+    assert!(batch.is_empty(), "`transmit` leaves its batch empty");
+}
+
+pub(super) fn contents(batch: &ReceiveBatch) -> Vec<Vec<u8>> {
+    batch.iter().map(|received| received.bytes.to_vec()).collect()
+}

@@ -1,0 +1,370 @@
+//! The checks of the suite. The name of each states a rule.
+
+use std::net::Ipv4Addr;
+use std::os::fd::AsRawFd;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use mio::unix::SourceFd;
+use mio::{Events, Interest, Poll, Token};
+use r2p2::{Address, Instant};
+use socket2::{Domain, Socket, Type};
+
+use super::bench::{Bench, FIRST, contents, send, take, wait_unwoken};
+use crate::datapath::{DATAGRAM_MAX, Datapath, ReceiveBatch, SocketId, SocketOptions, TransmitBatch, Wake};
+
+pub(super) const MULTICAST: &str = "multicast_reaches_each_member_of_its_group_once";
+
+macro_rules! named {
+    ($($check:ident,)*) => { &[$((stringify!($check), $check),)*] };
+}
+
+type Check = fn(&Bench);
+
+pub(super) const ALL: &[(&str, Check)] = named![
+    a_batch_arrives_complete_and_in_order,
+    counters_count_datagrams_and_bytes,
+    each_socket_receives_its_own_datagrams,
+    receive_respects_its_budget,
+    received_bytes_stay_until_their_batch_is_cleared,
+    buffers_suffice_for_any_number_of_batches,
+    too_long_datagrams_are_counted_and_not_delivered,
+    a_datagram_that_cannot_be_sent_affects_no_other,
+    a_socket_without_a_port_is_never_readable,
+    multicast_reaches_each_member_of_its_group_once,
+    a_full_queue_drops_datagrams_and_recovers,
+    a_full_queue_counts_what_it_drops,
+    a_wait_ends_at_its_deadline_and_not_before,
+    waits_report_a_socket_until_it_is_empty,
+    a_datagram_ends_a_wait_that_has_begun,
+    a_deferred_socket_keeps_its_datagrams,
+    a_wake_up_before_a_wait_ends_that_wait,
+    no_wake_up_from_another_thread_is_lost,
+    another_thread_sends_from_the_same_address,
+    a_descriptor_announces_each_datagram_after_an_empty_socket,
+];
+
+/// Returns packets whose length and content both show their position.
+fn numbered(count: u8) -> Vec<Vec<u8>> {
+    (0..count).map(|number| vec![number; number.into()]).collect()
+}
+
+fn a_batch_arrives_complete_and_in_order(bench: &Bench) {
+    let [mut left, mut right] = bench.pair(SocketOptions::default());
+    // Equal lengths invite a datapath to join datagrams, and empty ones to lose them.
+    let packets = [numbered(100), (0..100).map(|number| vec![number; 100]).collect(), numbered(1)].concat();
+    let before = bench.now();
+    send(&mut *left, &[right.local_address(FIRST)], packets.clone());
+    let batch = bench.receive(&mut *right, FIRST, packets.len());
+    assert!(contents(&batch) == packets, "the datagrams differ from those that were sent, or have another order");
+    for received in batch.iter() {
+        assert_eq!((received.socket, received.from), (FIRST, left.local_address(FIRST)), "socket and sender");
+        // Conversions between clocks are not exact.
+        let is_plausible = |at| at + Duration::from_millis(100) >= before && at <= bench.now();
+        assert!(received.arrived.is_none_or(is_plausible), "a time of arrival is on the clock of the setup");
+    }
+    assert_eq!(take(&mut *right, FIRST, 1, &mut ReceiveBatch::new()), 0, "the socket is empty");
+}
+
+fn counters_count_datagrams_and_bytes(bench: &Bench) {
+    let [mut left, mut right] = bench.pair(SocketOptions::default());
+    send(&mut *left, &[right.local_address(FIRST)], numbered(10));
+    bench.receive(&mut *right, FIRST, 10);
+    let (left, right) = (left.counters(FIRST), right.counters(FIRST));
+    assert_eq!((left.transmitted_datagrams, left.transmitted_bytes, left.received_datagrams), (10, 45, 0), "sender");
+    assert_eq!((right.received_datagrams, right.received_bytes, right.transmitted_datagrams), (10, 45, 0), "receiver");
+}
+
+fn each_socket_receives_its_own_datagrams(bench: &Bench) {
+    let sockets: Vec<_> = (0..4).map(|_| bench.bind()).collect();
+    let addresses: Vec<Address> =
+        sockets.iter().map(|socket| socket.local_addr().expect("it is bound").into()).collect();
+    let mut datapath = bench.open_with(sockets, SocketOptions::default(), Duration::ZERO);
+    let mut batch = TransmitBatch::new();
+    for from in 0..4 {
+        assert_eq!(datapath.local_address(SocketId(from)), addresses[from], "the address of a socket");
+        batch.push(SocketId(from), addresses[(from + 1) % 4], Bytes::from(vec![from as u8]));
+    }
+    datapath.transmit(&mut batch).expect("the sockets are usable");
+    for (from, address) in addresses.into_iter().enumerate() {
+        let to = SocketId((from + 1) % 4);
+        let batch = bench.receive(&mut *datapath, to, 1);
+        assert!(batch.iter().all(|it| (it.socket, it.from, it.bytes) == (to, address, &[from as u8])), "{to:?}");
+    }
+}
+
+fn receive_respects_its_budget(bench: &Bench) {
+    let [mut left, mut right] = bench.pair(SocketOptions { runs: false, ..SocketOptions::default() });
+    send(&mut *left, &[right.local_address(FIRST)], numbered(100));
+    let mut batch = ReceiveBatch::new();
+    for budget in [0, 1, 2, 3].into_iter().cycle() {
+        bench.wait_readable(&mut *right);
+        let before = batch.len();
+        let taken = take(&mut *right, FIRST, budget, &mut batch);
+        assert!(taken <= budget && (taken > 0 || budget == 0), "{taken} datagrams for a budget of {budget}");
+        assert_eq!(batch.len(), before + taken, "`receive` appends, and returns the number of datagrams");
+        if batch.len() >= 100 {
+            break;
+        }
+    }
+}
+
+/// A datapath must not reuse a buffer that it has lent.
+fn received_bytes_stay_until_their_batch_is_cleared(bench: &Bench) {
+    let [mut left, mut right] = bench.pair(SocketOptions::default());
+    let to = [right.local_address(FIRST)];
+    send(&mut *left, &to, numbered(50));
+    let kept = bench.receive(&mut *right, FIRST, 50);
+    for _ in 0..100 {
+        send(&mut *left, &to, vec![vec![0xff; 50]; 50]);
+        bench.receive(&mut *right, FIRST, 50);
+    }
+    drop(right);
+    assert!(contents(&kept) == numbered(50), "later datagrams have overwritten earlier ones");
+}
+
+/// A datapath must reuse the buffers that are given back, also those of datagrams that a guard has
+/// changed or removed.
+fn buffers_suffice_for_any_number_of_batches(bench: &Bench) {
+    let [mut left, mut right] = bench.pair(SocketOptions::default());
+    for round in 0..=u8::MAX {
+        send(&mut *left, &[right.local_address(FIRST)], vec![vec![round; 8]; 128]);
+        let (mut batch, mut count) = (bench.receive(&mut *right, FIRST, 128), 0);
+        batch.filter(0, |_, _, bytes| {
+            count += 1;
+            bytes[1] = !bytes[1];
+            (count % 2 == 0).then_some(1..3)
+        });
+        assert!(contents(&batch) == vec![[!round, round]; 64], "`bytes` and `bytes_mut` differ in round {round}");
+    }
+}
+
+fn too_long_datagrams_are_counted_and_not_delivered(bench: &Bench) {
+    let [mut left, mut right] = bench.pair(SocketOptions { datagram_max: 1000, ..SocketOptions::default() });
+    send(&mut *left, &[right.local_address(FIRST)], [999, 1001, 1400, 1000].map(|len| vec![7; len]));
+    let batch = bench.receive(&mut *right, FIRST, 2);
+    assert!(batch.iter().map(|received| received.bytes.len()).eq([999, 1000]), "the limit is inclusive");
+    let counters = right.counters(FIRST);
+    assert_eq!((counters.received_datagrams, counters.datagrams_dropped_too_long), (2, 2), "delivered and too long");
+}
+
+fn a_datagram_that_cannot_be_sent_affects_no_other(bench: &Bench) {
+    let [mut left, mut right] = bench.pair(SocketOptions::default());
+    let open = right.local_address(FIRST);
+    // If another process binds this port during the check, it only receives a few bytes.
+    let closed = bench.bind().local_addr().expect("the socket is bound").into();
+    send(&mut *left, &[closed, Address::new(open.ip(), 0), open], numbered(10));
+    let errors = left.counters(FIRST).transmit_errors;
+    send(&mut *left, &[open], [vec![0; DATAGRAM_MAX + 1], vec![10; 10]]);
+    assert!(contents(&bench.receive(&mut *right, FIRST, 11)) == numbered(11), "the other datagrams have changed");
+    assert_eq!(left.counters(FIRST).transmit_errors, errors + 1, "a datagram beyond the limit of UDP is an error");
+}
+
+fn a_socket_without_a_port_is_never_readable(bench: &Bench) {
+    let unbound = Socket::new(Domain::IPV4, Type::DGRAM, None).expect("a socket can be opened");
+    let mut datapath = bench.open_with(vec![unbound.into()], SocketOptions::default(), Duration::ZERO);
+    assert_eq!(wait_unwoken(&mut *datapath, bench.now() + Duration::from_millis(1)), Wake::Deadline);
+    assert_eq!(take(&mut *datapath, FIRST, 1, &mut ReceiveBatch::new()), 0);
+}
+
+fn multicast_reaches_each_member_of_its_group_once(bench: &Bench) {
+    let [group, other] = [1, 2].map(|last| Ipv4Addr::new(239, 77, 40, last));
+    let first = bench.join(group, 0);
+    let port = first.local_addr().expect("the socket is bound").port();
+    let open = |sockets| bench.open_with(sockets, SocketOptions::default(), Duration::ZERO);
+    // A node hears its own multicast too.
+    let mut sender = open(vec![bench.bind(), first]);
+    let (mut member, mut stranger) = (open(vec![bench.join(group, port)]), open(vec![bench.join(other, port)]));
+    send(&mut *sender, &[Address::v4(group, port)], numbered(20));
+    send(&mut *sender, &[Address::v4(other, port)], [b"other".to_vec()]);
+    let from = sender.local_address(FIRST);
+    for (datapath, socket) in [(&mut sender, SocketId(1)), (&mut member, FIRST)] {
+        let batch = bench.receive(&mut **datapath, socket, 20);
+        assert!(contents(&batch) == numbered(20) && batch.iter().all(|it| it.from == from), "a member's datagrams");
+    }
+    assert_eq!(contents(&bench.receive(&mut *stranger, FIRST, 1)), [b"other"], "the datagrams of another group");
+}
+
+/// Number of datagrams of 1000 bytes that no queue of 64 KiB can hold.
+const FLOOD: u16 = 20_000;
+
+/// Floods a socket that nothing reads, and then reads it until a later datagram has arrived.
+/// Returns both datapaths, and the numbers of the flood's datagrams that have arrived.
+fn flood(bench: &Bench) -> ([Box<dyn Datapath>; 2], Vec<u16>) {
+    let options = SocketOptions { receive_buffer: 64 << 10, runs: false, ..SocketOptions::default() };
+    let [mut left, mut right] = bench.pair(options);
+    let to = [right.local_address(FIRST)];
+    send(&mut *left, &to, (0..FLOOD).map(|number| number.to_be_bytes().repeat(500)));
+    let (mut numbers, give_up) = (Vec::new(), bench.give_up());
+    loop {
+        assert!(bench.now() < give_up, "nothing arrives after the queue was full");
+        if wait_unwoken(&mut *right, bench.now() + Duration::from_millis(10)) == Wake::Deadline {
+            send(&mut *left, &to, [Vec::new()]);
+        }
+        let mut batch = ReceiveBatch::new();
+        take(&mut *right, FIRST, 1, &mut batch);
+        match batch.iter().next().map(|received| received.bytes) {
+            Some([high, low, ..]) => numbers.push(u16::from_be_bytes([*high, *low])),
+            Some(_) => return ([left, right], numbers),
+            None => {}
+        }
+    }
+}
+
+fn a_full_queue_drops_datagrams_and_recovers(bench: &Bench) {
+    let (_, numbers) = flood(bench);
+    assert!((1..FLOOD.into()).contains(&numbers.len()), "a queue of 64 KiB has held {} datagrams", numbers.len());
+    assert!(numbers.is_sorted_by(|earlier, later| earlier < later), "datagrams are repeated or out of order");
+}
+
+fn a_full_queue_counts_what_it_drops(bench: &Bench) {
+    let ([left, right], numbers) = flood(bench);
+    if !right.counts_drops() {
+        return;
+    }
+    let unsent = left.counters(FIRST).datagrams_dropped_send_buffer_full + left.counters(FIRST).transmit_errors;
+    let unread = right.counters(FIRST).datagrams_dropped_kernel;
+    assert_eq!(
+        numbers.len() as u64 + unsent + unread,
+        u64::from(FLOOD),
+        "{unsent} count as unsent, {unread} as dropped"
+    );
+}
+
+fn a_wait_ends_at_its_deadline_and_not_before(bench: &Bench) {
+    for mut datapath in bench.each_spin() {
+        for micros in [0, 1, 300, 2500] {
+            let deadline = bench.now() + Duration::from_micros(micros);
+            assert_eq!(wait_unwoken(&mut *datapath, deadline), Wake::Deadline, "nothing has happened");
+            assert!(bench.now() >= deadline, "a wait of {micros} µs has ended early");
+        }
+    }
+}
+
+fn waits_report_a_socket_until_it_is_empty(bench: &Bench) {
+    for mut datapath in bench.each_spin() {
+        let own = [datapath.local_address(FIRST)];
+        (0..3).for_each(|_| send(&mut *datapath, &own, [vec![1]]));
+        for _ in 0..3 {
+            bench.wait_readable(&mut *datapath);
+            assert_eq!(wait_unwoken(&mut *datapath, Instant::ZERO), Wake::Readable, "with a past deadline too");
+            assert!(datapath.readable(FIRST), "`readable` hides a datagram");
+            assert_eq!(take(&mut *datapath, FIRST, 1, &mut ReceiveBatch::new()), 1);
+        }
+        assert_eq!(wait_unwoken(&mut *datapath, Instant::ZERO), Wake::Deadline, "the socket is empty");
+    }
+}
+
+fn a_datagram_ends_a_wait_that_has_begun(bench: &Bench) {
+    const ROUNDS: usize = 200;
+    let [mut left, mut right] = bench.pair(SocketOptions::default());
+    let (to_left, to_right) = ([left.local_address(FIRST)], [right.local_address(FIRST)]);
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            for _ in 0..ROUNDS {
+                let batch = bench.receive(&mut *right, FIRST, 1);
+                send(&mut *right, &to_left, contents(&batch));
+            }
+        });
+        for _ in 0..ROUNDS {
+            send(&mut *left, &to_right, [vec![1]]);
+            bench.receive(&mut *left, FIRST, 1);
+        }
+    });
+}
+
+fn a_deferred_socket_keeps_its_datagrams(bench: &Bench) {
+    let [mut left, mut right] = bench.pair(SocketOptions::default());
+    let to = [right.local_address(FIRST)];
+    right.defer(FIRST, true);
+    send(&mut *left, &to, [vec![1]]);
+    let (mut batch, give_up) = (ReceiveBatch::new(), bench.give_up());
+    while batch.is_empty() {
+        assert!(bench.now() < give_up, "a deferred socket never counts as readable");
+        wait_unwoken(&mut *right, bench.now() + Duration::from_millis(1));
+        if right.readable(FIRST) {
+            take(&mut *right, FIRST, 1, &mut batch);
+        }
+    }
+    send(&mut *left, &to, [vec![2]]);
+    right.defer(FIRST, false);
+    bench.wait_readable(&mut *right);
+}
+
+fn a_wake_up_before_a_wait_ends_that_wait(bench: &Bench) {
+    for mut datapath in bench.each_spin() {
+        let waker = datapath.waker();
+        for deadline in [None, Some(Instant::ZERO)] {
+            waker.wake();
+            waker.clone().wake();
+            assert_eq!(datapath.wait(deadline).expect("the datapath can wait"), Wake::Woken, "deadline {deadline:?}");
+            assert_eq!(wait_unwoken(&mut *datapath, Instant::ZERO), Wake::Deadline, "the wake-up is used up");
+        }
+        drop(datapath);
+        waker.wake();
+    }
+}
+
+fn no_wake_up_from_another_thread_is_lost(bench: &Bench) {
+    const COUNT: u32 = 2000;
+    // A thread that only spins would keep the other one from a single core.
+    for mut datapath in bench.each_spin().take(2) {
+        let (waker, (give, given), (answer, answered)) = (datapath.waker(), mpsc::channel(), mpsc::channel());
+        std::thread::spawn(move || {
+            for number in 0..COUNT {
+                _ = give.send(number);
+                waker.wake();
+                // In half of the rounds the other thread is certainly waiting, or about to wait.
+                if number % 2 == 0 && answered.recv().is_err() {
+                    return;
+                }
+            }
+        });
+        let mut taken = 0;
+        while taken < COUNT {
+            let wake = datapath.wait(Some(bench.give_up())).expect("the datapath can wait");
+            assert_eq!(wake, Wake::Woken, "wake-up {taken} is lost");
+            for number in given.try_iter() {
+                taken += 1;
+                if number % 2 == 0 {
+                    _ = answer.send(());
+                }
+            }
+        }
+    }
+}
+
+fn another_thread_sends_from_the_same_address(bench: &Bench) {
+    let [left, mut right] = bench.pair(SocketOptions::default());
+    let (from, to, sender) = (left.local_address(FIRST), right.local_address(FIRST), left.sender());
+    let send = move || {
+        let mut batch = TransmitBatch::new();
+        batch.push(FIRST, to, Bytes::from_static(b"reply"));
+        sender.transmit(&mut batch).map(|()| assert!(batch.is_empty(), "`transmit` leaves its batch empty"))
+    };
+    std::thread::scope(|scope| scope.spawn(&send).join()).expect("no panic").expect("the socket is usable");
+    let batch = bench.receive(&mut *right, FIRST, 1);
+    assert!(batch.iter().all(|received| (received.from, received.bytes) == (from, b"reply")), "sender and content");
+    assert_eq!(left.counters(FIRST).transmitted_datagrams, 1, "the counters include those of senders");
+    // A sender may outlive its datapath. It need not succeed then, but must not crash.
+    drop(left);
+    _ = send();
+}
+
+fn a_descriptor_announces_each_datagram_after_an_empty_socket(bench: &Bench) {
+    let [mut left, mut right] = bench.pair(SocketOptions::default());
+    let Some(descriptor) = right.descriptor(FIRST).map(|descriptor| descriptor.as_raw_fd()) else { return };
+    let (mut poll, mut events) = (Poll::new().expect("a poller can be created"), Events::with_capacity(1));
+    poll.registry().register(&mut SourceFd(&descriptor), Token(0), Interest::READABLE).expect("it can be polled");
+    for _ in 0..3 {
+        send(&mut *left, &[right.local_address(FIRST)], [vec![1]]);
+        let (mut batch, give_up) = (ReceiveBatch::new(), bench.give_up());
+        while batch.is_empty() {
+            assert!(bench.now() < give_up, "the descriptor has not become readable");
+            if poll.poll(&mut events, Some(give_up.since(bench.now()))).is_ok() && !events.is_empty() {
+                take(&mut *right, FIRST, 2, &mut batch);
+            }
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! The tests that every [`Datapath`](super::Datapath) has to pass: order, batches, waking,
+//! deadlines, multicast, full queues and counters.
+//!
+//! ```no_run
+//! use r2p2_udp::Provider;
+//! use r2p2_udp::conformance::Suite;
+//!
+//! Suite::new(Provider::default()).run().unwrap();
+//! ```
+//!
+//! The checks open several datapaths in this process, and send between them. They expect that a few
+//! hundred short datagrams arrive without loss. None of them measures speed.
+
+mod bench;
+mod checks;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use self::bench::Bench;
+use crate::datapath::Provider;
+
+/// The conformance suite for one kind of datapath.
+#[derive(Clone, Debug)]
+pub struct Suite {
+    provider: Provider,
+    ip: Ipv4Addr,
+    patience: Duration,
+    skipped: Vec<&'static str>,
+}
+
+impl Suite {
+    /// Creates the suite with all checks, on loopback, and with a patience of 20 s.
+    pub fn new(provider: Provider) -> Self {
+        Self { provider, ip: Ipv4Addr::LOCALHOST, patience: Duration::from_secs(20), skipped: Vec::new() }
+    }
+
+    /// Sets the address of this machine to which all sockets are bound, and whose interface carries
+    /// the multicast.
+    #[must_use]
+    pub fn at(mut self, ip: Ipv4Addr) -> Self {
+        self.ip = ip;
+        self
+    }
+
+    /// Sets the time after which a datagram or a wake-up counts as lost.
+    #[must_use]
+    pub fn patience(mut self, patience: Duration) -> Self {
+        self.patience = patience;
+        self
+    }
+
+    /// Leaves out multicast. Nodes and clients then send a copy to each receiver.
+    #[must_use]
+    pub fn without_multicast(mut self) -> Self {
+        self.skipped.push(checks::MULTICAST);
+        self
+    }
+
+    /// Runs the checks one after another, each on a thread with its name. Returns their names.
+    ///
+    /// # Errors
+    /// The checks that have failed, each with its reason.
+    pub fn run(&self) -> Result<Vec<&'static str>, Failures> {
+        let (mut passed, mut failed) = (Vec::new(), Vec::new());
+        for &(name, check) in checks::ALL.iter().filter(|(name, _)| !self.skipped.contains(name)) {
+            match Bench::new(self.provider.clone(), self.ip, self.patience).run(name, check) {
+                Ok(()) => passed.push(name),
+                Err(why) => failed.push((name, why)),
+            }
+        }
+        if failed.is_empty() { Ok(passed) } else { Err(Failures { datapath: self.provider.name(), failed }) }
+    }
+}
+
+/// The checks of a [`Suite`] that a datapath has failed.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Failures {
+    datapath: &'static str,
+    failed: Vec<(&'static str, String)>,
+}
+
+impl fmt::Display for Failures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the datapath `{}` fails these checks:", self.datapath)?;
+        self.failed.iter().try_for_each(|(name, why)| write!(f, "\n- {name}: {why}"))
+    }
+}
+
+/// The same as `Display`, so that `unwrap` prints the list.
+impl fmt::Debug for Failures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for Failures {}

@@ -1,0 +1,190 @@
+//! The built-in datapaths pass the suite, and datapaths with deliberate mistakes fail it.
+
+use std::io;
+use std::net::UdpSocket;
+use std::sync::Arc;
+
+use prerequisites::{holds, require};
+use r2p2::{Address, Instant};
+
+use super::bench::{FIRST, contents, send};
+use super::*;
+use crate::datapath::*;
+
+const COUNTS_OF_DROPS: &str = "a_full_queue_counts_what_it_drops";
+
+/// Returns the suite without what this machine lacks.
+fn suite(provider: Provider) -> Suite {
+    let trial = || {
+        let (bench, group) = (bench(Provider::default()), Ipv4Addr::new(239, 77, 40, 3));
+        let member = bench.join(group, 0);
+        bench.bind().send_to(b"trial", member.local_addr()?)?;
+        member.set_read_timeout(Some(Duration::from_secs(1)))?;
+        member.recv(&mut [0; 8])
+    };
+    match prerequisites::check("multicast", trial()) {
+        Some(_) => Suite::new(provider),
+        None => Suite::new(provider).without_multicast(),
+    }
+}
+
+fn bench(provider: Provider) -> Bench {
+    Bench::new(provider, Ipv4Addr::LOCALHOST, Duration::from_secs(60))
+}
+
+fn built_in() -> impl Iterator<Item = Provider> {
+    [Provider::LINUX, Provider::PORTABLE].into_iter().filter_map(|name| Provider::named(name).ok())
+}
+
+#[test]
+fn the_datapath_linux_conforms() {
+    let suite = suite(require!("linux", Provider::named(Provider::LINUX)));
+    let Err(Failures { failed, .. }) = suite.patience(Duration::from_secs(60)).run() else { return };
+    // Some sandboxes lack the option that counts drops.
+    assert!(matches!(&failed[..], [(COUNTS_OF_DROPS, why)] if why.contains(" 0 as dropped")), "{failed:#?}");
+    require!("so-meminfo", holds(false, "this kernel does not report drops"));
+}
+
+#[test]
+fn the_datapath_portable_conforms() {
+    let suite = suite(Provider::named(Provider::PORTABLE).unwrap()).patience(Duration::from_secs(60));
+    suite.run().unwrap();
+}
+
+#[test]
+fn the_built_in_datapaths_exchange_runs_and_the_longest_datagrams() {
+    let options = SocketOptions { datagram_max: DATAGRAM_MAX, ..SocketOptions::default() };
+    let packets = [vec![vec![1; 1000]; 20], vec![vec![2; DATAGRAM_MAX]]].concat();
+    for (from, to) in built_in().flat_map(|from| built_in().map(move |to| (bench(from.clone()), bench(to)))) {
+        let (mut left, mut right) = (from.open(options), to.open(options));
+        send(&mut *left, &[right.local_address(FIRST)], packets.clone());
+        assert!(contents(&to.receive(&mut *right, FIRST, 21)) == packets, "{left:?} to {right:?}");
+    }
+}
+
+#[test]
+fn a_socket_for_both_families_exchanges_datagrams_with_ipv4() {
+    for bench in built_in().map(bench) {
+        let both = require!("ipv6", UdpSocket::bind("[::]:0"));
+        let at = Address::v4(Ipv4Addr::LOCALHOST, both.local_addr().unwrap().port());
+        let mut both = bench.open_with(vec![both], SocketOptions::default(), Duration::ZERO);
+        let mut other = bench.open(SocketOptions::default());
+        send(&mut *both, &[other.local_address(FIRST)], [vec![1]]);
+        assert!(bench.receive(&mut *other, FIRST, 1).iter().all(|received| received.from == at));
+        send(&mut *other, &[at], [vec![2]]);
+        assert!(bench.receive(&mut *both, FIRST, 1).iter().all(|it| it.from == other.local_address(FIRST)));
+    }
+}
+
+#[test]
+fn a_socket_at_all_addresses_sends_from_the_chosen_one() {
+    let source = Ipv4Addr::new(127, 0, 0, 9);
+    require!("linux", UdpSocket::bind((source, 0)));
+    for (bench, wildcard) in
+        built_in().flat_map(|provider| ["0.0.0.0:0", "[::]:0"].map(|at| (bench(provider.clone()), at)))
+    {
+        let Some(all) = prerequisites::check("ipv6", UdpSocket::bind(wildcard)) else { continue };
+        let mut left = bench.open_with(vec![all], SocketOptions::default(), Duration::ZERO);
+        let mut right = bench.open(SocketOptions::default());
+        for (chosen, seen) in [(Some(source.into()), source), (None, Ipv4Addr::LOCALHOST)] {
+            left.sender().set_source(FIRST, chosen);
+            send(&mut *left, &[right.local_address(FIRST)], [vec![1]]);
+            assert!(bench.receive(&mut *right, FIRST, 1).iter().all(|it| it.from.ip() == seen), "{left:?}");
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Mistake {
+    Reorders,
+    SkipsEmpty,
+    IgnoresBudget,
+    StopsAtError,
+    LosesMulticast,
+    EndsEarly,
+    TriggersOnEdges,
+    ForgetsWakeUps,
+    NeverWakes,
+    CountsNothing,
+}
+
+/// The portable datapath with one mistake.
+#[derive(Debug)]
+struct Broken {
+    inner: Box<dyn Datapath>,
+    mistake: Mistake,
+    was_readable: bool,
+}
+
+impl Datapath for Broken {
+    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+        self.inner.receive(socket, if self.mistake == Mistake::IgnoresBudget { 64 } else { budget }, batch)
+    }
+
+    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
+        let mut datagrams: Vec<_> = batch.drain().collect();
+        match self.mistake {
+            Mistake::Reorders => datagrams.reverse(),
+            Mistake::SkipsEmpty => datagrams.retain(|datagram| !datagram.packet.is_empty()),
+            Mistake::StopsAtError => datagrams.truncate(datagrams.iter().take_while(|it| it.to.port() != 0).count()),
+            Mistake::LosesMulticast => datagrams.retain(|datagram| !datagram.to.ip().is_multicast()),
+            _ => {}
+        }
+        datagrams.into_iter().for_each(|Outgoing { socket, to, packet, .. }| batch.push(socket, to, packet));
+        self.inner.transmit(batch)
+    }
+
+    fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
+        match self.mistake {
+            Mistake::EndsEarly => self.inner.wait(Some(Instant::ZERO)),
+            Mistake::TriggersOnEdges if self.was_readable => Ok(Wake::Deadline),
+            Mistake::ForgetsWakeUps => self.inner.wait(Some(Instant::ZERO)).and_then(|_| self.inner.wait(deadline)),
+            _ => self.inner.wait(deadline).inspect(|wake| self.was_readable = *wake == Wake::Readable),
+        }
+    }
+
+    fn waker(&self) -> Waker {
+        if self.mistake == Mistake::NeverWakes { Waker::new(|| ()) } else { self.inner.waker() }
+    }
+
+    fn sender(&self) -> Arc<dyn Sender> {
+        self.inner.sender()
+    }
+
+    fn local_address(&self, socket: SocketId) -> Address {
+        self.inner.local_address(socket)
+    }
+
+    fn counters(&self, socket: SocketId) -> SocketCounters {
+        if self.mistake == Mistake::CountsNothing { SocketCounters::default() } else { self.inner.counters(socket) }
+    }
+}
+
+#[test]
+fn each_deliberate_mistake_fails_its_check() {
+    for (mistake, name) in [
+        (Mistake::Reorders, "a_batch_arrives_complete_and_in_order"),
+        (Mistake::SkipsEmpty, "a_batch_arrives_complete_and_in_order"),
+        (Mistake::IgnoresBudget, "receive_respects_its_budget"),
+        (Mistake::StopsAtError, "a_datagram_that_cannot_be_sent_affects_no_other"),
+        (Mistake::LosesMulticast, checks::MULTICAST),
+        (Mistake::EndsEarly, "a_wait_ends_at_its_deadline_and_not_before"),
+        (Mistake::TriggersOnEdges, "waits_report_a_socket_until_it_is_empty"),
+        (Mistake::ForgetsWakeUps, "a_wake_up_before_a_wait_ends_that_wait"),
+        (Mistake::NeverWakes, "no_wake_up_from_another_thread_is_lost"),
+        (Mistake::CountsNothing, "counters_count_datagrams_and_bytes"),
+        (Mistake::CountsNothing, COUNTS_OF_DROPS),
+    ] {
+        let open = move |setup| {
+            Ok(Broken {
+                inner: Provider::named(Provider::PORTABLE).unwrap().open(setup)?,
+                mistake,
+                was_readable: false,
+            })
+        };
+        let mut suite = Suite::new(Provider::new("broken", open)).patience(Duration::from_millis(200));
+        suite.skipped.extend(checks::ALL.iter().map(|check| check.0).filter(|other| *other != name));
+        let failures = suite.run().expect_err(&format!("{mistake:?} passes {name}"));
+        assert!(failures.to_string().contains(&format!("\n- {name}: ")), "{failures}");
+    }
+}

@@ -1,0 +1,177 @@
+//! A cluster whose nodes are threads of the test process.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use hovercraft_core::NodeId;
+use hovercraft_core::node::StatusReport;
+use hovercraft_runtime::client::{self, Client, ClientOptions, Operator, Outcome, StatusError};
+use hovercraft_runtime::config::{ClusterConfig, LocalPorts, Threads};
+use hovercraft_runtime::keys::create_cluster;
+use hovercraft_runtime::node::RunningNode;
+use r2p2_udp::Clock;
+
+use crate::ledger::Ledger;
+
+/// Limit after which a test fails instead of hanging. No test comes close to it.
+pub(crate) const GUARD: Duration = Duration::from_secs(120);
+
+/// A cluster in this process. Dropping it stops its nodes.
+pub(crate) struct Cluster {
+    pub(crate) config: ClusterConfig,
+    pub(crate) nodes: Vec<Option<RunningNode>>,
+    pub(crate) directory: TempDir,
+    clock: Clock,
+}
+
+impl Cluster {
+    pub(crate) fn start(nodes: usize, adapt: impl FnOnce(&mut ClusterConfig)) -> Self {
+        Self::with_service(nodes, adapt, Ledger::default)
+    }
+
+    pub(crate) fn start_multicast(nodes: usize, adapt: impl FnOnce(&mut ClusterConfig)) -> Option<Self> {
+        prerequisites::check("multicast", config(nodes).fan_out_works())?;
+        Some(Self::start(nodes, adapt))
+    }
+
+    pub(crate) fn with_service<M: hovercraft_core::StateMachine>(
+        nodes: usize,
+        adapt: impl FnOnce(&mut ClusterConfig),
+        service: impl Fn() -> M,
+    ) -> Self {
+        let directory = TempDir::new();
+        let mut config = config(nodes);
+        config.threads = Threads::One;
+        config.client.operation_timeout_ms = GUARD.as_millis() as u64;
+        config.timing.join_timeout_ms = 60_000;
+        config.runtime_dir = Some(directory.0.clone());
+        let key = directory.0.join("cluster.key");
+        create_cluster(&key).unwrap();
+        config.key_file = Some(key);
+        adapt(&mut config);
+        let nodes = config.nodes.iter().map(|entry| {
+            Some(
+                hovercraft::start(&config, NodeId(entry.id), "ledger", service())
+                    .unwrap_or_else(|error| panic!("{error}")),
+            )
+        });
+        Self { nodes: nodes.collect(), config, directory, clock: Clock::new() }
+    }
+
+    pub(crate) fn restart(&mut self, node: usize) {
+        let id = NodeId(self.config.nodes[node].id);
+        self.nodes[node] = Some(hovercraft::start(&self.config, id, "ledger", Ledger::default()).unwrap());
+    }
+
+    pub(crate) fn options(&self) -> ClientOptions {
+        self.config.client_options()
+    }
+
+    pub(crate) fn client(&self) -> Client {
+        Client::connect(&self.options()).unwrap()
+    }
+
+    pub(crate) fn status(&self, node: usize) -> StatusReport {
+        let id = NodeId(self.config.nodes[node].id);
+        loop {
+            match client::status(&self.options(), id) {
+                // A status takes several packets. If one is lost, the repeated request gets a newer
+                // report, and the client may join packets of both.
+                Err(StatusError::Unreadable { .. }) if self.config.faults.any() => self.guard(),
+                status => return status.unwrap(),
+            }
+        }
+    }
+
+    /// Returns the status of each running node.
+    pub(crate) fn statuses(&self) -> Vec<StatusReport> {
+        (0..self.nodes.len()).filter(|node| self.nodes[*node].is_some()).map(|node| self.status(node)).collect()
+    }
+
+    /// Returns the id and incarnation of each voter, or nothing while the voters change.
+    pub(crate) fn voters(&self) -> Vec<(u16, u32)> {
+        let mut operator = Operator::connect(&self.options()).unwrap();
+        let membership = operator.members(Duration::from_secs(10)).unwrap().membership;
+        let voters = membership.incoming().map(|id| (id.node().0, id.incarnation().0)).collect();
+        if membership.is_joint() { Vec::new() } else { voters }
+    }
+
+    /// Returns the position of the running leader with the highest term.
+    pub(crate) fn leader(&self) -> usize {
+        let mut found = None;
+        self.until(|| {
+            let leaders = self.statuses().into_iter().filter(|status| status.role == "leader");
+            found = leaders.max_by_key(|status| status.term).map(|status| status.node);
+            found.is_some()
+        });
+        found.unwrap() as usize - 1
+    }
+
+    /// Waits until all running nodes have applied the same entries, and checks that their states
+    /// are equal.
+    pub(crate) fn converge(&self) {
+        self.until(|| {
+            let statuses = self.statuses();
+            let first = &statuses[0];
+            let even = statuses.iter().all(|status| status.applied == first.applied && status.last == first.applied);
+            if even {
+                assert!(statuses.iter().all(|status| status.state_hash == first.state_hash), "states differ");
+                assert!(first.state_hash.is_some());
+            }
+            even
+        });
+    }
+
+    pub(crate) fn stop(&mut self, node: usize) {
+        let node = self.nodes[node].take().expect("the node is running");
+        node.stop();
+        node.wait().unwrap();
+    }
+
+    pub(crate) fn until(&self, mut condition: impl FnMut() -> bool) {
+        while !condition() {
+            self.guard();
+        }
+    }
+
+    pub(crate) fn guard(&self) {
+        assert!(self.clock.now().since(r2p2::Instant::ZERO) < GUARD, "the test makes no progress");
+    }
+}
+
+pub(crate) fn config(nodes: usize) -> ClusterConfig {
+    ClusterConfig::local(nodes, &LocalPorts::free(nodes).expect("this machine has free ports"))
+}
+
+pub(crate) fn counter(status: &StatusReport, name: &str) -> u64 {
+    let found = status.counters.iter().find(|counter| counter.name == name);
+    found.unwrap_or_else(|| panic!("the status has no counter {name}")).value
+}
+
+pub(crate) fn number(outcome: Outcome) -> u64 {
+    match outcome {
+        Outcome::Ok(reply) => std::str::from_utf8(&reply).unwrap().parse().unwrap(),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// A directory that is removed when this value is dropped.
+pub(crate) struct TempDir(pub(crate) PathBuf);
+
+impl TempDir {
+    pub(crate) fn new() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let name = format!("hovercraft-test-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let path = std::env::temp_dir().join(name);
+        fs::create_dir(&path).unwrap();
+        Self(path)
+    }
+}
+
+impl Drop for TempDir {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}

@@ -1,0 +1,12 @@
+//! Clusters of nodes in this process, with real threads, real sockets on loopback and real clients.
+
+mod failover;
+mod forwarders;
+mod harness;
+mod ledger;
+mod requests;
+mod restarts;
+mod start_errors;
+#[cfg(not(loom))]
+mod tasks;
+mod workers;

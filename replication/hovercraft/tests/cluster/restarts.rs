@@ -1,0 +1,182 @@
+//! Restarts with and without stored data, and new members.
+
+use std::fs;
+use std::time::Duration;
+
+use hovercraft_core::NodeId;
+use hovercraft_core::admin::AdminCommand;
+use hovercraft_core::node::{StatusReport, StopReason};
+use hovercraft_runtime::client::Operator;
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts, Threads};
+use hovercraft_runtime::node::{NodeError, StartError};
+
+use crate::harness::{Cluster, counter, number};
+use crate::ledger::Ledger;
+
+#[test]
+fn durable_nodes_continue_from_their_stored_data() {
+    for (durability, threads) in [(Durability::Sync, Threads::One), (Durability::Os, Threads::Two)] {
+        let mut cluster = Cluster::start(3, |config| {
+            config.fan_out = FanOut::Unicast;
+            config.threads = threads;
+            config.durability = durability;
+            config.data_dir.clone_from(&config.runtime_dir);
+            // About 20 entries.
+            config.limits.snapshot_bytes = 1700;
+        });
+        let mut client = cluster.client();
+        let mut expected = 0;
+        for _ in 0..3 {
+            for node in 0..3 {
+                for _ in 0..10 {
+                    expected += 1;
+                    assert_eq!(number(client.write(b"add a 1")), expected);
+                }
+                cluster.stop(node);
+                cluster.restart(node);
+            }
+            for node in 0..3 {
+                cluster.stop(node);
+            }
+            for node in 0..3 {
+                cluster.restart(node);
+            }
+        }
+        assert_eq!(number(client.read(b"get a")), expected);
+        cluster.converge();
+        let status = cluster.status(0);
+        assert_eq!(status.durability, durability.name());
+        assert!(counter(&status, "archive.snapshots_installed") >= 1, "node 1 must have restored a snapshot");
+    }
+}
+
+/// §7.5: a node that returns without its data has lost its vote. The other members remember its
+/// boot id, also after restarts.
+#[test]
+fn a_node_without_its_data_is_refused_even_after_its_peers_restarted() {
+    let mut cluster = Cluster::start(3, |config| {
+        config.fan_out = FanOut::Unicast;
+        config.durability = Durability::Os;
+        config.data_dir.clone_from(&config.runtime_dir);
+    });
+    let mut client = cluster.client();
+    assert_eq!(number(client.write(b"add a 1")), 1);
+    cluster.converge();
+    for node in 0..3 {
+        cluster.stop(node);
+    }
+    fs::remove_dir_all(cluster.config.node_dir(NodeId(1)).unwrap()).unwrap();
+    for node in 0..3 {
+        cluster.restart(node);
+    }
+    let refused = cluster.nodes[0].take().unwrap().wait().unwrap_err();
+    assert!(matches!(refused, NodeError::Stopped(StopReason::OtherProcess { .. })), "{refused}");
+    assert_eq!(number(client.write(b"add a 1")), 2);
+
+    // The new data has been refused, so it is deleted too. With `join`, the node then asks the
+    // group to add it.
+    fs::remove_dir_all(cluster.config.node_dir(NodeId(1)).unwrap()).unwrap();
+    cluster.config.nodes[0].join = true;
+    cluster.restart(0);
+    cluster.until(|| cluster.voters() == [(1, 2), (2, 1), (3, 1)]);
+    cluster.stop(1);
+    assert_eq!(number(client.write(b"add a 1")), 3, "the new incarnation must count towards the majority");
+    cluster.restart(1);
+    cluster.stop(0);
+    cluster.restart(0);
+    assert_eq!(number(client.write(b"add a 1")), 4, "after a restart, the node continues as its new incarnation");
+    cluster.converge();
+    assert_eq!(cluster.voters(), [(1, 2), (2, 1), (3, 1)]);
+}
+
+/// §7.5: a node in memory mode loses its data when it stops, so it returns as a new incarnation.
+#[test]
+fn a_memory_mode_node_returns_as_a_new_incarnation() {
+    let mut cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
+    let mut client = cluster.client();
+    assert_eq!(number(client.write(b"add a 1")), 1);
+    for (node, voters) in [(2, [(1, 1), (2, 1), (3, 2)]), (0, [(1, 2), (2, 1), (3, 2)]), (2, [(1, 2), (2, 1), (3, 3)])]
+    {
+        cluster.stop(node);
+        cluster.restart(node);
+        cluster.until(|| cluster.voters() == voters);
+    }
+    assert_eq!(number(client.write(b"add a 1")), 2);
+    cluster.converge();
+    // The new incarnation counts towards the majority, so another node may stop.
+    cluster.stop(1);
+    assert_eq!(number(client.write(b"add a 1")), 3);
+
+    // Two of three nodes have lost their data, so there is no majority that could add a node.
+    cluster.stop(2);
+    cluster.config.timing.join_timeout_ms = 3000;
+    let error = hovercraft::start(&cluster.config, NodeId(3), "ledger", Ledger::default()).unwrap_err();
+    assert!(matches!(error, StartError::JoinGroup(_)), "{error}");
+    for part in ["has already run as incarnation 3", "§7.5", "majority"] {
+        assert!(error.to_string().contains(part), "{error}");
+    }
+}
+
+#[test]
+fn a_node_without_its_boot_marker_is_refused_by_its_peers() {
+    let mut cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
+    assert_eq!(number(cluster.client().write(b"add a 1")), 1);
+    cluster.converge();
+    cluster.stop(2);
+    let config = ClusterConfig { runtime_dir: Some(cluster.directory.0.join("elsewhere")), ..cluster.config.clone() };
+    let node = hovercraft::start(&config, NodeId(3), "ledger", Ledger::default()).unwrap();
+    let error = node.wait().unwrap_err();
+    assert!(matches!(error, NodeError::Stopped(_)), "{error}");
+    assert!(error.to_string().contains("another process"), "{error}");
+    assert_eq!(number(cluster.client().write(b"add a 1")), 2);
+}
+
+/// A durable cluster can move to other addresses as long as its membership has not changed, because
+/// the configuration then determines the addresses.
+#[test]
+fn a_durable_cluster_can_move_to_other_addresses() {
+    let mut cluster = Cluster::start(3, |config| {
+        config.fan_out = FanOut::Unicast;
+        config.durability = Durability::Os;
+        config.data_dir.clone_from(&config.runtime_dir);
+    });
+    assert_eq!(number(cluster.client().write(b"add a 1")), 1);
+    for snapshot in [false, true] {
+        if snapshot {
+            let options = cluster.options();
+            let mut operator = Operator::connect(&options).unwrap();
+            for (_, address) in &options.nodes {
+                operator.command_to(*address, &AdminCommand::Snapshot { enough: 0 }, Duration::from_secs(10)).unwrap();
+            }
+            let taken = |status: &StatusReport| {
+                status.counters.iter().any(|counter| counter.name == "node.snapshots_taken" && counter.value > 0)
+            };
+            cluster.until(|| cluster.statuses().iter().all(taken));
+        }
+        (0..3).for_each(|node| cluster.stop(node));
+        let ports = LocalPorts::free(3).unwrap();
+        cluster.config.nodes = ClusterConfig::local(3, &ports).nodes;
+        (0..3).for_each(|node| cluster.restart(node));
+        assert_eq!(number(cluster.client().write(b"add a 1")), 2 + u64::from(snapshot));
+        cluster.converge();
+    }
+}
+
+/// Adds a node to a running group, first as a voter and then as a permanent learner.
+#[test]
+fn nodes_join_as_voters_and_as_learners() {
+    let mut cluster = Cluster::start(4, |config| {
+        config.fan_out = FanOut::Unicast;
+        config.nodes[3].join = true;
+    });
+    let mut client = cluster.client();
+    assert_eq!(number(client.write(b"add a 1")), 1);
+    cluster.until(|| cluster.voters() == [(1, 1), (2, 1), (3, 1), (4, 1)]);
+    cluster.converge();
+    cluster.stop(3);
+    cluster.config.nodes[3].learner = true;
+    cluster.restart(3);
+    cluster.until(|| cluster.voters() == [(1, 1), (2, 1), (3, 1)]);
+    assert_eq!(number(client.write(b"add a 1")), 2);
+    cluster.converge();
+}

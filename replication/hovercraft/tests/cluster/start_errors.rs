@@ -1,0 +1,79 @@
+//! Errors of nodes that cannot start and of clients that reach no node.
+
+use std::fs;
+use std::net::UdpSocket;
+use std::time::Duration;
+
+use hovercraft_core::{Mode, NodeId};
+use hovercraft_runtime::BindError;
+use hovercraft_runtime::client::{self, ClientOptions, StatusError};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};
+use hovercraft_runtime::node::StartError;
+
+use crate::harness::{Cluster, TempDir, config};
+use crate::ledger::Ledger;
+
+#[test]
+fn a_port_in_use_is_reported_with_its_key() {
+    let config = config(3);
+    let taken = UdpSocket::bind(config.nodes[0].peers).unwrap();
+    let config = ClusterConfig { fan_out: FanOut::Unicast, ..config };
+    let directory = TempDir::new();
+    let config = ClusterConfig { runtime_dir: Some(directory.0.clone()), ..config };
+    let error = hovercraft::start(&config, NodeId(1), "ledger", Ledger::default()).unwrap_err();
+    let message = error.to_string();
+    assert!(message.contains("`peers`") && message.contains(&config.nodes[0].peers.port().to_string()), "{message}");
+    // The failed start has created no boot marker, so the node starts once the port is free.
+    drop(taken);
+    let node = hovercraft::start(&config, NodeId(1), "ledger", Ledger::default()).unwrap();
+    node.stop();
+    node.stop();
+    node.wait().unwrap();
+    // The stopped node has closed its sockets.
+    for address in [config.nodes[0].requests, config.nodes[0].group_requests.unwrap(), config.nodes[0].peers] {
+        UdpSocket::bind(address).unwrap();
+    }
+}
+
+#[test]
+fn the_data_of_another_group_is_refused() {
+    let mut cluster = Cluster::start(1, |config| {
+        config.durability = Durability::Sync;
+        config.data_dir.clone_from(&config.runtime_dir);
+    });
+    let again = hovercraft::start(&cluster.config, NodeId(1), "ledger", Ledger::default()).unwrap_err();
+    assert!(matches!(again, StartError::Bind(BindError::PortInUse { .. })), "{again}");
+    cluster.stop(0);
+    cluster.config.group = 2;
+    let error = hovercraft::start(&cluster.config, NodeId(1), "ledger", Ledger::default()).unwrap_err();
+    assert!(matches!(error, StartError::Storage(_)) && error.to_string().contains("data_dir"), "{error}");
+}
+
+#[test]
+fn an_unknown_multicast_interface_is_reported() {
+    let directory = TempDir::new();
+    let runtime_dir = Some(directory.0.clone());
+    let config = ClusterConfig { interface: "nosuch0".to_owned(), runtime_dir, insecure: true, ..config(3) };
+    let error = hovercraft::start(&config, NodeId(1), "ledger", Ledger::default()).unwrap_err().to_string();
+    assert!(
+        error.contains("`request_group`") && error.contains("nosuch0") && error.contains("its interfaces"),
+        "{error}"
+    );
+    assert!(fs::read_dir(&directory.0).unwrap().next().is_none(), "the failed start must not create a boot marker");
+}
+
+#[test]
+fn unknown_and_stopped_nodes_are_reported() {
+    let cluster = Cluster::start(1, |config| {
+        config.mode = Mode::Unreplicated;
+        config.fan_out = FanOut::Unicast;
+    });
+    let options = ClientOptions { give_up: Duration::from_millis(50), ..cluster.options() };
+    assert!(matches!(client::status(&options, NodeId(9)), Err(StatusError::NoSuchNode { .. })));
+    let mut cluster = cluster;
+    cluster.stop(0);
+    let error = client::status(&options, NodeId(1)).unwrap_err();
+    assert!(matches!(error, StatusError::NoAnswer { .. }), "{error}");
+    let error = hovercraft::start(&cluster.config, NodeId(2), "ledger", Ledger::default()).unwrap_err();
+    assert!(error.to_string().contains("no node n2"), "{error}");
+}

@@ -1,0 +1,184 @@
+//! Tasks of an asynchronous program that share one client.
+
+use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft::client::AsyncClient;
+use hovercraft_runtime::client::{ClientOptions, Event, NotExecuted, Outcome};
+use hovercraft_runtime::config::{FanOut, Threads};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::harness::{Cluster, config, counter, number};
+use crate::ledger::{Gate, Ledger};
+
+fn runtime() -> Runtime {
+    Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
+}
+
+#[test]
+fn tasks_share_one_client_and_each_operation_is_executed_once() {
+    let cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
+    // More tasks than operations in flight: the others wait for their turn.
+    let options = ClientOptions { outstanding_max: 16, ..cluster.options() };
+    runtime().block_on(async {
+        let client = AsyncClient::<Bytes>::connect(&options).unwrap();
+        let tasks: Vec<_> = (0..500).map(|_| tokio::spawn(client.write(b"add a 1"))).collect();
+        let mut replies = BTreeSet::new();
+        for task in tasks {
+            replies.insert(number(task.await.unwrap()));
+        }
+        assert_eq!(replies, (1..=500).collect());
+        assert_eq!(number(client.read(b"get a").await), 500);
+        let limit = options.request_max;
+        assert_eq!(client.write(&vec![b'x'; limit + 1]).await, Outcome::TooLarge { limit });
+    });
+    cluster.converge();
+    let opened: u64 = counter(&cluster.status(0), "applier.sessions_opened");
+    assert_eq!(opened, 1, "all tasks use one session");
+}
+
+#[test]
+fn a_dropped_future_gives_its_operation_up_and_makes_room_for_another() {
+    let gate = Arc::new(Gate::default());
+    let cluster = Cluster::with_service(
+        3,
+        |config| (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two),
+        || Ledger { gate: Some(Arc::clone(&gate)), ..Ledger::default() },
+    );
+    let options = ClientOptions { outstanding_max: 1, ..cluster.options() };
+    runtime().block_on(async {
+        let client = AsyncClient::<Bytes>::connect(&options).unwrap();
+        let waiting = tokio::spawn(client.write(b"wait"));
+        gate.until_waiting(3);
+        waiting.abort();
+        assert!(waiting.await.unwrap_err().is_cancelled());
+        gate.open();
+        // The only permit is free again, and the next operation follows the dropped one.
+        assert_eq!(number(client.write(b"add a 1").await), 1);
+    });
+}
+
+/// Polls a call once, so that it takes its place among the calls that wait.
+async fn begin<F: Future>(call: F) -> Pin<Box<F>> {
+    let mut call = Box::pin(call);
+    assert!(poll_fn(|context| Poll::Ready(call.as_mut().poll(context).is_pending())).await);
+    call
+}
+
+/// Starts one node, whose service stops at the request `wait` until the gate is opened.
+fn gated() -> (Cluster, Arc<Gate>) {
+    let gate = Arc::new(Gate::default());
+    let cluster = Cluster::with_service(
+        1,
+        |config| (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two),
+        || Ledger { gate: Some(Arc::clone(&gate)), ..Ledger::default() },
+    );
+    (cluster, gate)
+}
+
+#[test]
+fn calls_wait_for_room_in_order_and_a_dropped_one_is_not_executed() {
+    let (cluster, gate) = gated();
+    let options = ClientOptions { outstanding_max: 1, ..cluster.options() };
+    runtime().block_on(async {
+        let client = AsyncClient::<Bytes>::connect(&options).unwrap();
+        let mut calls = vec![begin(client.write(b"wait")).await];
+        for _ in 0..10 {
+            calls.push(begin(client.write(b"add a 1")).await);
+        }
+        drop(calls.remove(5));
+        let tasks: Vec<_> = calls.into_iter().rev().map(tokio::spawn).collect();
+        gate.open();
+        for (task, sum) in tasks.into_iter().zip((1..=9).rev()) {
+            assert_eq!(number(task.await.unwrap()), sum);
+        }
+        assert_eq!(number(client.read(b"get a").await), 9);
+    });
+}
+
+#[test]
+fn a_dropped_call_that_the_window_has_held_back_is_not_executed() {
+    let (cluster, gate) = gated();
+    runtime().block_on(async {
+        let client = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
+        let mut calls = vec![begin(client.write(b"wait")).await];
+        gate.until_waiting(1);
+        for _ in 0..200 {
+            calls.push(begin(client.write(b"add a 1")).await);
+        }
+        drop(begin(client.write(b"add a 1000")).await);
+        gate.open();
+        for call in calls {
+            number(call.await);
+        }
+        assert_eq!(number(client.read(b"get a").await), 200);
+    });
+}
+
+#[test]
+fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() {
+    let (cluster, gate) = gated();
+    runtime().block_on(async {
+        let patient = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
+        assert_eq!(number(patient.read(b"get a").await), 0);
+        let options = ClientOptions { outstanding_max: 1, give_up: Duration::from_secs(2), ..cluster.options() };
+        let client = AsyncClient::<Bytes>::connect(&options).unwrap();
+        while !client.renew().await {}
+        let (sent, waiting) = (begin(client.write(b"wait")).await, begin(client.write(b"add a 1")).await);
+        assert_eq!(sent.await, Outcome::Unknown);
+        gate.open();
+        // The call has room now, and the group would answer it at once.
+        let outcome = waiting.await;
+        assert!(
+            matches!(outcome, Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent)),
+            "{outcome:?}"
+        );
+        assert_eq!(number(patient.read(b"get a").await), 0);
+    });
+}
+
+#[test]
+fn every_subscription_gets_every_message_once_and_the_end_of_the_session() {
+    let cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
+    runtime().block_on(async {
+        let client = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
+        // The first message waits for a subscription.
+        assert_eq!(number(client.write(b"tell one").await), 1);
+        let mut first = client.subscribe();
+        assert_eq!(first.next().await, Some(Event::Message { number: 1, body: "one".into() }));
+        let mut subscriptions = [first, client.subscribe()];
+        assert_eq!(number(client.write(b"tell two").await), 1);
+        for subscription in &mut subscriptions {
+            assert_eq!(subscription.next().await, Some(Event::Message { number: 2, body: "two".into() }));
+        }
+        client.close().await;
+        for subscription in &mut subscriptions {
+            assert_eq!(subscription.next().await, Some(Event::SessionEnded));
+        }
+        assert_eq!(number(client.write(b"tell three").await), 1);
+        let [first, _] = &mut subscriptions;
+        assert_eq!(first.next().await, Some(Event::Message { number: 1, body: "three".into() }));
+    });
+}
+
+#[test]
+fn operations_end_with_the_runtime_of_their_client() {
+    // No node runs, so nothing answers.
+    let options = config(3).client_options();
+    let first = runtime();
+    let client = first.block_on(async { AsyncClient::<Bytes>::connect(&options).unwrap() });
+    let second = runtime();
+    second.block_on(async {
+        // Without a session the client holds both operations.
+        let (write, read) = (begin(client.write(b"add a 1")).await, begin(client.read(b"get a")).await);
+        drop(tokio::task::spawn_blocking(move || drop(first)).await);
+        for outcome in [write.await, read.await, client.write(b"add a 1").await] {
+            assert_eq!(outcome, Outcome::NotExecuted(NotExecuted::NeverSent));
+        }
+    });
+}

@@ -1,0 +1,135 @@
+//! A check without the type of its service: [`Simulation`].
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::plan::{Plan, Texts};
+use crate::recording::{Recording, RecordingConfig};
+use crate::swarm::overrides::FEATURES;
+use crate::swarm::phases::run_plan;
+use crate::swarm::{Case, FurtherPhases, Options, Report};
+
+/// A [`Check`](super::Check) without the type of its service. The commands of `sim` work with it, so
+/// they are the same for every program.
+#[derive(Clone)]
+pub struct Simulation {
+    plan: Arc<Plan>,
+    phases: Option<&'static dyn FurtherPhases>,
+    recorded_seeds: &'static str,
+}
+
+#[doc(hidden)]
+impl Simulation {
+    pub(super) fn new(plan: Plan) -> Self {
+        Self { plan: Arc::new(plan), phases: None, recorded_seeds: "" }
+    }
+
+    /// Adds phases that follow each clean run.
+    #[must_use]
+    pub fn with_phases(self, phases: &'static dyn FurtherPhases) -> Self {
+        Self { phases: Some(phases), ..self }
+    }
+
+    /// Sets the runs that have found deliberate mistakes. Each line has a mutation's name and a seed.
+    #[must_use]
+    pub fn with_recorded_seeds(self, recorded_seeds: &'static str) -> Self {
+        Self { recorded_seeds, ..self }
+    }
+
+    /// Returns the seed of the run that found a mutation when the seeds were last recorded. After a
+    /// change of the protocol or the swarm, that run may no longer find it.
+    pub fn recorded_seed(&self, mutation: &str) -> Option<u64> {
+        let mut lines = self.recorded_seeds.lines().filter_map(|line| line.split_once(' '));
+        lines.find(|(name, _)| *name == mutation)?.1.parse().ok()
+    }
+
+    /// Executes a run.
+    pub fn run(&self, case: &Case) -> Report {
+        self.run_options(case, &case.options(), None).0
+    }
+
+    /// Executes a run and records it, with the last `datagrams_max` datagrams. A run that panics
+    /// before its cluster exists has no recording.
+    pub fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>) {
+        let options = case.options();
+        let Texts { request, reply, .. } = self.plan.of_run(&options).new.texts;
+        let recording = RecordingConfig { datagrams_max, request, reply, ..RecordingConfig::default() };
+        self.run_options(case, &options, Some(recording))
+    }
+
+    /// Executes a run with `options` in place of those of the case. Records it if `recording` is set.
+    pub fn run_options(
+        &self,
+        case: &Case,
+        options: &Options,
+        recording: Option<RecordingConfig>,
+    ) -> (Report, Option<Recording>) {
+        let (mut report, recorded) = run_plan(options, recording, &self.plan);
+        let phases = self.phases.filter(|_| !report.has_failed());
+        let failure = phases.and_then(|phases| phases.run(case, options, recording, &mut report));
+        (report, failure.or(recorded))
+    }
+
+    /// Describes the options of a run, with one subject on each line.
+    pub fn describe(&self, case: &Case) -> String {
+        format!("{}{}", case.options(), self.phases.map(|phases| phases.describe(case)).unwrap_or_default())
+    }
+
+    /// Returns the names of all features that a case can leave out.
+    pub fn features(&self) -> Vec<&'static str> {
+        let mut names: Vec<_> = FEATURES.iter().map(|feature| feature.name).collect();
+        for name in self.phases.map(FurtherPhases::features).unwrap_or_default() {
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
+        names
+    }
+
+    /// Returns the case without one more feature, or `None` if its run does not have that feature.
+    pub fn without(&self, case: &Case, feature: &'static str) -> Option<Case> {
+        let smaller = Case { seed: case.seed, overrides: case.overrides.without(feature) };
+        let has_other_phases = || self.phases.is_some_and(|phases| !phases.are_equal(case, &smaller));
+        (smaller.options() != case.options() || has_other_phases()).then_some(smaller)
+    }
+
+    /// Returns whether equal seeds are known to give equal runs. Otherwise a run may have to be
+    /// repeated until it fails again.
+    pub fn is_deterministic(&self) -> bool {
+        self.plan.is_deterministic
+    }
+
+    /// Returns the same simulation, in which the search for an order of the operations has no budget.
+    /// Its models then accept only the order of the log.
+    #[must_use]
+    pub fn without_search(self) -> Self {
+        Self { plan: Arc::new(self.plan.without_search()), ..self }
+    }
+
+    /// Returns the seed of the run with this number in a test. If the test has an upgrade, so has
+    /// that run.
+    #[cfg(feature = "shell")]
+    pub(crate) fn seed_of(&self, swarm: u64, number: u64) -> u64 {
+        let mut seed = crate::swarm::seed_of(swarm, number);
+        while self.plan.old.is_some() && !Options::draw(seed).upgrades() {
+            seed = crate::swarm::seed_of(seed, 1);
+        }
+        seed
+    }
+
+    pub(super) fn plan(self) -> Arc<Plan> {
+        self.plan
+    }
+
+    /// Returns a simulation for tests that execute no run.
+    #[cfg(test)]
+    pub(crate) fn of_registers() -> Self {
+        super::check(crate::Registers::default).into()
+    }
+}
+
+impl fmt::Debug for Simulation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Simulation").finish_non_exhaustive()
+    }
+}

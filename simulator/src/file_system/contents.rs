@@ -1,0 +1,165 @@
+//! The contents of a simulated file: what readers see, and what the disk has.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use super::Loss;
+use hovercraft_storage::file_system;
+
+const PAGE: usize = file_system::PAGE as usize;
+/// Number of bytes that a disk writes either completely or not at all.
+const SECTOR: usize = 512;
+
+/// The contents of a file. See the [module](self).
+#[derive(Clone, Debug, Default)]
+pub(super) struct Contents {
+    /// The system's copy, which readers see.
+    cached: Vec<u8>,
+    /// The bytes on the disk. They are never longer than `cached`.
+    durable: Vec<u8>,
+    /// Numbers of the pages that the next sync writes.
+    dirty: BTreeSet<usize>,
+    /// The flipped bits that no write has replaced, by their offset.
+    flipped: BTreeMap<usize, u8>,
+    /// Numbers of the pages that cannot be read.
+    bad: BTreeSet<usize>,
+}
+
+impl Contents {
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.cached
+    }
+
+    /// Makes the page with the offset `at` unreadable.
+    pub(super) fn spoil(&mut self, at: usize) {
+        self.bad.insert(at / PAGE);
+    }
+
+    pub(super) fn is_readable(&self, offsets: Range<usize>) -> bool {
+        self.bad.iter().all(|page| offsets.end <= page * PAGE || (page + 1) * PAGE <= offsets.start)
+    }
+
+    pub(super) fn write(&mut self, bytes: &[u8], at: usize, rng: &mut SmallRng) {
+        if bytes.is_empty() {
+            return;
+        }
+        let end = at + bytes.len();
+        self.flipped.retain(|offset, _| !(at..end).contains(offset));
+        for page in at / PAGE..end.div_ceil(PAGE) {
+            // The system may write a page at any time, so any of its versions may survive.
+            if !self.dirty.insert(page) && rng.random_ratio(1, 8) {
+                self.write_back(page * PAGE..(page + 1) * PAGE);
+            }
+        }
+        self.cached.resize(self.cached.len().max(end), 0);
+        self.cached[at..end].copy_from_slice(bytes);
+    }
+
+    pub(super) fn sync(&mut self) {
+        self.durable.resize(self.cached.len(), 0);
+        while let Some(page) = self.dirty.pop_first() {
+            self.write_back(page * PAGE..(page + 1) * PAGE);
+        }
+    }
+
+    /// Writes only some of the dirty pages. Like Linux, it then counts all of them as clean, and
+    /// still shows them to readers.
+    pub(super) fn fail_sync(&mut self, rng: &mut SmallRng) {
+        self.dirty.retain(|_| rng.random_ratio(1, 4));
+        self.sync();
+    }
+
+    /// Drops the system's copy of the clean pages that end within `offsets`.
+    pub(super) fn drop_cache(&mut self, offsets: Range<usize>) {
+        for page in offsets.start / PAGE..(offsets.end / PAGE).min(self.durable.len().div_ceil(PAGE)) {
+            if !self.dirty.contains(&page) {
+                let bytes = page * PAGE..self.durable.len().min((page + 1) * PAGE);
+                self.cached[bytes.clone()].copy_from_slice(&self.durable[bytes]);
+            }
+        }
+    }
+
+    pub(super) fn lose_power(&mut self, loss: Loss, rng: &mut SmallRng) {
+        let dirty = std::mem::take(&mut self.dirty);
+        if loss == Loss::Random && !dirty.is_empty() {
+            // The new length may be safe without the new bytes.
+            if rng.random() {
+                self.durable.resize(self.cached.len(), 0);
+            }
+            let share = [0.0, 0.5, 0.5, 0.9, 1.0][rng.random_range(0..5)];
+            for at in dirty.into_iter().flat_map(|page| (page * PAGE..(page + 1) * PAGE).step_by(SECTOR)) {
+                if rng.random_bool(share) {
+                    self.write_back(at..at + SECTOR);
+                }
+            }
+        }
+        self.cached.clone_from(&self.durable);
+    }
+
+    /// Flips the bits `mask` of a byte on the disk, which readers see at once. Returns false if the
+    /// file lacks that byte, or if it is already damaged.
+    pub(super) fn flip(&mut self, at: usize, mask: u8) -> bool {
+        if at >= self.cached.len() || self.flipped.contains_key(&at) {
+            return false;
+        }
+        self.write_back(at - at % PAGE..(at + 1).next_multiple_of(PAGE));
+        self.flipped.insert(at, mask);
+        self.cached[at] ^= mask;
+        self.durable[at] ^= mask;
+        true
+    }
+
+    pub(super) fn has_flips(&self) -> bool {
+        !self.flipped.is_empty()
+    }
+
+    pub(super) fn keep_flips(&mut self) {
+        self.flipped.clear();
+    }
+
+    pub(super) fn undo_flips(&mut self) {
+        for (at, mask) in std::mem::take(&mut self.flipped) {
+            self.cached[at] ^= mask;
+            self.durable[at] ^= mask;
+        }
+    }
+
+    /// Copies those of the `offsets` to the disk that the file has.
+    fn write_back(&mut self, offsets: Range<usize>) {
+        let offsets = offsets.start..offsets.end.min(self.cached.len());
+        if !offsets.is_empty() {
+            self.durable.resize(self.durable.len().max(offsets.end), 0);
+            self.durable[offsets.clone()].copy_from_slice(&self.cached[offsets]);
+        }
+    }
+}
+
+/// The values of a database: those on the disk, and the changes since the last sync.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Values {
+    durable: BTreeMap<String, Vec<u8>>,
+    unsynced: Vec<BTreeMap<String, Vec<u8>>>,
+}
+
+impl Values {
+    pub(super) fn get(&self, key: &str) -> Option<Vec<u8>> {
+        self.unsynced.iter().rev().chain([&self.durable]).find_map(|values| values.get(key)).cloned()
+    }
+
+    pub(super) fn put(&mut self, values: &[(&str, Vec<u8>)]) {
+        self.unsynced.push(values.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect());
+    }
+
+    pub(super) fn sync(&mut self) {
+        self.durable.extend(self.unsynced.drain(..).flatten());
+    }
+
+    /// A database writes a log, so a prefix of the changes survives.
+    pub(super) fn lose_power(&mut self, loss: Loss, rng: &mut SmallRng) {
+        self.unsynced.truncate(if loss == Loss::Random { rng.random_range(0..=self.unsynced.len()) } else { 0 });
+        self.sync();
+    }
+}

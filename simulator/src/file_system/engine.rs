@@ -1,0 +1,168 @@
+//! An [`Engine`] for tables on a simulated disk. It meets the same crashes and faults as the
+//! journal.
+//!
+//! Like a copy-on-write tree, it appends and syncs the changes of a commit, and then syncs a header
+//! that names them. The header has the length and the checksum of all changes. It lies within one
+//! sector, so it is never torn.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bytes::{Buf, BufMut, Bytes};
+use hovercraft_core::storage::{StorageError, io_error};
+use hovercraft_core::table::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, Version};
+
+use hovercraft_storage::file_system::{Access, File, Files};
+use hovercraft_storage::tables::TableFiles;
+
+const HEADER_LEN: usize = 16;
+/// Stands in place of a length, for a deleted key or a cleared table.
+const NONE: u32 = u32::MAX;
+
+/// Lets the next lookup in an engine of one disk fail, as a bad sector does. Checkers read whole
+/// tables, so scans are spared.
+#[derive(Clone, Debug, Default)]
+pub struct ReadFault(Arc<AtomicBool>);
+
+impl ReadFault {
+    /// Sets whether the next lookup fails.
+    pub fn set(&self, fails: bool) {
+        self.0.store(fails, Ordering::Relaxed);
+    }
+
+    fn check(&self) -> Result<(), StorageError> {
+        if self.0.swap(false, Ordering::Relaxed) {
+            Err(StorageError::Damaged("a sector is bad".to_owned()))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Returns the files of simulated engines in a directory.
+pub fn table_files(files: &Files, directory: &Path, fault: &ReadFault) -> Box<dyn EngineFiles> {
+    let (own, fault) = (Arc::clone(files), fault.clone());
+    TableFiles::new(files, directory, move |path| Ok(Arc::new(SimulatedEngine::open(&own, path, &fault)?)))
+}
+
+#[derive(Debug)]
+struct SimulatedEngine {
+    /// The file, with the length and the checksum of its changes.
+    file: Mutex<(Box<dyn File>, u64, u32)>,
+    contents: Mutex<Arc<Contents>>,
+}
+
+#[derive(Clone, Debug)]
+struct Contents {
+    pairs: MemoryVersion,
+    fault: ReadFault,
+}
+
+impl SimulatedEngine {
+    fn open(files: &Files, path: &Path, fault: &ReadFault) -> Result<Self, StorageError> {
+        let read = || {
+            let file = files.open(path, Access::Write)?;
+            // A killed process may have written the header without syncing it.
+            file.sync_data()?;
+            let mut bytes = vec![0; file.size()? as usize];
+            file.read_exact_at(&mut bytes, 0).map(|()| (file, bytes))
+        };
+        let (file, mut bytes) = read().map_err(|error| io_error(&error))?;
+        bytes.resize(bytes.len().max(HEADER_LEN), 0);
+        let mut rest = Bytes::from(bytes);
+        let (len, sum) = (rest.get_u64(), rest.get_u64());
+        rest.truncate(len as usize);
+        if rest.len() as u64 != len || u64::from(crc32fast::hash(&rest)) != sum {
+            return Err(StorageError::Damaged(format!("{} does not match its checksum", path.display())));
+        }
+        let mut pairs = MemoryVersion::default();
+        while rest.has_remaining() {
+            let table = rest.get_u64();
+            let mut part = || Some(rest.get_u32()).filter(|len| *len != NONE).map(|len| rest.split_to(len as usize));
+            match (part(), part()) {
+                (Some(key), value) => pairs.write(table, &mut std::iter::once((key.into(), value)))?,
+                (None, _) => pairs.clear(table)?,
+            }
+        }
+        let contents = Mutex::new(Arc::new(Contents { pairs, fault: fault.clone() }));
+        Ok(Self { file: Mutex::new((file, len, sum as u32)), contents })
+    }
+}
+
+impl Engine for SimulatedEngine {
+    fn version(&self) -> Arc<dyn Version> {
+        self.contents.lock().expect("no panic holds the lock").clone()
+    }
+
+    fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<(), StorageError> {
+        let contents = Contents::clone(&self.contents.lock().expect("no panic holds the lock"));
+        let mut batch = Changes { contents, encoded: Vec::new() };
+        write(&mut batch)?;
+        let (file, len, sum) = &mut *self.file.lock().expect("no panic holds the lock");
+        let mut hasher = crc32fast::Hasher::new_with_initial(*sum);
+        hasher.update(&batch.encoded);
+        let next = (*len + batch.encoded.len() as u64, hasher.finalize());
+        let append = || {
+            file.write_all_at(&batch.encoded, HEADER_LEN as u64 + *len)?;
+            file.sync_data()?;
+            file.write_all_at([next.0, next.1.into()].map(u64::to_be_bytes).as_flattened(), 0)
+        };
+        append().map_err(|error| io_error(&error))?;
+        // The header is visible by now, so the commit must not be repeated.
+        file.sync_data().map_err(|error| StorageError::Io(error.to_string()))?;
+        (*len, *sum) = next;
+        *self.contents.lock().expect("no panic holds the lock") = Arc::new(batch.contents);
+        Ok(())
+    }
+
+    /// The simulator executes the services' code for reading ahead whenever it can.
+    fn is_cold(&self) -> bool {
+        true
+    }
+}
+
+impl Version for Contents {
+    fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.fault.check().and_then(|()| self.pairs.get(table, key))
+    }
+
+    fn scan(
+        &self,
+        table: TableId,
+        scan: Scan<'_>,
+        each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), StorageError> {
+        self.pairs.scan(table, scan, each)
+    }
+}
+
+struct Changes {
+    contents: Contents,
+    encoded: Vec<u8>,
+}
+
+fn encode(to: &mut Vec<u8>, table: TableId, parts: [Option<&[u8]>; 2]) {
+    to.put_u64(table);
+    for part in parts {
+        to.put_u32(part.map_or(NONE, |part| part.len() as u32));
+        to.put_slice(part.unwrap_or_default());
+    }
+}
+
+impl Batch for Changes {
+    fn write(
+        &mut self,
+        table: TableId,
+        changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
+    ) -> Result<(), StorageError> {
+        let mut changes =
+            changes.inspect(|(key, value)| encode(&mut self.encoded, table, [Some(key), value.as_deref()]));
+        self.contents.pairs.write(table, &mut changes)
+    }
+
+    fn clear(&mut self, table: TableId) -> Result<(), StorageError> {
+        encode(&mut self.encoded, table, [None, None]);
+        self.contents.pairs.clear(table)
+    }
+}
