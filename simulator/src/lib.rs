@@ -4,6 +4,8 @@
 //! decides whether a correct system could have produced what the clients saw.
 //! Nothing here reads a clock or uses randomness that does not come from the seed.
 
+#![forbid(unsafe_code)]
+
 pub mod bundles;
 pub mod check;
 pub mod checkers;

@@ -4,7 +4,9 @@
 //! passes. `cargo test` shows that line, although it hides all other output of a passing test.
 //!
 //! If the variable `HOVERCRAFT_MAY_SKIP` is set, it lists the prerequisites that may be missing,
-//! separated by spaces. A test that lacks any other one fails. `.ci/run` sets the variable.
+//! separated by spaces. A test that lacks any other one fails. `.ci/common` sets the variable.
+
+#![forbid(unsafe_code)]
 
 use std::fmt::Display;
 use std::io::{self, Write};

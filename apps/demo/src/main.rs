@@ -3,6 +3,8 @@
 //! It has only the basic commands and the key-value store, so it builds much sooner than the whole
 //! program. It does not use the crate `hovercraft`: in this workspace that has all its features.
 
+#![forbid(unsafe_code)]
+
 use std::process::ExitCode;
 
 use hovercraft_kv::Kv;

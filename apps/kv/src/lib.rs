@@ -1,6 +1,8 @@
 //! An ordered key-value store with get, set, del, cas, incr and scan. Values can expire, and
 //! clients can watch the changes of keys. A node with a data directory keeps the pairs on its disk.
 
+#![forbid(unsafe_code)]
+
 pub mod checked;
 mod codec;
 mod expiries;

@@ -2,7 +2,7 @@
 //! it.
 //!
 //! The search for each mistake begins with the seed that is recorded for it.
-//! `HOVERCRAFT_UPDATE_SEEDS=1 cargo test -p hovercraft-lab every_mutation_is_found` searches
+//! `HOVERCRAFT_UPDATE_SEEDS=1 cargo test -p hovercraft-lab every_mutation_is_found -- --ignored` searches
 //! without these seeds, and records new ones.
 
 use std::collections::BTreeMap;
@@ -26,6 +26,7 @@ const SWARM: u64 = 1;
 const RUNS_MAX: u64 = 1_000;
 
 #[test]
+#[ignore = "run by `.ci/full mutations`"]
 fn every_mutation_is_found() {
     let is_update = std::env::var_os("HOVERCRAFT_UPDATE_SEEDS").is_some();
     let next = AtomicUsize::new(0);

@@ -9,6 +9,8 @@
 //! drivers: the crate `hovercraft-runtime`, and the simulator. Services use the crate `hovercraft`
 //! instead of this one.
 
+#![forbid(unsafe_code)]
+
 #[macro_use(invariant)]
 extern crate r2p2;
 

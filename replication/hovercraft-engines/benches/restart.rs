@@ -1,4 +1,4 @@
-//! `cargo bench -p hovercraft-runtime --bench restart`: time that a node with a log of 1 GB needs
+//! `cargo bench -p hovercraft-engines --bench restart`: time that a node with a log of 1 GB needs
 //! until it is ready, compared with merely reading as many bytes. `-- 64` measures only bodies of
 //! 64 bytes.
 //!

@@ -1,4 +1,4 @@
-//! `cargo bench -p hovercraft-runtime --bench storage`: compares the store with a plain append and
+//! `cargo bench -p hovercraft-engines --bench storage`: compares the store with a plain append and
 //! fdatasync of the same number of bytes. Both run alternately on the same disk.
 //!
 //! Only the ratio is meaningful, because disks differ and have other users.

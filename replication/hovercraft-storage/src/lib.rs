@@ -5,6 +5,8 @@
 //! [`FileSystem`](file_system::FileSystem) and a seed. The runtime provides the file system of the
 //! operating system. Tests and the simulator provide a simulated one.
 
+#![forbid(unsafe_code)]
+
 /// Whether the deliberate mistake of this name is active; see `hovercraft_core::mutation`. Without
 /// the feature `mutations` the answer is the constant `false`.
 #[cfg(feature = "mutations")]

@@ -83,6 +83,7 @@
 //! | `top` (default) | the command `top` |
 //! | `simulator` | the module `simulator`, for tests of a service |
 //! | `tokio` | `client::AsyncClient` |
+//! | `conformance` | `datapath::Suite`, for tests of a datapath |
 //! | `opentelemetry` | the export of spans to a collector |
 //!
 //! Each feature that brings a command includes `program`. Nodes and blocking clients need none.

@@ -3,6 +3,8 @@
 //!
 //! The simulator, `demo` and the tests with real processes all use this crate. It does no I/O.
 
+#![forbid(unsafe_code)]
+
 pub mod linearizability;
 pub mod subject;
 

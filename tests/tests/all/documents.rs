@@ -36,7 +36,7 @@ fn ci_runs_the_first_command_of_the_readme() {
     let readme = read(&root().join("README.md"));
     let command = readme.lines().find_map(|line| line.strip_prefix("$ ")).expect("the README has a command");
     let step = format!("step \"demo\" {command} --locked -- --json");
-    assert!(read(&root().join(".ci/run")).lines().any(|line| line.ends_with(&step)), ".ci/run lacks `{step}`");
+    assert!(read(&root().join(".ci/full")).lines().any(|line| line.ends_with(&step)), ".ci/full lacks `{step}`");
 }
 
 /// The examples in networks.md are left out, because only their readers can look up their names.

@@ -30,6 +30,8 @@
 //! accepts the salt when its owner returns it. So wrong clocks cost a round trip.
 //! Nothing that a sender has sealed before it returned the challenge is accepted.
 
+#![forbid(unsafe_code)]
+
 mod attempts;
 mod guard;
 mod key;

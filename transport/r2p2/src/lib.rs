@@ -5,6 +5,8 @@
 //! callers pass in datagrams and the current time. Crate `r2p2-udp` sends and receives the
 //! datagrams.
 
+#![forbid(unsafe_code)]
+
 /// Returns whether the deliberate bug with this name is active; see the module `mutation`.
 #[cfg(feature = "mutations")]
 #[doc(hidden)]

@@ -2,8 +2,7 @@
 //! deadlines, multicast, full queues and counters.
 //!
 //! ```no_run
-//! use r2p2_udp::Provider;
-//! use r2p2_udp::conformance::Suite;
+//! use hovercraft::datapath::{Provider, Suite};
 //!
 //! Suite::new(Provider::default()).run().unwrap();
 //! ```
