@@ -16,7 +16,7 @@ const PREFIX: &str = "hovercraft-bench-";
 
 /// The hierarchy of cgroups that has the controller of a resource.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Controller {
+pub struct Controller {
     root: PathBuf,
     version: Version,
     resource: Resource,
@@ -24,8 +24,10 @@ pub(super) struct Controller {
 
 /// A resource that a cgroup can limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Resource {
+pub enum Resource {
+    /// Processor time.
     Cpu,
+    /// Memory, including the page cache.
     Memory,
 }
 
@@ -37,14 +39,14 @@ enum Version {
 
 /// A cgroup, which is removed when dropped. Its process must have ended by then.
 #[derive(Debug)]
-pub(super) struct Cgroup {
+pub struct Cgroup {
     path: PathBuf,
     resource: Resource,
 }
 
 impl Controller {
     /// Finds the controller among the mounted file systems.
-    pub(super) fn find(resource: Resource) -> Result<Self, Failure> {
+    pub fn find(resource: Resource) -> Result<Self, Failure> {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let mut found =
             Self::among(&mounts, resource).ok_or_else(|| resource.unusable("no hierarchy of cgroups is mounted"))?;
@@ -74,7 +76,7 @@ impl Controller {
     }
 
     /// Removes the cgroups of programs that were killed. The kernel keeps a cgroup that is in use.
-    pub(super) fn remove_orphans(&self) {
+    pub fn remove_orphans(&self) {
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
             let creator = entry.file_name().to_str().and_then(creator);
             if creator.is_some_and(|pid| !hovercraft_platform::process::exists(pid)) {
@@ -90,7 +92,7 @@ impl Controller {
 
     /// Limits the memory of the process `pid`, including its page cache, to `bytes`. With `None`
     /// the cgroup only counts the memory.
-    pub(super) fn limit_memory(&self, pid: u32, bytes: Option<u64>) -> Result<Cgroup, Failure> {
+    pub fn limit_memory(&self, pid: u32, bytes: Option<u64>) -> Result<Cgroup, Failure> {
         let (limit, swap) = match self.version {
             Version::One => ("memory.limit_in_bytes", "memory.swappiness"),
             Version::Two => ("memory.max", "memory.swap.max"),
@@ -116,13 +118,13 @@ impl Controller {
 
 impl Cgroup {
     /// Moves the process `pid` into this cgroup.
-    pub(super) fn add(&self, pid: u32) -> Result<(), Failure> {
+    pub fn add(&self, pid: u32) -> Result<(), Failure> {
         self.set("cgroup.procs", &pid.to_string())
     }
 
     /// Highest memory usage so far in bytes, including the page cache. `None` with version 2 before
     /// Linux 5.19.
-    pub(super) fn peak_memory(&self) -> Option<u64> {
+    pub fn peak_memory(&self) -> Option<u64> {
         let read = |name| fs::read_to_string(self.path.join(name)).ok()?.trim().parse().ok();
         read("memory.max_usage_in_bytes").or_else(|| read("memory.peak"))
     }

@@ -1,5 +1,5 @@
 //! `hovercraft bench compare`: measures several modes and cluster sizes in turn under the same
-//! load, next to the cost of the machine itself.
+//! load.
 
 mod rows;
 
@@ -15,22 +15,20 @@ use hovercraft_program::output::{EXIT_FAILED, Failure, Table, counted, say, tell
 use hovercraft_program::processes::Events;
 use hovercraft_program::up::{DurabilityArg, ModeArg};
 use r2p2_udp::Provider;
-use rows::Row;
-use serde_json::json;
+use serde_json::{Value, json};
 
+pub use self::rows::Row;
 use super::load::LoadArgs;
-use super::peers;
 use super::placement::PlacementArgs;
+use super::progress;
 use super::spread::Spread;
 use super::system::{GroupArgs, System};
 use super::trial::{Bench, Trial};
-use super::{floor, progress};
 
 /// Compare modes and cluster sizes under the same load: throughput, latency, cost per operation.
 ///
 /// The systems take turns for several rounds, so that a disturbance of the machine affects all of
-/// them. Each cell is the median of the rounds. The same run measures the machine's floor (see
-/// `hovercraft bench floor`), and processor times are also printed as multiples of it.
+/// them. Each cell is the median of the rounds.
 ///
 /// Each system also serves one client with one operation in flight, with everything on a single
 /// core. With more cores, wake-ups across cores would take longer than everything else and hide it.
@@ -39,13 +37,13 @@ use super::{floor, progress};
         hovercraft bench compare                             three modes with 3 nodes\n  \
         hovercraft bench compare --nodes 3,5,7 --out bench/nodes\n  \
         hovercraft bench compare --clients 1 --window 1      latency without queueing")]
-pub(crate) struct Args {
+pub struct Args {
     /// Modes to compare, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["unreplicated", "raft", "hovercraft"])]
     modes: Vec<ModeArg>,
     /// Cluster sizes to compare, separated by commas; each 1 to 9 nodes.
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "3", value_parser = clap::value_parser!(u16).range(1..=9))]
-    nodes: Vec<u16>,
+    pub nodes: Vec<u16>,
     /// Durabilities to compare, separated by commas: the failures that an acknowledged write
     /// survives.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "memory")]
@@ -66,20 +64,15 @@ pub(crate) struct Args {
     /// Number of rounds, 1 to 100.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Duration of each floor measurement, in seconds; 0 skips them.
-    #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "1")]
-    floor: Duration,
     /// Duration of the single-core run of each system in each round, in seconds; 0 skips it.
     #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "0.5")]
     one_core: Duration,
-    /// Also measure Redis and etcd, if they are installed: the same number of connections, each
-    /// with one write in flight.
-    #[arg(long)]
-    peers: bool,
+    /// Operations and clients.
     #[command(flatten)]
-    load: LoadArgs,
+    pub load: LoadArgs,
+    /// Cores of the nodes and of the load.
     #[command(flatten)]
-    placement: PlacementArgs,
+    pub placement: PlacementArgs,
     /// Also write compare.json, costs.svg and throughput.svg to this directory.
     #[arg(long, value_name = "DIRECTORY")]
     out: Option<PathBuf>,
@@ -88,26 +81,37 @@ pub(crate) struct Args {
     json: bool,
 }
 
+/// Measurements that a report shows beside those of the systems.
+#[derive(Default)]
+pub struct Extras {
+    /// Further members of the results in the JSON document.
+    pub json: Vec<(&'static str, Value)>,
+    /// Table before those of the systems.
+    pub before: Option<Table>,
+    /// Table after those of the systems.
+    pub after: Option<Table>,
+    /// Named processor times in µs, if they are known. The report divides those of the systems by
+    /// each of them.
+    pub baselines: Vec<(&'static str, Option<f64>)>,
+}
+
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     args.load.check()?;
-    if args.peers {
-        hovercraft_platform::require_linux("--peers").map_err(Failure::usage)?;
-    }
-    let machine = Machine::this();
-    let events = Events::listen()?;
-    let pace = args.load.pace(args.rate, args.window);
-    let bench = |load, placement| Bench { load, placement, events: &events, demands: Demands::default() };
+    let (machine, events) = (Machine::this(), Events::listen()?);
+    let Some(rows) = measure(args, &events)? else { return Ok(ExitCode::from(EXIT_FAILED)) };
+    report(args, &machine, &rows, Extras::default())
+}
+
+/// Measures all systems. `None` if this program is asked to end.
+pub fn measure(args: &Args, events: &Events) -> Result<Option<Vec<Row>>, Failure> {
+    let pace = args.pace();
+    let bench = |load, placement| Bench { load, placement, events, demands: Demands::default() };
     let (lone_load, lone_place) = args.on_one_core();
     let mut passes = vec![(bench(&args.load, &args.placement), pace)];
     // Only Linux can keep processes on one core.
     if !args.one_core.is_zero() && hovercraft_platform::has_linux() {
         passes.push((bench(&lone_load, &lone_place), Pace::Closed { window: 1 }));
     }
-    let floors = if args.floor.is_zero() {
-        Vec::new()
-    } else {
-        floor::measure_all(&args.placement, args.load.operations.request_size.max(32), args.floor, &args.nodes)?
-    };
     let systems = args.systems();
     // Per system: the trials under the load, then those with one client on one core.
     let mut trials: Vec<[Vec<Trial>; 2]> = vec![<[Vec<Trial>; 2]>::default(); systems.len()];
@@ -116,34 +120,32 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         for (group, trials) in systems.iter().zip(&mut trials) {
             for ((bench, pace), trials) in passes.iter().zip(trials) {
                 let service = args.load.service()?;
-                let Some(system) = System::start(*group, service, bench.placement, bench.load, &events)? else {
-                    return Ok(ExitCode::from(EXIT_FAILED));
+                let Some(system) = System::start(*group, service, bench.placement, bench.load, events)? else {
+                    return Ok(None);
                 };
                 bar.set_name(format!("round {round} of {}: {}", args.rounds, system.name));
                 bench.fill(&system, &bar)?;
                 trials.push(bench.run(&system, *pace, 1, &bar)?);
-                system.stop(&events);
+                system.stop(events);
             }
         }
     }
     bar.clear();
-    let rows: Vec<Row> = trials.into_iter().map(|[loaded, lone]| Row::new(loaded, lone)).collect();
-    let peers = if args.peers { peers::run(&args.load, &args.placement, &events)? } else { Vec::new() };
+    Ok(Some(trials.into_iter().map(|[loaded, lone]| Row::new(loaded, lone)).collect()))
+}
 
-    let document = super::document(
-        &machine,
-        json!({
-            "load": args.load.json(),
-            "pace": pace,
-            "placement": args.placement.describe(),
-            "floors": floors,
-            "systems": rows,
-            "peers": peers,
-        }),
-    );
+/// Prints the results, and writes the files of `--out`.
+pub fn report(args: &Args, machine: &Machine, rows: &[Row], extras: Extras) -> Result<ExitCode, Failure> {
+    let pace = args.pace();
+    let mut results =
+        json!({ "load": args.load.json(), "pace": pace, "placement": args.placement.describe(), "systems": rows });
+    for (name, value) in extras.json {
+        results[name] = value;
+    }
+    let document = super::document(machine, results);
     if let Some(directory) = &args.out {
         super::write(&directory.join("compare.json"), &format!("{document:#}\n"))?;
-        for (name, svg) in [("costs.svg", args.costs_chart(&rows)), ("throughput.svg", args.throughput_chart(&rows))] {
+        for (name, svg) in [("costs.svg", args.costs_chart(rows)), ("throughput.svg", args.throughput_chart(rows))] {
             match svg {
                 Ok(svg) => super::write(&directory.join(name), &svg)?,
                 Err(error) => tell(format_args!("cannot draw {name}: {error}")),
@@ -162,20 +164,17 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         counted(args.rounds.into(), "round"),
         args.load.duration.as_secs_f64()
     ));
-    if !floors.is_empty() {
-        say(format_args!("\n{}", floor::table(&floors)));
-    }
-    rows::tell(&rows, &floors);
-    if !peers.is_empty() {
-        let mut table =
-            Table::new(&["other system", "replies/s", "p50 µs", "p99 µs", "p99.9 µs", "busiest µs", "all µs"]);
-        peers.iter().for_each(|peer| table.row(peer.cells()));
+    for table in extras.before.into_iter().chain(rows::tables(rows, &extras.baselines)).chain(extras.after) {
         say(format_args!("\n{table}"));
     }
     Ok(ExitCode::SUCCESS)
 }
 
 impl Args {
+    fn pace(&self) -> Pace {
+        self.load.pace(self.rate, self.window)
+    }
+
     /// Returns this comparison with a single client, and with every process on the first core of
     /// the nodes.
     fn on_one_core(&self) -> (LoadArgs, PlacementArgs) {

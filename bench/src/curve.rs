@@ -33,7 +33,7 @@ const PRECISION: f64 = 0.05;
         hovercraft bench curve                             objective: p99 of at most 500 µs\n  \
         hovercraft bench curve --slo-us 1000 --mode raft --out bench/raft\n  \
         hovercraft bench curve --rates 5k,10k,20k          these rates only")]
-pub(crate) struct Args {
+pub struct Args {
     /// Latency objective: upper limit of the percentile, in µs.
     #[arg(long, value_name = "US", default_value_t = 500.0)]
     slo_us: f64,
@@ -66,7 +66,8 @@ pub(crate) struct Args {
     json: bool,
 }
 
-pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
+/// Runs `bench curve`.
+pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     args.load.check()?;
     let machine = Machine::this();
     let events = Events::listen()?;

@@ -1,26 +1,22 @@
 //! `hovercraft bench`: measures latency, throughput and the cost of an operation. Module
 //! [`measure`] decides whether a result is statistically valid; the other modules are the commands
 //! around it.
+//!
+//! The crate `hovercraft-lab` builds further subcommands and options from these modules.
 
-mod cgroups;
-mod compare;
-mod curve;
-mod etcd;
-mod failover;
-mod floor;
-mod load;
+pub mod cgroups;
+pub mod compare;
+pub mod curve;
+pub mod failover;
+pub mod load;
 pub mod measure;
-mod peers;
-mod placement;
-mod progress;
-mod run;
-mod scale;
-mod servers;
-mod soak;
+pub mod placement;
+pub mod progress;
+pub mod run;
+pub mod scale;
 mod spread;
-mod state;
-mod system;
-mod trial;
+pub mod system;
+pub mod trial;
 pub mod workload;
 
 use std::path::Path;
@@ -43,21 +39,37 @@ use self::workload::{WorkloadOptions, Workloads, workloads};
 /// is repeated; if it keeps failing, it is reported as unusable, with the reasons.
 /// docs/measuring.md explains every figure.
 #[derive(clap::Args, Debug)]
-struct Args {
+struct Args<S: Subcommands> {
     #[command(subcommand)]
-    command: Command,
+    command: S,
 }
 
+/// A set of subcommands of `bench`.
+pub trait Subcommands: Subcommand + 'static {
+    /// Runs the subcommand that the command line has chosen.
+    fn run(&self) -> Result<ExitCode, Failure>;
+}
+
+/// The subcommands that work with any service.
 #[derive(Subcommand, Debug)]
-enum Command {
+enum Standard {
     Run(run::Args),
     Curve(curve::Args),
     Compare(compare::Args),
     Scale(scale::Args),
     Failover(failover::Args),
-    Floor(floor::Args),
-    Soak(soak::Args),
-    State(state::Args),
+}
+
+impl Subcommands for Standard {
+    fn run(&self) -> Result<ExitCode, Failure> {
+        match self {
+            Self::Run(args) => run::run(args),
+            Self::Curve(args) => curve::run(args),
+            Self::Compare(args) => compare::run(args),
+            Self::Scale(args) => scale::run(args, &scale::run_one),
+            Self::Failover(args) => failover::run(args, &|_| Ok(Vec::new())),
+        }
+    }
 }
 
 /// Returns the command `bench` for these workloads.
@@ -65,9 +77,17 @@ enum Command {
 /// # Panics
 /// If it is called a second time in this process.
 pub fn command(all: Workloads) -> hovercraft_program::Command {
+    command_with::<Standard>(all)
+}
+
+/// Returns the command `bench` with the subcommands `S` in place of the standard ones.
+///
+/// # Panics
+/// If this process has created the command before.
+pub fn command_with<S: Subcommands>(all: Workloads) -> hovercraft_program::Command {
     all.install();
     // Without a workload, `bench` explains that if it is used, but is not advertised.
-    hovercraft_program::Command::new("bench", |args| run(&args))
+    hovercraft_program::Command::new("bench", |args: Args<S>| args.command.run())
         .adapted(|bench| bench.hide(workloads().iter().next().is_none()).mut_subcommands(hide_unread))
 }
 
@@ -80,21 +100,8 @@ fn hide_unread(command: clap::Command) -> clap::Command {
     })
 }
 
-fn run(args: &Args) -> Result<ExitCode, Failure> {
-    match &args.command {
-        Command::Run(args) => run::run(args),
-        Command::Curve(args) => curve::run(args),
-        Command::Compare(args) => compare::run(args),
-        Command::Scale(args) => scale::run(args),
-        Command::Failover(args) => failover::run(args),
-        Command::Floor(args) => floor::run(args),
-        Command::Soak(args) => soak::run(args),
-        Command::State(args) => state::run(args),
-    }
-}
-
 /// JSON document of a `bench` command: command line, version and machine, then `results`.
-fn document(machine: &Machine, results: Value) -> Value {
+pub fn document(machine: &Machine, results: Value) -> Value {
     json!({
         "command": std::env::args().collect::<Vec<_>>().join(" "),
         "version": env!("CARGO_PKG_VERSION"),
@@ -104,7 +111,7 @@ fn document(machine: &Machine, results: Value) -> Value {
 }
 
 /// Writes a result as `<name>.json`, and its chart as `<name>.svg` if that could be drawn.
-fn save(directory: &Path, name: &str, document: &Value, chart: Result<String, ChartError>) -> Result<(), Failure> {
+pub fn save(directory: &Path, name: &str, document: &Value, chart: Result<String, ChartError>) -> Result<(), Failure> {
     write(&directory.join(format!("{name}.json")), &format!("{document:#}\n"))?;
     match chart {
         Ok(svg) => write(&directory.join(format!("{name}.svg")), &svg)?,
@@ -134,13 +141,13 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
 }
 
 /// Parses a duration in seconds, such as `0.5` or `5`; at most one day.
-fn parse_seconds(text: &str) -> Result<Duration, String> {
+pub fn parse_seconds(text: &str) -> Result<Duration, String> {
     let seconds = text.parse::<f64>().ok().filter(|seconds| (0.0..=86_400.0).contains(seconds));
     Ok(Duration::from_secs_f64(seconds.ok_or("expected seconds from 0 to 86400, such as 5 or 0.5")?))
 }
 
 /// Parses a rate in operations per second, such as `500`, `20k` or `1.5M`.
-fn parse_rate(text: &str) -> Result<f64, String> {
+pub fn parse_rate(text: &str) -> Result<f64, String> {
     let (number, unit) = match text.strip_suffix(['k', 'K']) {
         Some(number) => (number, 1e3),
         None => text.strip_suffix('M').map_or((text, 1.0), |number| (number, 1e6)),
@@ -155,7 +162,7 @@ mod tests {
 
     #[test]
     fn the_command_line_definition_is_valid() {
-        <Args as clap::Args>::augment_args(clap::Command::new("bench")).debug_assert();
+        <Args<Standard> as clap::Args>::augment_args(clap::Command::new("bench")).debug_assert();
     }
 
     #[test]

@@ -20,52 +20,53 @@ const CLIENTS_MAX: u64 = 512;
 
 /// Operations of the clients, and their rate.
 #[derive(clap::Args, Clone, Debug)]
-pub(crate) struct LoadArgs {
+pub struct LoadArgs {
     /// Kind of operations.
     #[arg(long, value_parser = workloads().names(), default_value = workloads().default_name(), help_heading = "Load")]
-    pub(super) workload: Option<String>,
+    pub workload: Option<String>,
+    /// Options that describe single operations.
     #[command(flatten)]
-    pub(crate) operations: WorkloadOptions,
+    pub operations: WorkloadOptions,
     /// Send each operation in a request of its own, and each read through the log.
     #[arg(long, help_heading = "Load")]
-    pub(crate) as_in_paper: bool,
+    pub as_in_paper: bool,
     /// Number of logical clients, 1 to 512; each has a socket and a session.
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=CLIENTS_MAX), help_heading = "Load")]
-    pub(crate) clients: u64,
+    pub clients: u64,
     /// Number of threads for the clients, 1 to 64.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=64), help_heading = "Load")]
-    pub(crate) load_threads: u64,
+    pub load_threads: u64,
     /// Distribution of the gaps between operations of an open loop.
     #[arg(long, value_enum, default_value_t = Process::Poisson, help_heading = "Load")]
-    pub(crate) arrivals: Process,
+    pub arrivals: Process,
     /// Duration of the load before the measurement, in seconds.
     #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "1", help_heading = "Load")]
-    pub(crate) warm_up: Duration,
+    pub warm_up: Duration,
     /// Duration of the measurement, in seconds.
     #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "5", help_heading = "Load")]
-    pub(crate) duration: Duration,
+    pub duration: Duration,
     /// Timeout of an operation without a reply, in seconds.
     #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "2", help_heading = "Load")]
-    pub(crate) give_up: Duration,
+    pub give_up: Duration,
     /// Seed for arrivals, keys and everything else that is random.
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Load")]
-    pub(crate) seed: u64,
+    pub seed: u64,
 }
 
 impl LoadArgs {
     /// The workload, and the service that executes it.
-    pub(crate) fn workload(&self) -> Result<(&'static AnyApp, &'static dyn Workload), Failure> {
+    pub fn workload(&self) -> Result<(&'static AnyApp, &'static dyn Workload), Failure> {
         let name = self.workload.as_deref().unwrap_or_default();
         workloads().iter().find(|(_, workload)| workload.name() == name).ok_or_else(|| missing_requests("bench"))
     }
 
     /// Arguments that start a node with the service of the workload.
-    pub(crate) fn service(&self) -> Result<NodeCommand, Failure> {
+    pub fn service(&self) -> Result<NodeCommand, Failure> {
         self.workload().map(|(app, _)| NodeCommand::Own(&app.name))
     }
 
     /// Rejects options that contradict each other or exceed a limit.
-    pub(crate) fn check(&self) -> Result<(), Failure> {
+    pub fn check(&self) -> Result<(), Failure> {
         let wrong = |why: String| Err(Failure::usage(why));
         let (_, workload) = self.workload()?;
         if self.load_threads > self.clients {
@@ -84,31 +85,31 @@ impl LoadArgs {
     }
 
     /// Options of the load generator.
-    pub(crate) fn options(&self, target: Target, pace: Pace, placement: &PlacementArgs) -> Options {
+    pub fn options(&self, target: Target, pace: Pace, placement: &PlacementArgs) -> Options {
         let base = placement.place(Options::new(target, pace, self.clients as usize, self.duration));
         Options { threads: self.load_threads as usize, warm_up: self.warm_up, seed: self.seed, ..base }
     }
 
     /// The pace for the options `--rate` and `--window`.
-    pub(crate) fn pace(&self, rate: Option<f64>, window: Option<u64>) -> Pace {
+    pub fn pace(&self, rate: Option<f64>, window: Option<u64>) -> Pace {
         let closed = Pace::Closed { window: window.unwrap_or(4) as usize };
         rate.map_or(closed, |rate| Pace::Open { process: self.arrivals, rate })
     }
 
     /// The share of the load that the thread with this number has.
-    pub(crate) fn part(&self, number: usize) -> Part {
+    pub fn part(&self, number: usize) -> Part {
         Part { number: number as u64, parts: self.load_threads, clients: self.clients, seed: self.seed }
     }
 
     /// One-line description of the load.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let what = self.workload().map_or_else(|_| String::new(), |(_, workload)| workload.describe(&self.operations));
         let way = if self.as_in_paper { ", without bundles and direct reads" } else { "" };
         format!("{what}{way}; {} on {}", counted(self.clients, "client"), counted(self.load_threads, "thread"))
     }
 
     /// The load in the JSON document.
-    pub(crate) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         json!({
             "description": self.describe(),
             "clients": self.clients,

@@ -12,7 +12,7 @@ const CORES_MAX: usize = 1024;
 
 /// Where and how the processes and the load run.
 #[derive(clap::Args, Clone, Debug)]
-pub(crate) struct PlacementArgs {
+pub struct PlacementArgs {
     /// Cores for nodes and load, such as 0, 0-1 or 0,2. With a single core, idle threads do not
     /// spin.
     #[arg(long, value_name = "CORES", value_parser = parse_cores, help_heading = "Where")]
@@ -43,12 +43,12 @@ pub(crate) struct Cores(Vec<usize>);
 
 impl PlacementArgs {
     /// Cores of the nodes; empty means any core.
-    pub(crate) fn nodes(&self) -> Vec<usize> {
+    pub fn nodes(&self) -> Vec<usize> {
         self.pin_nodes.as_ref().or(self.pin.as_ref()).map_or_else(Vec::new, |cores| cores.0.clone())
     }
 
     /// Cores of the load; empty means any core.
-    pub(crate) fn load(&self) -> Vec<usize> {
+    pub fn load(&self) -> Vec<usize> {
         self.pin_load.as_ref().or(self.pin.as_ref()).map_or_else(Vec::new, |cores| cores.0.clone())
     }
 
@@ -58,14 +58,14 @@ impl PlacementArgs {
     }
 
     /// How long idle threads poll before they block.
-    pub(crate) fn spin(&self) -> Duration {
+    pub fn spin(&self) -> Duration {
         let shared = self.nodes().len() == 1 && self.nodes() == self.load();
         Duration::from_micros(self.spin_us.unwrap_or(if shared || !has_linux() { 0 } else { 20 }))
     }
 
     /// Runs `start` with this thread on the cores of the nodes: processes that it starts inherit
     /// them.
-    pub(crate) fn on_node_cores<T>(&self, start: impl FnOnce() -> T) -> Result<T, Failure> {
+    pub fn on_node_cores<T>(&self, start: impl FnOnce() -> T) -> Result<T, Failure> {
         thread::on_cores(&self.nodes(), start).map_err(|error| {
             Failure::new(format!("cannot run on the chosen cores: {error}")).todo(match has_linux() {
                 true => "Choose from the cores of this machine: `nproc` prints their number.",
@@ -84,7 +84,7 @@ impl PlacementArgs {
     }
 
     /// One-line description.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let name = |cores: &[usize]| {
             let cores: Vec<_> = cores.iter().map(usize::to_string).collect();
             if cores.is_empty() { "any core".to_owned() } else { format!("core {}", cores.join(", ")) }

@@ -14,7 +14,7 @@ const WIDTH: u64 = 32;
 
 /// A bar on stderr, shared by all its clones. It is invisible if stderr is not a terminal.
 #[derive(Clone, Debug)]
-pub(crate) struct ProgressBar {
+pub struct ProgressBar {
     state: Arc<Mutex<State>>,
     is_visible: bool,
 }
@@ -27,17 +27,20 @@ struct State {
     message: String,
 }
 
-pub(crate) fn bar(name: impl Into<String>) -> ProgressBar {
+/// Creates an empty bar with this name.
+pub fn bar(name: impl Into<String>) -> ProgressBar {
     let state = State { name: name.into(), position: 0, length: STEPS, message: String::new() };
     ProgressBar { state: Arc::new(Mutex::new(state)), is_visible: io::stderr().is_terminal() }
 }
 
 impl ProgressBar {
-    pub(crate) fn set_name(&self, name: String) {
+    /// Sets the text before the bar.
+    pub fn set_name(&self, name: String) {
         self.change(|state| state.name = name);
     }
 
-    pub(crate) fn set_length(&self, length: u64) {
+    /// Sets the number of steps of a full bar.
+    pub fn set_length(&self, length: u64) {
         self.change(|state| state.length = length);
     }
 
@@ -46,20 +49,22 @@ impl ProgressBar {
     }
 
     /// Shows this completed share, from 0 to 1.
-    pub(crate) fn set_share(&self, share: f64) {
+    pub fn set_share(&self, share: f64) {
         self.set_position((share * STEPS as f64) as u64);
     }
 
-    pub(crate) fn inc(&self) {
+    /// Advances the bar by one step.
+    pub fn inc(&self) {
         self.change(|state| state.position += 1);
     }
 
-    pub(crate) fn set_message(&self, message: impl Into<String>) {
+    /// Sets the text after the bar.
+    pub fn set_message(&self, message: impl Into<String>) {
         self.change(|state| state.message = message.into());
     }
 
     /// Removes the bar from the terminal.
-    pub(crate) fn clear(&self) {
+    pub fn clear(&self) {
         if self.is_visible {
             tell_progress("\r\x1b[K");
         }
@@ -85,12 +90,14 @@ impl State {
 }
 
 /// Updates the bar, and calls back when the measurement begins and ends.
-pub(crate) struct Watch<'a> {
-    pub(crate) bar: ProgressBar,
-    pub(crate) events: &'a Events,
+pub struct Watch<'a> {
+    /// The bar that shows the progress of the load.
+    pub bar: ProgressBar,
+    /// Events of this process. A request to stop ends the load.
+    pub events: &'a Events,
     /// Called at the beginning and at the end of the measured time, with the number of operations
     /// answered so far.
-    pub(crate) on_boundary: Box<dyn FnMut(u64) + 'a>,
+    pub on_boundary: Box<dyn FnMut(u64) + 'a>,
 }
 
 impl Observer for Watch<'_> {

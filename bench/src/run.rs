@@ -28,7 +28,7 @@ use super::trial::{Bench, Trial};
         hovercraft bench run --window 8 --mode raft           closed loop, 8 operations per client\n  \
         hovercraft bench run --window 1 --clients 1 --pin 0   one client, everything on one core\n  \
         hovercraft bench run --rate 5k --workload ycsb-e")]
-pub(crate) struct Args {
+pub struct Args {
     /// Offered load in operations per second, such as 20k (open loop).
     #[arg(long, value_name = "RATE", value_parser = super::parse_rate, conflicts_with = "window")]
     rate: Option<f64>,
@@ -57,7 +57,8 @@ pub(crate) struct Args {
     json: bool,
 }
 
-pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
+/// Runs `bench run`.
+pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     args.load.check()?;
     let machine = Machine::this();
     let events = Events::listen()?;

@@ -36,7 +36,7 @@ const SNAPSHOT_MIB: u16 = 512;
 
 /// The cluster that is started for the run.
 #[derive(clap::Args, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct GroupArgs {
+pub struct GroupArgs {
     /// Replication mode.
     #[arg(long, value_enum, default_value = "hovercraft")]
     pub(crate) mode: ModeArg,
@@ -48,7 +48,7 @@ pub(crate) struct GroupArgs {
     pub(crate) durability: DurabilityArg,
     /// Nodes take a snapshot whenever their log has grown by this many MiB, 1 to 65535.
     #[arg(long, value_name = "MIB", default_value_t = SNAPSHOT_MIB, value_parser = clap::value_parser!(u16).range(1..))]
-    pub(crate) snapshot_mib: u16,
+    pub snapshot_mib: u16,
     /// Turn off authentication and encryption.
     #[arg(long)]
     pub(crate) insecure: bool,
@@ -61,7 +61,8 @@ pub(crate) struct GroupArgs {
 }
 
 impl GroupArgs {
-    pub(crate) fn new(mode: ModeArg, nodes: u16, durability: DurabilityArg) -> Self {
+    /// Creates the options of such a cluster, with the defaults of the command line.
+    pub fn new(mode: ModeArg, nodes: u16, durability: DurabilityArg) -> Self {
         Self {
             mode,
             nodes: Some(nodes),
@@ -73,14 +74,19 @@ impl GroupArgs {
         }
     }
 
+    /// Returns these options with another way to choose the node that answers a request.
+    pub fn with_replier_choice(self, replier_choice: ReplierChoice) -> Self {
+        Self { replier_choice, ..self }
+    }
+
     /// Number of nodes.
-    pub(crate) fn nodes(&self) -> usize {
+    pub fn nodes(&self) -> usize {
         let default = if self.mode == ModeArg::Unreplicated { 1 } else { 3 };
         usize::from(self.nodes.unwrap_or(default))
     }
 
     /// The configuration of such a cluster, with its data in `files`.
-    pub(super) fn config(
+    pub fn config(
         &self,
         fan_out: Option<FanOutArg>,
         files: &ClusterFiles,
@@ -109,15 +115,17 @@ impl GroupArgs {
 
 /// The system under load.
 #[derive(Debug)]
-pub(crate) struct System {
+pub struct System {
     cluster: Option<LocalCluster>,
-    pub(crate) target: Target,
-    pub(crate) name: String,
+    /// Destination of the load.
+    pub target: Target,
+    /// Name in tables and charts.
+    pub name: String,
 }
 
 impl System {
     /// Starts a cluster on the cores of the nodes. `None` if this program is asked to end.
-    pub(crate) fn start(
+    pub fn start(
         group: GroupArgs,
         node: NodeCommand,
         placement: &PlacementArgs,
@@ -155,12 +163,12 @@ impl System {
     }
 
     /// The cluster, if this program has started it.
-    pub(crate) const fn cluster_mut(&mut self) -> Option<&mut LocalCluster> {
+    pub const fn cluster_mut(&mut self) -> Option<&mut LocalCluster> {
         self.cluster.as_mut()
     }
 
     /// Fails if a process that this program has started for the system has ended.
-    pub(crate) fn expect_all_alive(&mut self) -> Result<(), Failure> {
+    pub fn expect_all_alive(&mut self) -> Result<(), Failure> {
         self.cluster.as_mut().map_or(Ok(()), |cluster| cluster.expect_all_alive("under load"))
     }
 
@@ -186,7 +194,7 @@ impl System {
     }
 
     /// Stops the cluster if it was started for the run.
-    pub(crate) fn stop(mut self, events: &Events) {
+    pub fn stop(mut self, events: &Events) {
         if let Some(cluster) = &mut self.cluster {
             cluster.stop(events);
         }

@@ -21,30 +21,34 @@ use super::system::{Costs, System, Usage};
 /// Time without any reply after which a system counts as dead. It is longer than an election.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// Upper bound on the duration of a load that ends for another reason than time.
-pub(super) const ENDLESS: Duration = Duration::from_secs(86_400);
+pub const ENDLESS: Duration = Duration::from_secs(86_400);
 
 /// Parameters of all runs on one system.
-pub(crate) struct Bench<'a> {
-    pub(crate) load: &'a LoadArgs,
-    pub(crate) placement: &'a PlacementArgs,
-    pub(crate) events: &'a Events,
-    pub(crate) demands: Demands,
+pub struct Bench<'a> {
+    /// Operations and clients.
+    pub load: &'a LoadArgs,
+    /// Cores of the nodes and of the load.
+    pub placement: &'a PlacementArgs,
+    /// Events of this process. A request to stop ends a run.
+    pub events: &'a Events,
+    /// Checks that a usable run passes.
+    pub demands: Demands,
 }
 
 /// Result of a run. Its percentiles are valid only if `usable` is set.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Trial {
+pub struct Trial {
     pub(crate) system: String,
     pub(crate) pace: Pace,
     pub(crate) usable: bool,
     /// Why the run is not usable.
-    pub(crate) reasons: Vec<String>,
+    pub reasons: Vec<String>,
     /// Number of runs until one was usable or the limit was reached.
     pub(crate) attempts: u32,
     /// Replies per second.
-    pub(crate) rate: f64,
+    pub rate: f64,
     /// Latency from the time at which operations were due.
-    pub(crate) latency: Summary,
+    pub latency: Summary,
     /// Latency from the due time for each class of operations, if the workload has classes.
     pub(crate) classes: BTreeMap<&'static str, Summary>,
     /// Latency from the time at which operations were sent.
@@ -52,9 +56,12 @@ pub(crate) struct Trial {
     pub(crate) verdict: Verdict,
     pub(crate) offered: u64,
     pub(crate) answered: u64,
-    pub(crate) timed_out: u64,
-    pub(crate) refused: u64,
-    pub(crate) failed: u64,
+    /// Number of operations that the clients gave up.
+    pub timed_out: u64,
+    /// Number of operations that were not executed.
+    pub refused: u64,
+    /// Number of operations that failed.
+    pub failed: u64,
     pub(crate) overrun: u64,
     pub(crate) client: generator::Counts,
     /// Processor time of the load generator per operation, µs.
@@ -66,7 +73,7 @@ pub(crate) struct Trial {
 
 impl Bench<'_> {
     /// Writes the records that the workload needs.
-    pub(crate) fn fill(&self, system: &System, bar: &ProgressBar) -> Result<(), Failure> {
+    pub fn fill(&self, system: &System, bar: &ProgressBar) -> Result<(), Failure> {
         let (_, workload) = self.load.workload()?;
         let load = self.load;
         let fill = |part| workload.fill(&load.operations, load.part(part));
@@ -97,7 +104,7 @@ impl Bench<'_> {
     }
 
     /// Runs the load, up to `attempts` times until a run is usable.
-    pub(crate) fn run(&self, system: &System, pace: Pace, attempts: u32, bar: &ProgressBar) -> Result<Trial, Failure> {
+    pub fn run(&self, system: &System, pace: Pace, attempts: u32, bar: &ProgressBar) -> Result<Trial, Failure> {
         let mut attempt = 1;
         loop {
             let trial = Trial { attempts: attempt, ..self.once(system, pace, bar, attempt, &mut || {})? };
@@ -212,7 +219,7 @@ pub(super) fn class_table<'a>(title: &str, groups: impl Iterator<Item = (String,
 }
 
 /// Describes why the load generator failed.
-pub(super) fn failure(error: GeneratorError) -> Failure {
+pub fn failure(error: GeneratorError) -> Failure {
     match error {
         GeneratorError::GivenUp => {
             Failure::new("interrupted").means("All processes that it had started are stopped; there is no result.")

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use crate::measure::workload::ServiceTime;
+use crate::measure::service_time::ServiceTime;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use hovercraft_core::service::BoxError;
 use hovercraft_program::any_app::{AnyApp, Draw};
@@ -110,7 +110,8 @@ impl Default for WorkloadOptions {
 
 impl WorkloadOptions {
     /// The options of an empty command line.
-    pub(crate) const DEFAULT: Self = Self {
+    #[doc(hidden)]
+    pub const DEFAULT: Self = Self {
         request_size: 24,
         reply_size: 8,
         service_time: ServiceTime::Fixed { us: 0.0 },
@@ -118,6 +119,12 @@ impl WorkloadOptions {
         records: 10_000,
         value_size: None,
     };
+
+    /// Returns these options with values of so many bytes.
+    #[doc(hidden)]
+    pub const fn with_value_size(self, bytes: usize) -> Self {
+        Self { value_size: Some(bytes), ..self }
+    }
 
     /// Size of a value in bytes.
     pub fn value_len(&self) -> usize {
@@ -138,7 +145,7 @@ pub struct Workloads {
 static WORKLOADS: OnceLock<Workloads> = OnceLock::new();
 
 /// Returns the workloads of this process.
-pub(crate) fn workloads() -> &'static Workloads {
+pub fn workloads() -> &'static Workloads {
     // Unit tests run without a program.
     WORKLOADS.get_or_init(Workloads::default)
 }
@@ -150,7 +157,7 @@ impl Workloads {
     }
 
     /// Returns all workloads, each with the service that executes it.
-    pub(crate) fn iter(&'static self) -> impl Iterator<Item = (&'static AnyApp, &'static dyn Workload)> {
+    pub fn iter(&'static self) -> impl Iterator<Item = (&'static AnyApp, &'static dyn Workload)> {
         self.of_apps.iter().filter_map(|(app, workload)| Some((catalog().find_app(app)?, &**workload)))
     }
 

@@ -46,7 +46,7 @@ pub fn main() -> ExitCode {
     let (kv, synthetic, program) = (
         workloads::KvLoad::all().into_iter().fold(kv, App::workload),
         synthetic.workload(workloads::SyntheticLoad),
-        program.workload("synthetic"),
+        program.workload("synthetic").bench_command(lab::bench::command),
     );
     #[cfg(feature = "sim")]
     let program = program.simulation(simulator::swarm::registers());

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
-use hovercraft_bench::measure::popularity::{Popularity, THETA_DEFAULT};
-use hovercraft_bench::measure::workload::{Mix, Operation, Operations, ServiceTime, Ycsb};
+use hovercraft_bench::measure::service_time::ServiceTime;
 use hovercraft_core::service::BoxError;
 use hovercraft_platform::thread;
 use hovercraft_runtime::client::Kind;
+use lab::bench::operations::{Mix, Operation, Operations, Ycsb};
+use lab::bench::popularity::{Popularity, THETA_DEFAULT};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 

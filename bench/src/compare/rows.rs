@@ -1,8 +1,7 @@
 //! Results of a comparison: one row per system, and the tables that show them.
 
-use crate::measure::floor::Floor;
 use crate::measure::statistics::median;
-use hovercraft_program::output::{Table, grouped, say};
+use hovercraft_program::output::{Table, grouped};
 use serde::Serialize;
 
 use crate::spread::Spread;
@@ -11,7 +10,7 @@ use crate::trial::{Trial, class_table};
 
 /// Results of all rounds of one system.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Row {
+pub struct Row {
     pub(super) name: String,
     /// Replies per second.
     pub(super) rate: Spread,
@@ -44,18 +43,18 @@ pub(super) struct Row {
     pub(super) single_core_trials: Vec<Trial>,
 }
 
-/// Prints all tables.
-pub(super) fn tell(rows: &[Row], floors: &[Floor]) {
+/// Returns all tables. `baselines` are those of [`Extras`](super::Extras).
+pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Table> {
     let mut tables = vec![service(rows)];
     tables.extend(class_table("system", rows.iter().map(|row| (row.name.clone(), &row.trials[..]))));
-    tables.extend([processors(rows, floors), traffic(rows)]);
+    tables.extend([processors(rows, baselines), traffic(rows)]);
     if rows.len() > 1 && unreplicated(rows, |row| row.busiest_us).is_some() {
         tables.push(capacity(rows));
     }
     if rows.iter().any(|row| row.single_core_us.is_some()) {
         tables.push(lone(rows));
     }
-    tables.iter().for_each(|table| say(format_args!("\n{table}")));
+    tables
 }
 
 /// Table of what clients observe.
@@ -89,28 +88,23 @@ fn service(rows: &[Row]) -> Table {
     table
 }
 
-fn processors(rows: &[Row], floors: &[Floor]) -> Table {
-    let mut table = Table::new(&[
-        "processor µs per operation",
-        "leader",
-        "busiest",
-        "all",
-        "busiest x unreplicated",
-        "busiest x echo",
-        "all x echo",
-    ]);
+fn processors(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Table {
+    let multiples: Vec<String> =
+        baselines.iter().flat_map(|(name, _)| [format!("busiest x {name}"), format!("all x {name}")]).collect();
+    let mut head = vec!["processor µs per operation", "leader", "busiest", "all", "busiest x unreplicated"];
+    head.extend(multiples.iter().map(String::as_str));
+    let mut table = Table::new(&head);
     let alone = unreplicated(rows, |row| row.busiest_us);
-    let echo = floors.iter().rfind(|floor| floor.name.starts_with("echo")).map(|floor| floor.receiver_us);
     for row in rows {
-        table.row([
+        let own = [
             row.name.clone(),
             spread(row.leader_us),
             spread(row.busiest_us),
             spread(row.all_us),
             times(row.busiest_us, alone),
-            times(row.busiest_us, echo),
-            times(row.all_us, echo),
-        ]);
+        ];
+        let multiples = baselines.iter().flat_map(|&(_, us)| [times(row.busiest_us, us), times(row.all_us, us)]);
+        table.row(own.into_iter().chain(multiples));
     }
     table
 }

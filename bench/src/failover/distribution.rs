@@ -8,7 +8,7 @@ use serde::Serialize;
 
 /// A histogram and its summary.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Distribution {
+pub struct Distribution {
     #[serde(flatten)]
     summary: Summary,
     /// Upper bound in µs and count of every bucket that is not empty.
@@ -16,7 +16,8 @@ pub(super) struct Distribution {
 }
 
 impl Distribution {
-    pub(super) fn of(times: impl Iterator<Item = Duration>) -> Self {
+    /// Summarizes these durations.
+    pub fn of(times: impl Iterator<Item = Duration>) -> Self {
         let mut latencies = Latencies::default();
         times.for_each(|time| latencies.record(time));
         Self { summary: latencies.summary(), buckets: latencies.buckets() }

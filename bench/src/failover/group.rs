@@ -171,7 +171,7 @@ impl<'a> Group<'a> {
 }
 
 /// Waits for this long, whatever else happens. Fails if this program is asked to end.
-pub(crate) fn wait(events: &Events, clock: Clock, how_long: Duration) -> Result<(), Failure> {
+pub fn wait(events: &Events, clock: Clock, how_long: Duration) -> Result<(), Failure> {
     let deadline = clock.now() + how_long;
     while clock.now() < deadline {
         if events.wait(deadline.since(clock.now())) == Some(Event::Stop) {

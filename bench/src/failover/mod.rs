@@ -2,10 +2,9 @@
 //! fails.
 
 mod distribution;
-pub(crate) mod group;
+mod group;
 mod increments;
 mod kind;
-mod peers;
 mod phases;
 mod repetition;
 mod report;
@@ -20,10 +19,13 @@ use hovercraft_program::processes::Events;
 use r2p2_udp::Clock;
 use serde_json::json;
 
+pub use self::distribution::Distribution;
 use self::group::Group;
+pub use self::group::wait;
 use self::increments::Load;
 use self::kind::Kind;
 use self::repetition::Plan;
+pub use self::report::Peer;
 use self::report::Row;
 use super::placement::PlacementArgs;
 use super::progress;
@@ -56,13 +58,13 @@ use super::system::{self, GroupArgs};
         hovercraft bench failover\n  \
         hovercraft bench failover --kinds crash --repetitions 100 --rate 20k --out bench/failover\n  \
         hovercraft bench failover --mode hovercraft++ --nodes 5")]
-pub(crate) struct Args {
+pub struct Args {
     /// Faults to inject, separated by commas [default: all that are possible in the mode].
     #[arg(long, value_enum, value_delimiter = ',')]
     kinds: Vec<Kind>,
     /// Number of repetitions of each fault, 1 to 100000.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=100_000))]
-    repetitions: u64,
+    pub repetitions: u64,
     /// Offered load in operations per second, such as 10k.
     #[arg(long, value_name = "RATE", value_parser = super::parse_rate, default_value = "10k")]
     rate: f64,
@@ -71,12 +73,9 @@ pub(crate) struct Args {
     pause_ms: u64,
     #[command(flatten)]
     group: GroupArgs,
+    /// Cores of the nodes and of the load.
     #[command(flatten)]
-    placement: PlacementArgs,
-    /// Also measure etcd, if it is installed: its leader is killed as often, with etcd's default
-    /// timers and again with shorter ones.
-    #[arg(long)]
-    peers: bool,
+    pub placement: PlacementArgs,
     /// Also write failover.json and failover.svg to this directory.
     #[arg(long, value_name = "DIRECTORY")]
     out: Option<PathBuf>,
@@ -85,7 +84,11 @@ pub(crate) struct Args {
     json: bool,
 }
 
-pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
+/// Measures other systems for comparison, after the cluster has stopped.
+pub type MeasurePeers<'a> = dyn Fn(&Events) -> Result<Vec<Peer>, Failure> + 'a;
+
+/// Runs `bench failover`, and reports the results of `peers` beside those of the cluster.
+pub fn run(args: &Args, peers: &MeasurePeers<'_>) -> Result<ExitCode, Failure> {
     let mode = args.group.mode;
     if args.group.nodes() < 3 {
         return Err(
@@ -134,11 +137,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     bar.clear();
     let hours = clock.now().since(begin).as_secs_f64() / 3600.0;
     group.cluster.stop(&events);
-    let peers = if args.peers && !interrupted {
-        peers::run(args.repetitions, clock, &args.placement, &events)?
-    } else {
-        Vec::new()
-    };
+    let peers = if interrupted { Vec::new() } else { peers(&events)? };
 
     let rows: Vec<Row> = kinds.iter().map(|kind| Row::new(*kind, &all)).collect();
     let false_alarms = while_healing + rows.iter().map(|row| row.false_alarms).sum::<u64>();

@@ -10,7 +10,6 @@ use serde::Serialize;
 
 use super::distribution::Distribution;
 use super::kind::Kind;
-use super::peers::Peer;
 use super::phases::FailoverPhases;
 use super::repetition::Repetition;
 
@@ -38,6 +37,17 @@ pub(super) struct Row {
     pub(super) because: BTreeMap<String, usize>,
     /// Elections won without a reason.
     pub(super) false_alarms: u64,
+}
+
+/// Result for another system, whose leader was killed.
+#[derive(Clone, Debug, Serialize)]
+pub struct Peer {
+    /// Name in the table and the chart.
+    pub name: String,
+    /// Reason why there is no result.
+    pub skipped: Option<&'static str>,
+    /// From the kill to the first reply to a write that was sent after it.
+    pub until_answered: Distribution,
 }
 
 impl Row {

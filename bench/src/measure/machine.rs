@@ -54,3 +54,9 @@ pub fn disk_taken(directory: &Path) -> u64 {
     };
     fs::read_dir(directory).into_iter().flatten().flatten().map(taken).sum()
 }
+
+/// Whether a directory of the PATH has this program.
+pub fn installed(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
+}

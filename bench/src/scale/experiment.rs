@@ -18,19 +18,24 @@ use crate::trial::Bench;
 
 /// Everything that decides the result of a comparison with one unreplicated server.
 #[derive(Clone, Debug)]
-pub(super) struct Experiment {
+pub struct Experiment {
     /// The clusters that are compared with the unreplicated server.
-    pub(super) clusters: Vec<GroupArgs>,
-    pub(super) resources: Resources,
-    pub(super) load: LoadArgs,
-    pub(super) pace: Pace,
-    pub(super) placement: PlacementArgs,
-    pub(super) rounds: u32,
+    pub clusters: Vec<GroupArgs>,
+    /// Processor time and bandwidth of each node.
+    pub resources: Resources,
+    /// Operations and clients.
+    pub load: LoadArgs,
+    /// Operations that each client keeps in flight.
+    pub pace: Pace,
+    /// Cores of the nodes and of the load.
+    pub placement: PlacementArgs,
+    /// Number of runs on each system.
+    pub rounds: u32,
 }
 
 impl Experiment {
     /// Rejects options that contradict each other, and a machine that cannot run the experiment.
-    pub(super) fn check(&self) -> Result<(), Failure> {
+    pub fn check(&self) -> Result<(), Failure> {
         self.load.check()?;
         if self.clusters.is_empty() {
             return Err(Failure::usage("--modes names no mode with replication").todo("Add one, such as hovercraft."));
@@ -48,7 +53,7 @@ impl Experiment {
     }
 
     /// Measures each system once in each round, on a new testbed. Prints a line after each run.
-    pub(super) fn run(&self, events: &Events) -> Result<Gains, Failure> {
+    pub fn run(&self, events: &Events) -> Result<Gains, Failure> {
         let bench = Bench { load: &self.load, placement: &self.placement, events, demands: Demands::default() };
         let server = GroupArgs::new(ModeArg::Unreplicated, 1, DurabilityArg::Memory);
         let mut systems: Vec<(GroupArgs, Vec<Measurement>)> =
@@ -84,7 +89,7 @@ impl Experiment {
     }
 
     /// The experiment, its result and its warnings, for the terminal.
-    pub(super) fn text(&self, gains: &Gains) -> String {
+    pub fn text(&self, gains: &Gains) -> String {
         let warnings = gains.warnings().into_iter().map(|warning| format!("warning: {warning}"));
         [self.describe(), gains.table().to_string()].into_iter().chain(warnings).collect::<Vec<_>>().join("\n\n")
     }
@@ -103,7 +108,7 @@ impl Experiment {
     }
 
     /// The experiment and its result in the JSON document.
-    pub(super) fn json(&self, gains: &Gains) -> Value {
+    pub fn json(&self, gains: &Gains) -> Value {
         json!({
             "load": self.load.json(),
             "pace": self.pace,

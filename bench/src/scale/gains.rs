@@ -5,14 +5,14 @@ use hovercraft_core::config::Mode;
 use hovercraft_program::output::{Table, grouped};
 use serde::Serialize;
 
-use super::estimate::Cost;
+use super::cost::Cost;
 use super::limit::{Limit, Utilization};
 use crate::spread::Spread;
 use crate::system::GroupArgs;
 use crate::trial::Trial;
 
 /// Label of the axis of a chart that shows gains.
-pub(super) const GAIN_AXIS: &str = "replies per second, x one unreplicated server";
+pub const GAIN_AXIS: &str = "replies per second, x one unreplicated server";
 
 /// One run on one system.
 #[derive(Debug, Serialize)]
@@ -25,7 +25,7 @@ pub(super) struct Measurement {
 
 /// All runs on one system.
 #[derive(Debug, Serialize)]
-pub(super) struct Rounds {
+pub struct Rounds {
     name: String,
     mode: &'static str,
     nodes: usize,
@@ -42,11 +42,11 @@ pub(super) struct Rounds {
 
 /// The rows of all systems. The first is that of the unreplicated server.
 #[derive(Debug, Serialize)]
-pub(super) struct Gains(Vec<Row>);
+pub struct Gains(Vec<Row>);
 
 /// The result of one system.
 #[derive(Debug, Serialize)]
-pub(super) struct Row {
+pub struct Row {
     /// Replies per second.
     rate: Option<Spread>,
     /// The rate as a multiple of that of the unreplicated server in the same round. `None` if that
@@ -74,24 +74,28 @@ impl Rounds {
 }
 
 impl Row {
-    pub(super) fn name(&self) -> &str {
+    /// Name of the system.
+    pub fn name(&self) -> &str {
         &self.rounds.name
     }
 
-    pub(super) const fn mode(&self) -> &'static str {
+    /// Name of the replication mode.
+    pub const fn mode(&self) -> &'static str {
         self.rounds.mode
     }
 
-    pub(super) const fn nodes(&self) -> usize {
+    /// Number of nodes.
+    pub const fn nodes(&self) -> usize {
         self.rounds.nodes
     }
 
     /// Median of the gains of all rounds.
-    pub(super) fn gain(&self) -> Option<f64> {
+    pub fn gain(&self) -> Option<f64> {
         self.gain.map(|gain| gain.median)
     }
 
-    pub(super) const fn cost(&self) -> Option<Cost> {
+    /// Median of the costs of all rounds.
+    pub const fn cost(&self) -> Option<Cost> {
         self.rounds.cost
     }
 }
@@ -100,7 +104,7 @@ impl Gains {
     /// Compares all systems with the first, which is the unreplicated server.
     ///
     /// Only rates of the same round are divided, because the speed of a shared machine drifts.
-    pub(super) fn new(systems: Vec<Rounds>) -> Self {
+    pub fn new(systems: Vec<Rounds>) -> Self {
         let server = systems.first().map(|server| server.rates.clone()).unwrap_or_default();
         let row = |rounds: Rounds| {
             let pairs = rounds.rates.iter().zip(&server).filter(|(_, server)| **server > 0.0);
@@ -111,17 +115,17 @@ impl Gains {
     }
 
     /// The rows of all systems, beginning with the unreplicated server.
-    pub(super) fn rows(&self) -> &[Row] {
+    pub fn rows(&self) -> &[Row] {
         &self.0
     }
 
     /// The rows of the replicated systems.
-    pub(super) fn clusters(&self) -> impl Iterator<Item = &Row> {
+    pub fn clusters(&self) -> impl Iterator<Item = &Row> {
         self.0.iter().skip(1)
     }
 
     /// Whether the gain of `row` rests on a rate that may be below the capacity of the nodes.
-    pub(super) fn is_doubtful(&self, row: &Row) -> bool {
+    pub fn is_doubtful(&self, row: &Row) -> bool {
         self.0.iter().take(1).chain([row]).any(|row| row.limit.doubt().is_some())
     }
 
@@ -156,7 +160,7 @@ impl Gains {
     }
 
     /// One warning for each system whose rate may be below the capacity of its nodes.
-    pub(super) fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         let warning = |(index, row): (usize, &Row)| {
             let (cause, remedy) = row.limit.doubt()?;
             let effect = if index == 0 { "all gains may be too high" } else { "its gain may be too low" };
@@ -193,26 +197,37 @@ impl Gains {
 }
 
 /// The text of a cell in a table, or a dash if it has none.
-pub(super) fn or_dash(cell: Option<String>) -> String {
+pub fn or_dash(cell: Option<String>) -> String {
     cell.unwrap_or_else(|| "-".to_owned())
 }
 
 /// The mark after a doubtful gain, or after its name.
-pub(super) const fn doubt_mark(is_doubtful: bool) -> &'static str {
+pub const fn doubt_mark(is_doubtful: bool) -> &'static str {
     if is_doubtful { " *" } else { "" }
 }
 
 /// Label of the axis of a chart that shows the number of nodes.
-pub(super) const fn nodes_axis(has_doubt_marks: bool) -> &'static str {
+pub const fn nodes_axis(has_doubt_marks: bool) -> &'static str {
     if has_doubt_marks { "nodes (*: the nodes may not have been the limit)" } else { "nodes" }
 }
 
-#[cfg(test)]
-pub(super) mod tests {
-    use super::*;
+/// Invented results, for the tests of this crate and of `hovercraft-lab`.
+#[doc(hidden)]
+pub mod invented {
+    use super::{Rounds, Utilization};
 
-    pub(in crate::scale) const SATURATED: Utilization =
-        Utilization { processor: Some(1.0), link: None, generator: 0.3, machine: 0.5 };
+    pub const SATURATED: Utilization = Utilization { processor: Some(1.0), link: None, generator: 0.3, machine: 0.5 };
+
+    pub fn rounds(nodes: usize, rates: &[f64], utilization: Utilization) -> Rounds {
+        let (name, rates) = (format!("N = {nodes}"), rates.to_vec());
+        Rounds { name, mode: "raft", nodes, rates, utilization, cost: None, unanswered: 0, trials: Vec::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::invented::{SATURATED, rounds};
+    use super::*;
 
     #[test]
     fn the_gain_is_the_median_of_the_ratios_within_each_round() {
@@ -248,10 +263,5 @@ pub(super) mod tests {
         let gains = Gains::new(vec![rounds(1, &[1.0], limited), rounds(3, &[2.0], SATURATED)]);
         assert!(gains.warnings()[0].contains("the load generator was the limit, so all gains may be too high"));
         assert!(gains.chart("title").expect("the chart has data").contains("3 *"));
-    }
-
-    pub(in crate::scale) fn rounds(nodes: usize, rates: &[f64], utilization: Utilization) -> Rounds {
-        let (name, rates) = (format!("N = {nodes}"), rates.to_vec());
-        Rounds { name, mode: "raft", nodes, rates, utilization, cost: None, unanswered: 0, trials: Vec::new() }
     }
 }

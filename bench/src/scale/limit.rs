@@ -11,21 +11,21 @@ const NODE_SATURATED: f64 = 0.85;
 
 /// Used part of each resource, where 1 is all of it.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
-pub(super) struct Utilization {
+pub struct Utilization {
     /// Processor time of the busiest node, relative to its share. `None` if nodes have no share.
-    pub(super) processor: Option<f64>,
+    pub processor: Option<f64>,
     /// Traffic of the busiest link in its busier direction. `None` if links have no rate.
-    pub(super) link: Option<f64>,
+    pub link: Option<f64>,
     /// Processor time of the load generator, relative to a core for each of its threads.
-    pub(super) generator: f64,
+    pub generator: f64,
     /// Busy time of the cores that nodes or load may use, including that of other programs.
-    pub(super) machine: f64,
+    pub machine: f64,
 }
 
 /// The resource that limited a rate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Limit {
+pub enum Limit {
     /// The processor share of a node.
     Processor,
     /// The link of a node.
@@ -72,7 +72,7 @@ impl Utilization {
 
 impl Limit {
     /// Name in the table.
-    pub(super) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Processor => "processor",
             Self::Link => "link",

@@ -9,7 +9,7 @@ use hovercraft_platform::{process, thread};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::estimate::Cost;
+use super::cost::Cost;
 use super::limit::Utilization;
 use super::network::Network;
 use super::resources::Resources;

@@ -1,23 +1,17 @@
 //! `hovercraft bench scale`: measures what further nodes gain over one unreplicated server.
 //!
-//! The command line describes one [`Experiment`]. It starts each of its systems on a [`testbed`],
-//! which consists of a [`network`] and of [`cgroups`](crate::cgroups). The [`meter`] finds how busy
+//! The command line describes one [`Experiment`]. It starts each of its systems on a `testbed`,
+//! which consists of a `network` and of [`cgroups`](crate::cgroups). The `meter` finds how busy
 //! each resource was, [`limit`] decides which of them limited the rate, and [`gains`] summarizes
 //! the rounds.
-//!
-//! [`standard`] and [`paper`] run several experiments, each with a [`preset`] load.
 
-mod estimate;
-mod experiment;
-mod gains;
-mod limit;
+pub mod cost;
+pub mod experiment;
+pub mod gains;
+pub mod limit;
 mod meter;
 mod network;
-mod paper;
-mod preset;
-mod published;
-mod resources;
-mod standard;
+pub mod resources;
 mod testbed;
 
 use std::path::PathBuf;
@@ -36,9 +30,11 @@ use crate::load::LoadArgs;
 use crate::placement::PlacementArgs;
 use crate::system::GroupArgs;
 
-/// The options that `--standard` and `--paper` set themselves.
-const PRESET_OPTIONS: [&str; 7] =
-    ["workload", "request_size", "reply_size", "service_time", "reads", "records", "value_size"];
+/// The examples at the end of the help.
+pub const EXAMPLES: &str = "Examples:\n  \
+    hovercraft bench scale --nodes 5                                     the gain of five nodes\n  \
+    hovercraft bench scale --service-time 10 --reads 95% --out scale     limited by processors\n  \
+    hovercraft bench scale --reply-size 6000 --cpu none --link 100mbit   limited by links";
 
 /// Measure what more nodes gain over one unreplicated server. Needs root.
 ///
@@ -50,12 +46,7 @@ const PRESET_OPTIONS: [&str; 7] =
 /// or this machine. The network of this machine is not changed.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Examples:\n  \
-        hovercraft bench scale --nodes 5                                     the gain of five nodes\n  \
-        hovercraft bench scale --service-time 10 --reads 95% --out scale     limited by processors\n  \
-        hovercraft bench scale --reply-size 6000 --cpu none --link 100mbit   limited by links\n  \
-        hovercraft bench scale --standard --out scale                        four loads in one chart\n  \
-        hovercraft bench scale --paper 10,13                                 two figures of the paper",
+    after_help = EXAMPLES,
     mut_arg("clients", |clients| clients.default_value("32")),
     // A thread that polls would use up the share of its node, and look busy without any work.
     mut_arg("spin_us", |spin| {
@@ -63,28 +54,13 @@ const PRESET_OPTIONS: [&str; 7] =
     }),
     mut_arg("realtime", |realtime| realtime.hide(true))
 )]
-pub(crate) struct Args {
+pub struct Args {
     /// Cluster sizes, separated by commas; each 1 to 9 nodes.
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "3,5,7", value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: Vec<u16>,
     /// Modes of the clusters, separated by commas. The unreplicated server is always measured.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "hovercraft")]
     modes: Vec<ModeArg>,
-    /// Measure four standard loads, and draw them as lines of one chart.
-    ///
-    /// They are: operations of 100 µs and of 10 µs with 95 % reads, replies of 6 kB, and writes of
-    /// 1 µs. Only --link limits the long replies, and only --cpu the others. Here `none` means
-    /// 100mbit and 15%, because a gain needs a limit.
-    #[arg(long, conflicts_with_all = PRESET_OPTIONS)]
-    standard: bool,
-    /// Repeat figures of the HovercRaft paper, 7 to 13, separated by commas [default: all].
-    ///
-    /// Compares the gains with those in the paper, and estimates the rates of full-size machines.
-    /// Implies --as-in-paper. Only --link limits figure 10, and only --cpu the others. Here `none`
-    /// means 100mbit and 15%.
-    #[arg(long, value_name = "FIGURE", num_args = 0..=1, value_delimiter = ',', value_parser = clap::value_parser!(u8).range(7..=13))]
-    #[arg(conflicts_with_all = PRESET_OPTIONS, conflicts_with_all = ["standard", "nodes", "modes"])]
-    paper: Option<Vec<u8>>,
     #[command(flatten)]
     resources: Resources,
     /// Operations that each client keeps in flight, 1 to 1024.
@@ -106,25 +82,28 @@ pub(crate) struct Args {
 }
 
 /// A result in all its forms.
-struct Report {
+pub struct Report {
     /// Name of its files, without the extension.
-    name: &'static str,
-    text: String,
-    json: Value,
-    chart: Result<String, ChartError>,
+    pub name: &'static str,
+    /// Text for the terminal.
+    pub text: String,
+    /// Results in the JSON document.
+    pub json: Value,
+    /// Chart in SVG format.
+    pub chart: Result<String, ChartError>,
 }
 
-pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
+/// Measures the experiment of the command line, or variants of it.
+pub type Measure<'a> = dyn Fn(&Experiment, &Events) -> Result<Report, Failure> + 'a;
+
+/// Runs `bench scale`, and prints and saves the result of `measure`.
+pub fn run(args: &Args, measure: &Measure<'_>) -> Result<ExitCode, Failure> {
     hovercraft_platform::require_linux("`bench scale`").map_err(Failure::usage)?;
     let (experiment, machine, events) = (args.experiment(), Machine::this(), Events::listen()?);
     if let Some(directory) = &args.out {
         super::prepare(directory)?;
     }
-    let Report { name, text, json, chart } = match &args.paper {
-        Some(figures) => paper::run(figures, &experiment, &events)?,
-        None if args.standard => standard::run(&experiment, &events)?,
-        None => run_one(&experiment, &events)?,
-    };
+    let Report { name, text, json, chart } = measure(&experiment, &events)?;
     let document = super::document(&machine, json);
     // The result took minutes, so it is printed even if the files cannot be written.
     if args.json {
@@ -138,7 +117,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn run_one(experiment: &Experiment, events: &Events) -> Result<Report, Failure> {
+/// Measures `experiment` as it is.
+pub fn run_one(experiment: &Experiment, events: &Events) -> Result<Report, Failure> {
     experiment.check()?;
     let gains = experiment.run(events)?;
     let chart = gains.chart(&experiment.title());

@@ -16,13 +16,13 @@ type Allowance = Option<u32>;
 
 /// Processor time and bandwidth of each node.
 #[derive(clap::Args, Clone, Copy, PartialEq, Eq, Debug, Serialize)]
-pub(super) struct Resources {
+pub struct Resources {
     /// Share of a core for each node, 10% to 1600%, or `none` for no limit.
     #[arg(long = "cpu", value_name = "SHARE", value_parser = parse_cpu, default_value = "15%")]
-    pub(super) cpu_percent: Allowance,
+    pub cpu_percent: Allowance,
     /// Rate of the link of each node in each direction, 1mbit to 10gbit, or `none` for no limit.
     #[arg(long = "link", value_name = "RATE", value_parser = parse_link, default_value = "none")]
-    pub(super) link_mbit: Allowance,
+    pub link_mbit: Allowance,
 }
 
 impl fmt::Display for Resources {

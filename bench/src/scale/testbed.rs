@@ -4,6 +4,7 @@ use std::path::Path;
 
 use crate::measure::generator::GeneratorError;
 use crate::measure::load::Pace;
+use crate::measure::machine::installed;
 use hovercraft_program::local::LocalCluster;
 use hovercraft_program::output::Failure;
 use hovercraft_program::place::ClusterFiles;
@@ -19,7 +20,6 @@ use super::resources::Resources;
 use crate::cgroups::{Cgroup, Controller, Resource};
 use crate::placement::PlacementArgs;
 use crate::progress::ProgressBar;
-use crate::servers::installed;
 use crate::system::{GroupArgs, System};
 use crate::trial::{self, Bench};
 

@@ -47,6 +47,8 @@ pub struct Program {
     catalog: Catalog,
     #[cfg(feature = "bench")]
     workloads: Workloads,
+    #[cfg(feature = "bench")]
+    bench_command: fn(Workloads) -> Command,
     #[cfg(feature = "sim")]
     simulations: Simulations,
 }
@@ -59,6 +61,8 @@ impl Program {
             catalog: Catalog::default(),
             #[cfg(feature = "bench")]
             workloads: Workloads::default(),
+            #[cfg(feature = "bench")]
+            bench_command: hovercraft_bench::command,
             #[cfg(feature = "sim")]
             simulations: Simulations::default(),
         }
@@ -116,6 +120,16 @@ impl Program {
         self
     }
 
+    /// Sets the function that creates the command `bench`. The program `hovercraft` has further
+    /// benchmarks.
+    #[cfg(feature = "bench")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bench_command(mut self, command: fn(Workloads) -> Command) -> Self {
+        self.bench_command = command;
+        self
+    }
+
     /// Sets the simulation that `sim` runs without `--app` [default: that of the first service].
     #[cfg(feature = "sim")]
     #[must_use]
@@ -137,7 +151,7 @@ impl Program {
             #[cfg(feature = "sim")]
             hovercraft_sim::command(self.simulations),
             #[cfg(feature = "bench")]
-            hovercraft_bench::command(self.workloads),
+            (self.bench_command)(self.workloads),
         ];
         self.catalog.commands.extend(optional);
         hovercraft_program::run(self.name, self.catalog, std::env::args_os().collect())

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use hovercraft_bench::measure::chart::{self, Labels, Line};
 use hovercraft_bench::measure::generator::Observer;
-use hovercraft_bench::measure::tcp::closed_loop;
-use hovercraft_bench::measure::workload::Ycsb;
 use hovercraft_platform::process::{children, processor_time};
 use hovercraft_program::command::say;
 use hovercraft_program::processes::Process;
+use lab::bench::operations::Ycsb;
+use lab::bench::tcp::closed_loop;
 use serde_json::Value;
 
 use super::ycsb::{self, LIBRARY, Load, Workload};

@@ -2,9 +2,9 @@
 
 use std::io::Write as _;
 
-use hovercraft_bench::measure::popularity::Popularity;
-use hovercraft_bench::measure::tcp::RequestProtocol;
-use hovercraft_bench::measure::workload::{Mix, Operation, Operations, Ycsb};
+use lab::bench::operations::{Mix, Operation, Operations, Ycsb};
+use lab::bench::popularity::Popularity;
+use lab::bench::tcp::RequestProtocol;
 
 const RECORDS: u64 = 10_000;
 const RECORD_LEN: usize = 1000;

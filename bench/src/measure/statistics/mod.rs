@@ -7,7 +7,6 @@
 
 pub mod anderson_darling;
 pub mod dickey_fuller;
-pub mod growth;
 pub mod interval;
 pub mod spearman;
 

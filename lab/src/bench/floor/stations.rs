@@ -13,14 +13,13 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_bench::measure::latencies::Latencies;
 use hovercraft_multicast::fan_out::{Group, JoinError, SenderError};
+use hovercraft_platform::thread;
 use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
 use r2p2_udp::{Clock, Provider, Setup, SetupError, SocketOptions};
 use serde::Serialize;
-
-use crate::measure::latencies::Latencies;
-use hovercraft_platform::thread;
 
 /// Time under load before measuring starts.
 const WARM_UP: Duration = Duration::from_millis(200);
@@ -38,45 +37,45 @@ const EXTENSIONS_MAX: usize = 100;
 
 /// Parameters of a measurement.
 #[derive(Clone, Debug)]
-pub struct Setting {
+pub(crate) struct Setting {
     /// Size of each datagram in bytes.
-    pub size: usize,
+    pub(crate) size: usize,
     /// Maximum number of datagrams in flight.
-    pub window: usize,
+    pub(crate) window: usize,
     /// Measured time.
-    pub duration: Duration,
+    pub(crate) duration: Duration,
     /// Cores for servers, receivers and forwarders; empty: any core.
-    pub nodes: Vec<usize>,
+    pub(crate) nodes: Vec<usize>,
     /// Cores for the sender; empty: any core.
-    pub load: Vec<usize>,
+    pub(crate) load: Vec<usize>,
     /// Time that an idle station spins before it blocks.
-    pub spin: Duration,
+    pub(crate) spin: Duration,
     /// Whether runs of datagrams cross the kernel as one buffer (`UDP_SEGMENT`, `UDP_GRO`).
-    pub runs: bool,
+    pub(crate) runs: bool,
 }
 
 /// Result of a measurement. Processor times are per datagram sent, in µs.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Floor {
+pub(crate) struct Floor {
     /// Name of the measurement, with its parameters.
-    pub name: String,
+    pub(crate) name: String,
     /// Datagrams per second that were sent (and echoed, or received by every receiver).
-    pub rate: f64,
+    pub(crate) rate: f64,
     /// Processor time of the sender or client.
-    pub sender_us: f64,
+    pub(crate) sender_us: f64,
     /// Mean processor time of a receiver, server or forwarder.
-    pub receiver_us: f64,
+    pub(crate) receiver_us: f64,
     /// Median round-trip time in µs; echo only.
-    pub p50_us: Option<f64>,
+    pub(crate) p50_us: Option<f64>,
     /// 99th percentile of the round-trip time in µs; echo only.
-    pub p99_us: Option<f64>,
+    pub(crate) p99_us: Option<f64>,
     /// Datagrams that were sent but did not arrive.
-    pub lost: u64,
+    pub(crate) lost: u64,
 }
 
 /// Reason why a measurement failed.
 #[derive(Debug, thiserror::Error)]
-pub enum FloorError {
+pub(crate) enum FloorError {
     /// A receiver could not join the group.
     #[error(transparent)]
     Join(#[from] JoinError),
@@ -95,7 +94,7 @@ pub enum FloorError {
 ///
 /// # Errors
 /// See [`FloorError`].
-pub fn echo(setting: &Setting) -> Result<Floor, FloorError> {
+pub(crate) fn echo(setting: &Setting) -> Result<Floor, FloorError> {
     let state = RunState::default();
     let server = Station::new(bind()?, setting)?;
     let to = server.address();
@@ -117,7 +116,7 @@ pub fn echo(setting: &Setting) -> Result<Floor, FloorError> {
 ///
 /// # Errors
 /// See [`FloorError`].
-pub fn one_way(
+pub(crate) fn one_way(
     setting: &Setting,
     name: &str,
     group: &Group,
@@ -150,7 +149,7 @@ pub fn one_way(
 ///
 /// # Errors
 /// See [`FloorError`].
-pub fn forwarder(setting: &Setting) -> Result<Floor, FloorError> {
+pub(crate) fn forwarder(setting: &Setting) -> Result<Floor, FloorError> {
     let state = RunState::new(1);
     let (forwarder, sink) = (Station::new(bind()?, setting)?, Station::new(bind()?, setting)?);
     let (through, to) = (forwarder.address(), sink.address());

@@ -3,13 +3,13 @@
 //! Source: Kogias and Bugnion, "HovercRaft", EuroSys 2020, §7. Rates are in thousands of requests
 //! per second. A rate from a graph is the highest one with a p99 of at most 500 µs.
 
-use crate::measure::workload::ServiceTime;
+use hovercraft_bench::measure::service_time::ServiceTime;
+use hovercraft_bench::workload::WorkloadOptions;
 use hovercraft_core::requests::repliers::ReplierChoice;
 use hovercraft_program::up::ModeArg::{self, Hovercraft, HovercraftPlusPlus, Raft};
 use serde::Serialize;
 
-use super::preset::{Bottleneck, LONG_REPLIES, Preset, SHORT_WRITES};
-use crate::workload::WorkloadOptions;
+use super::preset::{Bottleneck, LONG_REPLIES, ONE_US, Preset, SHORT_WRITES, synthetic};
 
 /// One load of a figure, and the rates that the paper reports for it.
 #[derive(Debug)]
@@ -50,16 +50,12 @@ const fn point(mode: ModeArg, nodes: u16, rate: f64) -> Point {
 /// The load of figures 11 and 12. Its mean service time is 10 µs.
 const MIXED_READS: Preset = Preset {
     name: "75 % reads",
-    operations: WorkloadOptions {
-        service_time: ServiceTime::Bimodal { us: 5.26, long_us: 52.6, share: 0.1 },
-        reads: 0.75,
-        ..SHORT_WRITES.operations
-    },
+    operations: synthetic(24, 8, ServiceTime::Bimodal { us: 5.26, long_us: 52.6, share: 0.1 }, 0.75),
     ..SHORT_WRITES
 };
 
 const fn requests_of(name: &'static str, request_size: usize) -> Preset {
-    Preset { name, operations: WorkloadOptions { request_size, ..SHORT_WRITES.operations }, ..SHORT_WRITES }
+    Preset { name, operations: synthetic(request_size, 8, ONE_US, 0.0), ..SHORT_WRITES }
 }
 
 const SHARED_REPLIES: &str = "All nodes reply, except in mode raft. In the paper only the leader does.";
@@ -149,7 +145,7 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
             name: "YCSB-E",
             workload: "ycsb-e",
             // Scans are ten times as long as in the paper, so shorter records give equal replies.
-            operations: WorkloadOptions { value_size: Some(100), ..WorkloadOptions::DEFAULT },
+            operations: WorkloadOptions::DEFAULT.with_value_size(100),
             bottleneck: Bottleneck::Processor,
         },
         source: Source::Graph,

@@ -1,23 +1,24 @@
-//! etcd for comparison, if it is installed: how long it accepts no write after its leader was
-//! killed.
+//! `hovercraft bench failover` with etcd for comparison, if it is installed: how long it accepts no
+//! write after its leader was killed.
 
+use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use crate::measure::outage::{Answered, Fault, Outage};
-use crate::measure::tcp::RequestProtocol;
+use hovercraft_bench::failover::{self, Distribution, Peer, wait};
+use hovercraft_bench::measure::machine::installed;
+use hovercraft_bench::measure::outage::{Answered, Fault, Outage};
+use hovercraft_bench::placement::PlacementArgs;
+use hovercraft_bench::progress;
 use hovercraft_program::output::Failure;
 use hovercraft_program::processes::Events;
 use r2p2_udp::Clock;
-use serde::Serialize;
 
-use super::distribution::Distribution;
-use super::group::wait;
-use crate::etcd::{Etcd, Puts, Timers};
-use crate::placement::PlacementArgs;
-use crate::progress;
-use crate::servers::{Scratch, exchange_within, installed};
+use super::HelpOrder;
+use super::etcd::{Etcd, Puts, Timers};
+use super::servers::{Scratch, exchange_within};
+use super::tcp::RequestProtocol;
 
 /// Timeout of a write, after which the next one is tried. A write in flight to the dead leader
 /// would otherwise block for seconds.
@@ -29,24 +30,28 @@ const BEFORE: Duration = Duration::from_millis(200);
 /// Time limit for etcd to accept a write again.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Result for etcd with one setting of its timers.
-#[derive(Clone, Debug, Serialize)]
-pub(super) struct Peer {
-    pub(super) name: String,
-    /// Reason why there is no result.
-    pub(super) skipped: Option<&'static str>,
-    /// From the kill to the first reply to a write that was sent after it.
-    pub(super) until_answered: Distribution,
+#[derive(clap::Args, Debug)]
+#[group(skip)]
+#[command(list_after("portable", "peers"))]
+pub(super) struct Args {
+    #[command(flatten)]
+    common: failover::Args,
+    /// Also measure etcd, if it is installed: its leader is killed as often, with etcd's default
+    /// timers and again with shorter ones.
+    #[arg(long)]
+    peers: bool,
+}
+
+pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let failover::Args { repetitions, placement, .. } = &args.common;
+    failover::run(&args.common, &|events| {
+        if args.peers { measure(*repetitions, placement, events) } else { Ok(Vec::new()) }
+    })
 }
 
 /// Measures etcd with its default timers, then with shorter ones.
-pub(super) fn run(
-    repetitions: u64,
-    clock: Clock,
-    placement: &PlacementArgs,
-    events: &Events,
-) -> Result<Vec<Peer>, Failure> {
-    let scratch = Scratch::new()?;
+fn measure(repetitions: u64, placement: &PlacementArgs, events: &Events) -> Result<Vec<Peer>, Failure> {
+    let (scratch, clock) = (Scratch::new()?, Clock::new());
     let mut peers = Vec::new();
     for timers in [Timers::default(), Timers { heartbeat: 10, election: 100 }] {
         let name = format!("etcd, {} and {} ms", timers.heartbeat, timers.election);

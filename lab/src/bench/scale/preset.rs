@@ -1,12 +1,11 @@
 //! Loads that are defined in the program, not by the command line.
 
-use crate::measure::workload::ServiceTime;
+use hovercraft_bench::load::LoadArgs;
+use hovercraft_bench::measure::service_time::ServiceTime;
+use hovercraft_bench::scale::experiment::Experiment;
+use hovercraft_bench::scale::resources::Resources;
+use hovercraft_bench::workload::WorkloadOptions;
 use hovercraft_program::output::Failure;
-
-use super::experiment::Experiment;
-use super::resources::Resources;
-use crate::load::LoadArgs;
-use crate::workload::{WorkloadOptions, workloads};
 
 /// Share of a core without `--cpu`, in percent.
 const CPU_PERCENT: u32 = 15;
@@ -30,23 +29,31 @@ pub(super) enum Bottleneck {
     Link,
 }
 
+/// The service time of most loads of the paper.
+pub(super) const ONE_US: ServiceTime = ServiceTime::Fixed { us: 1.0 };
+
+/// Options of the workload `synthetic`. The sizes are in bytes, and `reads` is a share.
+pub(super) const fn synthetic(request: usize, reply: u32, service_time: ServiceTime, reads: f64) -> WorkloadOptions {
+    let mut options = WorkloadOptions::DEFAULT;
+    options.request_size = request;
+    options.reply_size = reply;
+    options.service_time = service_time;
+    options.reads = reads;
+    options
+}
+
 /// The baseline of the paper.
 pub(super) const SHORT_WRITES: Preset = Preset {
     name: "writes of 1 µs",
     workload: "synthetic",
-    operations: WorkloadOptions {
-        request_size: 24,
-        reply_size: 8,
-        service_time: ServiceTime::Fixed { us: 1.0 },
-        ..WorkloadOptions::DEFAULT
-    },
+    operations: synthetic(24, 8, ONE_US, 0.0),
     bottleneck: Bottleneck::Processor,
 };
 
 /// The load of figure 10 of the paper.
 pub(super) const LONG_REPLIES: Preset = Preset {
     name: "replies of 6 kB",
-    operations: WorkloadOptions { reply_size: 6000, ..SHORT_WRITES.operations },
+    operations: synthetic(24, 6000, ONE_US, 0.0),
     bottleneck: Bottleneck::Link,
     ..SHORT_WRITES
 };
@@ -54,20 +61,11 @@ pub(super) const LONG_REPLIES: Preset = Preset {
 impl Preset {
     /// A load of 95 % reads, whose operations take `us` microseconds.
     pub(super) const fn mostly_reads(name: &'static str, us: f64) -> Self {
-        let service_time = ServiceTime::Fixed { us };
-        Self {
-            name,
-            operations: WorkloadOptions { service_time, reads: 0.95, ..SHORT_WRITES.operations },
-            ..SHORT_WRITES
-        }
+        Self { name, operations: synthetic(24, 8, ServiceTime::Fixed { us }, 0.95), ..SHORT_WRITES }
     }
 
     /// Returns `base` with this load, and with a limit only on the bottleneck.
     pub(super) fn experiment(&self, base: &Experiment) -> Result<Experiment, Failure> {
-        if workloads().iter().all(|(_, workload)| workload.name() != self.workload) {
-            return Err(Failure::usage(format!("this program has no workload `{}`", self.workload))
-                .todo("Use the program `hovercraft`, or leave out --paper and --standard."));
-        }
         let (workload, operations) = (Some(self.workload.to_owned()), self.operations.clone());
         let load = LoadArgs { workload, operations, ..base.load.clone() };
         let experiment = Experiment { load, resources: self.bottleneck.resources(base.resources), ..base.clone() };

@@ -4,13 +4,15 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::measure::arrivals::Process;
-use crate::measure::chart::{self, Labels, Line};
-use crate::measure::generator::{self, GeneratorError, Observer, Options, Report, Target};
-use crate::measure::load::Pace;
-use crate::measure::machine::{self, Machine};
-use crate::measure::statistics::growth::growth;
-use crate::measure::verdict::{self, Check, Demands};
+use hovercraft_bench::measure::arrivals::Process;
+use hovercraft_bench::measure::chart::{self, Labels, Line};
+use hovercraft_bench::measure::generator::{self, GeneratorError, Observer, Options, Report, Target};
+use hovercraft_bench::measure::load::Pace;
+use hovercraft_bench::measure::machine::{self, Machine};
+use hovercraft_bench::measure::verdict::{self, Check, Demands};
+use hovercraft_bench::system::GroupArgs;
+use hovercraft_bench::workload::{Part, Workload, WorkloadOptions, workloads};
+use hovercraft_bench::{document, parse_rate, save};
 use hovercraft_core::NodeId;
 use hovercraft_platform::process;
 use hovercraft_program::catalog::missing_requests;
@@ -25,8 +27,7 @@ use r2p2_udp::Clock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::system::GroupArgs;
-use crate::workload::{Part, Workload, WorkloadOptions, workloads};
+use super::growth::growth;
 
 /// Maximum number of samples of a run, and the shortest interval between two.
 const SAMPLES_MAX: u32 = 1000;
@@ -72,7 +73,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "MINUTES", default_value = "10", value_parser = parse_minutes)]
     minutes: Duration,
     /// Offered load in writes per second, such as 2k.
-    #[arg(long, value_name = "RATE", value_parser = super::parse_rate, default_value = "20k")]
+    #[arg(long, value_name = "RATE", value_parser = parse_rate, default_value = "20k")]
     rate: f64,
     /// Size of a value in bytes, 0 to 60000.
     #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=60_000))]
@@ -197,8 +198,7 @@ impl Soak<'_> {
             let seed = self.samples.len() as u64;
             let options =
                 Options { clock, seed, ..Options::new(Target::Cluster(Box::new(client)), pace, CLIENTS, every) };
-            let writes =
-                WorkloadOptions { value_size: Some(self.args.value_size as usize), ..WorkloadOptions::default() };
+            let writes = WorkloadOptions::DEFAULT.with_value_size(self.args.value_size as usize);
             let part = Part { number: 0, parts: 1, clients: CLIENTS as u64, seed };
             let requests = |_| self.workload.requests(&writes, part);
             let report = match generator::run(&options, &requests, &mut watch) {
@@ -250,13 +250,13 @@ impl Soak<'_> {
 
     fn document(&self, checks: &[Check]) -> Value {
         let results = json!({ "load": self.describe(), "checks": checks, "samples": self.samples });
-        super::document(&self.machine, results)
+        document(&self.machine, results)
     }
 
     /// Writes the files if --out is given. `checks` is empty while the run goes on.
     fn write(&self, checks: &[Check]) -> Result<(), Failure> {
         let Some(directory) = &self.args.out else { return Ok(()) };
-        super::save(directory, "soak", &self.document(checks), self.chart())
+        save(directory, "soak", &self.document(checks), self.chart())
     }
 
     fn chart(&self) -> Result<String, chart::ChartError> {

@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use hovercraft_bench::placement::PlacementArgs;
 use hovercraft_program::output::Failure;
 use hovercraft_program::processes::Process;
 use r2p2::Address;
 use r2p2_udp::Clock;
-
-use super::placement::PlacementArgs;
 
 /// Time limit for a server to become ready.
 const START_PATIENCE: Duration = Duration::from_secs(15);
@@ -49,11 +48,6 @@ impl Drop for Scratch {
     fn drop(&mut self) {
         _ = fs::remove_dir_all(&self.0);
     }
-}
-
-pub(super) fn installed(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
 pub(super) fn at(port: u16) -> Address {

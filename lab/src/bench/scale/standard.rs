@@ -1,13 +1,13 @@
 //! `bench scale --standard`: four loads that show when more nodes help, and when they do not.
 
-use crate::measure::chart::{self, ChartError, Labels, Line};
+use hovercraft_bench::measure::chart::{self, ChartError, Labels, Line};
+use hovercraft_bench::scale::Report;
+use hovercraft_bench::scale::experiment::Experiment;
+use hovercraft_bench::scale::gains::{GAIN_AXIS, Gains, doubt_mark, nodes_axis};
 use hovercraft_program::output::{Failure, tell};
 use hovercraft_program::processes::Events;
 use serde_json::{Value, json};
 
-use super::Report;
-use super::experiment::Experiment;
-use super::gains::{GAIN_AXIS, Gains, doubt_mark, nodes_axis};
 use super::preset::{LONG_REPLIES, Preset, SHORT_WRITES};
 
 static LOADS: [Preset; 4] = [
@@ -53,8 +53,9 @@ fn draw(lines: &[Line], is_doubtful: bool) -> Result<String, ChartError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::gains::tests::{SATURATED, rounds};
-    use super::super::limit::Utilization;
+    use hovercraft_bench::scale::gains::invented::{SATURATED, rounds};
+    use hovercraft_bench::scale::limit::Utilization;
+
     use super::*;
 
     #[test]

@@ -1,18 +1,21 @@
 //! `hovercraft bench floor`: cost of the machine and the datapath without any protocol.
 
+mod stations;
+
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::measure::floor::{self, Floor, FloorError, Setting};
-use crate::measure::machine::Machine;
+use hovercraft_bench::measure::machine::Machine;
+use hovercraft_bench::placement::PlacementArgs;
+use hovercraft_bench::progress;
+use hovercraft_bench::{document, parse_seconds};
 use hovercraft_multicast::fan_out::Group;
 use hovercraft_program::local;
 use hovercraft_program::output::{Failure, Table, grouped, say};
 use hovercraft_runtime::config::{ClusterConfig, FanOut};
 use serde_json::json;
 
-use super::placement::PlacementArgs;
-use super::progress;
+use self::stations::{Floor, FloorError, Setting};
 
 /// Default numbers of receivers.
 const RECEIVERS: [u16; 3] = [1, 3, 7];
@@ -33,7 +36,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "BYTES", default_value_t = 32, value_parser = clap::value_parser!(u64).range(8..=1472))]
     size: u64,
     /// Duration of each measurement, in seconds.
-    #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "1")]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "1")]
     duration: Duration,
     /// Numbers of receivers, separated by commas; each 1 to 9.
     #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = RECEIVERS, value_parser = clap::value_parser!(u16).range(1..=9))]
@@ -49,7 +52,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let machine = Machine::this();
     let floors = measure_all(&args.placement, args.size as usize, args.duration, &args.receivers)?;
     if args.json {
-        say(super::document(&machine, json!({ "placement": args.placement.describe(), "floors": floors })));
+        say(document(&machine, json!({ "placement": args.placement.describe(), "floors": floors })));
     } else {
         say(format_args!("{machine}"));
         say(format_args!("{}", args.placement.describe()));
@@ -83,8 +86,8 @@ pub(crate) fn measure_all(
         bar.inc();
         Ok::<(), Failure>(())
     };
-    keep(floor::echo(&setting(1)))?;
-    keep(floor::echo(&setting(64)))?;
+    keep(stations::echo(&setting(1)))?;
+    keep(stations::echo(&setting(64)))?;
     for &count in receivers {
         for fan_out in [FanOut::Auto, FanOut::Unicast] {
             let (config, _ports, note) = local::new_config(usize::from(count), None)?;
@@ -97,14 +100,14 @@ pub(crate) fn measure_all(
                 FanOut::Auto => format!("multicast to {count}"),
                 FanOut::Unicast => format!("unicast to {count}"),
             };
-            keep(floor::one_way(&setting(WINDOW), &name, &group, &own, 1))?;
+            keep(stations::one_way(&setting(WINDOW), &name, &group, &own, 1))?;
             if fan_out == FanOut::Auto {
                 let setting = Setting { runs: true, ..setting(WINDOW) };
-                keep(floor::one_way(&setting, &format!("{name} in runs"), &group, &own, 1))?;
+                keep(stations::one_way(&setting, &format!("{name} in runs"), &group, &own, 1))?;
             }
         }
     }
-    keep(floor::forwarder(&setting(WINDOW)))?;
+    keep(stations::forwarder(&setting(WINDOW)))?;
     bar.clear();
     Ok(floors)
 }

@@ -6,11 +6,10 @@ use std::net::TcpStream;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
+use hovercraft_bench::measure::generator::{GeneratorError, Observer};
+use hovercraft_bench::measure::latencies::Latencies;
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
-
-use crate::measure::generator::{GeneratorError, Observer};
-use crate::measure::latencies::Latencies;
 
 /// Maximum length of a reply in bytes. A longer one means that the server speaks another protocol.
 const ANSWER_MAX: usize = 1 << 20;
@@ -71,6 +70,7 @@ pub fn closed_loop(
         .collect();
     loop {
         let millis = PROGRESS.as_millis() as libc::c_int;
+        #[expect(unsafe_code, reason = "the standard library cannot wait for several sockets")]
         // SAFETY: the pointer and the length are those of the vector.
         let polled = unsafe { libc::poll(ready.as_mut_ptr(), ready.len() as libc::nfds_t, millis) };
         if polled < 0 && io::Error::last_os_error().kind() != io::ErrorKind::Interrupted {

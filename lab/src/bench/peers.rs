@@ -10,19 +10,20 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::measure::latencies::Summary;
-use crate::measure::tcp::{self, RequestProtocol};
+use hovercraft_bench::load::LoadArgs;
+use hovercraft_bench::measure::latencies::Summary;
+use hovercraft_bench::measure::machine::installed;
+use hovercraft_bench::placement::PlacementArgs;
+use hovercraft_bench::progress::{self, Watch};
 use hovercraft_platform::{process, thread};
-use hovercraft_program::output::Failure;
+use hovercraft_program::output::{Failure, Table};
 use hovercraft_program::processes::{Events, Process};
 use r2p2::Address;
 use serde::Serialize;
 
 use super::etcd::{Etcd, Puts, Timers};
-use super::load::LoadArgs;
-use super::placement::PlacementArgs;
-use super::progress::{self, Watch};
-use super::servers::{self, Scratch, at, exchange, free_ports, installed, wait_until};
+use super::servers::{self, Scratch, at, exchange, free_ports, wait_until};
+use super::tcp::{self, RequestProtocol};
 
 /// Number of commands that a connection to Redis sends at once, in the row with pipelining.
 const PIPELINE: usize = 16;
@@ -46,7 +47,7 @@ impl Peer {
 
     /// Cells of the table: name, replies per second, p50, p99, p99.9, busiest process, all
     /// processes.
-    pub(crate) fn cells(&self) -> Vec<String> {
+    fn cells(&self) -> Vec<String> {
         let Summary { p50_us, p99_us, p999_us, .. } = self.latency;
         match &self.skipped {
             Some(why) => vec![self.name.clone(), format!("skipped: {why}")],
@@ -57,6 +58,13 @@ impl Peer {
                 .collect(),
         }
     }
+}
+
+/// Table of the results.
+pub(crate) fn table(peers: &[Peer]) -> Table {
+    let mut table = Table::new(&["other system", "replies/s", "p50 µs", "p99 µs", "p99.9 µs", "busiest µs", "all µs"]);
+    peers.iter().for_each(|peer| table.row(peer.cells()));
+    table
 }
 
 /// Measures all other systems, one after the other.

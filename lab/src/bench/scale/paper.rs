@@ -1,20 +1,21 @@
 //! `bench scale --paper`: repeats the [published](super::published) experiments, and compares the
 //! gains.
 
-use crate::measure::chart::{self, ChartError, Labels};
+use hovercraft_bench::load::LoadArgs;
+use hovercraft_bench::measure::chart::{self, ChartError, Labels};
+use hovercraft_bench::scale::Report;
+use hovercraft_bench::scale::cost::Cost;
+use hovercraft_bench::scale::experiment::Experiment;
+use hovercraft_bench::scale::gains::{GAIN_AXIS, Gains, Row, doubt_mark, or_dash};
+use hovercraft_bench::system::GroupArgs;
 use hovercraft_program::output::{Failure, Table, grouped, tell};
 use hovercraft_program::processes::Events;
 use hovercraft_program::up::DurabilityArg;
 use serde::Serialize;
 use serde_json::json;
 
-use super::Report;
-use super::estimate::{Cost, Estimate};
-use super::experiment::Experiment;
-use super::gains::{GAIN_AXIS, Gains, Row, doubt_mark, or_dash};
+use super::estimate::Estimate;
 use super::published::{EXPERIMENTS, Point, Published, Source};
-use crate::load::LoadArgs;
-use crate::system::GroupArgs;
 
 /// Largest difference from the gain in the paper that is not flagged, relative to that gain.
 const DIFFERENCE_MAX: f64 = 0.2;
@@ -80,9 +81,8 @@ fn select(figures: &[u8]) -> Vec<&'static Published> {
 }
 
 fn experiment(published: &Published, base: &Experiment) -> Result<Experiment, Failure> {
-    let cluster = |&Point { mode, nodes, replier_choice, .. }: &Point| GroupArgs {
-        replier_choice,
-        ..GroupArgs::new(mode, nodes, DurabilityArg::Memory)
+    let cluster = |&Point { mode, nodes, replier_choice, .. }: &Point| {
+        GroupArgs::new(mode, nodes, DurabilityArg::Memory).with_replier_choice(replier_choice)
     };
     let clusters = published.points.iter().map(cluster).collect();
     let load = LoadArgs { as_in_paper: true, ..base.load.clone() };
@@ -91,7 +91,7 @@ fn experiment(published: &Published, base: &Experiment) -> Result<Experiment, Fa
 
 /// Pairs each measured system with its rate in the paper. The unreplicated server comes first.
 fn compare(published: &Published, gains: &Gains) -> Vec<Comparison> {
-    let estimate = |row: &Row| row.cost().map(|cost| LINKS_GBIT.map(|gbit| cost.estimate(gbit)));
+    let estimate = |row: &Row| row.cost().map(|cost| LINKS_GBIT.map(|gbit| Estimate::new(cost, gbit)));
     let server = gains.rows().first().and_then(estimate);
     let rates = [published.server_rate].into_iter().chain(published.points.iter().map(|point| point.rate));
     let comparison = |(index, (row, rate)): (usize, (&Row, f64))| {
@@ -184,7 +184,8 @@ fn draw(comparisons: &[Comparison]) -> Result<String, ChartError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::gains::tests::{SATURATED, rounds};
+    use hovercraft_bench::scale::gains::invented::{SATURATED, rounds};
+
     use super::*;
 
     #[test]

@@ -1,7 +1,7 @@
 //! Trend of a quantity that rises and falls periodically, such as the disk usage of a log that is
 //! truncated after each snapshot.
 
-use super::median;
+use hovercraft_bench::measure::statistics::median;
 
 /// Number of stretches whose maxima are compared.
 const STRETCHES: usize = 8;
@@ -13,7 +13,7 @@ const STRETCHES: usize = 8;
 /// quantity that rises and falls at least eight times does not seem to grow. The slope is the
 /// median of the slopes between any two maxima (Theil-Sen estimator), so a single spike has no
 /// effect.
-pub fn growth(points: &[(f64, f64)]) -> f64 {
+pub(super) fn growth(points: &[(f64, f64)]) -> f64 {
     let level = median(&points.iter().map(|(_, value)| *value).collect::<Vec<_>>());
     let (Some((first, _)), Some((last, _))) = (points.first(), points.last()) else { return 0.0 };
     if level <= 0.0 {

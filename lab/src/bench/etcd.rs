@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::measure::tcp::RequestProtocol;
+use hovercraft_bench::placement::PlacementArgs;
 use hovercraft_program::output::Failure;
 use hovercraft_program::processes::Process;
 use r2p2::Address;
 use serde_json::Value;
 
-use super::placement::PlacementArgs;
 use super::servers::{self, at, exchange, free_ports, wait_until};
+use super::tcp::RequestProtocol;
 
 /// Number of members.
 pub(super) const MEMBERS: usize = 3;

@@ -8,13 +8,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::Duration;
 
-use crate::measure::arrivals;
-use crate::measure::generator::{self, Ended, GeneratorError, Observer, Options, Request, Requests};
-use crate::measure::latencies::Latencies;
-use crate::measure::machine::{self, Machine};
-use crate::measure::statistics::median;
-use crate::measure::tcp::{self, RequestProtocol};
-use crate::measure::verdict::Demands;
+use hovercraft_bench::cgroups::{Cgroup, Controller, Resource};
+use hovercraft_bench::failover::wait;
+use hovercraft_bench::load::LoadArgs;
+use hovercraft_bench::measure::arrivals;
+use hovercraft_bench::measure::generator::{self, Ended, GeneratorError, Observer, Options, Request, Requests};
+use hovercraft_bench::measure::latencies::Latencies;
+use hovercraft_bench::measure::machine::{self, Machine, installed};
+use hovercraft_bench::measure::statistics::median;
+use hovercraft_bench::measure::verdict::Demands;
+use hovercraft_bench::placement::PlacementArgs;
+use hovercraft_bench::progress::{self, ProgressBar, Watch};
+use hovercraft_bench::system::{GroupArgs, System};
+use hovercraft_bench::trial::{self, Bench, ENDLESS};
+use hovercraft_bench::workload::WorkloadOptions;
+use hovercraft_bench::{document, parse_rate, parse_seconds};
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_platform::{process, thread};
@@ -28,16 +36,9 @@ use r2p2::Instant;
 use r2p2_udp::Clock;
 use serde_json::{Value, json};
 
-use super::cgroups::{Cgroup, Controller, Resource};
 use super::etcd::{Etcd, MEMBERS, Puts, Timers};
-use super::failover::group::wait;
-use super::load::LoadArgs;
-use super::placement::PlacementArgs;
-use super::progress::{self, ProgressBar, Watch};
-use super::servers::{Scratch, exchange_within, installed};
-use super::system::{GroupArgs, System};
-use super::trial::{self, Bench, ENDLESS};
-use super::workload::WorkloadOptions;
+use super::servers::{Scratch, exchange_within};
+use super::tcp::{self, RequestProtocol};
 
 /// Size of a value in bytes.
 const VALUE_LEN: usize = 1000;
@@ -77,14 +78,14 @@ pub(crate) struct Args {
     #[arg(long, value_enum, default_value = "sync", hide_possible_values = true)]
     durability: DurabilityArg,
     /// Duration of each measurement of writes, in seconds.
-    #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "20")]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "20")]
     duration: Duration,
     /// Number of kills for each size of the state, 1 to 100.
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=100))]
     kills: u16,
     /// Writes per second while restarts and checkpoints are measured, such as 5k [default: half the
     /// rate of uniform writes].
-    #[arg(long, value_name = "RATE", value_parser = super::parse_rate)]
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     rate: Option<f64>,
     /// Also measure etcd with the same data, without a limit on its memory.
     #[arg(long)]
@@ -129,7 +130,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         run.with_memory("etcd: memory", |run| run.etcd(&mut etcd))?;
     }
     if args.json {
-        say(super::document(&machine, json!({ "load": load.json(), "figures": run.figures })));
+        say(document(&machine, json!({ "load": load.json(), "figures": run.figures })));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -141,9 +142,11 @@ impl Args {
 
     /// Writes of this workload to so many records.
     fn load(&self, workload: &str, records: u64) -> LoadArgs {
+        let mut operations = WorkloadOptions::DEFAULT.with_value_size(VALUE_LEN);
+        operations.records = records;
         LoadArgs {
             workload: Some(workload.to_owned()),
-            operations: WorkloadOptions { records, value_size: Some(VALUE_LEN), ..WorkloadOptions::DEFAULT },
+            operations,
             as_in_paper: false,
             clients: CLIENTS,
             load_threads: 1,

@@ -1,0 +1,35 @@
+//! Estimates the rate of full-size machines from the cost of an operation on the testbed.
+
+use hovercraft_bench::scale::cost::Cost;
+use hovercraft_bench::scale::limit::Limit;
+use serde::Serialize;
+
+/// An estimated rate of nodes that have a core for each thread.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+pub(super) struct Estimate {
+    pub(super) link_gbit: u32,
+    /// Replies per second.
+    pub(super) rate: f64,
+    pub(super) limit: Limit,
+}
+
+impl Estimate {
+    /// The rate at which the busiest thread fills a core, or the busiest link is full.
+    pub(super) fn new(cost: Cost, link_gbit: u32) -> Self {
+        let (by_thread, by_link) = (1e6 / cost.thread_us, f64::from(link_gbit) * 1e9 / 8.0 / cost.link_bytes);
+        let (rate, limit) = if by_thread <= by_link { (by_thread, Limit::Processor) } else { (by_link, Limit::Link) };
+        Self { link_gbit, rate, limit }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_faster_link_helps_until_a_thread_is_the_limit() {
+        let cost = Cost { thread_us: 2.0, link_bytes: 6250.0 };
+        assert_eq!(Estimate::new(cost, 10), Estimate { link_gbit: 10, rate: 200_000.0, limit: Limit::Link });
+        assert_eq!(Estimate::new(cost, 100), Estimate { link_gbit: 100, rate: 500_000.0, limit: Limit::Processor });
+    }
+}
