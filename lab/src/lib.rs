@@ -4,6 +4,11 @@
 //!
 //! The modules of the feature `sim` are as deterministic as the simulator.
 
+#![deny(unsafe_code)]
+
+#[cfg(feature = "bench")]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "benchmarks run real processes")]
+pub mod bench;
 #[cfg(feature = "sim")]
 pub mod fuzz;
 #[cfg(feature = "sim")]
