@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use hovercraft_core::membership::MemberRole;
+use hovercraft_core::operator::OperatorError;
 use hovercraft_core::{Membership, NodeId};
 use r2p2::Instant;
 use rand::Rng;
@@ -135,8 +136,12 @@ impl Recipe {
             operator.terminal().start(world, "can-stop", Some(id), async move |operator| {
                 // A cluster that never answers must not pass for one that objects.
                 operator.overview(UNLIMITED).await?;
-                let verdict = operator.can_stop(NodeId(id), 2 * BRIEFLY).await;
-                Ok(verdict.is_ok_and(|verdict| verdict.objections.is_empty()))
+                match operator.can_stop(NodeId(id), 2 * BRIEFLY).await {
+                    Ok(verdict) => Ok(verdict.objections.is_empty()),
+                    // A fault may silence all nodes for longer than this time limit.
+                    Err(OperatorError::NoAnswer { .. }) => Ok(false),
+                    Err(error) => Err(error),
+                }
             });
         } else {
             self.stop(world, id);
