@@ -222,9 +222,12 @@ impl Drill<'_> {
 
     /// Executes one operation.
     fn call(&mut self, world: &mut World, client: usize, kind: Kind) -> Result {
+        let mut has_waited_for_dead_node = false;
         // The first answer may be that the session has expired.
         for _ in 0..3 {
             self.lose_copies(world);
+            let (lists_dead_node, timeouts) =
+                (lists_dead_node(world, client), world.client(client).counters().timeouts);
             let what = || format!("without any fault, client {client} sent a {}", name(kind));
             let submitted = self.workload.probe(world, client, kind).map_err(|error| format!("{}: {error}", what()))?;
             if !submitted {
@@ -239,16 +242,17 @@ impl Drill<'_> {
                 Some(Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::NotExecuted(NotExecuted::Refused(_))) => {
                     return Ok(());
                 }
-                Some(Outcome::Expired) => {}
+                Some(Outcome::Expired) => {
+                    has_waited_for_dead_node = lists_dead_node && world.client(client).counters().timeouts > timeouts;
+                }
                 Some(other) => return Err(format!("{} and received {other:?}", what())),
             }
         }
         // A Hint takes longer than the shortest sessions last. A deaf leader learns of each request
         // that way, and any leader of a direct read that is a write for the nodes.
         let is_hinted = !self.is_healthy || self.workload.operations.last().is_some_and(|last| self.needs_hint(last));
-        // So does the timeout of a direct read, and a client tries each node that is gone once.
-        let is_any_gone = (1..=world.hosts()).any(|id| world.node(id).is_none());
-        let is_repeated = self.options.direct_reads && kind == Kind::Read && is_any_gone;
+        // The timeout of a direct read is longer too, and a client tries each dead member once.
+        let is_repeated = self.options.direct_reads && kind == Kind::Read && has_waited_for_dead_node;
         if (is_hinted || is_repeated) && self.options.session_expiry < REST * 2 {
             return Ok(());
         }
@@ -367,6 +371,12 @@ fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let guarded = (1..=world.hosts()).map(Party::Node).chain([Party::Gateway]);
     let refused = guarded.map(|party| unproved(party).unwrap_or(0));
     (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).chain(refused).collect()
+}
+
+/// Returns whether a client may send a direct read to a member that does not run.
+fn lists_dead_node(world: &World, client: usize) -> bool {
+    let is_listed = |id| world.client(client).nodes().iter().any(|(node, _)| node.0 == id);
+    (1..=world.hosts()).any(|id| is_listed(id) && world.node(id).is_none())
 }
 
 /// Returns a node that has unordered requests.
