@@ -27,12 +27,14 @@ pub struct Failure {
     what: String,
     means: Option<String>,
     todo: Option<String>,
+    /// Whether the output before the failure is a stream of lines, and not the result.
+    ends_stream: bool,
 }
 
 impl Failure {
     /// A failure during the command.
     pub fn new(what: impl fmt::Display) -> Self {
-        Self { code: EXIT_FAILED, what: what.to_string(), means: None, todo: None }
+        Self { code: EXIT_FAILED, what: what.to_string(), means: None, todo: None, ends_stream: false }
     }
 
     /// Invalid arguments or configuration.
@@ -59,6 +61,14 @@ impl Failure {
         self
     }
 
+    /// Marks the failure as the end of a stream. With `--json` it is then printed as the last line,
+    /// so that a reader learns that the stream has ended early.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ending_stream(self) -> Self {
+        Self { ends_stream: true, ..self }
+    }
+
     /// First line of the message: what happened.
     pub fn what(&self) -> &str {
         &self.what
@@ -66,7 +76,7 @@ impl Failure {
 
     /// Prints the failure as the result of a command with `--json`, unless that has printed one.
     pub(crate) fn say_as_json(&self) {
-        if !HAS_OUTPUT.load(Ordering::Relaxed) {
+        if self.ends_stream || !HAS_OUTPUT.load(Ordering::Relaxed) {
             say(serde_json::json!({ "error": self.what }));
         }
     }

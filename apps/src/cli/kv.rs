@@ -155,12 +155,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     })?;
     let mut store = Store { connection, format };
     if is_watch {
-        // A reader of the stream must learn that it has ended early, also after the first change.
-        return store.watch(&request).inspect_err(|failure| {
-            if json {
-                say(json!({ "error": failure.what() }));
-            }
-        });
+        return store.watch(&request).map_err(Failure::ending_stream);
     }
     if let Request::Scan { start, end, limit } = request {
         return store.scan(start, end, limit);
