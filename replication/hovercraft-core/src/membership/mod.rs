@@ -392,8 +392,7 @@ impl Membership {
     /// known returns, and neither does any up to `after` of `node`.
     #[must_use]
     pub fn started_empty(&self, node: NodeId, addresses: Addresses, after: Incarnation) -> (MemberId, Self) {
-        let mut removed = self.removed.clone();
-        removed.extend(self.members.keys().map(|id| (id.node(), id.incarnation())));
+        let mut removed = self.last_incarnations();
         let last = removed.remove(&node).map_or(after, |known| known.max(after));
         let id = MemberId::new(node, Incarnation(last.0.saturating_add(1)));
         (id, Self { epoch: self.epoch.saturating_add(RECOVERY_EPOCHS), removed, ..Self::of_voters([(id, addresses)]) })
@@ -411,14 +410,17 @@ impl Membership {
         let voters = nodes.into_iter().map(|(node, at)| {
             (MemberId::new(node, Incarnation(after(node).saturating_add(REFOUNDED_INCARNATIONS))), at)
         });
-        let mut founded = Self { epoch: self.epoch + RECOVERY_EPOCHS, ..Self::of_voters(voters) };
-        let members = self.members.keys().map(|id| (id.node(), id.incarnation()));
-        for (node, last) in self.removed.clone().into_iter().chain(members) {
-            if founded.of_node(node).is_none() {
-                founded.removed.insert(node, last);
-            }
-        }
-        founded
+        let founded = Self::of_voters(voters);
+        let mut removed = self.last_incarnations();
+        removed.retain(|node, _| founded.of_node(*node).is_none());
+        Self { epoch: self.epoch + RECOVERY_EPOCHS, removed, ..founded }
+    }
+
+    /// Returns the last incarnation of each node that is a member or has been one.
+    fn last_incarnations(&self) -> BTreeMap<NodeId, Incarnation> {
+        let mut last = self.removed.clone();
+        last.extend(self.members.keys().map(|id| (id.node(), id.incarnation())));
+        last
     }
 
     fn next(&self) -> Self {
