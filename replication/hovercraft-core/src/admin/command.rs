@@ -4,6 +4,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use r2p2::Address;
 
+use super::RefusalReason;
 use crate::id::{Incarnation, LogIndex, NodeId};
 use crate::membership::Addresses;
 
@@ -257,6 +258,17 @@ pub enum InvalidCommand {
     },
 }
 
+impl InvalidCommand {
+    /// Returns the reason with which a node refuses the command. A command that only a later
+    /// version knows is not the operator's mistake.
+    pub(crate) fn reason(&self) -> RefusalReason {
+        match self {
+            Self::Newer { .. } | Self::Unknown { .. } => RefusalReason::Unsupported,
+            Self::TooLong { .. } | Self::Malformed | Self::Invalid { .. } => RefusalReason::InvalidCommand,
+        }
+    }
+}
+
 /// Makes the name of an unknown command safe for terminals and logs: at most 32 printable
 /// characters.
 fn printable(name: &str) -> String {
@@ -467,10 +479,13 @@ mod tests {
         let newer = CommandMessage { version: 2, name: "split".into(), arguments: None };
         let error = AdminCommand::decode(&newer.encode_to_vec());
         assert_eq!(error, Err(InvalidCommand::Newer { version: 2, name: "split".into() }));
+        assert_eq!(error.unwrap_err().reason(), RefusalReason::Unsupported);
         let unknown = CommandMessage { version: 1, name: "spl\x1b[it".into(), arguments: None };
         let error = AdminCommand::decode(&unknown.encode_to_vec()).unwrap_err();
         assert_eq!(error, InvalidCommand::Unknown { name: "spl?[it".into() });
         assert!(error.to_string().contains("`spl?[it`"), "{error}");
+        assert_eq!(error.reason(), RefusalReason::Unsupported);
+        assert_eq!(InvalidCommand::Invalid { what: "node" }.reason(), RefusalReason::InvalidCommand);
     }
 
     #[test]

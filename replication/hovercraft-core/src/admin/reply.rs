@@ -53,7 +53,7 @@ pub enum RefusalReason {
     Conflict = 6,
     /// This node cannot carry out the command in its mode or version, even as the leader.
     Unsupported = 7,
-    /// This node cannot decode the command.
+    /// The command is malformed, or has an invalid argument.
     InvalidCommand = 8,
     /// The sender's key has no right to operate the cluster.
     Forbidden = 9,

@@ -313,7 +313,7 @@ impl Intake {
             Ok(command) => Ok(command),
             Err(error) => {
                 out.counters_mut().admin_requests_invalid += 1;
-                Err(AdminReply::refused(RefusalReason::InvalidCommand, error.to_string()))
+                Err(AdminReply::refused(error.reason(), error.to_string()))
             }
         }
     }
