@@ -71,11 +71,7 @@ fn other_nodes_are_asked_if_the_first_does_not_answer() {
     world.open(1, 1);
     world.answer_all(3, 5);
     let mut asked = Vec::new();
-    let end = world.now + 5 * Duration::from_secs(1);
-    while world.now < end {
-        asked.extend(world.questions());
-        world.step(end);
-    }
+    world.run_for(5000 * MS, |world| asked.extend(world.questions()));
     asked.dedup();
     assert_eq!(asked[..4], [at(3), at(1), at(2), at(3)], "one after the other");
     let questions = world.endpoint.search_counters().asked_for_newer;
@@ -102,11 +98,7 @@ fn a_node_that_answers_is_asked_without_a_pause() {
     world.submit();
     world.open(1, 1);
     world.answer_all(1, 5);
-    let end = world.now + 5 * Duration::from_secs(1);
-    while world.now < end {
-        world.questions();
-        world.step(end);
-    }
+    world.run_for(5000 * MS, |world| _ = world.questions());
     world.submit();
     world.answer_all(7, 5);
     assert_eq!(world.questions(), [at(7)], "the pause after five seconds of silence does not count");
@@ -153,13 +145,11 @@ fn during_a_long_silence_the_client_asks_rarely() {
     let mut world = World::new(&[1, 2, 3, 4, 5, 6, 7, 8, 9], 1);
     world.submit();
     let mut questions: Vec<Address> = Vec::new();
-    let end = world.now + Duration::from_secs(9);
-    while world.now < end {
+    world.run_for(9000 * MS, |world| {
         let sent = world.questions();
         assert!(sent.len() <= 8, "{sent:?}");
         questions.extend(sent);
-        world.step(end);
-    }
+    });
     let asked = world.endpoint.search_counters().asked_in_silence;
     assert!((60..=130).contains(&asked), "{asked} nodes asked in 9 s");
     assert!((1..=9).all(|node| questions.contains(&at(node))), "each node is asked");
@@ -230,24 +220,18 @@ fn a_new_client_asks_ever_more_rarely_and_takes_a_late_answer() {
     let config = ClientConfig { needs_cluster: true, ..ClientConfig::default() };
     let mut world = World::with(config, &[1], 1);
     world.submit();
-    let run_for = |world: &mut World, time| {
-        let end = world.now + time;
-        while world.now < end {
-            world.step(end);
-        }
-    };
     let asked = |world: &World| world.endpoint.search_counters().asked_for_cluster;
-    run_for(&mut world, 4000 * MS);
+    world.run_for(4000 * MS, |_| ());
     let before = asked(&world);
     assert!(before <= 10, "{before} questions in 4 s");
     while asked(&world) == before {
         assert!(world.step(Instant::FAR_FUTURE));
     }
-    run_for(&mut world, 500 * MS);
+    world.run_for(500 * MS, |_| ());
     assert_eq!(asked(&world), before + 1);
     // The first answer names no leader, so the client soon asks again.
     world.report(1, 1, &[1]);
-    run_for(&mut world, 50 * MS);
+    world.run_for(50 * MS, |_| ());
     assert_eq!(asked(&world), before + 2);
     world.cluster = (ClusterId(1 << 32 | 1), Some(NodeId(1)));
     world.report(1, 1, &[1]);
@@ -326,6 +310,15 @@ impl World {
                 EndpointOutput::Done(completion) => self.done.push(completion),
                 EndpointOutput::Timeout(at, _) => break self.timeout = at,
             }
+        }
+    }
+
+    /// Advances by `time`, and calls `before_step` before each timeout.
+    fn run_for(&mut self, time: Duration, mut before_step: impl FnMut(&mut Self)) {
+        let end = self.now + time;
+        while self.now < end {
+            before_step(self);
+            self.step(end);
         }
     }
 
