@@ -357,13 +357,8 @@ mod mutations {
 
     #[test]
     fn every_mutation_about_formats_is_found() {
-        use operating::*;
-        assert!(is_found(Mutation::FormatAloneIgnored, |_| {
-            the_format_changes_when_all_members_know_the_next_one_and_each_can_go_back_until_then()
-        }));
-        assert!(is_found(Mutation::LaterFormatAccepted, |_| a_program_of_an_earlier_release_refuses_the_next_format()));
-        assert!(is_found(Mutation::FoundedInOwnFormat, |_| {
-            a_leader_of_the_next_release_founds_a_cluster_that_earlier_programs_can_use()
-        }));
+        assert!(is_found(Mutation::FormatAloneIgnored, operating::next_format));
+        assert!(is_found(Mutation::LaterFormatAccepted, operating::earlier_release));
+        assert!(is_found(Mutation::FoundedInOwnFormat, |seed| _ = operating::mixed_founders(seed)));
     }
 }

@@ -402,37 +402,38 @@ fn formats(cluster: &mut Cluster) -> [u32; 3] {
     [1, 2, 3].map(|id| cluster.status(id).format_in_force)
 }
 
-#[test]
-pub(super) fn the_format_changes_when_all_members_know_the_next_one_and_each_can_go_back_until_then() {
-    for (seed, durable) in [(0, true), (1, false)] {
-        let mut cluster = Cluster::new(seed, durable);
-        cluster.install(&[1, 2], V1_OF_NEXT_RELEASE);
-        cluster.assert_waits("format 2 waits: n3 has a program of format 1");
-        cluster.command(|node, now| node.hold_upgrade(now));
-        cluster.install(&[3], V1_OF_NEXT_RELEASE);
-        cluster.assert_waits("format 2 waits: an operator holds it");
-        (1..=3).for_each(|id| _ = cluster.world.take_snapshot(id));
-        cluster.install(&[1, 2, 3], V1);
-        assert_eq!(formats(&mut cluster), [1; 3]);
+/// The nodes have disks if the seed is even.
+pub(super) fn next_format(seed: u64) {
+    let mut cluster = Cluster::new(seed, seed.is_multiple_of(2));
+    cluster.install(&[1, 2], V1_OF_NEXT_RELEASE);
+    cluster.assert_waits("format 2 waits: n3 has a program of format 1");
+    cluster.command(|node, now| node.hold_upgrade(now));
+    cluster.install(&[3], V1_OF_NEXT_RELEASE);
+    cluster.assert_waits("format 2 waits: an operator holds it");
+    (1..=3).for_each(|id| _ = cluster.world.take_snapshot(id));
+    cluster.install(&[1, 2, 3], V1);
+    assert_eq!(formats(&mut cluster), [1; 3]);
 
-        cluster.install(&[3, 2, 1], V1_OF_NEXT_RELEASE);
-        cluster.command(|node, now| node.release_upgrade(now, &[]));
-        assert_eq!(formats(&mut cluster), [2; 3]);
-        cluster
-            .wait_until(|world| (1..=3).all(|id| !world.node(id).unwrap().status(world.now()).needs_previous_version));
-        cluster.install(&[1, 2, 3], V2_OF_NEXT_RELEASE);
-        cluster.assert_reaches(2);
-        assert_eq!(formats(&mut cluster), [2; 3]);
-    }
+    cluster.install(&[3, 2, 1], V1_OF_NEXT_RELEASE);
+    cluster.command(|node, now| node.release_upgrade(now, &[]));
+    assert_eq!(formats(&mut cluster), [2; 3]);
+    cluster.wait_until(|world| (1..=3).all(|id| !world.node(id).unwrap().status(world.now()).needs_previous_version));
+    cluster.install(&[1, 2, 3], V2_OF_NEXT_RELEASE);
+    cluster.assert_reaches(2);
+    assert_eq!(formats(&mut cluster), [2; 3]);
 }
 
 #[test]
-pub(super) fn a_program_of_an_earlier_release_refuses_the_next_format() {
+fn the_format_changes_when_all_members_know_the_next_one_and_each_can_go_back_until_then() {
+    (0..2).for_each(next_format);
+}
+
+pub(super) fn earlier_release(seed: u64) {
     use hovercraft_core::Format;
     use hovercraft_core::node::StopReason;
     use hovercraft_core::service::Misfit;
 
-    let mut cluster = Cluster::new(2, true);
+    let mut cluster = Cluster::new(seed, true);
     cluster.install(&[1, 2, 3], V1_OF_NEXT_RELEASE);
     assert_eq!(formats(&mut cluster), [2; 3]);
     let misfit = Misfit::UnknownFormat { has: Format::NEWEST, needed: Format::NEWEST.next() };
@@ -443,6 +444,11 @@ pub(super) fn a_program_of_an_earlier_release_refuses_the_next_format() {
     }
     cluster.install(&[3], V1_OF_NEXT_RELEASE);
     assert_eq!(formats(&mut cluster), [2; 3]);
+}
+
+#[test]
+fn a_program_of_an_earlier_release_refuses_the_next_format() {
+    earlier_release(2);
 }
 
 #[test]
@@ -459,17 +465,19 @@ fn the_format_changes_without_a_member_that_the_operator_names() {
     assert_eq!(formats(&mut cluster), [2; 3]);
 }
 
+/// Founds a cluster in which n1 and n2 run the next release. Returns its first leader.
+pub(super) fn mixed_founders(seed: u64) -> u16 {
+    let mut config = config_of(seed, 3);
+    config.node.durable = true;
+    let program = || Program::new(|| Sum::default().into_state_machine());
+    let mut world = World::with_programs(config, vec![program(), program().with_next_format()]);
+    (1..=2).for_each(|id| world.restart_with(id, 1));
+    let leader = world.elect();
+    assert_eq!(formats(&mut Cluster { world, durable: true, sum: 0 }), [1; 3]);
+    leader
+}
+
 #[test]
-pub(super) fn a_leader_of_the_next_release_founds_a_cluster_that_earlier_programs_can_use() {
-    let leaders = (0..4).map(|seed| {
-        let mut config = config_of(seed, 3);
-        config.node.durable = true;
-        let program = || Program::new(|| Sum::default().into_state_machine());
-        let mut world = World::with_programs(config, vec![program(), program().with_next_format()]);
-        (1..=2).for_each(|id| world.restart_with(id, 1));
-        let leader = world.elect();
-        assert_eq!(formats(&mut Cluster { world, durable: true, sum: 0 }), [1; 3]);
-        leader
-    });
-    assert!(leaders.min() < Some(3), "no leader had the next release");
+fn a_leader_of_the_next_release_founds_a_cluster_that_earlier_programs_can_use() {
+    assert!((0..4).map(mixed_founders).min() < Some(3), "no leader had the next release");
 }
