@@ -142,7 +142,7 @@ impl Chaos {
             return Ok(Some(FaultResult::Skipped));
         };
         // The host has no interface for a moment, and a node rightly refuses to start without one.
-        if self.group.process(Host::Node(id)).is_some_and(|process| process.is_starting_node()) {
+        if self.group.process(Host::Node(id)).is_some_and(|process| process.is_running() && !process.has_started) {
             return Ok(Some(FaultResult::Skipped));
         }
         self.report.leaders.expect(self.clock.now());

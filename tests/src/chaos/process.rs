@@ -29,7 +29,7 @@ pub struct Process {
     /// Whether SIGTERM was sent to restart it.
     pub stopping: bool,
     /// Whether the log has said that the present node has started.
-    has_started: bool,
+    pub has_started: bool,
     directory: PathBuf,
     /// Number of log bytes that were read.
     log_read: u64,
@@ -64,11 +64,6 @@ impl Process {
     /// Whether it runs, including while paused.
     pub fn is_running(&self) -> bool {
         self.current.as_ref().is_some_and(processes::Process::alive)
-    }
-
-    /// Whether it is a node that runs, and may not have opened its sockets yet.
-    pub fn is_starting_node(&self) -> bool {
-        matches!(self.role, Role::Node(_)) && self.is_running() && !self.has_started
     }
 
     /// Starts the process in the cluster of `config`, with further `options`.
@@ -124,8 +119,6 @@ impl Process {
         // An incomplete last line is left for the next call.
         let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
         self.log_read += whole as u64;
-        let text = String::from_utf8_lossy(&bytes[..whole]);
-        self.has_started |= text.contains(" node started ");
-        Ok(text.lines().map(str::to_owned).collect())
+        Ok(String::from_utf8_lossy(&bytes[..whole]).lines().map(str::to_owned).collect())
     }
 }

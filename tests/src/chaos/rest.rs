@@ -138,6 +138,10 @@ impl Chaos {
                 }
             } else if line.contains("goes on from a snapshot") {
                 self.report.snapshots_installed += 1;
+            } else if line.contains(" node started ")
+                && let Some(process) = self.group.process(host)
+            {
+                process.has_started = true;
             }
         }
         // The protocol permits only one leader per term.
