@@ -490,6 +490,7 @@ impl Host {
             .expect("synced data is complete");
         let config = ApplierConfig {
             settings,
+            format: program.versions().own().format(),
             forwarders: world.node.forwarders.clone(),
             feedback_epoch: !drawn,
             ..ApplierConfig::new(NodeId(self.id))

@@ -1371,7 +1371,8 @@ impl World {
     pub(crate) fn check_backup(&mut self, from: u16, mut backup: Opened) -> Applier {
         self.count("backups_checked");
         let program = &self.programs[self.programs.len() - 1];
-        let mut config = ApplierConfig::new(NodeId(from));
+        let mut config =
+            ApplierConfig { format: program.versions().own().format(), ..ApplierConfig::new(NodeId(from)) };
         config.settings.service = Arc::new(program.versions().own().with_version(0));
         let mut applier = Applier::new(program.make(0), config);
         let found = match applier.restore(&mut backup.state) {

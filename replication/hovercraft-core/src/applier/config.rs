@@ -3,6 +3,7 @@
 use r2p2::Address;
 use r2p2::wire::{HEADER_LEN, PAYLOAD_MAX};
 
+use crate::Format;
 use crate::id::NodeId;
 use crate::log::settings::Settings;
 
@@ -21,6 +22,9 @@ pub struct ApplierConfig {
     pub epoch: u64,
     /// Initial settings. Their `reply_max` is at most what 65 535 packets of `packet_max` carry.
     pub settings: Settings,
+    /// Newest format that this program knows. The applier refuses a snapshot of a later one. Only
+    /// the simulator changes this field, to make up a later release.
+    pub format: Format,
     /// Gateways and routers, which receive feedback about the requests that this node has answered;
     /// see [`Applier::flush`].
     ///
@@ -43,6 +47,7 @@ impl ApplierConfig {
             packet_max: HEADER_LEN + PAYLOAD_MAX,
             epoch: 1,
             settings: Settings::default(),
+            format: Format::NEWEST,
             forwarders: Vec::new(),
             feedback_epoch: 0,
             workers: 0,

@@ -116,7 +116,7 @@ impl Applier {
             health: Health::default(),
             pipeline: Pipeline::new(config.me, service.in_flight_max()),
             scheduler: Scheduler::new(config.me, service.partitions().map_or(0, |_| config.workers)),
-            replicated: Replicated::new(service, config.settings),
+            replicated: Replicated::new(service, config.settings, config.format),
             digest: None,
             counters: ApplierCounters::default(),
             tables: Destination::Memory,

@@ -14,6 +14,7 @@ use super::frozen::{self, Frozen, Head, Sections};
 use super::numbering::Numbering;
 use super::unacknowledged::{Outgoing, Unacknowledged};
 use super::{ApplierCounters, Part};
+use crate::Format;
 use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
 use crate::log::settings::Settings;
@@ -39,6 +40,8 @@ pub(super) struct Replicated {
     service: Box<dyn Machine>,
     /// Version of the service in this program. It is stored to save a call for each request.
     program: u32,
+    /// Newest format that this program knows.
+    format: Format,
     /// Index of the last applied entry.
     applied: LogIndex,
     numbering: Numbering,
@@ -106,7 +109,7 @@ impl Default for Agenda {
 
 impl Replicated {
     /// Creates the state before the first log entry.
-    pub(super) fn new(service: Box<dyn Machine>, settings: Settings) -> Self {
+    pub(super) fn new(service: Box<dyn Machine>, settings: Settings, format: Format) -> Self {
         let write = || {
             let mut state = Vec::new();
             service.view().write(&mut state).map(|()| state)
@@ -114,6 +117,7 @@ impl Replicated {
         Self {
             initial: (catch(write).ok().and_then(Result::ok), settings.clone()),
             program: service.version(),
+            format,
             service,
             applied: 0,
             numbering: Numbering::plain(0, settings.history),
@@ -347,10 +351,8 @@ impl Replicated {
 
     /// Checks that this program can execute the version and the format of a snapshot.
     pub(super) fn check_fit(&self, in_force: &Descriptor) -> Result<(), RestoreError> {
-        // The simulator makes up later programs, and states their format in the configuration.
-        let format = self.initial.1.service.format().max(crate::Format::NEWEST);
         let versions = self.service.versions(in_force.name()).map_err(RestoreError::Service)?;
-        Ok(versions.with_format(format).check(in_force)?)
+        Ok(versions.with_format(self.format).check(in_force)?)
     }
 
     /// Tells the service about the version that a log entry sets. The error is that of its
@@ -604,7 +606,7 @@ mod tests {
     const DUE: Instant = Instant::from_nanos(500);
 
     fn new() -> Replicated {
-        Replicated::new(Greeter.into_state_machine().into(), Settings::default())
+        Replicated::new(Greeter.into_state_machine().into(), Settings::default(), Format::NEWEST)
     }
 
     /// The state after one entry, which has opened a session.

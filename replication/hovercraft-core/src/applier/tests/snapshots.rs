@@ -42,6 +42,8 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     newer.apply(newer.request(1, None, "append x"));
     let refused = node.restore(&mut &newer.nodes[0].snapshot()[..]);
     assert_eq!(refused, Err(crate::service::Misfit::UnknownFormat { has, needed }.into()));
+    let mut later = Applier::new(Text::default(), ApplierConfig { format: needed, ..config(1) });
+    assert_eq!(later.restore(&mut &newer.nodes[0].snapshot()[..]), Ok(()));
     assert_eq!(node.state_hash(), before);
     assert_eq!(node.restore(&mut &bytes[..]), Ok(()));
 }
