@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use hovercraft_core::NodeId;
-use hovercraft_runtime::config::{ClusterConfig, Durability};
+use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::KeySource;
 use serde_json::json;
 
@@ -102,12 +102,10 @@ fn configuration(config: &ClusterConfig) -> Vec<Finding> {
     let (nodes, mode) = (counted(config.nodes.len() as u64, "node"), config.mode.name());
     let mut findings =
         vec![Severity::Ok.of(CHECK, format!("{nodes}, mode {mode}, durability {}", config.durability.name()))];
-    findings.extend(config.warnings().iter().map(|warning| Advice.of(CHECK, warning)));
-    if config.durability == Durability::Memory && !config.accepts_memory && config.memory_warning().is_none() {
-        let finding = Advice.of(CHECK, "the data is lost if a majority of the nodes stops");
-        findings
-            .push(finding.todo("Set durability = \"sync\" and `data_dir` to keep it, or \"memory\" to accept that."));
-    }
+    let warnings = config.warnings();
+    // The warnings have this advice only for a cluster on several machines.
+    let memory = config.memory_advice().filter(|advice| !warnings.contains(advice));
+    findings.extend(warnings.iter().chain(&memory).map(|warning| Advice.of(CHECK, warning)));
     findings
 }
 

@@ -451,7 +451,13 @@ impl ClusterConfig {
     pub fn memory_warning(&self) -> Option<String> {
         let mut hosts = self.nodes.iter().map(|entry| entry.peers.ip()).filter(|ip| !ip.is_loopback());
         let is_spread = self.names.discovery.is_some() || hosts.next().is_some_and(|first| hosts.any(|ip| ip != first));
-        (is_spread && self.durability == Durability::Memory && !self.accepts_memory).then(|| {
+        self.memory_advice().filter(|_| is_spread)
+    }
+
+    /// The advice for any cluster that keeps its data only in memory, unless its file says so.
+    #[doc(hidden)]
+    pub fn memory_advice(&self) -> Option<String> {
+        (self.durability == Durability::Memory && !self.accepts_memory).then(|| {
             "this cluster keeps its data only in memory, and loses it if a majority of the nodes stops; set durability = \
              \"sync\" and `data_dir` to keep it, or durability = \"memory\" to accept that"
                 .to_owned()
