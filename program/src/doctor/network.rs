@@ -30,10 +30,9 @@ fn datapath(config: &ClusterConfig) -> Finding {
         Ok::<_, SetupError>(provider.name())
     };
     match open() {
-        Ok(Provider::PORTABLE) => Advice.of(
-            "datapath",
-            "portable, which is slower than `linux`, and does not count the datagrams that the system drops",
-        ),
+        Ok(Provider::PORTABLE) => {
+            Advice.of("datapath", "portable, which does not count the datagrams that the system drops")
+        }
         Ok(name) => Severity::Ok.of("datapath", name),
         Err(error) => Warning.of("datapath", error),
     }

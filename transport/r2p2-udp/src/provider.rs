@@ -108,7 +108,7 @@ impl Default for Provider {
         {
             static WARNING: std::sync::Once = std::sync::Once::new();
             return Self::new(Self::PORTABLE, move |setup| {
-                WARNING.call_once(|| tracing::warn!("using a slower datapath: {}", SetupError::Forbidden(call)));
+                WARNING.call_once(|| tracing::warn!("using the datapath `portable`: {}", SetupError::Forbidden(call)));
                 portable::Portable::open(setup)
             });
         }
