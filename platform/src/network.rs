@@ -66,33 +66,46 @@ pub fn limit_write_stalls(socket: BorrowedFd<'_>, limit: Duration) -> io::Result
     }
 }
 
-/// Returns the control message for `sendmsg` that makes `source` the address from which a datagram
-/// is sent (RFC 3542 §6.1, and its counterpart for IPv4). Linux and macOS both know it.
-pub fn source_control(source: IpAddr) -> Vec<u8> {
-    fn place<T>(octets: &[u8], at: usize) -> Vec<u8> {
-        let mut value = vec![0; size_of::<T>()];
-        value[at..][..octets.len()].copy_from_slice(octets);
-        value
+/// The control message for `sendmsg` that sets the address from which a datagram is sent (RFC 3542
+/// §6.1, and its counterpart for IPv4). Linux and macOS both know it.
+///
+/// The message is at the start of the value, and is aligned as its header. So it can follow another
+/// control message in a `#[repr(C)]` struct.
+#[derive(Debug)]
+#[repr(C)]
+pub struct SourceControl {
+    /// Room for the longest case: a header of 16 bytes, an `in6_pktinfo`, and padding.
+    bytes: [u8; 40],
+    len: usize,
+}
+
+impl SourceControl {
+    /// Creates the message without an allocation, because each datagram may need one.
+    pub fn new(source: IpAddr) -> Self {
+        let (level, kind, value_len) = match source {
+            IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_PKTINFO, size_of::<libc::in_pktinfo>()),
+            IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, size_of::<libc::in6_pktinfo>()),
+        };
+        let mut bytes = [0; 40];
+        // SAFETY: the macros only compute lengths, and a header consists of integers. The array has
+        // room for the header.
+        let (value_at, len) = unsafe {
+            let mut header: libc::cmsghdr = std::mem::zeroed();
+            (header.cmsg_len, header.cmsg_level, header.cmsg_type) = (libc::CMSG_LEN(value_len as _) as _, level, kind);
+            bytes.as_mut_ptr().cast::<libc::cmsghdr>().write_unaligned(header);
+            (libc::CMSG_LEN(0) as usize, libc::CMSG_SPACE(value_len as _) as usize)
+        };
+        let value = &mut bytes[value_at..len];
+        match source {
+            IpAddr::V4(ip) => value[offset_of!(libc::in_pktinfo, ipi_spec_dst)..][..4].copy_from_slice(&ip.octets()),
+            IpAddr::V6(ip) => value[offset_of!(libc::in6_pktinfo, ipi6_addr)..][..16].copy_from_slice(&ip.octets()),
+        }
+        Self { bytes, len }
     }
-    let (level, kind, value) = match source {
-        IpAddr::V4(ip) => {
-            let at = offset_of!(libc::in_pktinfo, ipi_spec_dst);
-            (libc::IPPROTO_IP, libc::IP_PKTINFO, place::<libc::in_pktinfo>(&ip.octets(), at))
-        }
-        IpAddr::V6(ip) => {
-            let at = offset_of!(libc::in6_pktinfo, ipi6_addr);
-            (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, place::<libc::in6_pktinfo>(&ip.octets(), at))
-        }
-    };
-    // SAFETY: the macros only compute lengths, and a header consists of integers. The message has
-    // room for the header.
-    unsafe {
-        let mut header: libc::cmsghdr = std::mem::zeroed();
-        (header.cmsg_len, header.cmsg_level, header.cmsg_type) = (libc::CMSG_LEN(value.len() as _) as _, level, kind);
-        let mut message = vec![0; libc::CMSG_SPACE(value.len() as _) as usize];
-        message.as_mut_ptr().cast::<libc::cmsghdr>().write_unaligned(header);
-        message[libc::CMSG_LEN(0) as usize..][..value.len()].copy_from_slice(&value);
-        message
+
+    /// Returns the message with its padding.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes[..self.len]
     }
 }
 

@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hovercraft_platform::network::source_control;
+use hovercraft_platform::network::SourceControl;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use r2p2::{Address, Instant};
@@ -249,7 +249,7 @@ fn send(socket: &Socket, to: Address, packet: &[u8]) -> io::Result<usize> {
     let Some(source) = socket.source().filter(|source| source.is_ipv4() == to.ip().is_ipv4()) else {
         return socket.udp().send_to(packet, target);
     };
-    let (target, parts, control) = (target.into(), [IoSlice::new(packet)], source_control(source));
-    let message = MsgHdr::new().with_addr(&target).with_buffers(&parts).with_control(&control);
+    let (target, parts, control) = (target.into(), [IoSlice::new(packet)], SourceControl::new(source));
+    let message = MsgHdr::new().with_addr(&target).with_buffers(&parts).with_control(control.as_bytes());
     SockRef::from(socket.udp()).sendmsg(&message, 0)
 }

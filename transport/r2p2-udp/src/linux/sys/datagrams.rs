@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use hovercraft_platform::network::SourceControl;
 use libc::{c_int, cmsghdr, iovec, mmsghdr, sockaddr_in, sockaddr_in6, socklen_t};
 use r2p2::Address;
 use socket2::SockRef;
@@ -123,8 +124,8 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
         if let Some(source) = source.filter(|source| source.is_ipv4() == first.to.ip().is_ipv4()) {
             // A length of 0 asks for no cuts.
             let cut = Control::cut_every(if run.len() > 1 { first.packet.len() } else { 0 });
-            let both = sourced[i].write(Sourced::new(cut, source));
-            message.msg_hdr.msg_controllen = size_of::<Sourced>() as _;
+            let both = sourced[i].write(Sourced { cut, source: SourceControl::new(source) });
+            message.msg_hdr.msg_controllen = (size_of::<Control>() + both.source.as_bytes().len()) as _;
             message.msg_hdr.msg_control = std::ptr::from_mut(both).cast();
         }
         count = i + 1;
@@ -217,34 +218,14 @@ impl Notes {
     }
 }
 
-/// A [`Control`], followed by a control message with the source address. The unused rest is shorter
-/// than a header, so the kernel ignores it.
+/// A [`Control`], followed by a control message with the source address.
 #[repr(C)]
 struct Sourced {
     cut: Control,
-    header: cmsghdr,
-    value: [u8; 20],
+    source: SourceControl,
 }
 
-impl Sourced {
-    fn new(cut: Control, source: IpAddr) -> Self {
-        let (mut header, mut value) = (Control::new().header, [0; 20]);
-        let len = match source {
-            IpAddr::V4(ip) => {
-                (header.cmsg_level, header.cmsg_type) = (libc::IPPROTO_IP, libc::IP_PKTINFO);
-                value[offset_of!(libc::in_pktinfo, ipi_spec_dst)..][..4].copy_from_slice(&ip.octets());
-                size_of::<libc::in_pktinfo>()
-            }
-            IpAddr::V6(ip) => {
-                (header.cmsg_level, header.cmsg_type) = (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO);
-                value[..16].copy_from_slice(&ip.octets());
-                size_of::<libc::in6_pktinfo>()
-            }
-        };
-        header.cmsg_len = (size_of::<cmsghdr>() + len) as _;
-        Self { cut, header, value }
-    }
-}
+const _: () = assert!(offset_of!(Sourced, source) == size_of::<Control>());
 
 /// Returns a message header with a name, `count` parts and an optional control message.
 fn message(name: &mut sockaddr_in6, parts: *mut iovec, count: usize, control: Option<&mut Control>) -> mmsghdr {
