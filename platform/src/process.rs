@@ -16,6 +16,12 @@ pub fn exists(pid: u32) -> bool {
     sent.err().is_none_or(|error| error.raw_os_error() != Some(libc::ESRCH))
 }
 
+/// Returns the user id with which this process accesses files.
+pub fn own_uid() -> u32 {
+    // SAFETY: geteuid has no preconditions and cannot fail.
+    unsafe { libc::geteuid() }
+}
+
 /// Returns the ids of the children of a process.
 pub fn children(pid: u32) -> Vec<u32> {
     prefer_linux!(process::children().remove(&pid).unwrap_or_default());

@@ -5,6 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
+use crate::process::own_uid;
+
 /// Type of request and answer in sock_diag(7).
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// Length of `nlmsghdr` and `inet_diag_req_v2`.
@@ -16,11 +18,6 @@ const INODE_AT: usize = 84;
 pub(crate) fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
     let is_local = [local, peer].iter().all(|address| address.ip().to_canonical().is_loopback());
     is_local && owner(peer, local).is_some_and(|uid| uid == 0 || uid == own_uid())
-}
-
-fn own_uid() -> u32 {
-    // SAFETY: geteuid has no preconditions and cannot fail.
-    unsafe { libc::geteuid() }
 }
 
 /// The user who owns the socket at `source` that is connected to `destination`. A search of

@@ -24,6 +24,7 @@ use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt}
 use std::path::{Path, PathBuf};
 
 use hovercraft_platform::file::{Access, hidden_access};
+pub use hovercraft_platform::process::own_uid;
 use writers::{is_open_to_others, is_trusted_user};
 
 /// Maximum number of symbolic links in a path, as in Linux.
@@ -304,10 +305,4 @@ pub(crate) fn check_writable(path: &Path) -> io::Result<()> {
     // SAFETY: the string ends with a zero, and lives during the call.
     let is_permitted = unsafe { libc::access(path.as_ptr(), libc::R_OK | libc::W_OK) } == 0;
     if is_permitted { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-/// The user id with which this process accesses files.
-pub fn own_uid() -> u32 {
-    // SAFETY: geteuid has no preconditions and cannot fail.
-    unsafe { libc::geteuid() }
 }
