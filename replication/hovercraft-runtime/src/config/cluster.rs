@@ -465,7 +465,9 @@ impl ClusterConfig {
     }
 
     fn validate_datapath(&self) -> Result<(), ConfigError> {
-        let is_built_in = Provider::BUILT_IN.contains(&Provider::named(&self.datapath)?.name());
+        // `auto` always exists. Resolving it would probe system calls, which the start does anyway.
+        let is_built_in =
+            self.datapath == Provider::AUTO || Provider::BUILT_IN.contains(&Provider::named(&self.datapath)?.name());
         let needs_raw_socket = self.router.as_ref().is_some_and(|router| !router.servers.is_empty());
         if needs_raw_socket && !is_built_in { Err(ConfigError::RouterServersDatapath) } else { Ok(()) }
     }
