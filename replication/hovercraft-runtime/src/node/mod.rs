@@ -150,3 +150,15 @@ fn start_machine(
     tracing::info!(%node, service = name, requests = %entry.requests, peers = %entry.peers, datapath, "node started");
     Ok(running)
 }
+
+/// Opens a datapath with one socket on loopback, for tests of the parts of a node.
+#[cfg(test)]
+fn loopback_datapath(clock: r2p2_udp::Clock) -> Box<dyn r2p2_udp::Datapath> {
+    use std::net::{Ipv4Addr, UdpSocket};
+
+    use r2p2_udp::{Provider, Setup, SocketOptions};
+
+    let mut setup = Setup::new(clock);
+    setup.add_socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
+    Provider::default().open(setup).unwrap()
+}

@@ -387,11 +387,10 @@ impl<T: Write> Write for Interrupted<'_, T> {
 
 #[cfg(all(test, not(loom)))]
 mod tests {
-    use std::net::{Ipv4Addr, UdpSocket};
-
-    use r2p2_udp::{Clock, Provider, Setup, SocketOptions};
+    use r2p2_udp::Clock;
 
     use super::*;
+    use crate::node::loopback_datapath;
     use hovercraft_core::applier::ApplierConfig;
     use hovercraft_core::service::{BoxError, Class, Context, QueryContext, Reply, StateMachine};
     use hovercraft_core::snapshot::MemoryArchive;
@@ -420,9 +419,7 @@ mod tests {
     /// snapshot.
     #[test]
     fn a_restore_cancelled_by_a_stopping_node_is_not_an_error() {
-        let mut setup = Setup::new(Clock::new());
-        setup.add_socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
-        let datapath = Provider::default().open(setup).unwrap();
+        let datapath = loopback_datapath(Clock::new());
         let mut archive =
             ArchiveThread::spawn(Box::new(MemoryArchive::new()), None, datapath.waker(), NodeId(1)).unwrap();
         let handle = archive.handle();

@@ -266,12 +266,10 @@ fn write_all<S: Storage>(store: S, shared: &Shared<S>, waker: &Waker) -> Result<
 
 #[cfg(all(test, not(loom)))]
 mod tests {
-    use std::net::{Ipv4Addr, UdpSocket};
-
     use r2p2_udp::datapath::Datapath;
-    use r2p2_udp::{Provider, Setup, SocketOptions};
 
     use super::*;
+    use crate::node::loopback_datapath;
     use hovercraft_core::storage::Stored;
 
     /// Limit after which a test fails instead of hanging. No test comes close to it.
@@ -342,9 +340,7 @@ mod tests {
     type Seen = Arc<Mutex<Vec<u64>>>;
 
     fn spawn(clock: Clock, fails_at: u64) -> (Box<dyn Datapath>, Disk<TestStore>, Seen) {
-        let mut setup = Setup::new(clock);
-        setup.add_socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
-        let sockets = Provider::default().open(setup).unwrap();
+        let sockets = loopback_datapath(clock);
         let seen = Arc::default();
         let store = TestStore { seen: Arc::clone(&seen), synced: 0, room: 0, fails_at };
         let disk = Disk::spawn(store, sockets.waker(), NodeId(1), false).unwrap();

@@ -1,13 +1,14 @@
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use hovercraft_core::id::{Incarnation, NodeId};
 use hovercraft_core::membership::Addresses;
-use r2p2_udp::{Datapath, Provider, Setup, SocketOptions};
+use r2p2_udp::Datapath;
 
 use super::hello::HELLO_LEN;
 use super::*;
+use crate::node::loopback_datapath;
 
 /// Limit after which a test fails instead of hanging. No test comes close to it.
 const GUARD: Duration = Duration::from_secs(60);
@@ -35,9 +36,7 @@ fn watch(id: u16, addresses: &[Address]) -> (Watch, Box<dyn Datapath>) {
 
 fn watch_with(id: u16, addresses: &[Address], secrets: Vec<Secret>) -> (Watch, Box<dyn Datapath>) {
     let clock = Clock::new();
-    let mut setup = Setup::new(clock);
-    setup.add_socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
-    let sockets = Provider::default().open(setup).unwrap();
+    let sockets = loopback_datapath(clock);
     let address = addresses[usize::from(id - 1)];
     let mut watch = Watch::spawn(
         (GROUP, member(id), u64::from(id) * 100),

@@ -1,14 +1,14 @@
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::Ipv4Addr;
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::{Address, Digest, Instant};
-use r2p2_udp::{Provider, Setup, SocketOptions};
 
 use super::*;
 use crate::config::{ClusterConfig, LocalPorts};
 use crate::node::group::archive::ArchiveThread;
+use crate::node::loopback_datapath;
 use crate::node::process::Sockets;
 use hovercraft_core::StateMachine;
 use hovercraft_core::applier::{ApplierConfig, Committed, Work};
@@ -105,9 +105,7 @@ fn a_panic_outside_the_service_stops_the_node() {
 
 fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
     let clock = Clock::new();
-    let mut setup = Setup::new(clock);
-    setup.add_socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
-    let sockets = Sockets::plain(Provider::default().open(setup).unwrap(), clock);
+    let sockets = Sockets::plain(loopback_datapath(clock), clock);
     let config = ClusterConfig::local(1, &LocalPorts::default());
     let answers = sockets.answers(&config, &config.nodes[0], None);
     let applier = Applier::new(Gated { gate }, ApplierConfig::new(NodeId(1)));
