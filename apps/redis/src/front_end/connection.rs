@@ -598,8 +598,11 @@ impl Connection {
 
     /// Ends the first `count` commands of the queue with this output.
     pub(super) fn answer(&mut self, count: usize, output: &[u8]) {
-        // Most output has no error, and needs no parsing.
-        let mut rest = if count > 1 && !output.contains(&b'-') { &[] } else { output };
+        // Most output has no error, and needs no parsing. An error is a line that begins with `-`.
+        // The search for that byte alone is faster, so it comes first.
+        let may_have_error =
+            || output.starts_with(b"-") || output.contains(&b'-') && output.windows(2).any(|pair| pair == b"\n-");
+        let mut rest = if count > 1 && !may_have_error() { &[] } else { output };
         for (at, input) in self.queue.drain(..count.min(self.queue.len())).enumerate() {
             let kind = rest.strip_prefix(b"-").and_then(|error| error.split(u8::is_ascii_whitespace).next());
             let error = kind.map(|kind| String::from_utf8_lossy(&kind[..kind.len().min(32)]).into_owned());
