@@ -15,7 +15,7 @@ use mio::{Interest, Registry, Token};
 
 use super::connection::Connection;
 use super::connections::Connections;
-use crate::moving::{Export, TemporaryDirectory};
+use crate::moving::{Directory, Export};
 use crate::resp::write;
 
 /// Maximum number of exports of one user at a time. Each needs a thread, and room in `TMPDIR`.
@@ -35,7 +35,7 @@ struct Running {
     pipe: Option<Receiver>,
     thread: JoinHandle<()>,
     /// The event loop owns it, because the end of the process would not unwind the thread.
-    _directory: TemporaryDirectory,
+    _directory: Directory,
 }
 
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ impl Exports {
         if self.0.iter().filter(|it| it.user == user && !it.thread.is_finished()).count() >= EXPORTS_MAX {
             return Err(io::Error::other(format!("{EXPORTS_MAX} exports of this user are running; try later")));
         }
-        let (directory, (reader, writer)) = (TemporaryDirectory::new()?, io::pipe()?);
+        let (directory, (reader, writer)) = (Directory::temporary()?, io::pipe()?);
         let mut pipe = Receiver::from(OwnedFd::from(reader));
         pipe.set_nonblocking(true)?;
         registry.register(&mut pipe, token, Interest::READABLE)?;

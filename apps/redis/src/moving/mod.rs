@@ -10,10 +10,9 @@ mod follow;
 mod importer;
 mod source;
 pub(crate) mod step;
-mod temporary;
 
 pub use export::Export;
 pub use importer::{Error, Importer, Observer, Progress};
 pub use source::Source;
-pub use temporary::TemporaryDirectory;
-pub(crate) use temporary::unnamed_file;
+
+pub use crate::server::Directory;

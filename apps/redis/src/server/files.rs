@@ -1,4 +1,4 @@
-//! The node's access to the temporary files of its servers.
+//! Temporary files: those of a node's servers, and those of imports and exports.
 //!
 //! A server that has escaped from Lua controls the contents of its directories. So the node follows
 //! no link in them.
@@ -17,12 +17,20 @@ const PREFIX: &str = "hovercraft-redis-";
 
 /// A private directory that is removed when it is dropped.
 #[derive(Debug)]
-pub(super) struct Directory {
+pub struct Directory {
     path: PathBuf,
     handle: File,
 }
 
 impl Directory {
+    /// Creates an empty directory in `TMPDIR`.
+    ///
+    /// # Errors
+    /// Why there is none, and what to do.
+    pub fn temporary() -> io::Result<Self> {
+        Self::new(&std::env::temp_dir())
+    }
+
     pub(super) fn new(parent: &Path) -> io::Result<Self> {
         let path = private_directory(parent)?;
         Ok(Self { handle: open_directory(&path)?, path })
@@ -51,8 +59,14 @@ impl Directory {
         Ok(directory)
     }
 
-    pub(super) fn path(&self) -> &Path {
+    /// Returns the path of the directory.
+    pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Creates a file that has no name, and so outlasts this directory. Writes go to its end.
+    pub(crate) fn unnamed_file(&self) -> io::Result<File> {
+        unnamed(&self.path)
     }
 
     /// Returns a path of an entry that is short enough for the address of a socket.
@@ -126,7 +140,7 @@ mod tests {
 
     #[test]
     fn only_the_directories_of_ended_nodes_are_removed() {
-        let parent = Directory::new(&std::env::temp_dir()).unwrap();
+        let parent = Directory::temporary().unwrap();
         let running = Directory::of_node(parent.path()).unwrap();
         let [left, other] = [new_id(), "notes".to_owned()].map(|name| parent.path().join(format!("{PREFIX}{name}")));
         [&left, &other].iter().for_each(|path| fs::create_dir_all(path.join("files")).unwrap());
@@ -136,7 +150,7 @@ mod tests {
 
     #[test]
     fn a_dump_follows_no_link() {
-        let parent = Directory::new(&std::env::temp_dir()).unwrap();
+        let parent = Directory::temporary().unwrap();
         let secret = parent.path().join(NAME);
         fs::write(&secret, "key").unwrap();
         let (with_link, linked) = (private_directory(parent.path()).unwrap(), parent.path().join("link"));

@@ -33,6 +33,7 @@ use hovercraft_runtime::log_output;
 pub(crate) use batch::{Batch, Replies};
 use child::{Ending, Installation};
 pub(crate) use dump::Dump;
+pub use files::Directory;
 use journal::Journal;
 use process::Process;
 pub use sandbox::sandbox;

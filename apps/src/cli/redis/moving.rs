@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hovercraft_program::command::{ClusterArgs, EXIT_FAILED, Failure, StopSignals, say, tell, tell_progress};
-use hovercraft_redis::moving::{Error, Export, Importer, Observer, Progress, Source, TemporaryDirectory};
+use hovercraft_redis::moving::{Directory, Error, Export, Importer, Observer, Progress, Source};
 use hovercraft_runtime::client::ClientOptions;
 use hovercraft_runtime::trusted;
 use r2p2::Instant;
@@ -114,7 +114,7 @@ pub(super) fn export(ExportArgs { file }: &ExportArgs, cluster: &ClusterArgs) ->
         return Err(cannot_write(io::Error::other("it is no regular file")));
     }
     let (options, signals) = (options(cluster)?, StopSignals::listen()?);
-    let directory = TemporaryDirectory::new().map_err(Failure::new)?;
+    let directory = Directory::temporary().map_err(Failure::new)?;
     let part = file.with_extension(format!("{}.part", std::process::id()));
     let mut to = File::options().write(true).create_new(true).mode(0o600).open(&part).map_err(cannot_write)?;
     let leftovers = (directory.path().to_owned(), part.clone());

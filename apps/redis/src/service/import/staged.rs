@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use serde::{Deserialize, Serialize};
 
 use super::EARLIEST;
-use crate::moving::unnamed_file;
+use crate::moving::Directory;
 use crate::request::{DATABASES, PIECE_LEN};
 use crate::resp::read;
 use crate::server::{Batch, Server};
@@ -36,7 +36,8 @@ impl Staged {
 
     pub(in crate::service) fn append(&mut self, bytes: &[u8]) {
         let explain = |error| format!("cannot store the file: {error}; free disk space, or set TMPDIR for the nodes");
-        let file = self.file.take().unwrap_or_else(|| unnamed_file().map(Arc::new).map_err(explain));
+        let create = || Directory::temporary()?.unnamed_file();
+        let file = self.file.take().unwrap_or_else(|| create().map(Arc::new).map_err(explain));
         self.file = Some(file.and_then(|file| (&*file).write_all(bytes).map(|()| file).map_err(explain)));
         self.len += bytes.len() as u64;
         self.verdict.take();
