@@ -19,7 +19,7 @@ mod table;
 
 use hovercraft_runtime::config::{ClusterConfig, LimitsSection, Threads};
 
-pub use front_end::{FrontEnd, Options, password};
+pub use front_end::{FrontEnd, Options, password, read_password};
 pub use server::sandbox;
 pub use service::Redis;
 

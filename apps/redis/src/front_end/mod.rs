@@ -59,7 +59,7 @@ use stream::KEPT_MAX;
 use tls::Certificate;
 use transfers::SOCKETS_MAX;
 use users::Users;
-pub use users::password;
+pub use users::{password, read_password};
 
 /// Maximum number of connections accepted in one turn, so that a flood of them starves no client.
 const ACCEPTS_MAX: usize = 256;

@@ -48,7 +48,7 @@ impl Password {
 
     fn chosen(file: &Path) -> io::Result<Self> {
         let source = Source::Chosen(FileWatch::new(file));
-        Ok(Self { text: first_line(file)?, source, next_look: Instant::ZERO })
+        Ok(Self { text: read_password(file)?, source, next_look: Instant::ZERO })
     }
 
     fn follow(&mut self, now: Instant) {
@@ -60,7 +60,7 @@ impl Password {
             Source::Key(file, watch) => {
                 watch.as_mut().and_then(|watch| watch.replaced(|keys| keys.client(None))).map(|_| password(file))
             }
-            Source::Chosen(watch) => watch.has_changed().then(|| first_line(watch.path())),
+            Source::Chosen(watch) => watch.has_changed().then(|| read_password(watch.path())),
         };
         match read {
             Some(Ok(text)) => self.text = text,
@@ -76,7 +76,11 @@ impl Password {
     }
 }
 
-fn first_line(file: &Path) -> io::Result<String> {
+/// Reads a password from the first line of a file.
+///
+/// # Errors
+/// If the file cannot be read, other users can access it, or its first line is empty.
+pub fn read_password(file: &Path) -> io::Result<String> {
     let text = trusted::read_credentials(file, true).map_err(io::Error::other)?;
     let line = text.lines().next().filter(|line| !line.is_empty()).map(str::to_owned);
     line.ok_or_else(|| io::Error::other(format!("{} is empty; write the password into its first line", file.display())))

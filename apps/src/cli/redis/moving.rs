@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use hovercraft_program::command::{ClusterArgs, EXIT_FAILED, Failure, StopSignals, say, tell, tell_progress};
 use hovercraft_redis::moving::{Directory, Error, Export, Importer, Observer, Progress, Source};
+use hovercraft_redis::read_password;
 use hovercraft_runtime::client::ClientOptions;
-use hovercraft_runtime::trusted;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -35,7 +35,7 @@ pub(super) struct ImportArgs {
     /// Copy this master, and follow its writes until Ctrl-C or SIGTERM.
     #[arg(long, value_name = "HOST:PORT")]
     follow: Option<String>,
-    /// File with the password of the source.
+    /// File with the password of the source in its first line. No other user may have access to it.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "finish", "abort"])]
     source_password: Option<PathBuf>,
     /// User at the source, who needs +psync +replconf +info +time [default: its default user].
@@ -66,7 +66,8 @@ pub(super) fn import(args: &ImportArgs, cluster: &ClusterArgs) -> Result<(), Fai
     if let Some(path) = &args.file {
         import_file(&mut importer, path)
     } else if let Some(address) = &args.follow {
-        let password = args.source_password.as_deref().map(read_password).transpose()?;
+        let password = args.source_password.as_deref().map(read_password).transpose().map_err(Failure::usage)?;
+        let password = password.map(String::into_bytes);
         follow(&mut importer, &Source { address: address.clone(), user: args.source_user.clone(), password })
     } else if args.finish {
         importer.finish().map_err(Failure::new).map(|()| say("the import is finished: clients may write"))
@@ -101,11 +102,6 @@ fn follow(importer: &mut Importer, source: &Source) -> Result<(), Failure> {
     })?;
     say(format_args!("the cluster has caught up with {} and no longer follows it: clients may write", source.address));
     Ok(())
-}
-
-fn read_password(path: &Path) -> Result<Vec<u8>, Failure> {
-    let explain = |error| Failure::usage(format!("cannot read the password in {}: {error}", path.display()));
-    Ok(trusted::read_to_string(path).map_err(explain)?.trim_end_matches(['\r', '\n']).into())
 }
 
 pub(super) fn export(ExportArgs { file }: &ExportArgs, cluster: &ClusterArgs) -> Result<(), Failure> {

@@ -2,6 +2,7 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
@@ -162,6 +163,9 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     source.expect(&format!("{FILL}\nACL SETUSER mover on >secret +psync +replconf +info +time"), "OK");
     let follow = ["import", "--follow", &plain.address, "--source-user", "mover", "--source-password", &password];
     fs::write(&password, "wrong\n").unwrap();
+    fs::set_permissions(&password, fs::Permissions::from_mode(0o644)).unwrap();
+    assert!(redis(&cluster, &follow).bad(2).contains("chmod 600"));
+    fs::set_permissions(&password, fs::Permissions::from_mode(0o600)).unwrap();
     assert!(redis(&cluster, &follow).bad(1).contains("WRONGPASS"));
     fs::write(&password, "secret\n").unwrap();
     let start = |cluster: &Cluster| Process::spawn(&mut command(cluster, &follow)).unwrap();
