@@ -787,11 +787,30 @@ fn label(name: &[u8]) -> Result<String, &'static str> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::front_end::listener::tests::socket_pair;
     use crate::front_end::probe::tests::round;
     use crate::front_end::users::tests::users;
+
+    /// Returns the context of a front end for three nodes, at time zero.
+    pub(in crate::front_end) fn context<'a>(
+        users: &'a Users,
+        sentinel: &'a Sentinel,
+        probe: &'a Probe,
+        scripts: &'a mut Scripts,
+    ) -> Context<'a> {
+        Context {
+            now: Instant::ZERO,
+            len_max: 1000,
+            nodes: 3,
+            allows_debugging: false,
+            users,
+            sentinel,
+            probe,
+            scripts,
+        }
+    }
 
     /// A connection with its surroundings. Input and output bypass the socket.
     struct Client {
@@ -818,17 +837,7 @@ mod tests {
             self.connection.transferred(Transferred::Read { bytes: input.as_bytes(), is_short: true });
             let (users, probe, scripts) = (&self.users, &self.probe, &mut self.scripts);
             let sentinel = &Sentinel::new("main".to_owned(), Some(("host".to_owned(), 7)));
-            let mut context = Context {
-                now: Instant::ZERO,
-                len_max: 1000,
-                nodes: 3,
-                allows_debugging: false,
-                users,
-                sentinel,
-                probe,
-                scripts,
-            };
-            let served = self.connection.serve(&mut context, &mut []);
+            let served = self.connection.serve(&mut context(users, sentinel, probe, scripts), &mut []);
             self.connection.check();
             if let Served::Send(_, part) = served { Some(part) } else { None }
         }

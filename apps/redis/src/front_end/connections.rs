@@ -363,6 +363,7 @@ mod tests {
     use std::io::Read as _;
 
     use super::*;
+    use crate::front_end::connection::tests::context;
     use crate::front_end::listener::tests::socket_pair;
     use crate::front_end::scripts::Scripts;
     use crate::front_end::sentinel::Sentinel;
@@ -389,16 +390,7 @@ mod tests {
     fn serve_all(connections: &mut Connections) {
         let (users, probe, scripts) = (&users(&["a", "b"]), &Probe::new(None), &mut Scripts::default());
         let sentinel = &Sentinel::new(String::new(), None);
-        let mut context = Context {
-            now: Instant::ZERO,
-            len_max: 1000,
-            nodes: 3,
-            allows_debugging: false,
-            users,
-            sentinel,
-            probe,
-            scripts,
-        };
+        let mut context = context(users, sentinel, probe, scripts);
         while connections.ready() > 0 {
             connections.transfer();
             connections.serve_next(&mut context);
