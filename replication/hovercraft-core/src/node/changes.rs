@@ -417,6 +417,10 @@ impl Changes<'_> {
         if !released.is_ready() {
             return Err(CommandError::CannotRelease(released.to_string()));
         }
+        if let Some(node) = without.iter().find(|node| !upgrade.waits_for(**node)) {
+            let why = format!("{node} answers, and has the new program; repeat the command without naming it");
+            return Err(CommandError::CannotRelease(why));
+        }
         if !membership.is_quorum(|id| !upgrade.waits_for(id.node())) {
             let why = format!("no majority has a program of {}", upgrade.target());
             return Err(CommandError::CannotRelease(why));

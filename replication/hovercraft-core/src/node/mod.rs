@@ -1568,7 +1568,8 @@ impl Node {
     /// Ends a hold. If `without` names nodes, changes the version at once although they are silent.
     ///
     /// # Errors
-    /// [`CommandError::CannotRelease`] if the version cannot change without these nodes either.
+    /// [`CommandError::CannotRelease`] if the version cannot change without these nodes either, or
+    /// if one of them answers while a change waits.
     pub fn release_upgrade(&mut self, now: Instant, without: &[NodeId]) -> Result<(), CommandError> {
         self.change(now, |changes| changes.release_upgrade(without))
     }

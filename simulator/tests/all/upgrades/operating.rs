@@ -291,6 +291,18 @@ fn an_operator_releases_the_change_without_a_member_that_is_down() {
     (0..2).for_each(release_without);
 }
 
+#[test]
+fn a_release_does_not_leave_out_a_member_that_runs_the_new_program() {
+    let mut cluster = Cluster::new(0, true);
+    cluster.command(|node, now| node.hold_upgrade(now));
+    cluster.install(&[1, 2, 3], V2);
+    cluster.assert_waits("an operator holds it");
+    let refused = cluster.world.command(|node, now| node.release_upgrade(now, &[NodeId(3)]));
+    assert!(matches!(&refused, Err(CommandError::CannotRelease(why)) if why.contains("n3 answers")), "{refused:?}");
+    cluster.command(|node, now| node.release_upgrade(now, &[]));
+    cluster.assert_reaches(2);
+}
+
 /// Version 3 lacks version 1, and starts on the data of all nodes.
 pub(super) fn restart_without_previous(seed: u64) {
     let mut cluster = Cluster::new(seed, true);
