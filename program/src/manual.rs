@@ -1,8 +1,8 @@
 //! `hovercraft completions` and `hovercraft manual`: the command line for shells and for `man`.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::{fs, io};
 
 use clap_complete::aot::{Shell, generate};
 use hovercraft_runtime::trusted;
@@ -49,6 +49,43 @@ pub(crate) fn pages(Pages { directory }: Pages) -> Result<ExitCode, Failure> {
 /// Writes the pages of a command and of its visible subcommands.
 fn write(command: &clap::Command, directory: &Path) -> io::Result<()> {
     // Long names fill the header and the footer, so nothing else has room there.
-    clap_mangen::Man::new(command.clone()).source(program_name()).manual(" ").date(" ").generate_to(directory)?;
+    let man = clap_mangen::Man::new(command.clone()).source(program_name()).manual(" ").date(" ");
+    let mut page = Vec::new();
+    man.render(&mut page)?;
+    fs::write(directory.join(man.get_filename()), with_usual_sections(&String::from_utf8_lossy(&page)))?;
     command.get_subcommands().filter(|sub| !sub.is_hide_set()).try_for_each(|sub| write(sub, directory))
+}
+
+/// Sorts the paragraphs of the section EXTRA into the sections that readers of manual pages know.
+/// The generator puts all text there that follows the options in the help.
+fn with_usual_sections(page: &str) -> String {
+    let Some((before, rest)) = page.split_once(".SH EXTRA\n") else { return page.to_owned() };
+    let (extra, after) = rest.split_at(rest.find("\n.SH ").map_or(rest.len(), |at| at + 1));
+    let (mut exit, mut notes, mut examples) = (Vec::new(), Vec::new(), Vec::new());
+    for paragraph in extra.trim_end().split("\n\n") {
+        match paragraph.split_once('\n') {
+            Some(("Example:" | "Examples:", lines)) => examples.push(lines),
+            _ if paragraph.starts_with("Exit code") => exit.push(paragraph),
+            _ => notes.push(paragraph),
+        }
+    }
+    let sections = [("\"EXIT STATUS\"", exit), ("NOTES", notes), ("EXAMPLES", examples)].map(|(name, text)| {
+        if text.is_empty() { String::new() } else { format!(".SH {name}\n{}\n", text.join("\n\n")) }
+    });
+    [before, &sections.concat(), after].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_text_behind_the_options_gets_the_usual_sections() {
+        let page = ".SH NAME\na\n.SH EXTRA\nExamples:\n  b\n  c\n\nKeys:\n  q\n\nExit code 1.\n.SH VERSION\nv\n";
+        let sorted = ".SH NAME\na\n.SH \"EXIT STATUS\"\nExit code 1.\n.SH NOTES\nKeys:\n  q\n\
+                      .SH EXAMPLES\n  b\n  c\n.SH VERSION\nv\n";
+        assert_eq!(with_usual_sections(page), sorted);
+        assert_eq!(with_usual_sections(".SH EXTRA\nExample:\n  b\n"), ".SH EXAMPLES\n  b\n");
+        assert_eq!(with_usual_sections(".SH NAME\na\n"), ".SH NAME\na\n");
+    }
 }

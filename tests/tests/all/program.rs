@@ -106,6 +106,7 @@ fn every_program_has_completions_and_manual_pages_under_its_own_name() {
     run_book(scratch.path("").as_ref(), ["manual", &scratch.path("man1")]).good();
     let page = fs::read_to_string(directory.join("book-cluster-backup.1")).expect("the page exists");
     assert!(page.contains("book cluster backup") && !page.contains("hovercraft cluster"), "{page}");
+    assert!(page.contains(".SH EXAMPLES\n") && !page.contains(".SH EXTRA"), "{page}");
     let version = run(["--version"]);
     assert!(version.good().contains(", commit ") && version.good().contains("journal "), "{version:?}");
 }
