@@ -598,8 +598,11 @@ impl Connection {
 
     /// Ends the first `count` commands of the queue with this output.
     pub(super) fn answer(&mut self, count: usize, output: &[u8]) {
-        // Most output has no error, and needs no parsing.
-        let mut rest = if count > 1 && !output.contains(&b'-') { &[] } else { output };
+        // Most output has no error, and needs no parsing. An error is a line that begins with `-`.
+        // The search for that byte alone is faster, so it comes first.
+        let may_have_error =
+            || output.starts_with(b"-") || output.contains(&b'-') && output.windows(2).any(|pair| pair == b"\n-");
+        let mut rest = if count > 1 && !may_have_error() { &[] } else { output };
         for (at, input) in self.queue.drain(..count.min(self.queue.len())).enumerate() {
             let kind = rest.strip_prefix(b"-").and_then(|error| error.split(u8::is_ascii_whitespace).next());
             let error = kind.map(|kind| String::from_utf8_lossy(&kind[..kind.len().min(32)]).into_owned());
@@ -784,11 +787,30 @@ fn label(name: &[u8]) -> Result<String, &'static str> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::front_end::listener::tests::socket_pair;
     use crate::front_end::probe::tests::round;
     use crate::front_end::users::tests::users;
+
+    /// Returns the context of a front end for three nodes, at time zero.
+    pub(in crate::front_end) fn context<'a>(
+        users: &'a Users,
+        sentinel: &'a Sentinel,
+        probe: &'a Probe,
+        scripts: &'a mut Scripts,
+    ) -> Context<'a> {
+        Context {
+            now: Instant::ZERO,
+            len_max: 1000,
+            nodes: 3,
+            allows_debugging: false,
+            users,
+            sentinel,
+            probe,
+            scripts,
+        }
+    }
 
     /// A connection with its surroundings. Input and output bypass the socket.
     struct Client {
@@ -815,17 +837,7 @@ mod tests {
             self.connection.transferred(Transferred::Read { bytes: input.as_bytes(), is_short: true });
             let (users, probe, scripts) = (&self.users, &self.probe, &mut self.scripts);
             let sentinel = &Sentinel::new("main".to_owned(), Some(("host".to_owned(), 7)));
-            let mut context = Context {
-                now: Instant::ZERO,
-                len_max: 1000,
-                nodes: 3,
-                allows_debugging: false,
-                users,
-                sentinel,
-                probe,
-                scripts,
-            };
-            let served = self.connection.serve(&mut context, &mut []);
+            let served = self.connection.serve(&mut context(users, sentinel, probe, scripts), &mut []);
             self.connection.check();
             if let Served::Send(_, part) = served { Some(part) } else { None }
         }
