@@ -4,6 +4,8 @@
 //!
 //! The crate `hovercraft-lab` builds further subcommands and options from these modules.
 
+#![forbid(unsafe_code)]
+
 pub mod cgroups;
 pub mod compare;
 pub mod curve;

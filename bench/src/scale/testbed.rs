@@ -39,8 +39,7 @@ pub(super) struct Testbed {
 impl Testbed {
     /// Fails if this program lacks the right or a tool to give nodes these resources.
     pub(super) fn check(resources: Resources) -> Result<(), Failure> {
-        // SAFETY: the call has no arguments, and cannot fail.
-        if unsafe { libc::geteuid() } != 0 {
+        if hovercraft_platform::process::own_uid() != 0 {
             return Err(Failure::new("`hovercraft bench scale` needs root")
                 .means("It gives each node a network namespace and a cgroup, and removes them afterwards.")
                 .todo("Run it with sudo. Without root, `hovercraft bench compare` derives the capacity from the cost of an operation."));

@@ -27,6 +27,7 @@ const N1: NodeId = NodeId(1);
 /// directories of a failed seed are kept.
 #[test]
 fn mutated_files_cause_no_panic() {
+    hovercraft_engines::install();
     let scratch = Scratch::new();
     let (data, backup) = (scratch.path("data"), scratch.path("backup"));
     let up = Up::start(&["--nodes", "1", "--fan-out", "unicast", "--data", &data, "--durability", "os"]);
