@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
-use hovercraft::{NodeId, node};
+use hovercraft::NodeId;
 use hovercraft_cli::kv::{Kv, Request};
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::StatusReport;

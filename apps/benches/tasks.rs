@@ -15,7 +15,7 @@ use hovercraft_core::NodeId;
 use hovercraft_kv::{Kv, Request};
 use hovercraft_runtime::client::{ClientOptions, Outcome};
 use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
-use hovercraft_runtime::{keys, node};
+use hovercraft_runtime::keys;
 
 const ROUNDS: usize = 5;
 const ROUND: Duration = Duration::from_secs(2);

@@ -10,7 +10,7 @@
 
 use std::error::Error;
 
-use hovercraft::{NodeId, node};
+use hovercraft::NodeId;
 use hovercraft_cli::counter::{Counter, Request};
 use hovercraft_runtime::client::{Client, Outcome, status};
 use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};

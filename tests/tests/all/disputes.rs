@@ -5,7 +5,6 @@ use hovercraft::{Class, Context, QueryContext};
 use hovercraft_core::service::BoxError;
 use hovercraft_runtime::client::{Client, Outcome};
 use hovercraft_runtime::config::{ClusterConfig, LocalPorts};
-use hovercraft_runtime::node;
 use system_tests::nodes::Nodes;
 use system_tests::{run, until};
 

@@ -14,7 +14,7 @@ use hovercraft_cli::kv::Request;
 use hovercraft_core::service::BoxError;
 use hovercraft_runtime::client::{Kind, PipelinedClient};
 use hovercraft_runtime::config::{ClusterConfig, Durability, LocalPorts, Threads};
-use hovercraft_runtime::node::{self, RunningNode};
+use hovercraft_runtime::node::RunningNode;
 use serde_json::Value;
 use system_tests::nodes::Nodes;
 use system_tests::{fresh_directory, run, until};
