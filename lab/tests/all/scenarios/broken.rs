@@ -270,6 +270,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
 ];
 
 #[test]
+#[ignore = "run by `.ci/full mutations`"]
 fn a_scenario_fails_where_its_rule_is_broken() {
     let passes = |(mutation, scenario): &&(Mutation, fn())| {
         mutation::set(Some(*mutation));
