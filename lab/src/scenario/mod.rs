@@ -32,8 +32,9 @@
 //! [`Setup::of`] starts a scenario with another service, whose requests are `(Kind, bytes)`:
 //!
 //! ```
+//! use lab::Scenario;
 //! use r2p2::client::{Kind, Outcome};
-//! use simulator::{Registers, Scenario, registers::Request};
+//! use simulator::{Registers, registers::Request};
 //!
 //! let mut s = Scenario::cluster(5).clients(2).with(|config| config.network.loss = 0.01).of(Registers::default);
 //! let leader = s.elect();

@@ -107,6 +107,7 @@ fn by_hand(mode: Mode, unicast: bool, nodes: u16) -> (f64, f64) {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn with_an_aggregator_the_leaders_datagrams_do_not_grow_with_the_group() {
     let mut table =
         String::from("mode                   N  leader sent  by hand  received  by hand  follower sent  received\n");

@@ -212,6 +212,7 @@ fn difference(failure: &Failure) -> &str {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_correct_service_is_clean() {
     assert_eq!(book(Mistake::None).find(60).map(|failure| failure.to_string()), None);
 }

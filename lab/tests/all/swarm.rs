@@ -10,6 +10,7 @@ use simulator::swarm::{Case, Verdict, seed_of};
 use simulator::{Registers, Simulation};
 
 #[test]
+#[ignore = "second tier"]
 fn a_short_swarm_is_clean() {
     for number in 0..40 {
         let report = swarm::run(seed_of(1, number));
@@ -67,6 +68,7 @@ fn every_feature_changes_some_run() {
 /// Seeds of runs that failed when the swarm drew fewer options than today. The comments name the
 /// bug. Bugs that could be reduced to a schedule also have a test of their own.
 #[test]
+#[ignore = "run by `.ci/run` beside the other tests"]
 fn kept_seeds_are_clean() {
     // These runs are older than bundles, which would change their schedules.
     let older = KEPT.iter().map(|seed| format!("--seed {seed} --without ordered-lone-reads,bundles"));

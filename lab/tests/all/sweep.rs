@@ -382,11 +382,13 @@ fn sweeps(durable: bool) {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn sweep_of_random_schedules() {
     sweeps(false);
 }
 
 #[test]
+#[ignore = "second tier"]
 fn sweep_of_random_schedules_with_disks() {
     sweeps(true);
 }

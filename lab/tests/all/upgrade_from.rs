@@ -81,6 +81,7 @@ fn state_machines_that_read_each_others_snapshots_pass() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn the_service_of_the_projects_own_swarm_passes() {
     assert_clean(lab::swarm::registers(), true);
 }
@@ -103,6 +104,7 @@ fn other_behaviour_without_a_higher_version_is_found() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn new_behaviour_before_the_change_is_found_and_reduced() {
     let failure = check(v2::Queue::<NEWEST_FIRST>::default).upgrade_from(Old::default).find(RUNS as u64);
     let failure = failure.expect("the mistake is found");

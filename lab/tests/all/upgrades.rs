@@ -68,6 +68,7 @@ fn roll(seed: u64) {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_rolling_upgrade_switches_at_one_entry_when_all_members_can() {
     (0..30).for_each(roll);
 }

@@ -17,6 +17,7 @@ fn count(up: &Up, expected: u64) {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn killing_all_nodes_at_once_loses_nothing() {
     for durability in ["sync", "os"] {
         let scratch = Scratch::new();
@@ -54,6 +55,7 @@ fn killing_all_nodes_under_load_loses_nothing_with_os() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn killing_all_nodes_between_snapshots_loses_nothing() {
     let mut cluster = kill_all_nodes_repeatedly(|config| {
         config.durability = Durability::Os;

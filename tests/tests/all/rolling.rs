@@ -8,21 +8,25 @@ use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 
 #[test]
+#[ignore = "second tier"]
 fn rolling_restart_with_durability_os() {
     restart_all_nodes_in_turn(Durability::Os, Mode::Hovercraft, Load::pipelined);
 }
 
 #[test]
+#[ignore = "second tier"]
 fn rolling_restart_with_durability_sync() {
     restart_all_nodes_in_turn(Durability::Sync, Mode::Hovercraft, Load::pipelined);
 }
 
 #[test]
+#[ignore = "second tier"]
 fn rolling_restart_in_mode_raft() {
     restart_all_nodes_in_turn(Durability::Os, Mode::Raft, Load::pipelined);
 }
 
 #[test]
+#[ignore = "second tier"]
 fn rolling_restart_in_memory_rejoins_each_node() {
     restart_all_nodes_in_turn(Durability::Memory, Mode::Hovercraft, Load::pipelined);
 }

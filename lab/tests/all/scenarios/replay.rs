@@ -179,6 +179,7 @@ fn nodes_that_accept_one_after_the_other_end_with_equal_states() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise() {
     let mut c = Cluster::new(3, |_| {});
     let [_, follower, _] = c.s.cast();

@@ -287,6 +287,7 @@ fn random(seed: u64, mut each: impl FnMut(&mut Office, &mut SmallRng)) -> Office
 }
 
 #[test]
+#[ignore = "second tier"]
 fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
     for seed in 0..12 {
         let mut number = 0;
@@ -336,6 +337,7 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_lease_never_has_two_holders_as_the_clients_see_it() {
     const LEASE_TIME: Duration = Duration::from_millis(300);
     for seed in 100..108 {

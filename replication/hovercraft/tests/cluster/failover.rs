@@ -79,6 +79,7 @@ fn no_write_is_acknowledged_without_a_majority() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn heartbeats_do_not_wait_for_the_service() {
     let gate = Arc::new(Gate::default());
     let mut cluster = Cluster::with_service(

@@ -155,6 +155,7 @@ fn a_file_comes_in_whole_or_not_at_all_and_goes_out_again() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finished() {
     let scratch = Scratch::new();
     let Some(mut cluster) = Cluster::start(&["--data", &scratch.path("data"), "--durability", "os"]) else { return };

@@ -159,6 +159,7 @@ fn a_node_whose_log_is_not_read_serves_a_server_that_logs() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_local_failure_ends_the_node_and_only_a_crash_blames_the_entry() {
     let Some(mut cluster) = Wrapped::new(1, Durability::Os) else { return };
     let intruder = cluster.intruder();

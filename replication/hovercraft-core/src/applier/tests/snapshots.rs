@@ -38,7 +38,9 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     let (has, needed) = (crate::Format::NEWEST, crate::Format::NEWEST.next());
     let mut newer = Group::with(|config| {
         config.settings.service = config.settings.service.with_version(Text::VERSION).with_format(needed).into();
+        config.format = needed;
     });
+    newer.found();
     newer.apply(newer.request(1, None, "append x"));
     let refused = node.restore(&mut &newer.nodes[0].snapshot()[..]);
     assert_eq!(refused, Err(crate::service::Misfit::UnknownFormat { has, needed }.into()));
