@@ -45,10 +45,9 @@ mod replay;
 pub mod restore;
 mod safety;
 mod segment;
-// The simulator depends on this crate. So the unit tests compile its file system themselves, with the
-// traits of their own build.
+// A link to the simulator's file system. The simulator depends on this crate, so the unit tests compile
+// that module themselves, with the traits of their own build.
 #[cfg(test)]
-#[path = "../../../simulator/src/file_system/mod.rs"]
 pub mod simulated;
 pub mod store;
 pub mod tables;

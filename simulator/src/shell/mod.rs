@@ -199,5 +199,5 @@ fn test_name() -> Option<String> {
 fn replay_command(case: &Case) -> String {
     let package = std::env::var("CARGO_PKG_NAME").map(|name| format!(" -p {name}")).unwrap_or_default();
     let test = test_name().map(|name| format!(" {name}")).unwrap_or_default();
-    format!("{REPLAY}='{case}' cargo test{package}{test} -- --exact --nocapture")
+    format!("{REPLAY}='{case}' cargo test{package}{test} -- --exact --include-ignored --nocapture")
 }

@@ -45,3 +45,38 @@ pub(crate) fn installed() -> Result<&'static dyn Engines, StorageError> {
         StorageError::Io(why.to_owned())
     })
 }
+
+/// No unit test of this crate has engines.
+#[cfg(test)]
+mod tests {
+    use hovercraft_core::{Class, Context, NodeId, QueryContext, Service};
+
+    use crate::config::{ClusterConfig, Durability};
+    use crate::{entropy, node};
+
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Idle;
+
+    impl Service for Idle {
+        type Request = ();
+        type Reply = ();
+        type Event = ();
+
+        fn classify((): &()) -> Class {
+            Class::Write
+        }
+        fn apply(&mut self, (): (), _: &mut Context<'_>) {}
+        fn query(&self, (): (), _: &QueryContext) {}
+    }
+
+    #[test]
+    fn without_engines_a_start_and_a_restore_fail_before_they_write() {
+        let directory = std::env::temp_dir().join(format!("hovercraft-engines-{:016x}", entropy::draw()));
+        let mut config = ClusterConfig::default();
+        (config.durability, config.data_dir) = (Durability::Os, Some(directory.clone()));
+        let start = node::start(&config, NodeId(1), "idle", Idle).unwrap_err().to_string();
+        let restore = node::check_restore(&config, NodeId(1)).unwrap_err().to_string();
+        assert!(start.contains("no storage engines") && restore.contains("no storage engines"), "{start}; {restore}");
+        assert!(!directory.exists());
+    }
+}

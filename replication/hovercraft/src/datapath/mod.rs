@@ -1,6 +1,6 @@
 //! The interface below nodes, clients and network roles, for programs with a datapath of their own.
 //!
-//! Implement [`Datapath`] and [`Sender`], pass the [`Suite`], and [register](Provider::register) a
+//! Implement [`Datapath`] and [`Sender`], pass the `Suite`, and [register](Provider::register) a
 //! [`Provider`] before the program reads its configuration. The key `datapath` then accepts its
 //! name. docs/datapaths.md explains the steps, and `examples/memory_datapath.rs` takes them.
 //!

@@ -44,6 +44,8 @@ pub enum RestoreNodeError {
 /// Why [`restore`] would refuse the node.
 pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), RestoreNodeError> {
     config.validate()?;
+    // A restore copies the snapshot before it opens a database, and must not stop half-way.
+    crate::storage::engines()?;
     config.entry(node).filter(|entry| !entry.join).ok_or_else(|| config.no_such_node(node))?;
     let path = config.node_dir(node)?;
     if has_data(&files(), &path, GroupId(config.group), node)? {
