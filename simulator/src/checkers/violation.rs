@@ -30,7 +30,7 @@ pub enum Violation {
     /// A cluster without faults sends more than its timers and its work explain.
     #[error("traffic stays within its budget: {what}")]
     TooMuchTraffic { what: String },
-    /// A cluster breaks a promise about safety in an [exercise](crate::swarm::Exercise).
+    /// A cluster breaks a promise about safety in an exercise of the project's own swarm.
     #[error("a cluster keeps its promises: {what}")]
     PromiseBroken { what: String },
     /// See [`super::sealed`].

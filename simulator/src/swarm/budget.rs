@@ -93,7 +93,7 @@ impl Meter {
     }
 
     /// Checks the traffic since the start, in which clients have executed these `operations`. `what`
-    /// names the cluster in a violation. For `is_impaired` see [`come_to_rest`].
+    /// names the cluster in a violation. For `is_impaired` see `come_to_rest`.
     ///
     /// # Errors
     /// The processes have sent more datagrams or more bytes than that needs.

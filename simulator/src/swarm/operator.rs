@@ -5,7 +5,7 @@
 //! themselves and wait. A command that reports success must have taken effect.
 //!
 //! The operator also knows which nodes are alive. With that it removes no member, and lets no machine
-//! fail, that the group needs for its majority: such a loss would be no bug. A [`Recipe`] does not use
+//! fail, that the group needs for its majority: such a loss would be no bug. A `Recipe` does not use
 //! this knowledge, and stops a node whenever the commands permit it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

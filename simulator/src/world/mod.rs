@@ -1351,7 +1351,7 @@ impl World {
         self.clients[client].replace_process(nodes, seed, &self.config)
     }
 
-    /// Adds one to a counter of [`OPERATOR_COUNTERS`].
+    /// Adds one to a counter of `OPERATOR_COUNTERS`.
     pub fn count(&mut self, name: &'static str) {
         *self.ended_totals.entry(name).or_default() += 1;
     }
