@@ -51,6 +51,9 @@ const PADDING: usize = 33_000;
 /// sends unasked.
 const REPLY_LENS: [usize; 8] = [17, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 52_000];
 
+/// For each mutation, the seed of a run that has found it. A release must not contain their names.
+const RECORDED_SEEDS: &str = if cfg!(feature = "mutations") { include_str!("mutants.txt") } else { "" };
+
 /// Returns the simulation of the project's own service, which `hovercraft sim` runs.
 pub fn registers() -> Simulation {
     // All runs share the schemas, which take time to trace.
@@ -59,7 +62,7 @@ pub fn registers() -> Simulation {
             .upgrade_from(Parallel::<LongRegisters<1>, Bytewise>::default)
             .or_typed(Schemas::Extended, typed::simulation(Schemas::Extended))
             .or_typed(Schemas::Migrated, typed::simulation(Schemas::Migrated));
-        Simulation::from(check).with_phases(&OwnPhases).with_recorded_seeds(include_str!("mutants.txt"))
+        Simulation::from(check).with_phases(&OwnPhases).with_recorded_seeds(RECORDED_SEEDS)
     });
     SIMULATION.clone()
 }
