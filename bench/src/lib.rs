@@ -93,13 +93,16 @@ pub fn command_with<S: Subcommands>(all: Workloads) -> hovercraft_program::Comma
         .adapted(|bench| bench.hide(workloads().iter().next().is_none()).mut_subcommands(hide_unread))
 }
 
-/// Hides the options that no workload of this program reads.
-fn hide_unread(command: clap::Command) -> clap::Command {
+/// Hides the options that no workload of this program reads, and the examples that use them.
+fn hide_unread(mut command: clap::Command) -> clap::Command {
     let options = <WorkloadOptions as clap::Args>::augment_args(clap::Command::new(""));
-    command.mut_args(|arg| {
-        let is_option = options.get_arguments().any(|option| option.get_id() == arg.get_id());
-        if is_option && !workloads().has_option(arg.get_id().as_str()) { arg.hide(true) } else { arg }
-    })
+    let unread: Vec<_> = options.get_arguments().filter(|arg| !workloads().has_option(arg.get_id().as_str())).collect();
+    let is_unread = |word: &str| word.starts_with("--") && unread.iter().any(|arg| arg.get_long() == Some(&word[2..]));
+    if let Some(help) = command.get_after_help().map(ToString::to_string) {
+        let lines: Vec<_> = help.lines().filter(|line| !line.split(' ').any(is_unread)).collect();
+        command = command.after_help(lines.join("\n"));
+    }
+    command.mut_args(|arg| if unread.iter().any(|other| other.get_id() == arg.get_id()) { arg.hide(true) } else { arg })
 }
 
 /// JSON document of a `bench` command: command line, version and machine, then `results`.

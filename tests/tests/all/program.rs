@@ -50,6 +50,8 @@ fn its_texts_have_its_own_name() {
         assert!(help.good().contains("book ") && !help.stdout.contains("hovercraft up"), "{help:?}");
         assert!(!help.stdout.contains("hovercraft node") && !help.stdout.contains("hovercraft bench"), "{help:?}");
     }
+    let scale = run_book(&temporary, ["help", "bench", "scale"]);
+    assert!(scale.good().contains("--nodes 5") && !scale.stdout.contains("--service-time"), "{scale:?}");
     assert!(run_book(&temporary, ["--version"]).good().starts_with("book (HovercRaft "));
     let absent = run_book(&temporary, ["kv", "get", "a"]);
     assert!(absent.bad(2).contains("unrecognized subcommand"), "{absent:?}");
