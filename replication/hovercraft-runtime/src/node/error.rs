@@ -17,6 +17,7 @@ use crate::config::ConfigError;
 use crate::keys::KeyError;
 use crate::metrics::MetricsError;
 use crate::network::bind::BindError;
+use crate::storage::NoEngines;
 
 /// Reason why a node cannot be started. Every message says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -84,6 +85,10 @@ pub enum StartError {
     #[error("cannot use the node's stored data: {0}")]
     #[doc(hidden)]
     Storage(#[from] StorageError),
+    /// The node is durable, and the program has no databases.
+    #[error(transparent)]
+    #[doc(hidden)]
+    NoEngines(#[from] NoEngines),
     /// The node's metrics cannot be served.
     #[error(transparent)]
     #[doc(hidden)]

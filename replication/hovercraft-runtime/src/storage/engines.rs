@@ -37,13 +37,20 @@ pub fn install(engines: &'static dyn Engines) {
     INSTALLED.get_or_init(|| engines);
 }
 
-/// Returns the engines of this process, or an error that says that it has none.
-pub(crate) fn installed() -> Result<&'static dyn Engines, StorageError> {
-    INSTALLED.get().copied().ok_or_else(|| {
-        let why =
-            "this program has no storage engines, so its nodes can only be in memory; use the program `hovercraft`";
-        StorageError::Io(why.to_owned())
-    })
+/// Returns the engines of this process.
+pub(crate) fn installed() -> Result<&'static dyn Engines, NoEngines> {
+    INSTALLED.get().copied().ok_or(NoEngines)
+}
+
+/// The error of a program that needs a database and has installed no [`Engines`].
+#[derive(Debug, thiserror::Error)]
+#[error("this program has no storage engines, so its nodes can only be in memory; use the program `hovercraft`")]
+pub struct NoEngines;
+
+impl From<NoEngines> for StorageError {
+    fn from(error: NoEngines) -> Self {
+        Self::Io(error.to_string())
+    }
 }
 
 /// No unit test of this crate has engines.
@@ -76,7 +83,7 @@ mod tests {
         (config.durability, config.data_dir) = (Durability::Os, Some(directory.clone()));
         let start = node::start(&config, NodeId(1), "idle", Idle).unwrap_err().to_string();
         let restore = node::check_restore(&config, NodeId(1)).unwrap_err().to_string();
-        assert!(start.contains("no storage engines") && restore.contains("no storage engines"), "{start}; {restore}");
+        assert_eq!([start, restore], [super::NoEngines.to_string(), super::NoEngines.to_string()]);
         assert!(!directory.exists());
     }
 }

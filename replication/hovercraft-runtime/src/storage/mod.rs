@@ -19,7 +19,7 @@ use hovercraft_storage::file_system::Files;
 pub use hovercraft_storage::{DiskJournal, DiskStorage, Identity, Safety, StoreConfig, archive, backups};
 
 pub(crate) use self::engines::installed as engines;
-pub use self::engines::{Engines, install};
+pub use self::engines::{Engines, NoEngines, install};
 pub use self::tables::Activity;
 pub(crate) use self::tables::Tables;
 use crate::system::entropy;

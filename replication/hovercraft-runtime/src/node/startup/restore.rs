@@ -8,13 +8,16 @@ use hovercraft_storage::restore::{RestoreError, has_data};
 
 use crate::config::{ClusterConfig, ConfigError, Durability};
 use crate::storage::archive::FileArchive;
-use crate::storage::{Safety, files, store_config};
+use crate::storage::{NoEngines, Safety, files, store_config};
 
 pub(super) use hovercraft_storage::directory::SNAPSHOTS;
 
 /// Reason why a node's data cannot be restored from a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreNodeError {
+    /// The program has no databases.
+    #[error(transparent)]
+    NoEngines(#[from] NoEngines),
     /// The configuration is invalid or has no data directory.
     #[error(transparent)]
     Config(#[from] ConfigError),
