@@ -46,7 +46,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let directory = env::temp_dir().join(format!("hovercraft-bench-{}", std::process::id()));
         let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
         config.fan_out = if config.fan_out_works().is_ok() { config.fan_out } else { FanOut::Unicast };
-        config.durability = durability;
+        config.durability = Some(durability);
         config.data_dir = Some(directory.clone());
         // Nodes take snapshots only on request.
         config.limits.snapshot_bytes = 1 << 40;
@@ -60,10 +60,11 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn run(config: &ClusterConfig, megabytes: u64) -> Result<(), Box<dyn Error>> {
     let nodes =
         (1..=3).map(|id| hovercraft::start(config, NodeId(id), "kv", Kv::default())).collect::<Result<Vec<_>, _>>()?;
+    hovercraft::init(config, Duration::from_secs(10))?;
     let mut client = PipelinedClient::<Bytes>::connect(&config.client_options())?;
     let mut operator = Operator::connect(&config.client_options())?;
     let pairs = megabytes * 1_000_000 / VALUE as u64;
-    println!("{} durability, {pairs} pairs of {VALUE} B", config.durability.name());
+    println!("{} durability, {pairs} pairs of {VALUE} B", config.durability().name());
     fill(&mut client, pairs)?;
     let mut rng = SmallRng::seed_from_u64(1);
     // The first measurement is discarded: filling the store still affects it.

@@ -40,6 +40,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn run(config: &ClusterConfig, tasks: u64) -> Result<(), Box<dyn Error>> {
     let _nodes =
         (1..=3).map(|id| hovercraft::start(config, NodeId(id), "kv", Kv::default())).collect::<Result<Vec<_>, _>>()?;
+    hovercraft::init(config, Duration::from_secs(10))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut rates = [Vec::new(), Vec::new()];
     for round in 1..=ROUNDS {

@@ -6,9 +6,10 @@
 //! The library needs two things from you: a [`hovercraft::Service`] (`apps/src/counter.rs`, 20
 //! lines) and a configuration that all nodes and clients share. The rest is the choice of this
 //! example: nodes that are threads of one process, ports that are free now, and a temporary
-//! directory for the nodes' boot markers.
+//! directory for the key of the cluster.
 
 use std::error::Error;
+use std::time::Duration;
 
 use hovercraft::NodeId;
 use hovercraft_cli::counter::{Counter, Request};
@@ -23,7 +24,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let directory = std::env::temp_dir().join(format!("hovercraft-example-{}", std::process::id()));
     config.runtime_dir = Some(directory.clone());
     let result = run(&config);
-    // All nodes of this cluster have stopped, so their boot markers may be removed.
     std::fs::remove_dir_all(&directory)?;
     result
 }
@@ -32,6 +32,7 @@ fn run(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     let mut nodes = (1..=3)
         .map(|id| hovercraft::start(config, NodeId(id), "counter", Counter::default()))
         .collect::<Result<Vec<_>, _>>()?;
+    hovercraft::init(config, Duration::from_secs(10))?;
 
     let options = config.client_options();
     let mut client = Client::<Counter>::connect(&options)?;

@@ -25,9 +25,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     let nodes: Vec<RunningNode> =
         (1..=3).map(|id| start(&config, NodeId(id), "counter", Counter::default())).collect::<Result<_, _>>()?;
+    hovercraft::init(&config, Duration::from_secs(10))?;
 
     let result = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(serve(nodes));
-    // All nodes of this cluster have stopped, so their boot markers may be removed.
     std::fs::remove_dir_all(&directory)?;
     result
 }

@@ -102,7 +102,7 @@ impl GroupArgs {
     /// Writes these options into a configuration, except for the number of nodes.
     pub(super) fn apply(&self, config: &mut ClusterConfig, files: &ClusterFiles) {
         config.mode = self.mode.into();
-        config.durability = self.durability.into();
+        config.durability = Some(self.durability.into());
         config.insecure = self.insecure;
         if self.portable {
             Provider::PORTABLE.clone_into(&mut config.datapath);
@@ -219,7 +219,7 @@ pub(super) fn start_cluster(
 /// Name of a cluster in tables and charts.
 pub(super) fn name(config: &ClusterConfig) -> String {
     let by = if config.fan_out == FanOut::Unicast { " by unicast" } else { "" };
-    let kept = match config.durability {
+    let kept = match config.durability() {
         Durability::Memory => String::new(),
         durability => format!(", {}", durability.name()),
     };

@@ -11,6 +11,7 @@ use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::{self, ClientOptions};
 use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_runtime::node;
 use r2p2::Address;
 use r2p2_udp::Clock;
 
@@ -40,6 +41,8 @@ pub struct LocalCluster {
     /// The configuration that all processes have read.
     pub config: ClusterConfig,
     node: NodeCommand,
+    /// Whether the nodes were not asked yet if they have data.
+    may_be_new: bool,
     _ports: Option<PortBlock>,
 }
 
@@ -71,8 +74,16 @@ impl LocalCluster {
                     .todo("Free some disk space, or choose another directory with --dir DIRECTORY.")
             },
         )?;
-        let mut cluster =
-            Self { nodes: BTreeMap::new(), aggregator: None, gateway: None, files, config, node, _ports: ports };
+        let mut cluster = Self {
+            nodes: BTreeMap::new(),
+            aggregator: None,
+            gateway: None,
+            files,
+            config,
+            node,
+            may_be_new: true,
+            _ports: ports,
+        };
         cluster.start_roles()?;
         cluster.start_missing()?;
         Ok(cluster)
@@ -105,8 +116,8 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Waits until every node is ready and there is a leader. Returns the leader, or `None` if this
-    /// program is asked to end.
+    /// Waits until every node is ready and there is a leader, and begins the cluster if no node has data.
+    /// Returns the leader, or `None` if this program is asked to end.
     pub fn wait_ready(&mut self, events: &Events) -> Result<Option<u16>, Failure> {
         let clock = Clock::new();
         let mut deadline = clock.now() + START_PATIENCE;
@@ -114,6 +125,8 @@ impl LocalCluster {
         // The newest report of each node. A report has many packets, so with loss all of them
         // rarely arrive in the same round.
         let mut reports: Vec<StatusReport> = Vec::new();
+        // After the first call, nodes without data have lost it.
+        let mut may_be_new = std::mem::take(&mut self.may_be_new);
         loop {
             self.expect_all_alive("while the cluster was starting")?;
             for report in self.reports() {
@@ -130,6 +143,13 @@ impl LocalCluster {
                 }
                 reports.retain(|older| older.node != report.node);
                 reports.push(report);
+            }
+            if may_be_new && reports.len() == ids.len() && reports.iter().all(|report| report.boot_id.is_some()) {
+                may_be_new = false;
+                node::init(&self.config, START_PATIENCE).or_else(|error| {
+                    self.expect_all_alive("while the cluster was starting")?;
+                    Err(Failure::new(format!("cannot begin the cluster: {error}")))
+                })?;
             }
             let unready = |report: &StatusReport| Some(format!("n{}: {}", report.node, report.unready()?));
             let unready: Vec<String> = reports.iter().filter_map(unready).collect();

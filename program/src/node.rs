@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StopReason;
-use hovercraft_runtime::config::{ClusterConfig, Durability};
+use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::node::{NodeError, StartError};
 use r2p2_udp::Clock;
 
@@ -27,16 +27,15 @@ const REPAIRS_WITHIN: Duration = Duration::from_secs(600);
 
 /// Run one node of a cluster in the foreground, until Ctrl-C.
 ///
-/// All nodes and clients of a cluster use the same configuration. With durability = "os" or "sync",
-/// a restarted node continues from its data. With durability = "memory", a stopped node loses its
-/// state. When it is started again, it asks the other nodes to admit it as a new incarnation
-/// (docs/protocol.md §7.5). If all nodes have lost their state, the cluster starts empty.
+/// All nodes and clients of a cluster use the same configuration. A node with data continues from
+/// it. A node without data, as after every restart in memory mode, waits until its cluster adds it
+/// again (docs/protocol.md §7.5). A new cluster begins only with `hovercraft cluster init`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Logs go to stderr. RUST_LOG sets the level, such as RUST_LOG=debug [default: info].\n\n\
     Exit code 78 if this program does not fit the stored data or the cluster, or has changed replies.\n\n\
     Examples:\n  \
         hovercraft node --config cluster.toml --id 1\n  \
-        hovercraft node --config cluster.toml --id 3 --join    a new node, or one that lost its data\n  \
+        hovercraft node --config cluster.toml --id 3 --join    a new node, or one on another machine\n  \
         RUST_LOG=hovercraft=debug hovercraft node --config cluster.toml --id 2 --app counter")]
 pub(crate) struct Args {
     /// Configuration of the cluster (TOML).
@@ -45,16 +44,11 @@ pub(crate) struct Args {
     /// Id of this node in the configuration, 1 to 255.
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
     id: u16,
-    /// Ask the cluster to admit this node if it has no data: it is new, or its data is lost. It
-    /// replaces its earlier incarnation, receives a copy of the state, and becomes a voter when it
-    /// has caught up. The same as `join = true` for the node in the configuration.
+    /// If the node has no data, ask to be added even if the cluster does not list it at this address.
+    /// The node receives a copy of the state, and becomes a voter when it has caught up. The same as
+    /// `join = true` for the node in the configuration.
     #[arg(long)]
     join: bool,
-    /// Start an empty cluster if no member runs. Use it after all nodes of a cluster in memory mode
-    /// have stopped and some of them are lost for good. If all of them can start again, no option
-    /// is needed. A node joins the running cluster instead, if there is one.
-    #[arg(long, conflicts_with = "join")]
-    new: bool,
     /// Continue although the replay of the log gives other replies than before, as after a
     /// deliberate fix. INDEX is the entry that the node named when it stopped; a difference at
     /// other entries still stops it. The node takes a snapshot, so later starts need no option, and
@@ -90,15 +84,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         ClusterConfig::load_for_node(&args.config, NodeId(args.id), NAMES_PATIENCE).map_err(Failure::usage)?;
     for entry in config.nodes.iter_mut().filter(|entry| entry.id == args.id) {
         entry.join |= args.join;
-        entry.new = args.new;
         entry.accept_changed_replies = args.accept_changed_replies;
-    }
-    if args.new && config.durability != Durability::Memory {
-        return Err(Failure::usage(format!(
-            "--new is for clusters in memory mode, but this one has durability = \"{}\"; to continue without lost nodes, \
-             see `hovercraft cluster recover --help`",
-            config.durability.name()
-        )));
     }
     let (app, id) = (args.service.app()?, args.id);
     (app.configure)(&mut config);
@@ -107,24 +93,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         _ => &app.start,
     };
     let (clock, mut repairs) = (Clock::new(), Vec::new());
-    // Keeps systemd from ending the starts that follow damage.
+    // Keeps systemd from ending the starts that follow the first one.
     let mut patience = None;
     loop {
-        let mut signals = StopSignals::listen()?;
-        let mut started = start(&config, NodeId(id));
-        while let Some(error) = started.as_ref().err().filter(|error| error.awaits_leader()) {
-            if signals.take_pending() {
-                return Ok(ExitCode::SUCCESS);
-            }
-            tracing::error!(node = id, "the node waits, because {error}");
-            patience = Some(Watchdog::waiting()?);
-            started = start(&config, NodeId(id));
-        }
-        let node = started.map_err(|error| match error {
-            StartError::Config(error) => Failure::usage(error),
-            error if error.is_misfit() => Failure::misfit(format!("cannot start node {id}: {error}")),
-            error => Failure::new(format!("cannot start node {id}: {error}")),
-        })?;
+        let signals = StopSignals::listen()?;
+        let node = start(&config, NodeId(id)).map_err(|error| not_started(id, error))?;
         let stopper = node.stopper();
         signals.forward(move || stopper.stop())?;
         drop(patience.take());
@@ -135,6 +108,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             Ok(()) => return Ok(ExitCode::SUCCESS),
             // The next start joins as a new member.
             Err(NodeError::Stopped(StopReason::OldCopy { .. })) => {}
+            Err(NodeError::Start(StartError::DataAppeared(_))) => {
+                tracing::info!(node = id, "the data directory has got data, with which the node starts again");
+                patience = Some(Watchdog::waiting()?);
+            }
+            Err(NodeError::Start(error)) => return Err(not_started(id, error)),
             Err(error) if error.is_misfit() => return Err(Failure::misfit(format!("node {id} stopped: {error}"))),
             Err(error) if error.is_damage() && repairs.len() < REPAIRS_MAX => {
                 tracing::warn!(node = id, %error, "the node starts again to repair its data. Check the disk");
@@ -143,5 +121,13 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             }
             Err(error) => return Err(Failure::new(format!("node {id} stopped because of an error: {error}"))),
         }
+    }
+}
+
+fn not_started(id: u16, error: StartError) -> Failure {
+    match error {
+        StartError::Config(error) => Failure::usage(error),
+        error if error.is_misfit() => Failure::misfit(format!("cannot start node {id}: {error}")),
+        error => Failure::new(format!("cannot start node {id}: {error}")),
     }
 }

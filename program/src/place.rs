@@ -1,4 +1,4 @@
-//! Directory of a local cluster: configuration, logs and boot markers. It is removed with the
+//! Directory of a local cluster: configuration, logs and key. It is removed with the
 //! cluster.
 
 use std::fs::{self, DirBuilder, File};
@@ -70,7 +70,7 @@ impl ClusterFiles {
         &self.path
     }
 
-    /// Directory for the boot markers of the nodes.
+    /// Directory for the key of the cluster.
     pub fn runtime_dir(&self) -> PathBuf {
         self.path.join("run")
     }

@@ -168,7 +168,11 @@ fn no_leader_note(reports: &[StatusReport]) -> String {
         return "No node answers: the cluster is not running, or this configuration or key is not that of the cluster."
             .into();
     };
-    let answering = reports.iter().filter(|report| newest.voters.contains(&report.node)).count();
+    if newest.is_waiting() {
+        return "No leader: all nodes that answer wait, for the reasons above.".into();
+    }
+    let answering =
+        reports.iter().filter(|report| !report.is_waiting() && newest.voters.contains(&report.node)).count();
     let (voters, majority) = (newest.voters.len(), newest.voters.len() / 2 + 1);
     if newest.leader != 0 {
         format!(
@@ -177,7 +181,7 @@ fn no_leader_note(reports: &[StatusReport]) -> String {
             newest.node, newest.leader
         )
     } else if answering < majority {
-        format!("No leader: {answering} of {voters} nodes answer, but an election needs {majority}.")
+        format!("No leader: {answering} of {voters} nodes answer with their data, but an election needs {majority}.")
     } else {
         "No leader, although a majority answers. Repeat the command; if that lasts, run `hovercraft doctor`.".into()
     }

@@ -175,7 +175,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 let data = std::path::absolute(data).map_err(|error| {
                     Failure::usage(format!("cannot resolve the path of the data directory {}: {error}", data.display()))
                 })?;
-                config.durability = args.durability.unwrap_or(DurabilityArg::Sync).into();
+                config.durability = args.durability.map(Durability::from);
                 config.data_dir = Some(data);
             }
             if args.gateway {

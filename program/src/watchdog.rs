@@ -22,14 +22,13 @@ impl Watchdog {
     /// Begins to report. The unit counts as started when the node is ready, so `systemctl restart`
     /// returns when the node has its vote and the committed data.
     ///
-    /// Neither the time limit of the start nor the watchdog ends a node that waits for other nodes,
-    /// because a restart does not cure a lost majority.
+    /// Neither the time limit of the start nor the watchdog ends a node that waits for other nodes
+    /// or for `cluster init`, because a restart brings neither.
     pub(crate) fn start(pulse: Pulse) -> Result<Self, Failure> {
         Self::spawn(move |stopped| report(pulse, stopped))
     }
 
-    /// Begins to report that the process lives, while a damaged node starts again or waits for a
-    /// leader.
+    /// Begins to report that the process lives, while a damaged node starts again.
     pub(crate) fn waiting() -> Result<Self, Failure> {
         Self::spawn(|stopped| {
             while stopped.recv_timeout(START_PACE) == Err(RecvTimeoutError::Timeout) {
@@ -54,8 +53,10 @@ fn extend_start() {
 }
 
 fn report(mut pulse: Pulse, stopped: &Receiver<()>) {
-    if let Err(error) = sd_notify::notify(false, &[NotifyState::Status("waiting for its vote and the committed data")])
-    {
+    if let Err(error) = sd_notify::notify(
+        false,
+        &[NotifyState::Status("not ready yet; `hovercraft status` says what the node waits for")],
+    ) {
         tracing::warn!(%error, "cannot notify systemd; check NOTIFY_SOCKET, and that the unit permits AF_UNIX");
     }
     let mut timeout_us = 0;

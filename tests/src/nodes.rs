@@ -22,6 +22,8 @@ pub struct Nodes {
     pub config: ClusterConfig,
     directory: PathBuf,
     running: BTreeMap<u16, Process>,
+    /// Whether `cluster init` has run. It runs by itself when all first members are started.
+    has_begun: bool,
 }
 
 impl Nodes {
@@ -34,14 +36,16 @@ impl Nodes {
         let directory = fresh_directory();
         fs::create_dir(&directory).expect("the directory can be created");
         config.runtime_dir = Some(directory.join("run"));
-        config.data_dir.get_or_insert_with(|| directory.join("data"));
+        if config.durability.is_some() {
+            config.data_dir.get_or_insert_with(|| directory.join("data"));
+        }
         if !config.insecure {
             let key = directory.join("key");
             create_cluster(&key).expect("the key can be created");
             config.key_file = Some(key);
         }
         config.validate().expect("the configuration is valid");
-        let nodes = Self { config, directory, running: BTreeMap::new() };
+        let nodes = Self { config, directory, running: BTreeMap::new(), has_begun: false };
         fs::write(nodes.path(), nodes.config.to_toml()).expect("the file can be written");
         nodes
     }
@@ -62,7 +66,7 @@ impl Nodes {
         self.start_by(id, &[], &self.path());
     }
 
-    /// Starts a node with further options, such as `--new`.
+    /// Starts a node with further options, such as `--join`.
     #[track_caller]
     pub fn start_with_options(&mut self, id: u16, options: &str) {
         self.launch(id, node_command(id, &[], &self.path()).args(options.split(' ')));
@@ -86,6 +90,32 @@ impl Nodes {
         assert!(!self.is_running(id), "node {id} runs already");
         let node = Process::launch(Role::Node(id), command, &self.directory);
         self.running.insert(id, node.expect("the process can be started"));
+        self.begin_if_complete();
+    }
+
+    /// Runs `cluster init` with these arguments, in place of the one that runs by itself.
+    pub fn init(&mut self, arguments: &[&str]) -> Finished {
+        self.has_begun = true;
+        self.cluster(&[&["init"], arguments].concat())
+    }
+
+    /// Leaves `cluster init` to the test.
+    #[must_use]
+    pub fn without_init(mut self) -> Self {
+        self.has_begun = true;
+        self
+    }
+
+    /// Begins the cluster when its first members run for the first time, unless one of them fails.
+    fn begin_if_complete(&mut self) {
+        let first: Vec<u16> = self.config.nodes.iter().filter(|entry| !entry.join).map(|entry| entry.id).collect();
+        until("the cluster has begun", || {
+            self.has_begun || !first.iter().all(|id| self.is_running(*id)) || {
+                let init = self.cluster(&["init", "--timeout", "1"]);
+                self.has_begun = init.code == Some(0) || init.stderr.contains("has begun already");
+                self.has_begun
+            }
+        });
     }
 
     /// Starts a node with its standard error connected to `log`. `level` is the value of
@@ -95,6 +125,7 @@ impl Nodes {
         let mut command = node_command(id, wrapper, config);
         command.env("RUST_LOG", level).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         self.running.insert(id, Process::spawn(&mut command).expect("the process can be started"));
+        self.begin_if_complete();
     }
 
     /// Complete log of a node.

@@ -88,13 +88,14 @@ class HovercRaft(Machines):
         super().__init__(count)
         nodes = "".join(f'[[nodes]]\nid = {it}\nadvertise = "{host(it)}:7400"\n' for it in self.numbers)
         key = f"{self.directory.name}/key"
-        settings = f'interface = "eth0"\nkey_file = "{key}"\nruntime_dir = "{self.directory.name}/run"\n'
+        settings = f'interface = "eth0"\nkey_file = "{key}"\n'
         self.config = ["--config", self.write("cluster.toml", settings + nodes)]
         subprocess.run([PROGRAM, "key", "new", key], check=True, capture_output=True)
         for it in self.numbers:
             self.start(it, "node", PROGRAM, "node", "--app", "redis", "--id", it, *self.config)
             self.start(it, "server", PROGRAM, "redis", "--listen", f"{host(it)}:6379", "--any-user", *self.config)
-        subprocess.run([PROGRAM, "cluster", "wait", "--timeout", "60", *self.config], check=True, capture_output=True)
+        for command in "init", "wait":
+            subprocess.run([PROGRAM, "cluster", command, "--timeout", "60", *self.config], check=True, capture_output=True)
         until(lambda: all(cli(it, 6379, "ping") == "PONG\n" for it in self.numbers))
 
     def leader(self):

@@ -205,6 +205,7 @@ struct Cluster {
     config: ClusterConfig,
     nodes: Vec<RunningNode>,
     directory: PathBuf,
+    has_begun: bool,
 }
 
 impl Cluster {
@@ -212,19 +213,22 @@ impl Cluster {
         let directory = std::env::temp_dir().join(format!("hovercraft-sqlite-{test}-{}", std::process::id()));
         let mut config = ClusterConfig::local(3, &LocalPorts::free(3).unwrap());
         config.fan_out = FanOut::Unicast;
-        config.durability = Durability::Sync;
+        config.durability = Some(Durability::Sync);
         config.data_dir = Some(directory.join("data"));
         config.runtime_dir = Some(directory.join("run"));
         config.replier_choice = ReplierChoice::Random;
         config.limits.snapshot_bytes = 64 << 10;
         config.faults.duplicate = 0.2;
         config.client.operation_timeout_ms = 60_000;
-        Self { config, nodes: Vec::new(), directory }
+        Self { config, nodes: Vec::new(), directory, has_begun: false }
     }
 
     fn start(&mut self, ids: impl IntoIterator<Item = u16>) {
         let start = |id| hovercraft::start(&self.config, NodeId(id), &name(), Database::default()).unwrap();
         self.nodes.extend(ids.into_iter().map(start));
+        if !std::mem::replace(&mut self.has_begun, true) {
+            hovercraft::init(&self.config, std::time::Duration::from_secs(60)).unwrap();
+        }
     }
 
     fn client(&self) -> Client<Database> {
@@ -301,7 +305,8 @@ fn a_node_with_another_sqlite_is_refused() {
     assert!(name().starts_with(&format!("sqlite-{}-", rusqlite::version())));
     let other = "sqlite-3.0.0-00000000";
     let assert_refused = |cluster: &Cluster, id| {
-        let error = hovercraft::start(&cluster.config, NodeId(id), other, Database::default()).expect_err("it started");
+        let started = hovercraft::start(&cluster.config, NodeId(id), other, Database::default());
+        let error = started.map_or_else(Into::into, |node| node.wait().expect_err("it ran"));
         assert!(error.is_misfit() && error.to_string().contains(&name()), "{error}");
     };
     let mut cluster = Cluster::new("versions");

@@ -1,12 +1,13 @@
 //! A further phase of some runs: a small cluster whose nodes end and start in all ways (protocol.md
 //! §7.5).
 //!
-//! The other phases keep a majority alive, because their clients check one history. Here all nodes
-//! may lose their state, so that the cluster starts empty.
+//! The other phases keep a majority alive, because their clients check one history. Here any set of
+//! nodes may lose its data at any time, and a supervisor starts them again with unchanged options.
 //!
-//! The phase has a few episodes. In each, a burst of faults hits a healthy cluster. Then the operator
-//! repairs it as the messages of the nodes say, and all nodes must become members again. A durable
-//! cluster must still have every write.
+//! The phase has a few episodes. In each, a burst of faults hits the cluster. Then all nodes must
+//! become members again, and the cluster must still have every write. Only after the loss of a
+//! majority does the operator act: with `cluster recover`, or with `cluster init` if no data is left.
+//! Until then the cluster must acknowledge nothing new.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -15,8 +16,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hovercraft_core::message::Message;
-use hovercraft_core::{MemberId, Mode, Node};
-use r2p2::client::{Kind, Outcome};
+use hovercraft_core::operator::{ConfiguredNode, InitError};
+use hovercraft_core::{MemberId, Mode, Node, NodeId};
+use r2p2::client::{Kind, Outcome, Ticket};
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -29,8 +31,9 @@ use simulator::streams::stream;
 use simulator::swarm::operator::known_batch;
 use simulator::swarm::random::Draw;
 use simulator::swarm::recovery::LOOK_EVERY;
+use simulator::swarm::terminal::{Purpose, Terminal};
 use simulator::swarm::{Options, Verdict};
-use simulator::world::{Launch, StoreDamage};
+use simulator::world::{Launch, StoreDamage, request_address};
 use simulator::{Flight, Registers, World, WorldConfig};
 
 /// Share of the runs that have this phase.
@@ -39,8 +42,10 @@ const SHARE: f64 = 0.3;
 const EPISODES: u32 = 3;
 /// Maximum time for the repair after an episode.
 const REPAIRED_WITHIN: Duration = Duration::from_secs(10);
-/// Time without a running majority after which the operator restarts all nodes in memory mode.
-const LOST_AFTER: Duration = Duration::from_millis(60);
+/// Time for which a majority must be lost before the operator acts.
+const LOST_AFTER: Duration = Duration::from_millis(150);
+/// Time limit of `cluster init`, on the clock of the command.
+const INIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for which a fault waits for its precondition.
 const PREPARED_WITHIN: Duration = Duration::from_millis(300);
 
@@ -53,10 +58,8 @@ pub struct Starts {
     pub spares: u16,
     /// Whether the nodes have disks.
     pub is_durable: bool,
-    /// Whether the operator passes `--new` at times. Only without disks.
-    pub forces: bool,
-    /// Whether machines lose their boot markers. Only without disks.
-    pub loses_markers: bool,
+    /// Whether nodes lose their disks. Without disks, every restart loses the data.
+    pub wipes: bool,
     /// Whether a further episode damages stores so that they lose term and vote. Only with disks.
     pub loses_votes: bool,
     /// See [`Launch::crashes`].
@@ -69,13 +72,13 @@ impl Starts {
     /// Draws the options, if the run has this phase.
     pub(super) fn draw(draw: Draw) -> Option<Self> {
         let is_durable = draw.chance("durable starts", 0.4);
+        let nodes = *draw.pick("starting nodes", if is_durable { &[1, 3, 3, 3, 3] } else { &[1, 2, 3, 3, 3] });
         draw.chance("starts", SHARE).then(|| Self {
-            nodes: if is_durable { 3 } else { *draw.pick("starting nodes", &[1, 2, 3, 3, 3]) },
+            nodes,
             spares: *draw.pick("starting spares", &[0, 1, 1, 2]),
             is_durable,
-            forces: !is_durable && draw.chance("forced starts", 0.3),
-            loses_markers: !is_durable && draw.chance("lost markers", 0.15),
-            loses_votes: is_durable,
+            wipes: is_durable,
+            loses_votes: is_durable && nodes == 3,
             crashes: *draw.pick("crashing starts", &[0.0, 0.1, 0.25]),
             loss: draw.share("loss of starts", 0.1),
         })
@@ -91,23 +94,29 @@ impl Starts {
         let mut rng = stream(options.seed, "start phase", 0);
         let mut config = WorldConfig::new(rng.random(), self.nodes);
         (config.collect, config.recording, config.spares) = (true, recording, self.spares);
-        (config.node.durable, config.clients) = (self.is_durable, self.is_durable.into());
+        (config.node.durable, config.operators, config.waits_for_init) = (self.is_durable, 1, true);
         (config.unicast, config.loopback) = (options.unicast, false);
         config.node.mode = if options.mode == Mode::Raft { Mode::Raft } else { Mode::Hovercraft };
-        config.client.give_up = Duration::from_secs(3600);
-        config.launch = Launch { delay_max: Duration::from_millis(40), crashes: self.crashes, ..Launch::default() };
+        (config.client.needs_cluster, config.client.give_up) = (true, Duration::from_secs(3600));
+        let (delay_max, knows_first_only) = (Duration::from_millis(40), rng.random());
+        config.launch = Launch { delay_max, knows_first_only, crashes: self.crashes, ..Launch::default() };
         let (launch, network) = (config.launch, config.network);
         let world = slot.insert(World::new(config, Registers::default));
         let launches = vec![launch; self.nodes.into()];
-        let mut phase = Phase { options: *self, world, rng, launches, forgetful: None, writes: 0, answered: 0 };
+        let mut phase =
+            Phase { options: *self, world, rng, launches, forgetful: None, pending: Vec::new(), value: None };
         let mut episode = |number| {
             phase.world.set_network(simulator::NetworkConfig { loss: self.loss, ..network });
             // The faults of the first episode may hit the first start.
             if number > EPISODES {
                 phase.rng = stream(options.seed, "lost votes", 0);
                 phase.lose_votes();
-            } else if number > 0 || phase.rng.random_bool(0.5) {
-                phase.disturb(number > 0);
+            } else if number > 0 {
+                phase.grow_or_roll_back();
+                phase.disturb(self.wipes);
+            } else if phase.rng.random_bool(0.5) {
+                phase.init(true);
+                phase.disturb(self.wipes);
             }
             phase.world.set_network(network);
             phase.repair().err().map(|what| format!("in the phase of starts, {what}"))
@@ -123,11 +132,11 @@ impl Starts {
 
 impl fmt::Display for Starts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { nodes, spares, is_durable, forces, loses_markers, loses_votes, crashes, loss } = self;
+        let Self { nodes, spares, is_durable, wipes, loses_votes, crashes, loss } = self;
         write!(
             f,
-            "{nodes} nodes and {spares} spares, disks {is_durable}, --new {forces}, lost markers {loses_markers}, \
-             lost votes {loses_votes}, crashes {:.0}%, loss {:.1}%",
+            "{nodes} nodes and {spares} spares, disks {is_durable}, wiped disks {wipes}, lost votes {loses_votes}, \
+             crashes {:.0}%, loss {:.1}%",
             crashes * 100.0,
             loss * 100.0
         )
@@ -143,10 +152,11 @@ struct Phase<'a> {
     launches: Vec<Launch>,
     /// The member whose data is an old copy, and the record of who has welcomed it.
     forgetful: Option<(MemberId, Rc<RefCell<Welcomes>>)>,
-    /// Number of increments that the client has submitted.
-    writes: u64,
-    /// Number of increments that were answered.
-    answered: u64,
+    /// The increments that have not ended.
+    pending: Vec<Ticket>,
+    /// The value of the register after all increments. `None` from a command that begins a cluster
+    /// until that cluster is healthy, because only then may writes be lost.
+    value: Option<u64>,
 }
 
 /// The members that have welcomed a later process of one member.
@@ -172,45 +182,60 @@ impl Welcomes {
 
 /// The faults.
 impl Phase<'_> {
-    /// Injects a burst of faults. `is_healthy`: the cluster can afford that a node loses its data.
-    fn disturb(&mut self, is_healthy: bool) {
-        if is_healthy {
-            let has_spare = *self.nodes().end() < self.world.hosts();
-            match self.rng.random_range(0..6) {
-                _ if has_spare && self.rng.random() => self.grow(),
-                _ if !self.options.is_durable => {}
-                0 | 1 => self.wipe_disk(),
-                2 => self.put_back_copy(true),
-                _ => self.put_back_copy(false),
-            }
+    /// Changes a healthy cluster before a burst of faults.
+    fn grow_or_roll_back(&mut self) {
+        let has_spare = *self.nodes().end() < self.world.hosts();
+        match self.rng.random_range(0..6) {
+            _ if has_spare && self.rng.random() => self.grow(),
+            _ if !self.options.loses_votes => {}
+            0 | 1 => {}
+            2 => self.put_back_copy(true),
+            _ => self.put_back_copy(false),
         }
+    }
+
+    /// Injects a burst of faults. With `wipes`, restarted nodes may have lost their disks.
+    fn disturb(&mut self, wipes: bool) {
         for _ in 0..self.rng.random_range(1..=3) {
-            let id = self.any_node();
+            let (id, wipes) = (self.any_node(), wipes && self.rng.random_bool(0.3));
+            let mut restarted: Vec<u16> = self.nodes().collect();
             match self.rng.random_range(0..8) {
-                0 => self.world.kill(id),
-                1 => self.restart(id),
-                2 => self.world.isolate(id, &[]),
-                3 => self.nodes().for_each(|id| self.restart(id)),
-                4 if self.options.is_durable => self.write(),
-                4 if self.options.loses_markers => {
+                0 => {
                     self.world.kill(id);
-                    self.world.lose_markers(id);
-                    self.launches[usize::from(id - 1)].join = true;
+                    restarted.clear();
                 }
+                1 => restarted = vec![id],
+                2 => {
+                    self.world.isolate(id, &[]);
+                    restarted.clear();
+                }
+                3 => {}
+                4 => restarted.retain(|_| self.rng.random()),
                 _ => {
                     let spared = self.mostly_newest_node();
                     if self.rng.random() {
                         self.world.isolate(spared, &[]);
                     }
-                    self.nodes().filter(|id| *id != spared).for_each(|id| self.restart(id));
+                    restarted.retain(|id| *id != spared);
                 }
+            }
+            if self.rng.random_bool(0.3) {
+                self.write();
+            }
+            for id in restarted {
+                if wipes {
+                    self.world.kill(id);
+                    self.world.replace_disk(id);
+                }
+                self.restart(id);
             }
             let pause = Duration::from_millis(self.rng.random_range(0..60));
             self.world.run_for(pause);
         }
-        // Nodes without state need two rounds of their survey, and more for an unreachable member.
-        let longest = if self.options.is_durable { 100 } else { 600 };
-        let hold = Duration::from_millis(self.rng.random_range(0..longest));
+        if self.rng.random_bool(0.2) {
+            self.init(false);
+        }
+        let hold = Duration::from_millis(self.rng.random_range(0..150));
         self.world.run_for(hold);
     }
 
@@ -231,17 +256,13 @@ impl Phase<'_> {
 
     /// Ends the process of a node, if it has one, and starts another one.
     fn restart(&mut self, id: u16) {
-        // An initial member that has never run would start the first cluster beside a forced one.
-        let may_force =
-            self.options.forces && (1..=self.options.nodes).all(|id| self.world.host(id).member().is_some());
-        let new = may_force && self.rng.random_bool(0.4);
         self.world.kill(id);
-        self.world.start_with(id, Launch { new, ..self.launches[usize::from(id - 1)] });
+        self.world.start_with(id, self.launches[usize::from(id - 1)]);
     }
 
     fn write(&mut self) {
-        self.writes += 1;
-        self.world.submit(0, Kind::Write, Request::Add(0, 1).encode());
+        self.value = self.value.map(|value| value + 1);
+        self.pending.push(self.world.submit(0, Kind::Write, Request::Add(0, 1).encode()));
     }
 
     /// Lets the node of a spare host join. A member may be down meanwhile, and so not learn of it.
@@ -255,17 +276,6 @@ impl Phase<'_> {
         self.launches.push(Launch { join: true, learner, ..self.launches[0] });
         self.restart(id);
         self.world.run_until(PREPARED_WITHIN, |world| is_member(world, id) && world.members_settled());
-    }
-
-    /// Replaces the disk of a node by an empty one. The operator then starts it with `--join`.
-    fn wipe_disk(&mut self) {
-        let id = self.mostly_newest_node();
-        if self.world.run_until(PREPARED_WITHIN, |world| world.is_known_to_all(id)) {
-            self.world.kill(id);
-            self.world.replace_disk(id);
-            self.launches[usize::from(id - 1)].join = true;
-            self.restart(id);
-        }
     }
 
     /// Damages the store of one node beyond repair, and injects a burst of faults.
@@ -333,7 +343,7 @@ impl Phase<'_> {
     }
 }
 
-/// The repair.
+/// The operator.
 impl Phase<'_> {
     /// Ends the faults, and starts nodes until all are members. Describes what is missing if that
     /// takes too long.
@@ -344,21 +354,122 @@ impl Phase<'_> {
             if self.world.now() >= end || self.world.violation().is_some() {
                 return Err(what);
             }
-            if self.options.is_durable || !has_lost_majority(self.world) {
-                alive_at = self.world.now();
-            }
-            // The running members of a lost group keep the others from starting an empty one.
-            let is_lost = self.world.now() >= alive_at + LOST_AFTER;
             for id in self.nodes() {
-                if !self.world.is_starting(id) && (is_lost || self.world.node(id).is_none()) {
+                if !self.world.is_starting(id) && self.world.node(id).is_none() {
                     self.restart(id);
                 }
+            }
+            if self.nodes().all(|id| !has_data(self.world, id)) {
+                self.init(false);
+            }
+            if !self.quorums().contains(&false) {
+                alive_at = self.world.now();
+            } else if self.world.now() >= alive_at + LOST_AFTER {
+                self.recover();
             }
             self.world.run_for(LOOK_EVERY);
         }
         self.forgetful = None;
         self.world.heal();
         Ok(())
+    }
+
+    /// Returns for each running node whether a quorum of its members still has its data.
+    fn quorums(&self) -> Vec<bool> {
+        let is_intact = |member: MemberId| {
+            let stored = self.world.host(member.node().0).stored_identity();
+            stored.is_some_and(|stored| stored.member == member)
+                && self.forgetful.as_ref().is_none_or(|(forgetful, _)| *forgetful != member)
+        };
+        self.nodes().filter_map(|id| self.world.node(id)).map(|node| node.membership().is_quorum(is_intact)).collect()
+    }
+
+    /// Runs `cluster init`, which must change nothing while one of the first members has data.
+    /// `disturbs`: a node restarts during the command.
+    fn init(&mut self, disturbs: bool) {
+        let first = 1..=self.options.nodes;
+        let has_begun = |world: &World| first.clone().any(|id| has_data(world, id));
+        // The operator knows better than to give up a node with data.
+        if !has_begun(self.world) && self.nodes().any(|id| has_data(self.world, id)) {
+            return;
+        }
+        let absent = Some(self.any_node()).filter(|id| self.options.nodes > 2 && !has_data(self.world, *id));
+        let without = Vec::from_iter(absent.filter(|_| self.rng.random_bool(0.3)).map(NodeId));
+        without.iter().for_each(|node| self.world.kill(node.0));
+        let node = |id| ConfiguredNode { node: NodeId(id), address: request_address(id), joins: !first.contains(&id) };
+        let nodes: Vec<_> = self.nodes().map(node).collect();
+        let mut terminal = Terminal::<Result<(), InitError>>::new(Purpose::Members);
+        terminal.start(self.world, "init", None, async move |operator| {
+            operator.init(&nodes, &without, INIT_TIMEOUT).await.map(drop)
+        });
+        let (mut restart, mut is_permitted) = (disturbs.then(|| self.any_node()), false);
+        while terminal.poll(self.world).is_none() && self.world.violation().is_none() {
+            if !is_permitted && !has_begun(self.world) {
+                is_permitted = true;
+                self.world.permit_cluster();
+                (self.value, self.forgetful) = (None, None);
+            }
+            // The terminal has just sent its next questions, or the command itself.
+            if let Some(id) = restart.take_if(|_| self.rng.random_bool(0.05)) {
+                self.world.kill(id);
+                self.world.start_with(id, Launch { delay_max: Duration::ZERO, ..self.launches[usize::from(id - 1)] });
+            }
+            self.world.run_for(LOOK_EVERY);
+        }
+    }
+
+    /// Lets the node with the longest log continue alone, and adds the others again.
+    fn recover(&mut self) {
+        let was_lost = !self.quorums().contains(&true);
+        self.take_replies();
+        self.write();
+        let probe = self.pending[self.pending.len() - 1];
+        self.world.run_for(LOST_AFTER / 3);
+        self.take_replies();
+        if was_lost && !self.pending.contains(&probe) && self.value.is_some() {
+            let what = "a write was acknowledged after the loss of a majority, without an operator".to_owned();
+            return self.world.report(Violation::InvalidAnswer { what });
+        }
+        if !self.quorums().contains(&false) {
+            return;
+        }
+        let length = |id: &u16| self.world.node(*id).map(|node| node.consensus().log().last());
+        let Some(survivor) = self.nodes().filter(|id| length(id).is_some()).max_by_key(length) else { return };
+        let others: Vec<u16> = self.nodes().filter(|id| *id != survivor).collect();
+        others.iter().for_each(|id| self.world.kill(*id));
+        (self.value, self.forgetful) = (None, None);
+        // The survivor may still commit an entry with the last datagrams of the others.
+        self.world.run_for(Duration::from_millis(20));
+        let is_alone = |world: &mut World| world.node(survivor).is_none_or(|node| node.consensus().leader().is_none());
+        let is_member = |node: &Node| node.membership().get(node.me()).is_some() && node.damaged_at().is_none();
+        if self.world.run_until(2 * LOST_AFTER, is_alone) && self.world.node(survivor).is_some_and(is_member) {
+            self.world.begin_recovery(survivor);
+            if let Err(error) = self.world.recover(survivor) {
+                self.world.report(Violation::RecipeFails { what: format!("`cluster recover` fails: {error}") });
+            }
+        } else {
+            // Without a node that can continue, the operator gives up all data.
+            self.nodes().for_each(|id| self.world.discard_data(id));
+            return;
+        }
+        for id in others {
+            self.world.discard_data(id);
+            self.world
+                .start_with(id, Launch { join: true, knows_first_only: false, ..self.launches[usize::from(id - 1)] });
+        }
+    }
+
+    /// Takes the results of the client's increments. Only one that a new cluster has met may fail.
+    fn take_replies(&mut self) {
+        for (_, completion) in self.world.completions(0) {
+            self.pending.retain(|ticket| *ticket != completion.ticket);
+            if self.value.is_some()
+                && !matches!(&completion.outcome, Outcome::Ok(reply) if decode_reply(reply).is_some())
+            {
+                let what = format!("an increment has ended as {:?}", completion.outcome);
+                self.world.report(Violation::InvalidAnswer { what });
+            }
+        }
     }
 
     /// Reports lost writes and accepted old copies as violations, and describes what keeps the
@@ -369,14 +480,7 @@ impl Phase<'_> {
         if let Some((member, Some(witness))) = forgetful {
             self.world.report(Violation::OldCopyWelcomed { member, witness });
         }
-        let completions = if self.options.is_durable { self.world.completions(0) } else { Vec::new() };
-        for (_, completion) in completions {
-            self.answered += 1;
-            if !matches!(&completion.outcome, Outcome::Ok(reply) if decode_reply(reply).is_some()) {
-                let what = format!("an increment has ended as {:?}", completion.outcome);
-                self.world.report(Violation::InvalidAnswer { what });
-            }
-        }
+        self.take_replies();
         let world = &*self.world;
         let is_forgetful = |id| forgetful.is_some_and(|(member, _)| world.host(id).member() == Some(member));
         if let Some(id) = self.nodes().find(|id| !is_member(world, *id) || is_forgetful(*id)) {
@@ -387,12 +491,16 @@ impl Phase<'_> {
         if !world.members_settled() || self.nodes().any(|id| world.node(id).map(Node::applied) != Some(last)) {
             return Err("the members do not catch up".to_owned());
         }
-        if self.answered < self.writes {
+        if !self.pending.is_empty() {
             return Err("the client gets no answer".to_owned());
         }
+        if world.client(0).core().cluster() != leader.cluster().0 {
+            self.write();
+            return Err("the client does not find the cluster".to_owned());
+        }
         let value = world.service::<Registers>(leader.me().node().0).value(0);
-        if value != self.writes {
-            let what = format!("{} increments were answered, but the register has the value {value}", self.writes);
+        if let Some(expected) = self.value.replace(value).filter(|expected| *expected != value) {
+            let what = format!("after all increments the register must be {expected}, but it is {value}");
             self.world.report(Violation::InvalidAnswer { what });
         }
         Ok(())
@@ -404,9 +512,6 @@ fn is_member(world: &World, id: u16) -> bool {
     world.node(id).zip(world.members()).is_some_and(|(node, members)| members.get(node.me()).is_some())
 }
 
-/// Returns whether a running node lacks a running quorum. If there is a leader, only it counts.
-fn has_lost_majority(world: &World) -> bool {
-    let runs = |member: MemberId| world.node(member.node().0).is_some_and(|node| node.me() == member);
-    let asked = world.leader().map_or_else(|| world.running(), |leader| vec![leader]);
-    asked.into_iter().filter_map(|id| world.node(id)).any(|node| !node.membership().is_quorum(runs))
+fn has_data(world: &World, id: u16) -> bool {
+    world.host(id).stored_identity().is_some()
 }

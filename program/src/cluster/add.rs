@@ -16,9 +16,8 @@ use crate::output::{Failure, say};
 /// it has caught up.
 ///
 /// The addresses of the node are read from the configuration, which must list it with `join =
-/// true`, or given as options. Then start the node with `hovercraft node --config FILE --id NODE
-/// --join`. This command is optional: a node that is started with --join asks for admission by
-/// itself.
+/// true`, or given as options. The node takes its place when it runs without data. This command
+/// is optional for a node with `join = true` or --join, which asks to be added by itself.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit code 1 if the cluster refuses: the node id or an address is in use, or the group is full.\n\n\

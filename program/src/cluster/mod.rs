@@ -7,6 +7,7 @@ mod add;
 mod backup;
 mod can_stop;
 mod contact;
+mod init;
 mod members;
 mod recover;
 mod remove;
@@ -26,12 +27,13 @@ use clap::Subcommand;
 
 use crate::output::Failure;
 
-/// Show and change the members and settings of a cluster; back it up and restore it.
+/// Begin a cluster; show and change its members and settings; back it up and restore it.
 ///
-/// Each command needs one running node of the configuration. It learns the other members and the
+/// Each command but `init` needs one running node of the configuration. It learns the other members and the
 /// leader from that node.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
+        hovercraft cluster init              once, after the first start of the nodes\n  \
         hovercraft cluster members\n  \
         hovercraft cluster status --json\n  \
         hovercraft cluster transfer 2        make n2 the leader\n  \
@@ -49,6 +51,7 @@ pub(crate) struct Args {
 
 #[derive(Subcommand, Debug)]
 enum Command {
+    Init(init::Args),
     Members(members::Args),
     Status(status::Args),
     Wait(wait::Args),
@@ -70,6 +73,7 @@ enum Command {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     match &args.command {
+        Command::Init(args) => init::run(args),
         Command::Members(args) => members::run(args),
         Command::Status(args) => status::run(args),
         Command::Wait(args) => wait::run(args),

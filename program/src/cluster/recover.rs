@@ -19,7 +19,11 @@ use crate::output::{Failure, tell};
 ///
 /// The node begins a new cluster, without the other nodes. A majority of them could continue as the
 /// old cluster, so keep them off. Keep their data directories too, until you are sure that nothing
-/// is missing. Then start them as new members, with --join and other directories.
+/// is missing. Then start them with empty directories, and add them with `hovercraft cluster add` or
+/// --join.
+///
+/// If no node has data any more, use `hovercraft cluster restore` with a backup. Without a backup,
+/// `hovercraft cluster init` begins an empty cluster.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit code 1 if the node refuses: it still hears from a leader, so there is nothing to recover.\n\n\

@@ -64,9 +64,9 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let config = ClusterConfig::load(&args.config).map_err(Failure::usage)?;
-    if config.durability == Durability::Memory {
+    if config.durability() == Durability::Memory {
         return Err(Failure::usage("a cluster with durability = \"memory\" cannot be restored from a backup")
-            .todo("Set `data_dir` and durability = \"os\" or \"sync\" in the new configuration."));
+            .todo("Set `data_dir` in the new configuration, and remove `durability`."));
     }
     if !args.backup.exists() {
         return Err(Failure::usage(format!("there is no directory {}", args.backup.display())));

@@ -19,7 +19,7 @@ const SYNCS_MAX: usize = 15;
 const TIME_MAX: Duration = Duration::from_secs(1);
 
 pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
-    let Some(data) = config.data_dir.as_ref().filter(|_| config.durability != Durability::Memory) else {
+    let Some(data) = config.data_dir.as_ref().filter(|_| config.durability() != Durability::Memory) else {
         return Vec::new();
     };
     // A node creates missing directories.
@@ -58,7 +58,7 @@ fn speed(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
     times.sort();
     let (median, max) = (times[times.len() / 2], times[times.len() - 1]);
     let what = format!("a write with fdatasync takes {}, at most {}", short_time(median), short_time(max));
-    Ok(if median > SYNC_MAX && config.durability == Durability::Sync {
+    Ok(if median > SYNC_MAX && config.durability() == Durability::Sync {
         Warning.of("disk", what).todo("Every operation waits that long. Move `data_dir` to a faster disk.")
     } else {
         Severity::Ok.of("disk", what)

@@ -101,7 +101,7 @@ fn configuration(config: &ClusterConfig) -> Vec<Finding> {
     const CHECK: &str = "configuration";
     let (nodes, mode) = (counted(config.nodes.len() as u64, "node"), config.mode.name());
     let mut findings =
-        vec![Severity::Ok.of(CHECK, format!("{nodes}, mode {mode}, durability {}", config.durability.name()))];
+        vec![Severity::Ok.of(CHECK, format!("{nodes}, mode {mode}, durability {}", config.durability().name()))];
     let warnings = config.warnings();
     // The warnings have this advice only for a cluster on several machines.
     let memory = config.memory_advice().filter(|advice| !warnings.contains(advice));
@@ -160,7 +160,7 @@ fn differences(config: &ClusterConfig, interval: &Interval) -> impl Iterator<Ite
     interval.nodes.iter().filter_map(|node| {
         let (id, mode, durability) = (node.now.node, &node.now.mode, &node.now.durability);
         let what = format!("n{id} runs with mode {mode} and durability {durability}, unlike this file");
-        let differs = mode != config.mode.name() || durability != config.durability.name();
+        let differs = mode != config.mode.name() || durability != config.durability().name();
         differs
             .then(|| Warning.of("configuration", what).todo("Give all machines the same file, and restart the node."))
     })

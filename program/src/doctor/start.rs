@@ -53,7 +53,7 @@ fn of_error(node: NodeId, error: &StartError) -> Finding {
     let check = match error {
         StartError::Key(error) => return Critical.of("keys", error),
         StartError::Config(_) => "configuration",
-        StartError::Storage(_) | StartError::BootMarker(_) => "disk",
+        StartError::Storage(_) => "disk",
         StartError::Bind(_) | StartError::Metrics(_) => "ports",
         StartError::Join { .. } | StartError::Sender { .. } => "multicast",
         _ => "start",

@@ -34,6 +34,10 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let mut findings = Vec::from_iter(two_clusters(interval.nodes.iter().map(|node| &node.now)));
     findings.extend(without_leader(interval));
     for node in &interval.nodes {
+        if node.now.is_waiting() {
+            findings.push(waiting(interval, node));
+            continue;
+        }
         let rules = [diverged, halted, slow_disk, full_disk, damaged_disk, clock_jump, clock, wrong_key];
         findings.extend(rules.iter().filter_map(|rule| rule(node)));
         findings.extend(missed_requests(interval, node));
@@ -80,8 +84,12 @@ fn without_leader(interval: &Interval) -> Option<Finding> {
         return None;
     }
     let newest = interval.nodes.iter().max_by_key(|node| node.now.epoch);
+    if newest.is_some_and(|node| node.now.is_waiting()) {
+        return None;
+    }
     let voters = newest.map_or(&interval.silent, |node| &node.now.voters);
-    let (alive, all) = (voters.iter().filter(|id| interval.node(**id).is_some()).count(), voters.len());
+    let votes = |id: &&u32| interval.node(**id).is_some_and(|node| !node.now.is_waiting());
+    let (alive, all) = (voters.iter().filter(votes).count(), voters.len());
     Some(if alive <= all / 2 {
         let what = format!("{alive} of {all} voters can be reached, and a majority is {}", all / 2 + 1);
         Critical
@@ -93,6 +101,14 @@ fn without_leader(interval: &Interval) -> Option<Finding> {
              status` shows nodes that withhold their vote.",
         )
     })
+}
+
+/// Describes a node without an identity. Its own reason says what to do.
+fn waiting(interval: &Interval, node: &Activity) -> Finding {
+    let severity = if interval.leader().is_some() { Warning } else { Critical };
+    let reason = node.now.unready().unwrap_or_default();
+    let (what, todo) = reason.split_once(". ").unwrap_or((&reason, "Read the log of the node"));
+    severity.of("NodeWaiting", format!("n{} waits, because {what}", node.now.node)).todo(format!("{todo}."))
 }
 
 fn diverged(node: &Activity) -> Option<Finding> {

@@ -113,8 +113,6 @@ mutations! {
     GivenUpHinted "given-up-hinted" "§9"
         "A follower sends hints about requests whose client has given up";
     // Membership.
-    OwnMoveForgotten "own-move-forgotten" "§3.4"
-        "A node without a cluster believes only a membership with its first address";
     MoveUnproved "move-unproved" "§7.14"
         "A member counts as moved as soon as a datagram of it comes from another address";
     MovesNotRecorded "moves-not-recorded" "§7.14"
@@ -192,39 +190,21 @@ mutations! {
     OtherClusterHeard "other-cluster-heard" "§3.4" "A node accepts messages of another cluster";
     NamelessStrangerBelieved "nameless-stranger-believed" "§3.4"
         "A node believes the membership of a stranger that names no cluster";
-    SuccessorsDisbelieved "successors-disbelieved" "§3.4"
-        "A node without data ignores a group in which all members have later incarnations";
     IncarnationReused "incarnation-reused" "§7.5"
         "A node that has lost its state joins under its previous incarnation";
     // The start of a node.
-    BootMarkerIgnored "boot-marker-ignored" "§7.5" "A node that finds its boot marker starts as an initial member";
-    BootMarkerOnlyWhenAdded "boot-marker-only-when-added" "§7.5"
-        "A node creates a boot marker only if a group has added it";
-    JoinIgnoredOnEmptyDisk "join-ignored-on-empty-disk" "§7.5"
-        "A durable node without data starts as an initial member, although it is to join";
-    UsedLearnerTaken "used-learner-taken" "§7.5" "A node without data takes the identity of a learner that has run";
-    OutdatedReportBelieved "outdated-report-believed" "§7.5"
-        "A joining node takes any incarnation after the one that a deposed leader has named";
+    SilenceBeginsCluster "silence-begins-cluster" "§7.5"
+        "A node without data starts as a first member if no node with data answers";
+    AnyIdentityTaken "any-identity-taken" "§7.5"
+        "A node without data takes an identity that the membership reserves for another process";
+    InitForAnyProcess "init-for-any-process" "§7.5" "A process obeys a `cluster init` that names an earlier one";
+    InitWithSilentNode "init-with-silent-node" "§7.5" "`cluster init` gives up the nodes that do not answer";
     MarkRemovedFirst "mark-removed-first" "§7.5" "A node removes the mark of an old copy before it replaces the copy";
-    MarkWithoutDataIgnored "mark-without-data-ignored" "§7.5"
-        "A node that has died after it set its old copy aside starts as an initial member";
     DamageUnmarked "damage-unmarked" "§7.5" "A node sets its damaged data aside without a mark";
-    LostIdentityStartsAnew "lost-identity-starts-anew" "§7.5"
-        "A node whose stored identity is damaged starts like a node without data";
     EmptiedStoreTakenForNew "emptied-store-taken-for-new" "§7.5"
         "A node takes a store that has lost its registers and its journal for an unfinished one";
     WaitingCopyVotes "waiting-copy-votes" "§7.5"
         "A node that finds no leader forgets that its data is marked as an old copy";
-    RecordedMembersIgnored "recorded-members-ignored" "§7.5"
-        "A node without state surveys the initial members, and not those that it has recorded";
-    NewerMembersIgnored "newer-members-ignored" "§7.5"
-        "A node without state ignores the newer membership that another node has recorded";
-    MajorityStartsEmpty "majority-starts-empty" "§7.5"
-        "A cluster starts empty when a majority of its voters has lost its state";
-    EveryNodeStartsEmpty "every-node-starts-empty" "§7.5"
-        "Each node that finds all members without state starts an empty cluster";
-    NewOverridesRunning "new-overrides-running" "§7.5"
-        "A node with `--new` starts an empty cluster although a member runs";
     BackupsOrderedByIndex "backups-ordered-by-index" "§3.7"
         "A restore takes the backup with the highest index, whichever history it belongs to";
     FirstHistoryRestored "first-history-restored" "§3.7"
@@ -869,8 +849,7 @@ impl Mutation {
             Self::DamagedJournalOffered => {
                 "The cluster only stays slow under a lasting fault, and still answers within the swarm's bounds."
             }
-            Self::OwnMoveForgotten
-            | Self::MovesNotRecorded
+            Self::MovesNotRecorded
             | Self::StrangersNotAsked
             | Self::LeaderRemovesItself
             | Self::AggregatorCountsLearners
@@ -881,8 +860,6 @@ impl Mutation {
             | Self::ReplacedRecordRestored
             | Self::SilentProgramBelieved
             | Self::AwaitedNodeLeftBehind => "It needs several faults in an order that runs hardly ever draw.",
-            Self::SuccessorsDisbelieved => "The swarm restarts a node on an empty disk only in its first incarnation.",
-            Self::OutdatedReportBelieved => "A node must lose two disks while one deposed leader still answers.",
             Self::UnintroducedHeard
             | Self::IntroducedOnce
             | Self::ToldMembersUnasked

@@ -11,8 +11,10 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
+use hovercraft_core::ClusterId;
 use hovercraft_core::config::NodeConfig;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::start::Identity;
 use hovercraft_core::storage::{HardState, Persist, Storage, StoredRecord};
 use hovercraft_core::{Addresses, Class, GroupId, Incarnation, MemberId, Membership, Node, NodeId};
 use hovercraft_runtime::storage::{DiskStorage, Safety, store_config};
@@ -74,8 +76,10 @@ fn measure(directory: &Path, body: usize) {
 
 /// Fills a store and returns the number of entries in it.
 fn write(directory: &Path, member: MemberId, membership: &Membership, body: usize) -> u64 {
-    let mut store = DiskStorage::create(directory, GroupId(1), member, membership, &store_config(Safety::Synced))
-        .expect("the directory is empty");
+    let identity =
+        Identity { group: GroupId(1), member, boot_id: 1, cluster: ClusterId::UNKNOWN, membership: membership.clone() };
+    let mut store =
+        DiskStorage::create(directory, identity, &store_config(Safety::Synced)).expect("the directory is empty");
     store.load().expect("a new store can be loaded");
     let request = RequestHead {
         client: "127.0.0.1:9".parse().expect("the address is valid"),

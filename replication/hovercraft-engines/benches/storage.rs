@@ -9,7 +9,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::ClusterId;
 use hovercraft_core::log::entry::ENTRY_LEN;
+use hovercraft_core::start::Identity;
 use hovercraft_core::storage::{Persist, Storage, StoredRecord};
 use hovercraft_core::{Addresses, GroupId, Incarnation, MemberId, Membership, NodeId};
 use hovercraft_runtime::storage::{DiskStorage, Safety, store_config};
@@ -38,8 +40,9 @@ fn measure(directory: &Path, entries: u64) {
     let address = "127.0.0.1:1".parse().expect("the address is valid");
     let membership =
         Membership::of_voters([(member, Addresses { peers: address, requests: address, group_requests: None })]);
-    let mut store = DiskStorage::create(directory, GroupId(1), member, &membership, &store_config(Safety::Synced))
-        .expect("the directory is empty");
+    let identity = Identity { group: GroupId(1), member, boot_id: 1, cluster: ClusterId::UNKNOWN, membership };
+    let mut store =
+        DiskStorage::create(directory, identity, &store_config(Safety::Synced)).expect("the directory is empty");
     store.load().expect("a new store can be loaded");
     let mut bare = File::create(directory.join("bare")).expect("the directory is writable");
     let record = StoredRecord { term: 1, entry: [7; ENTRY_LEN], body: Bytes::from_static(&[7; BODY]) };

@@ -4,10 +4,12 @@ use std::fs;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use hovercraft_core::ClusterId;
 use hovercraft_core::id::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::snapshot::Archive;
+use hovercraft_core::start::Identity;
 use hovercraft_core::storage::{Journal, Persist, Storage, Stored, StoredRecord};
 
 use hovercraft_runtime::entropy;
@@ -36,7 +38,11 @@ impl TempStore {
             Membership::of_voters([(N1, Addresses { peers: address, requests: address, group_requests: None })]);
         let mut store = match DiskStorage::open(&self.0, GroupId(1), N1.node(), &config)? {
             Some(store) => store,
-            None => DiskStorage::create(&self.0, GroupId(1), N1, &first, &config)?,
+            None => DiskStorage::create(
+                &self.0,
+                Identity { group: GroupId(1), member: N1, boot_id: 1, cluster: ClusterId::UNKNOWN, membership: first },
+                &config,
+            )?,
         };
         store.load().map(|stored| (store, stored))
     }

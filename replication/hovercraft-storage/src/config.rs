@@ -22,7 +22,7 @@ pub struct StoreConfig {
 impl StoreConfig {
     /// Returns the configuration of a store with segments of 64 MiB.
     ///
-    /// The boot id of a new store and the salts of segments follow from `seed`. So each process
+    /// The boot id of a restored store and the salts of segments follow from `seed`. So each process
     /// needs a new seed, which clients cannot guess.
     pub fn new(files: Files, safety: Safety, seed: u64) -> Self {
         Self { files, safety, seed, segment_bytes: SEGMENT_BYTES }
@@ -48,7 +48,7 @@ impl StoreConfig {
         self.segment_bytes
     }
 
-    /// Boot id of a store that this process creates.
+    /// Boot id of a store that this process restores.
     pub(crate) fn boot_id(&self) -> u64 {
         derive(self.seed, 0)
     }

@@ -54,7 +54,6 @@ pub mod tables;
 mod task;
 
 pub use config::StoreConfig;
-pub use identity::Identity;
 pub use reader::DiskJournal;
 pub use safety::Safety;
 pub use store::DiskStorage;

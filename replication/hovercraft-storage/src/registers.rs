@@ -11,11 +11,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
+use hovercraft_core::start::Identity;
 use hovercraft_core::storage::StorageError;
 
 use super::codec::Payload;
 use super::file_system::{Database, Files};
-use super::identity::Identity;
+use super::identity;
 use super::{Safety, codec, record};
 
 const IDENTITY: &str = "identity";
@@ -62,7 +63,7 @@ impl Registers {
 
     /// Returns the identity of the store, if it has one.
     pub(super) fn identity(&self) -> Result<Option<Identity>, StorageError> {
-        self.db.get(IDENTITY)?.map(|bytes| Identity::parse(&bytes)).transpose()
+        self.db.get(IDENTITY)?.map(|bytes| identity::parse(&bytes)).transpose()
     }
 
     /// Writes all registers of a new store, which has only `segment`. From here on, the store exists.
@@ -74,7 +75,7 @@ impl Registers {
     ) -> Result<(), StorageError> {
         let [first, last] = [Register::First, Register::Last].map(|register| (register.key(), emit(segment, None)));
         let secret = (Register::Secret.key(), emit(secret, None));
-        self.db.put(&[(IDENTITY, identity.emit()), first, last, secret, (SAFE, emit(safe, Some(summary)))])?;
+        self.db.put(&[(IDENTITY, identity::emit(identity)), first, last, secret, (SAFE, emit(safe, Some(summary)))])?;
         self.make_safe()
     }
 

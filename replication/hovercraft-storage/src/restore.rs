@@ -3,10 +3,11 @@
 use std::io::{self, Write};
 use std::path::Path;
 
-use hovercraft_core::id::{GroupId, MemberId, NodeId, Term};
+use hovercraft_core::id::{ClusterId, GroupId, MemberId, NodeId, Term};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{Archive, Opened, SnapshotInfo};
+use hovercraft_core::start::Identity;
 use hovercraft_core::start::restore::{RestoreRefusal, Restored};
 use hovercraft_core::storage::{HardState, Persist, StorageError};
 
@@ -73,7 +74,10 @@ fn write_files(
         first: info.index + 1,
         ..Persist::default()
     };
-    let create_store = || DiskStorage::create_with(path, (group, member, membership), Some(&first), config).map(drop);
+    // The snapshot names the cluster.
+    let (boot_id, cluster) = (config.boot_id(), ClusterId::UNKNOWN);
+    let identity = || Identity { group, member, boot_id, cluster, membership: membership.clone() };
+    let create_store = || DiskStorage::create_with(path, identity(), Some(&first), config).map(drop);
     // Write the snapshot first. If the process dies in between, a node refuses a directory without
     // a journal. A journal without a snapshot would start from an empty state instead.
     if mutated!(JournalRestoredFirst) {

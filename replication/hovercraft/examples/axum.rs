@@ -8,6 +8,7 @@
 //! ```
 
 use std::error::Error;
+use std::time::Duration;
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -39,6 +40,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     let start = |id| hovercraft::start(&config, NodeId(id), "counter", Counter::default());
     let _nodes = [start(1)?, start(2)?, start(3)?];
+    hovercraft::init(&config, Duration::from_secs(10))?;
 
     let client = AsyncClient::connect(&ClientOptions { acts_for: ActsFor::Anyone, ..config.client_options() })?;
     let router = Router::new().route("/add/{amount}", routing::post(add)).with_state(client);

@@ -278,6 +278,7 @@ fn configure() -> Result<ClusterConfig, Box<dyn Error>> {
 fn count(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     let start = |id| hovercraft::start(config, NodeId(id), "counter", Counter::default());
     let mut nodes = vec![start(1)?, start(2)?, start(3)?];
+    hovercraft::init(config, Duration::from_secs(10))?;
     let mut client = Client::<Counter>::connect(&config.client_options())?;
     for expected in 1..=1000 {
         assert_eq!(client.write(&1), Outcome::Ok(expected));

@@ -8,7 +8,7 @@
 //! let mut config = ClusterConfig {
 //!     mode: Mode::HovercraftPlusPlus,
 //!     fan_out: FanOut::Unicast,
-//!     durability: Durability::Sync,
+//!     durability: Some(Durability::Sync),
 //!     data_dir: Some("/var/lib/shelf".into()),
 //!     ..ClusterConfig::local(5, &LocalPorts::from_base(9000))
 //! };

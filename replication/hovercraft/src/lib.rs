@@ -59,6 +59,7 @@
 //! let config = ClusterConfig::default();
 //! let start = |id| hovercraft::start(&config, NodeId(id), "counter", Counter::default());
 //! let nodes = [start(1)?, start(2)?, start(3)?];
+//! hovercraft::init(&config, std::time::Duration::from_secs(10))?; // only for a new cluster
 //!
 //! let mut client = Client::<Counter>::connect(&config.client_options())?;
 //! match client.write(&Request::Add(1)) {
@@ -131,4 +132,4 @@ pub use hovercraft_core::{Class, ClientId, Context, Instant, NodeId, QueryContex
 #[doc(inline)]
 pub use hovercraft_program::Runnable;
 #[doc(inline)]
-pub use node::start;
+pub use node::{init, start};

@@ -19,10 +19,12 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+use std::time::Duration;
+
 use hovercraft_core::NodeId;
 use hovercraft_core::service::IntoStateMachine;
 #[doc(inline)]
-pub use hovercraft_runtime::node::{NodeError, Role, RoleChanges, RunningNode, StartError, Stopper};
+pub use hovercraft_runtime::node::{InitError, NodeError, Role, RoleChanges, RunningNode, StartError, Stopper};
 
 use crate::ClusterConfig;
 
@@ -33,7 +35,8 @@ use crate::ClusterConfig;
 /// `name` is the service's name. The cluster keeps it, and refuses a program with another one.
 ///
 /// The node's sockets are open when this function returns, so it receives everything that is sent
-/// to it from then on.
+/// to it from then on. A node without data waits until its cluster adds it, or until [`init`] begins
+/// the cluster. If it cannot start then, [`RunningNode::wait`] returns the reason.
 ///
 /// # Errors
 /// Why the node cannot start, and what to do about it.
@@ -45,4 +48,19 @@ pub fn start<Kind, S: IntoStateMachine<Kind>>(
 ) -> Result<RunningNode, StartError> {
     hovercraft_engines::install();
     hovercraft_runtime::node::start(config, node, name, service)
+}
+
+/// Begins a new, empty cluster with the nodes of `config`, as `hovercraft cluster init` does. Returns
+/// when the cluster has a leader.
+///
+/// The nodes may run in this process or in others. All must answer within `timeout` that they have no
+/// data; only those with `join` may be silent.
+///
+/// Call it once, on behalf of an operator or in a test. A program that calls it at every start begins
+/// an empty cluster whenever all volumes fail to mount.
+///
+/// # Errors
+/// Why no cluster has begun, or why that is unknown.
+pub fn init(config: &ClusterConfig, timeout: Duration) -> Result<(), InitError> {
+    hovercraft_runtime::node::init(config, timeout)
 }

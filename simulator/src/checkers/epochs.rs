@@ -24,11 +24,6 @@ impl Epochs {
         Self { committed: [(first.epoch, first.clone())].into(), reported: Vec::new() }
     }
 
-    /// Returns the committed membership with the highest epoch.
-    pub fn latest(&self) -> &Membership {
-        self.committed.values().next_back().expect("the first membership is committed")
-    }
-
     /// Records a membership that a node has committed.
     ///
     /// # Errors

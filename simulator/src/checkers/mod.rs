@@ -53,7 +53,7 @@
 //! | 7.4 | a replica that continues from a snapshot behaves like its source | [`restored`] |
 //! | 7.5 | a restart loads what was reported as safe | [`durable`] |
 //! | 7.5 | an identity is never reused; a known old copy does not vote | [`identities`] |
-//! | 7.5 | no cluster starts empty while a voter has the state | [`empty_start`] |
+//! | 7.5 | only an operator begins a cluster | [`clusters`] |
 //! | 7.6 | memberships change one step at a time, and their majorities overlap | [`changes`] |
 //! | 7.6 | an epoch names one membership; nodes announce only committed ones | [`epochs`] |
 //! | 7.7 | a node requests votes only after a majority of pre-votes | [`pre_vote`] |
@@ -78,10 +78,10 @@ pub mod at_most_once;
 pub mod bodies;
 pub mod bundled;
 pub mod changes;
+pub mod clusters;
 pub mod commit_index;
 pub mod durable;
 pub mod elected;
-pub mod empty_start;
 pub mod epochs;
 pub mod exchanges;
 pub mod fence;
@@ -126,7 +126,7 @@ use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::ArchiveWork;
-use hovercraft_core::start::{Origin, Startup};
+use hovercraft_core::start::Startup;
 use hovercraft_core::{
     Class, ClusterId, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Skip, Term,
 };
@@ -162,7 +162,6 @@ pub struct Checkers {
     elected: elected::Elected,
     epochs: epochs::Epochs,
     identities: identities::Identities,
-    empty_start: empty_start::EmptyStart,
     one_leader: one_leader::OneLeader,
     log_matching: log_matching::LogMatching,
     leader_completeness: leader_completeness::LeaderCompleteness,
@@ -205,7 +204,6 @@ impl Checkers {
             elected: elected::Elected::default(),
             epochs: epochs::Epochs::new(first),
             identities: identities::Identities::default(),
-            empty_start: empty_start::EmptyStart::default(),
             one_leader: one_leader::OneLeader::default(),
             log_matching: log_matching::LogMatching::default(),
             leader_completeness: leader_completeness::LeaderCompleteness::default(),
@@ -329,42 +327,24 @@ impl Checkers {
         self.same_state.distrusts(node, changed.index())
     }
 
-    /// Checks the identity that a start has decided. `joins`: the node has the option `--join`.
+    /// Checks the identity that a start has decided.
     ///
     /// # Errors
     /// See [`identities`].
-    pub fn starts(&mut self, startup: &Startup, joins: bool) -> Result {
+    pub fn starts(&mut self, startup: &Startup) -> Result {
         // An unreplicated node promises nothing.
         if self.mode == Mode::Unreplicated {
             return Ok(());
         }
-        if startup.origin == Origin::Added {
-            self.epochs.joined(startup.member.node(), &startup.membership)?;
+        if !startup.is_stored {
+            self.epochs.joined(startup.identity.member.node(), &startup.identity.membership)?;
         }
-        self.identities.starts(startup, joins)
+        self.identities.starts(startup)
     }
 
     /// Returns the checker of identities, to tell it what has happened to the files of a node.
     pub(crate) fn identities(&mut self) -> &mut identities::Identities {
         &mut self.identities
-    }
-
-    /// Records that a survey may miss a voter from now on; see [`empty_start`].
-    pub(crate) fn excuse_missed_voters(&mut self) {
-        self.empty_start.excuse_missed_voters();
-    }
-
-    /// Checks the start of an empty cluster while a process runs as `survivor`; see [`empty_start`].
-    pub(crate) fn starts_empty(&self, starter: MemberId, survivor: MemberId, is_found: bool) -> Result {
-        self.empty_start.check(starter, survivor, is_found, self.epochs.latest())
-    }
-
-    /// Continues with `new` checkers, because an empty cluster starts with the membership `first`.
-    /// Only the knowledge about the machines stays.
-    pub(crate) fn replace_cluster(&mut self, new: Self, first: &Membership) {
-        let old = std::mem::replace(self, new);
-        (self.identities, self.empty_start) = (old.identities, old.empty_start);
-        self.epochs = epochs::Epochs::new(first);
     }
 
     /// Returns the highest index that any node has executed.
@@ -381,7 +361,7 @@ impl Checkers {
         std::mem::replace(self, new)
     }
 
-    /// Records the first membership of a restored cluster.
+    /// Records the first membership of a cluster that has replaced another one.
     pub(crate) fn restored_with(&mut self, first: &Membership) {
         self.epochs = epochs::Epochs::new(first);
     }

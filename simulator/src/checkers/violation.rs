@@ -317,12 +317,12 @@ pub enum Violation {
     /// A member that knows of later data has accepted a process with an old copy.
     #[error("a witness never accepts an old copy (protocol.md §7.5): {witness:?} welcomes that of {member:?}")]
     OldCopyWelcomed { member: MemberId, witness: MemberId },
-    /// See [`super::empty_start`].
+    /// See [`super::clusters`].
     #[error(
-        "a cluster starts empty only if all members have lost their state (protocol.md §7.5): {starter:?} starts one \
-         while {survivor:?} runs"
+        "only an operator begins a cluster (protocol.md §7.5): {node} belongs to {cluster}, for which no command \
+         accounts"
     )]
-    StateAbandoned { starter: MemberId, survivor: MemberId },
+    ClusterWithoutCommand { node: NodeId, cluster: hovercraft_core::ClusterId },
     /// See [`super::at_most_once`].
     #[error(
         "an operation takes effect at most once (protocol.md §6.8): seq {seq} of session {client} takes effect at \

@@ -368,15 +368,6 @@ impl Operator {
                 self.can_remove(world, &members, anybody).then(|| self.removes(world, anybody, kills))
             }
             FaultKind::Restart => self.follows(Recipe::rolling_restart(world, &members, self, rng)),
-            // The node would take the learner's identity again, if a leader has not heard it. Other
-            // members then refuse it, and the operator has to wipe the disk once more.
-            FaultKind::Replace
-                if world.is_durable()
-                    && members.learners().any(|learner| learner.node().0 == anybody)
-                    && !world.is_known_to_all(anybody) =>
-            {
-                None
-            }
             FaultKind::Replace if !self.upgrades && !self.dead.contains(&anybody) && rng.random_bool(PLANNED) => {
                 self.follows(Recipe::replacement(anybody, self, rng))
             }

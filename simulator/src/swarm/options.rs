@@ -428,7 +428,7 @@ impl Options {
         config.storage = self.storage;
         config.ends = self.ends;
         if self.late_starts && self.mode != Mode::Unreplicated {
-            // An initial member in memory mode that dies after its boot marker is lost to its group.
+            // An initial member in memory mode that dies during its start is lost to its group.
             let crashes = if self.disk.is_some() { self.launch_crashes } else { 0.0 };
             config.launch = Launch { delay_max: self.fault_time / 4, crashes, ..Launch::default() };
         }

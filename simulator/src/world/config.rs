@@ -4,14 +4,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::NodeId;
+use hovercraft_core::admin::cluster_of;
 use hovercraft_core::session::SessionLimits;
+use hovercraft_core::start::Identity;
 use hovercraft_core::{GroupId, Membership, NodeConfig};
 use hovercraft_multicast::aggregator::{AggregatorConfig, GroupConfig};
 use hovercraft_multicast::gateway::GatewayConfig;
 use hovercraft_multicast::router::RouterConfig;
 use r2p2::client::ClientConfig;
+use rand::Rng;
 
-use super::addresses::{PEER_GROUP, aggregator_address, gateway_address, member, peer_address};
+use super::addresses::{PEER_GROUP, aggregator_address, first_membership, gateway_address, member, peer_address};
 use super::clock::ClockConfig;
 use super::disk::DiskConfig;
 use super::drive::StorageConfig;
@@ -19,6 +23,7 @@ use super::exits::ExitDetectionConfig;
 use super::starter::Launch;
 use crate::NetworkConfig;
 use crate::recording::RecordingConfig;
+use crate::streams::stream;
 
 /// Configuration of a world.
 #[derive(Clone, Debug)]
@@ -32,6 +37,9 @@ pub struct WorldConfig {
     pub spares: u16,
     /// The options and faults of the first start of the initial members.
     pub launch: Launch,
+    /// Whether the first nodes wait until an operator runs `cluster init`. Otherwise that command has
+    /// reached each of them before its first launch.
+    pub waits_for_init: bool,
     /// The hosts whose data is that of a cluster which a restore or a recovery has replaced. The
     /// world fills them in.
     pub left_behind: BTreeSet<u16>,
@@ -113,6 +121,7 @@ impl WorldConfig {
             nodes,
             spares: 0,
             launch: Launch { is_prompt: true, ..Launch::default() },
+            waits_for_init: false,
             left_behind: BTreeSet::new(),
             aggregators: 0,
             gateway: None,
@@ -145,6 +154,20 @@ impl WorldConfig {
     /// Returns the number of hosts, with or without a node.
     pub fn hosts(&self) -> u16 {
         self.nodes + self.spares
+    }
+
+    /// Returns the identity that `cluster init` has given to one of the first nodes.
+    pub(crate) fn first_identity(&self, id: u16) -> Identity {
+        let boot_id = |id: u16| stream(self.seed, "boot id", id.into()).random_range(1..=u64::MAX);
+        let boot_ids = (1..=self.nodes).map(|id| (NodeId(id), boot_id(id))).collect();
+        let membership = first_membership(self.nodes).of_processes(&boot_ids).expect("these are its nodes");
+        Identity {
+            group: self.node.group,
+            member: member(id),
+            boot_id: boot_id(id),
+            cluster: cluster_of(&boot_ids),
+            membership,
+        }
     }
 
     /// Returns whether clients send to a gateway or to a router.

@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use crate::file_system::{Fault, Loss, ReadFault, SimulatedDisk, Trap, table_files};
 use hovercraft_core::snapshot::{Archive as _, Opened, SnapshotInfo};
-use hovercraft_core::start::Data;
+use hovercraft_core::start::{Data, Identity};
 use hovercraft_core::storage::{Journal as _, Persist, Storage, StorageError, Stored};
 use hovercraft_core::table::Store;
-use hovercraft_core::{GroupId, LogIndex, MemberId, Membership, NodeId};
+use hovercraft_core::{GroupId, LogIndex, Membership, NodeId};
 use hovercraft_storage::archive::{FileArchive, SNAPSHOT_SUFFIX, file_name};
 use hovercraft_storage::directory::{REGISTERS, SNAPSHOTS};
 use hovercraft_storage::file_system::{Access, Kind};
@@ -80,7 +80,7 @@ pub(super) struct Mounted {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Restoration {
     /// A node would start from the directory, as this member of this membership.
-    Complete(MemberId, Membership),
+    Complete(Identity),
     /// The command has died, and a node would not find its data.
     Incomplete,
     /// The command has refused a directory with data.
@@ -368,7 +368,7 @@ impl Drive {
                 let batch = Persist { number: 1, hard_state, compacted, first: index + 1, ..Persist::default() };
                 self.acknowledged.written(vec![batch]);
                 self.acknowledged.synced();
-                Restoration::Complete(identity.member, identity.membership.unwrap_or_default())
+                Restoration::Complete(identity)
             }
             (Ok(_), _) => Restoration::Broken("it succeeds, but the data is not safe".to_owned()),
             (Err(_), _) => Restoration::Incomplete,
@@ -383,7 +383,7 @@ impl Drive {
     ///
     /// # Errors
     /// The files cannot be loaded.
-    pub(super) fn mount(&mut self, me: MemberId, first: &Membership) -> Result<(Mounted, u64), StorageError> {
+    pub(super) fn mount(&mut self, identity: &Identity) -> Result<(Mounted, u64), StorageError> {
         self.read_fault.set(false);
         let next_start = std::mem::replace(&mut self.next_start, NextStart::Unchanged);
         match next_start {
@@ -395,7 +395,7 @@ impl Drive {
         let mut crashes = 0;
         while self.config.start_crashes && self.rng.random_ratio(1, 3) {
             self.crash_within(START_CHANGES_MAX);
-            let attempt = self.open(me, first);
+            let attempt = self.open(identity);
             let has_crashed = self.disk.has_crashed();
             crashes += u64::from(has_crashed);
             self.end_process();
@@ -405,7 +405,7 @@ impl Drive {
             }
         }
         self.disk.set_fault(None);
-        let mut mounted = self.open(me, first)?;
+        let mut mounted = self.open(identity)?;
         if next_start == NextStart::Whole {
             commit(&mut mounted.store, &self.acknowledged.repairs())?;
         }
@@ -419,13 +419,13 @@ impl Drive {
     }
 
     /// Opens the files in the order of a real node.
-    fn open(&mut self, me: MemberId, first: &Membership) -> Result<Mounted, StorageError> {
+    fn open(&mut self, identity: &Identity) -> Result<Mounted, StorageError> {
         let (files, path, (group, node)) = (self.disk.files(), Path::new(DATA), self.owner);
         let safety = self.safety();
         let config = StoreConfig::new(files, safety, self.rng.random()).with_segment_bytes(self.config.segment_bytes);
         let mut store = match DiskStorage::open(path, group, node, &config)? {
             Some(store) => store,
-            None => DiskStorage::create(path, group, me, first, &config)?,
+            None => DiskStorage::create(path, identity.clone(), &config)?,
         };
         let stored = store.load()?;
         let archive = FileArchive::open(store.files(), &path.join(SNAPSHOTS), safety)?;

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::log::settings::Settings;
-use hovercraft_core::node::StopReason;
+use hovercraft_core::node::{StatusReport, StopReason};
 use hovercraft_core::session::SessionLimits;
-use hovercraft_core::start::{StartConfig, Startup, Write};
+use hovercraft_core::start::{Found, Identity, StartConfig, Startup, Write};
 use hovercraft_core::storage::Stored;
 use hovercraft_core::{
-    Addresses, Destination, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, Term, UnixTime,
+    Addresses, Destination, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Output, Term, UnixTime,
 };
 use prost::Message as _;
 use r2p2::{Address, Instant};
@@ -59,9 +59,6 @@ pub(super) struct Started {
     /// Whether the host has got another program since its last start.
     pub(super) has_other_program: bool,
 }
-
-/// Time for which a node tries to join, on the clock of its start.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A machine for one node, with its clock, its sockets and its storage.
 ///
@@ -197,6 +194,11 @@ impl Host {
         self.identity.as_ref().map(|(me, _)| *me)
     }
 
+    /// Returns the identity of the running node, or the one in the store that the next start finds.
+    pub fn stored_identity(&self) -> Option<&Identity> {
+        self.traces.identity()
+    }
+
     /// Returns whether the node was first started as the only voter of its group. If it restarts with
     /// that membership, it elects itself without asking other nodes.
     pub fn began_alone(&self) -> bool {
@@ -285,8 +287,9 @@ impl Host {
         self.starter.take()
     }
 
-    pub(super) fn traces(&mut self) -> &mut Traces {
-        &mut self.traces
+    /// Returns whether the next start would find no trace of an earlier one.
+    pub(super) fn is_blank(&self) -> bool {
+        self.traces.found(self.volume.broken_data()) == Found::default()
     }
 
     pub(super) fn backlog(&mut self) -> &mut Backlog {
@@ -381,22 +384,20 @@ impl Host {
     ) {
         let mut rng = stream(world.seed, "start", u64::from(self.id) << 32 | self.launches);
         let alone = || Membership::of_voters([(member(self.id), addresses(self.id))]);
-        let others = (1..=world.nodes).zip(hosts).filter(|(id, _)| *id != self.id && !launch.is_prompt);
         let config = StartConfig {
             group: world.node.group,
             node: NodeId(self.id),
-            addresses: self.addresses(),
+            name: None,
+            is_replicated: world.node.mode != Mode::Unreplicated,
             first: if world.router.is_some() { alone() } else { first_membership(world.nodes) },
             configured: (1..=world.nodes).map(|id| (NodeId(id), addresses(id))).collect(),
-            others: others.map(|(_, at)| at.requests).collect(),
             join: launch.join,
-            new: launch.new,
             learner: launch.learner,
             versions: Arc::clone(programs[self.settings.program].versions()),
-            process: rng.random(),
-            join_timeout: JOIN_TIMEOUT,
+            boot_id: rng.random_range(1..=u64::MAX),
+            status: StatusReport::default(),
         };
-        let found = self.traces.found(&world.node, self.volume.broken_data());
+        let found = self.traces.found(self.volume.broken_data());
         self.starter = Some(Starter::new(now, launch, config, found, hosts, rng));
         (self.launches, self.stopped) = (self.launches + 1, None);
     }
@@ -406,8 +407,7 @@ impl Host {
         if matches!(write, Write::SetAside(_)) {
             self.volume.replace(world, self.starts);
         }
-        let has_succeeded = self.traces.write(write);
-        self.starter.iter_mut().for_each(|starter| starter.written(has_succeeded));
+        self.traces.write(write);
     }
 
     /// Notes that the cluster has refused the program of the settings, which so has run here last.
@@ -416,9 +416,8 @@ impl Host {
     }
 
     /// Prepares the host for a node that a script has had admitted, which begins with empty storage.
-    pub(super) fn join(&mut self, member: MemberId, membership: Membership, world: &WorldConfig) {
-        let (old, new) = (Write::SetAside(member.incarnation()), Write::Store { member, membership });
-        for write in [old, new, Write::RemoveMark, Write::BootMarker(member.incarnation())] {
+    pub(super) fn join(&mut self, identity: Identity, world: &WorldConfig) {
+        for write in [Write::SetAside(identity.member.incarnation()), Write::Store(identity), Write::RemoveMark] {
             self.write(write, world);
         }
     }
@@ -431,7 +430,7 @@ impl Host {
         let id = self.id;
         assert!(self.process.is_none(), "the disk of n{id} can be replaced only while the node does not run");
         self.volume.replace(world, self.starts);
-        self.traces.lose_data();
+        self.traces = Traces::default();
         self.is_gone = true;
     }
 
@@ -454,15 +453,16 @@ impl Host {
         world: &WorldConfig,
         programs: &[Program],
     ) -> Started {
-        let Startup { member: me, membership: first, cluster, old_copy, .. } = startup;
+        let Startup { identity, old_copy, .. } = startup;
         let has_other_program = std::mem::replace(&mut self.program, self.settings.program) != self.program;
         let program = &programs[self.program];
         let number = u64::from(self.id) << 32 | self.starts;
         let mut rng = stream(world.seed, "node", number);
         let (seed, drawn) = (rng.random(), rng.random());
-        let loaded = self.volume.load(me, &first);
+        let loaded = self.volume.load(&identity);
+        let Identity { member: me, boot_id, cluster, membership: first, .. } = identity;
         let remembers = loaded.is_some() && !std::mem::take(&mut self.is_put_back);
-        let (boot_id, stored) = loaded.unwrap_or((drawn, Stored::default()));
+        let stored = loaded.unwrap_or_default();
         let started = Started { has_data: stored != Stored::default(), remembers, has_other_program };
 
         let mut settings = world.node.settings.clone();
@@ -517,6 +517,9 @@ impl Host {
     pub(super) fn end_process(&mut self, reason: Option<StopReason>) -> Option<Process> {
         self.is_gone |= self.process.is_some() && self.volume.stored().is_none();
         self.starter = None;
+        if self.process.is_some() && self.volume.stored().is_none() {
+            self.traces = Traces::default();
+        }
         self.process.iter().for_each(|process| self.traces.follow(process.node()));
         self.stopped = reason.or(self.stopped.take());
         self.backlog.clear();
@@ -649,7 +652,6 @@ impl Host {
                     self.epoch = members.epoch;
                     let all = members.members.values().map(|member| member.addresses.peers);
                     self.others = all.filter(|at| octets(*at)[3] != self.id as u8).collect();
-                    self.traces.write(Write::Membership(members));
                 }
                 Output::Admin(request) => {
                     if process.node_mut().serve_admin(now, &request).is_some() {
@@ -752,15 +754,11 @@ fn new_twin(number: u64, config: &ApplierConfig, world: &WorldConfig, program: &
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::ClusterId;
-    use hovercraft_core::start::Origin;
-
     use super::*;
     use crate::Registers;
 
     fn start(host: &mut Host, world: &WorldConfig) -> Started {
-        let (membership, cluster) = (first_membership(3), ClusterId::UNKNOWN);
-        let startup = Startup { member: member(1), membership, cluster, old_copy: None, origin: Origin::Initial };
+        let startup = Startup { identity: world.first_identity(1), is_stored: true, old_copy: None };
         host.start(Instant::ZERO, startup, world, &[Program::new(Registers::default)])
     }
 
@@ -769,10 +767,9 @@ mod tests {
         let world = WorldConfig::new(0, 3);
         let mut host = Host::new(1, &world);
         assert!(!start(&mut host, &world).remembers && !host.is_gone());
-        let boot_id = host.boot_id();
         assert!(host.end_process(None).is_some() && host.is_gone());
         start(&mut host, &world);
-        assert!(host.is_gone() && host.boot_id() != boot_id);
+        assert!(host.is_gone());
     }
 
     #[test]

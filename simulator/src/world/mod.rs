@@ -44,12 +44,13 @@ mod traffic;
 mod transit;
 mod volume;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::admin::Applicant;
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::client::{
     self, Completion, Endpoint, EndpointOutput, Kind, Outcome, Receivers, Recipient, SubmitError, Ticket,
@@ -58,7 +59,7 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::snapshot::Opened;
-use hovercraft_core::start::{Answer, Origin, Refusal, Startup, Write};
+use hovercraft_core::start::{Identity, Refusal, Socket, Startup, Write};
 use hovercraft_core::{
     ClusterId, Destination, Incarnation, LogIndex, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime,
 };
@@ -92,7 +93,7 @@ pub use traffic::{Fates, Sent, Traffic};
 pub use transit::Transit;
 pub use volume::{DiskTrap, Volume};
 
-use addresses::{GROUP, PEER_GROUP, PEER_PORT, START_PORT, first_membership};
+use addresses::{GROUP, PEER_GROUP, PEER_PORT, START_PORT};
 use backlog::Notice;
 use client_host::ClientHost;
 use clock::Clock;
@@ -105,11 +106,12 @@ use outside::Outside;
 use process::{End, Process};
 use role_host::RoleHost;
 use seals::Thread;
-use starter::{Action, Decision, Failure};
+use starter::{Action, Crashed, Decision};
 use timeline::{ScheduledEvent, Timeline};
 use timer::Timer;
 use transit::Datagram;
 
+use crate::checkers::clusters::Clusters;
 use crate::checkers::exchanges::Exchanges;
 use crate::checkers::{self, Checkers, Violation};
 use crate::flight::{Flight, Party, message};
@@ -129,12 +131,11 @@ const OPERATOR_COUNTERS: [&str; 7] = [
 ];
 
 /// Names of the counters of starts.
-const START_COUNTERS: [&str; 7] = [
+const START_COUNTERS: [&str; 6] = [
     "launches_crashed",
-    "starts_refused",
     "starts_with_old_copy",
     "old_copies_set_aside",
-    "clusters_started_empty",
+    "clusters_founded",
     "stores_broken",
     "restarts_for_damage",
 ];
@@ -169,8 +170,9 @@ pub struct World {
     exchanges: Exchanges,
     observer: Observer,
     failovers: Failovers,
-    /// The clusters of the nodes that have ended, each with whether an empty one has replaced it.
-    clusters: BTreeMap<ClusterId, bool>,
+    clusters: Clusters,
+    /// The id with which the latest cluster has begun, and the one that was committed last.
+    latest_cluster: (ClusterId, ClusterId),
     /// Counters of the nodes and aggregators that have ended, and of the programs that hosts have
     /// got.
     ended_totals: CounterTotals,
@@ -216,7 +218,8 @@ impl World {
             exchanges: Exchanges::new(config.packets_max()),
             observer: Observer::new(&config),
             failovers: Failovers::default(),
-            clusters: BTreeMap::new(),
+            clusters: Clusters::default(),
+            latest_cluster: (ClusterId::UNKNOWN, ClusterId::UNKNOWN),
             ended_totals: CounterTotals::from([("programs_replaced", 0), ("programs_refused", 0)]),
             config,
             programs,
@@ -230,6 +233,12 @@ impl World {
         }
         world.start_gateway();
         (0..world.clients.len()).for_each(|number| world.start_guards(Party::Client(number)));
+        if !world.config.waits_for_init {
+            world.permit_cluster();
+            for id in 1..=world.config.nodes {
+                world.hosts[slot(id)].write(Write::Store(world.config.first_identity(id)), &world.config);
+            }
+        }
         (1..=world.config.nodes).for_each(|id| world.start_with(id, world.config.launch));
         (0..world.clients.len()).for_each(|number| world.drive_client(number));
         world
@@ -239,7 +248,8 @@ impl World {
     fn new_checkers(&self) -> Checkers {
         let classifiers =
             self.programs.iter().map(|program| (program.versions().version(), program.classifier())).collect();
-        Checkers::new(&self.config.node, &first_membership(self.config.nodes), classifiers).switched(self.config.checks)
+        Checkers::new(&self.config.node, &self.config.first_identity(1).membership, classifiers)
+            .switched(self.config.checks)
     }
 
     /// Returns the configuration, with the settings that follow from the others.
@@ -514,24 +524,28 @@ impl World {
 
     // Nodes: their processes and disks.
 
-    /// Starts a new process for a node that does not run. With a disk it continues from its data.
-    /// Without a disk it has lost its boot markers too, so an initial member takes its first identity
-    /// again. Only a careless operator does that.
+    /// Starts a new process for a node that does not run. With data it continues from that at once.
     ///
-    /// The node runs at once, unless it has to join; see [`World::start_with`].
+    /// One of the first nodes without data gets its first identity again, with another boot id. A real
+    /// node gets that only from a second restore, and only the other members then keep it out. See
+    /// [`World::start_with`] for a start that waits until the group adds the node.
     pub fn start(&mut self, id: u16) {
-        if !self.config.node.durable {
-            self.lose_markers(id);
+        if id <= self.config.nodes && self.host(id).is_blank() {
+            let identity = Identity { boot_id: self.next_boot_id(id), ..self.config.first_identity(id) };
+            self.hosts[slot(id)].write(Write::Store(identity), &self.config);
         }
         self.start_with(id, Launch { is_prompt: true, ..Launch::default() });
+    }
+
+    /// Returns a boot id that stays the same until a node runs on this host.
+    fn next_boot_id(&self, id: u16) -> u64 {
+        stream(self.config.seed, "next boot id", u64::from(id) << 32 | self.host(id).starts())
+            .random_range(1..=u64::MAX)
     }
 
     /// Starts a process on a host where no node runs. It decides its identity as a real one does, and
     /// then runs the node. If the start fails, a supervisor repeats it with the same options.
     pub fn start_with(&mut self, id: u16, launch: Launch) {
-        if launch.new {
-            self.checkers[0].excuse_missed_voters();
-        }
         let launch = Launch { join: launch.join || id > self.config.nodes, ..launch };
         let hosts: Vec<_> = self.hosts.iter().map(Host::addresses).collect();
         self.hosts[slot(id)].launch(self.timeline.now(), launch, &hosts, &self.config, &self.programs);
@@ -542,41 +556,35 @@ impl World {
         self.drive_start(id);
     }
 
-    /// Hands a datagram to the process that starts on a host, if there is one.
-    fn hand_to_starter(&mut self, id: u16, datagram: Datagram) {
+    /// Hands a datagram to the process that starts on a host, if there is one. `socket` is `None` for
+    /// that of its operator.
+    fn hand_to_starter(&mut self, id: u16, socket: Option<Socket>, datagram: Datagram) {
         let now = self.now();
         self.record_delivery(&datagram, self.is_starting(id));
         if let Some(datagram) = self.is_starting(id).then(|| self.open(datagram)).flatten()
             && let Some(starter) = self.host_mut(id).starter_mut()
         {
-            starter.receive(now, datagram.from, &datagram.packet);
+            starter.receive(now, socket, datagram.from, datagram.packet);
             self.drive_start(id);
         }
     }
 
     /// Executes all actions of the process that starts on a host, if there is one.
     fn drive_start(&mut self, id: u16) {
-        let (now, me, mut address) = (self.now(), Party::Node(id), self.host(id).addresses().requests);
-        address.set_port(START_PORT);
+        let (now, me, addresses) = (self.now(), Party::Node(id), self.host(id).addresses());
+        self.host_mut(id).starter_mut().into_iter().for_each(|starter| starter.set_addresses(addresses));
         while let Some(action) = self.host_mut(id).starter_mut().map(|starter| starter.poll(now)) {
             match action {
-                Action::Send(to, packet) => {
-                    self.transmit((me, address), to, Via::Unicast, packet);
+                Action::Send(socket, to, packet) => {
+                    let from = match socket {
+                        Some(Socket::Requests) => addresses.requests,
+                        Some(Socket::Peers) => addresses.peers,
+                        None => Address::new(addresses.requests.ip(), START_PORT),
+                    };
+                    self.transmit((me, from), to, Via::Unicast, packet);
                     self.flush(me, Thread::Network);
                 }
-                Action::Connect(to) => {
-                    let (answer, loss) = (self.answer_survey(me, to), self.transit.config().loss);
-                    self.host_mut(id)
-                        .starter_mut()
-                        .into_iter()
-                        .for_each(|starter| starter.connected(answer.clone(), loss));
-                }
-                Action::Write(write) => {
-                    if matches!(write, Write::SetAside(_)) {
-                        self.count("old_copies_set_aside");
-                    }
-                    self.hosts[slot(id)].write(write, &self.config);
-                }
+                Action::Write(write) => self.write_at_start(id, write),
                 Action::Wait(None) => return,
                 Action::Wait(Some(at)) => return self.timeline.schedule(at, ScheduledEvent::Start { id }),
                 Action::End(decision) => return self.end_start(id, decision),
@@ -584,60 +592,71 @@ impl World {
         }
     }
 
-    /// Returns the answer to a connection from `from` to a `peers` address; `None` if that is
-    /// unreachable.
-    fn answer_survey(&self, from: Party, address: Address) -> Option<Answer> {
-        let to @ Party::Node(id) = self.party(address) else { return None };
-        let host = self.host(id);
-        let is_cut = self.transit.is_blocked(from, to) || self.transit.is_blocked(to, from) || host.has_left(address);
-        (!is_cut).then(|| match host.starter() {
-            Some(starter) => starter.answer(),
-            None if host.node().is_some() => Answer::Running,
-            None => Answer::None,
-        })
+    /// Carries out a write of the process that starts on a host.
+    fn write_at_start(&mut self, id: u16, write: Write) {
+        match &write {
+            Write::SetAside(_) => self.count("old_copies_set_aside"),
+            Write::Store(identity) if identity.membership.epoch == 1 => {
+                match self.clusters.founds(NodeId(id), identity.cluster) {
+                    Ok(true) => self.replace_cluster(identity),
+                    found => self.judge(found.map(drop)),
+                }
+            }
+            _ => {}
+        }
+        self.hosts[slot(id)].write(write, &self.config);
     }
 
     /// Runs the node whose start has succeeded, or repeats the start.
     fn end_start(&mut self, id: u16, decision: Decision) {
         let Some(starter) = self.host_mut(id).take_starter() else { return };
-        let is_replaced = |cluster| cluster != ClusterId::UNKNOWN && self.clusters.get(&cluster) == Some(&true);
-        let (counter, what) = match decision {
-            // A world has one cluster at a time. A real node would wait until its operator restarts it.
-            Ok(startup) if is_replaced(startup.cluster) => ("starts_refused", "has joined a cluster that has ended"),
-            Ok(startup) => {
-                if startup.origin == Origin::Empty {
-                    self.replace_cluster(&startup, |address| starter.has_found_running(address));
-                }
-                return self.run_node(startup, starter.launch().join);
+        let is_old = |cluster: ClusterId| {
+            ![self.latest_cluster.0, self.latest_cluster.1].iter().any(|new| new.agrees_with(cluster))
+        };
+        let what = match decision {
+            // A world has one cluster at a time. A real node would wait until its operator empties it.
+            Ok(startup) if !startup.is_stored && is_old(startup.identity.cluster) => {
+                self.hosts[slot(id)].replace_disk(&self.config);
+                "has joined a cluster that has ended"
             }
-            Err(Refusal::Host(Failure::Crashed)) => ("launches_crashed", "dies during its start"),
+            Ok(startup) => return self.run_node(startup),
+            Err(Refusal::Host(Crashed)) => {
+                self.count("launches_crashed");
+                if !self.config.node.durable {
+                    self.hosts[slot(id)].replace_disk(&self.config);
+                }
+                "dies during its start"
+            }
             Err(Refusal::Misfit(_)) => {
                 self.host_mut(id).note_refused_program();
-                ("programs_refused", "may not start with its program")
+                self.count("programs_refused");
+                "may not start with its program"
             }
-            Err(Refusal::Host(Failure::WriteRefused)) => ("starts_refused", "cannot create its boot marker"),
-            Err(Refusal::Unreadable | Refusal::NotJoined(_)) => ("starts_refused", "may not start"),
+            Err(Refusal::Unreadable | Refusal::Alone { .. } | Refusal::Stopped) => "may not start",
         };
-        self.count(counter);
         self.record(EventKind::Start(id, what));
         self.start_with(id, Launch { delay_max: RESTART_WITHIN, ..starter.launch() });
     }
 
-    /// Checks the start of an empty cluster, and ends the previous one. `is_found` tells whether the
-    /// survey has found a running process at an address.
-    fn replace_cluster(&mut self, startup: &Startup, is_found: impl Fn(Address) -> bool) {
-        self.count("clusters_started_empty");
-        self.record(EventKind::Start(startup.member.node().0, "starts an empty cluster"));
-        for id in self.running() {
-            let (survivor, address) = (self.host(id).member(), self.host(id).addresses().peers);
-            let check = |survivor| self.checkers[0].starts_empty(startup.member, survivor, is_found(address));
-            self.judge(survivor.map_or(Ok(()), check));
-            // The operator has given this process up.
-            self.kill(id);
+    /// Records a command of the operator that may begin one cluster; see [`checkers::clusters`].
+    pub fn permit_cluster(&mut self) {
+        self.clusters.command();
+    }
+
+    /// Continues with the empty cluster whose first member gets this identity.
+    fn replace_cluster(&mut self, first: &Identity) {
+        self.count("clusters_founded");
+        self.record(EventKind::Start(first.member.node().0, "begins a cluster"));
+        // The old cluster may have added a process before its end, and that has learnt it only now.
+        for id in 1..=self.hosts() {
+            if self.host(id).stored_identity().is_some() {
+                self.discard_data(id);
+            }
         }
-        self.clusters.values_mut().for_each(|is_replaced| *is_replaced = true);
-        let new = self.new_checkers();
-        self.checkers[0].replace_cluster(new, &startup.membership);
+        let (new, (_, old)) = (self.new_checkers(), self.latest_cluster);
+        self.checkers[0].restore(new, old, 0);
+        self.checkers[0].restored_with(&first.membership);
+        self.latest_cluster = (first.cluster, first.cluster);
     }
 
     /// Kills a node, and [starts](World::start) it again with the program of this number.
@@ -647,12 +666,12 @@ impl World {
         self.start(id);
     }
 
-    /// Runs a node with the identity that its start has decided. `joins`: it has the option `--join`.
-    fn run_node(&mut self, startup: Startup, joins: bool) {
-        let (me, id) = (startup.member, startup.member.node().0);
-        let found = self.checkers[self.config.group_of(id)].starts(&startup, joins);
+    /// Runs a node with the identity that its start has decided.
+    fn run_node(&mut self, startup: Startup) {
+        let (me, id) = (startup.identity.member, startup.identity.member.node().0);
+        let found = self.checkers[self.config.group_of(id)].starts(&startup);
         self.judge(found);
-        self.observer.faults_mut().admissions += u64::from(startup.origin == Origin::Added);
+        self.observer.faults_mut().admissions += u64::from(!startup.is_stored && startup.identity.membership.epoch > 1);
         if startup.old_copy.is_some() {
             self.count("starts_with_old_copy");
         }
@@ -700,7 +719,6 @@ impl World {
         }
         let Some(ended) = self.host_mut(id).end_process(reason) else { return };
         ended.add_counters(&mut self.ended_totals);
-        self.clusters.entry(ended.node().cluster()).or_default();
         let identities = self.checkers[self.config.group_of(id)].identities();
         identities.set_old_copy(ended.node().me(), ended.node().old_copy().is_some());
         let (member, boot_id) = (ended.node().me(), self.host(id).boot_id());
@@ -777,13 +795,10 @@ impl World {
 
     /// Replaces the disk of a node that does not run with an empty one.
     pub fn replace_disk(&mut self, id: u16) {
-        if self.config.node.durable {
-            let is_known = self.is_known_to_all(id);
-            self.checkers[0].identities().traces_lost(NodeId(id), is_known);
-        }
         self.hosts[slot(id)].replace_disk(&self.config);
         if let Some(me) = self.host(id).member() {
             self.checkers[0].started(me, false);
+            self.checkers[0].identities().set_old_copy(me, false);
         }
     }
 
@@ -794,14 +809,6 @@ impl World {
     pub fn break_store(&mut self, id: u16, damage: StoreDamage) {
         self.count("stores_broken");
         self.host_mut(id).volume_mut().break_store(damage);
-    }
-
-    /// Removes the boot markers of a node, as a reboot does to a runtime directory in memory.
-    pub fn lose_markers(&mut self, id: u16) {
-        self.host_mut(id).traces().lose_markers();
-        let checkers = &mut self.checkers[self.config.group_of(id)];
-        checkers.identities().traces_lost(NodeId(id), false);
-        checkers.excuse_missed_voters();
     }
 
     /// Replaces the data of a node that does not run by a copy. If the copy is old, the node has
@@ -842,19 +849,22 @@ impl World {
     /// See [`CommandError`].
     pub fn admit(&mut self, id: u16, promote: bool) -> Result<Option<MemberId>, CommandError> {
         let last = self.host(id).member().map_or(Incarnation(0), MemberId::incarnation);
-        let at = self.host(id).addresses();
-        let Some(me) = self.command(|node, now| node.admit(now, NodeId(id), at, promote, last))? else {
-            return Ok(None);
-        };
+        let announced = Applicant::announced(NodeId(id), self.host(id).addresses(), !promote);
+        let applicant = Applicant { boot_id: self.next_boot_id(id), after: last, ..announced };
+        let Some(me) = self.command(|node, now| node.admit(now, &applicant))? else { return Ok(None) };
         // An operator may ask any node; this one asks the leader.
         let leader = self.leader().and_then(|leader| self.node(leader));
         let told = leader.map(|node| (node.committed_membership().clone(), node.cluster()));
         let Some((members, cluster)) = told.filter(|(members, _)| members.get(me).is_some()) else { return Ok(None) };
-        self.hosts[slot(id)].join(me, members.clone(), &self.config);
-        self.run_node(
-            Startup { member: me, membership: members, cluster, old_copy: None, origin: Origin::Added },
-            true,
-        );
+        let identity = Identity {
+            group: self.config.node.group,
+            member: me,
+            boot_id: applicant.boot_id,
+            cluster,
+            membership: members,
+        };
+        self.hosts[slot(id)].join(identity.clone(), &self.config);
+        self.run_node(Startup { identity, is_stored: false, old_copy: None });
         Ok(Some(me))
     }
 
@@ -880,6 +890,7 @@ impl World {
     /// # Errors
     /// See [`CommandError`].
     pub fn recover(&mut self, id: u16) -> Result<(), CommandError> {
+        self.permit_cluster();
         self.call_node(id, Node::recover).unwrap_or(Err(CommandError::NotLeader { leader: None }))
     }
 
@@ -986,7 +997,15 @@ impl World {
     /// Handles a datagram that reaches a node's socket.
     fn receive(&mut self, id: u16, datagram: Datagram) {
         if datagram.address.port() == START_PORT {
-            return self.hand_to_starter(id, datagram);
+            return self.hand_to_starter(id, None, datagram);
+        }
+        // With seals, a waiting process has only the guard of its operator here.
+        if self.is_starting(id) && self.seals.is_none() {
+            match (datagram.address.port(), datagram.via) {
+                (PEER_PORT, _) => return self.hand_to_starter(id, Some(Socket::Peers), datagram),
+                (_, Via::Unicast) => return self.hand_to_starter(id, Some(Socket::Requests), datagram),
+                _ => {}
+            }
         }
         let NetworkConfig { processing, socket_max, .. } = *self.transit.config();
         let (now, host) = (self.timeline.now(), self.host_mut(id));
@@ -1060,7 +1079,16 @@ impl World {
         }
         let drained = host.drain(now, &mut self.checkers[self.config.group_of(id)]);
         self.observer.judge(now, drained.found);
-        host.node().into_iter().for_each(|node| self.exchanges.acted(node));
+        if let Some(node) = host.node() {
+            self.exchanges.acted(node);
+            let cluster = node.consensus().committed_settings().cluster;
+            if cluster.is_complete() && cluster == node.cluster() && cluster != self.latest_cluster.1 {
+                self.observer.judge(now, self.clusters.commits(NodeId(id), cluster));
+                if !self.config.left_behind.contains(&id) {
+                    self.latest_cluster.1 = cluster;
+                }
+            }
+        }
         if let Some(change) = host.take_role_change() {
             self.observer.record(now, change);
         }
@@ -1410,6 +1438,8 @@ impl World {
 
     /// Hands all hosts but the `survivor` to the checkers of a replaced cluster.
     fn leave_behind(&mut self, old: Checkers, survivor: Option<u16>) {
+        self.permit_cluster();
+        self.latest_cluster.0 = ClusterId::UNKNOWN;
         self.config.left_behind = (1..=self.hosts()).filter(|id| Some(*id) != survivor).collect();
         self.checkers.truncate(1);
         self.checkers.push(old);
@@ -1433,10 +1463,10 @@ impl World {
         let first = Membership::of_voters(all.iter().map(|id| (addresses::member(*id), addresses(*id))));
         let restoration = self.host_mut(id).volume_mut().restore(backup, &first, may_crash);
         match restoration.clone() {
-            Restoration::Complete(member, membership) => {
+            Restoration::Complete(identity) => {
                 self.record(EventKind::Start(id, "is restored from a backup"));
-                self.checkers[0].restored_with(&membership);
-                self.host_mut(id).traces().write(Write::Store { member, membership });
+                self.checkers[0].restored_with(&identity.membership);
+                self.hosts[slot(id)].write(Write::Store(identity), &self.config);
             }
             Restoration::Incomplete => self.count("restores_crashed"),
             Restoration::Refused | Restoration::Broken(_) => {}

@@ -1,12 +1,10 @@
 //! The process of a node before it runs: the real [start](hovercraft_core::start) on a simulated
 //! host.
 //!
-//! Its requests to the members are datagrams, which meet all faults of the network. The connections
-//! of a survey are not: one fails if a partition or the loss of a datagram is in its way, and its
-//! answer may be late.
+//! All that it sends and receives are datagrams, which meet all faults of the network.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -16,32 +14,31 @@ use std::{io, mem};
 
 use bytes::Bytes;
 use hovercraft_core::client::{Completion, Contacts, Endpoint, EndpointOutput, Receivers, Recipient};
-use hovercraft_core::operator::{Operator, Transport};
-use hovercraft_core::start::{self, Account, Answer, Found, Refusal, Start, StartConfig, Startup, Write};
-use hovercraft_core::{Addresses, Membership, NodeId};
+use hovercraft_core::operator::Transport;
+use hovercraft_core::start::{self, Found, Refusal, Socket, Start, StartConfig, Startup, Write};
+use hovercraft_core::{Addresses, NodeId};
 use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// Time after which a connection without an answer fails, on the clock of a start.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Usual maximum duration of a connection or a write, on the clock of a start.
+/// Usual maximum duration of a write, on the clock of a start.
 const SOON: Duration = Duration::from_millis(5);
-/// Share of the connections and writes that take up to [`CONNECT_TIMEOUT`].
-const SLOW: f64 = 0.05;
+/// Maximum duration of a slow write, and the share of such writes.
+const SLOW: (Duration, f64) = (Duration::from_millis(500), 0.05);
+/// Number of datagrams that wait in the sockets of the node.
+const SOCKET_MAX: usize = 64;
 
 /// The options with which an operator starts a node, and the faults of that start.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Launch {
     /// The option `--join`. The configuration of a spare host has it anyway.
     pub join: bool,
-    /// The option `--new`.
-    pub new: bool,
     /// Whether the node stays a learner if the group adds it.
     pub learner: bool,
-    /// Whether writes take no time, and an initial member asks no other node for its service. A
-    /// node that need not join then runs at once.
+    /// Whether the node's configuration lists only the first members, and not all hosts.
+    pub knows_first_only: bool,
+    /// Whether writes take no time.
     pub is_prompt: bool,
     /// Maximum of the random time before the process begins.
     pub delay_max: Duration,
@@ -55,28 +52,31 @@ pub struct Launch {
 impl Default for Launch {
     fn default() -> Self {
         let delay_max = Duration::ZERO;
-        Self { join: false, new: false, learner: false, is_prompt: false, delay_max, speed: 10, crashes: 0.0 }
+        Self {
+            join: false,
+            learner: false,
+            knows_first_only: false,
+            is_prompt: false,
+            delay_max,
+            speed: 10,
+            crashes: 0.0,
+        }
     }
 }
 
-/// A failure of the machine during a start.
+/// The death of a process during its start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Failure {
-    Crashed,
-    /// The boot marker exists already.
-    WriteRefused,
-}
+pub(super) struct Crashed;
 
 /// The result of a start.
-pub(super) type Decision = Result<Startup, Refusal<Failure>>;
+pub(super) type Decision = Result<Startup, Refusal<Crashed>>;
 
 /// An instruction of [`Starter::poll`] to the world.
 #[derive(Debug)]
 pub(super) enum Action {
-    Send(Address, Bytes),
-    /// Connect to this address, and call [`Starter::connected`].
-    Connect(Address),
-    /// Change the files, and call [`Starter::written`].
+    /// Send a datagram from a socket of the node, or with `None` from that of the start's operator.
+    Send(Option<Socket>, Address, Bytes),
+    /// Change the files.
     Write(Write),
     /// Nothing is to do now. If there is a time, the starter needs another event then.
     Wait(Option<Instant>),
@@ -88,6 +88,8 @@ pub(super) struct Starter {
     launch: Launch,
     link: Link,
     start: Pin<Box<dyn Future<Output = Decision>>>,
+    /// Whether the delay of the launch has passed, so that the sockets are open.
+    has_begun: bool,
     /// Time at which the endpoint needs its next timeout.
     timeout: Instant,
     /// Time of the next scheduled event.
@@ -105,20 +107,13 @@ struct Shared {
     now: Instant,
     /// Time until which the start waits, unless a request ends.
     until: Instant,
-    /// The other hosts, which the operator knows.
-    seeds: Vec<(NodeId, Address)>,
-    /// The `peers` addresses of the initial members.
-    configured: Vec<Address>,
-    endpoint: Option<Endpoint>,
+    addresses: Addresses,
+    endpoint: Endpoint,
     completions: Vec<Completion>,
-    /// A connection or a write that the world has yet to carry out.
-    action: Option<Action>,
-    /// The result of the last connection; `None` if it has timed out.
-    answer: Option<Answer>,
-    is_written: bool,
-    account: Option<Account>,
-    /// The addresses at which the latest round of the survey has found a running process.
-    running: BTreeSet<Address>,
+    /// Datagrams in the sockets of the node.
+    received: VecDeque<(Socket, Address, Bytes)>,
+    /// Datagrams and writes that the world has yet to carry out.
+    actions: VecDeque<Action>,
 }
 
 impl Starter {
@@ -132,28 +127,31 @@ impl Starter {
         hosts: &[Addresses],
         mut rng: SmallRng,
     ) -> Self {
-        let all = || (1..).map(NodeId).zip(hosts);
+        let retransmit_initial = Duration::from_millis(5);
+        let client = ClientConfig { retransmit_initial, retransmit_min: retransmit_initial, ..ClientConfig::default() };
+        let all = (1..).map(NodeId).zip(hosts.iter().map(|at| at.requests));
+        let nodes = all
+            .filter(|(id, _)| *id != config.node && (!launch.knows_first_only || config.configured.contains_key(id)));
+        // With the highest epoch, the endpoint does not search for the members itself.
+        let group = Receivers::Unicast(Vec::new());
+        let contacts = Contacts { epoch: u64::MAX, nodes: nodes.collect(), group, group_stays: false };
         let link = Link(Rc::new(RefCell::new(Shared {
             launch,
             now,
             until: now + launch.delay_max.mul_f64(rng.random()),
+            addresses: hosts[usize::from(config.node.0 - 1)],
+            endpoint: Endpoint::new(ClientConfig { sessions: false, ..client }, contacts, rng.random()),
             rng,
-            seeds: all().filter(|(id, _)| *id != config.node).map(|(id, at)| (id, at.requests)).collect(),
-            configured: all().filter(|(id, _)| config.first.of_node(*id).is_some()).map(|(_, at)| at.peers).collect(),
-            endpoint: None,
             completions: Vec::new(),
-            action: None,
-            answer: None,
-            is_written: false,
-            account: None,
-            running: BTreeSet::new(),
+            received: VecDeque::new(),
+            actions: VecDeque::new(),
         })));
         let mut host = link.clone();
         let start = Box::pin(async move {
             let startup = Start::new(&config, &mut host).run(found).await?;
             host.survive().map(|()| startup).map_err(Refusal::Host)
         });
-        Self { launch, link, start, timeout: Instant::FAR_FUTURE, wakes_at: Instant::ZERO }
+        Self { launch, link, start, has_begun: false, timeout: Instant::FAR_FUTURE, wakes_at: Instant::ZERO }
     }
 
     /// Returns the options of the process.
@@ -161,33 +159,22 @@ impl Starter {
         self.launch
     }
 
-    /// Returns the answer of the process to the survey of another node.
-    pub(super) fn answer(&self) -> Answer {
-        self.link.0.borrow().account.clone().map_or(Answer::None, Answer::Waiting)
+    /// Tells the process the present addresses of its host.
+    pub(super) fn set_addresses(&mut self, addresses: Addresses) {
+        self.link.0.borrow_mut().addresses = addresses;
     }
 
-    /// Returns whether the latest round of the survey has found a running process at `address`.
-    pub(super) fn has_found_running(&self, address: Address) -> bool {
-        self.link.0.borrow().running.contains(&address)
-    }
-
-    /// Hands a datagram to the operator of the start.
-    pub(super) fn receive(&mut self, now: Instant, from: Address, packet: &[u8]) {
-        if let Some(endpoint) = &mut self.link.0.borrow_mut().endpoint {
-            endpoint.handle_datagram(now, from, packet);
+    /// Hands the process a datagram for a socket of the node, or with `None` for its operator.
+    pub(super) fn receive(&mut self, now: Instant, socket: Option<Socket>, from: Address, packet: Bytes) {
+        let mut shared = self.link.0.borrow_mut();
+        match socket {
+            None => shared.endpoint.handle_datagram(now, from, &packet),
+            Some(socket) if self.has_begun && shared.received.len() < SOCKET_MAX => {
+                shared.received.push_back((socket, from, packet));
+                shared.until = now;
+            }
+            Some(_) => {}
         }
-    }
-
-    /// Ends an [`Action::Connect`]. `answer` is `None` if the host is unreachable, and `loss` is the
-    /// share of datagrams that the network loses.
-    pub(super) fn connected(&mut self, answer: Option<Answer>, loss: f64) {
-        let shared = &mut *self.link.0.borrow_mut();
-        shared.answer = answer.filter(|_| !shared.rng.random_bool(loss));
-    }
-
-    /// Ends an [`Action::Write`].
-    pub(super) fn written(&mut self, has_succeeded: bool) {
-        self.link.0.borrow_mut().is_written = has_succeeded;
     }
 
     /// Returns the next action. Call it until that is [`Action::Wait`] or [`Action::End`].
@@ -195,39 +182,33 @@ impl Starter {
         loop {
             let mut shared = self.link.0.borrow_mut();
             shared.now = now;
-            let mut is_due = now >= shared.until;
-            while let Some(endpoint) = &mut shared.endpoint {
-                if now >= mem::replace(&mut self.timeout, Instant::FAR_FUTURE) {
-                    endpoint.handle_timeout(now);
-                }
-                match endpoint.poll_output(now) {
+            if now >= mem::replace(&mut self.timeout, Instant::FAR_FUTURE) {
+                shared.endpoint.handle_timeout(now);
+            }
+            self.timeout = loop {
+                match shared.endpoint.poll_output(now) {
                     EndpointOutput::Transmit { to: Recipient::Address(to), packet } => {
-                        if is_due {
-                            shared.until = now;
-                        }
-                        return Action::Send(to, packet);
+                        return Action::Send(None, to, packet);
                     }
                     EndpointOutput::Transmit { .. } => unreachable!("an operator sends nothing to the group"),
                     EndpointOutput::Done(completion) => {
                         shared.completions.push(completion);
-                        is_due = true;
+                        shared.until = now;
                     }
-                    EndpointOutput::Timeout(at, _) => {
-                        self.timeout = at;
-                        break;
-                    }
+                    EndpointOutput::Timeout(at, _) => break at,
                 }
-            }
-            if let Some(action) = shared.action.take() {
+            };
+            if let Some(action) = shared.actions.pop_front() {
                 return action;
             }
-            if !is_due {
+            if now < shared.until {
                 let at = shared.until.min(self.timeout);
                 let needs_event = at < self.wakes_at || self.wakes_at <= now;
                 self.wakes_at = if needs_event { at } else { self.wakes_at };
                 return Action::Wait(needs_event.then_some(at));
             }
             drop(shared);
+            self.has_begun = true;
             if let Poll::Ready(decision) = self.start.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
                 return Action::End(decision);
             }
@@ -247,29 +228,19 @@ impl Link {
         })
     }
 
-    /// Waits for the random duration of a connection or a write.
-    async fn take_time(&self) {
-        let duration = {
-            let rng = &mut self.0.borrow_mut().rng;
-            if rng.random_bool(SLOW) { CONNECT_TIMEOUT } else { SOON }.mul_f64(rng.random())
-        };
-        self.wait(duration, |shared| shared.launch.is_prompt).await;
-    }
-
-    /// Waits until the world has carried out an action.
-    fn act(&self, action: Action) -> impl Future<Output = ()> {
-        self.0.borrow_mut().action = Some(action);
+    /// Waits until the world has carried out all actions.
+    fn flush(&self) -> impl Future<Output = ()> {
         poll_fn(|_| {
             let mut shared = self.0.borrow_mut();
             shared.until = shared.now;
-            if shared.action.is_some() { Poll::Pending } else { Poll::Ready(()) }
+            if shared.actions.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         })
     }
 
     /// Draws whether the process dies now.
-    fn survive(&self) -> Result<(), Failure> {
+    fn survive(&self) -> Result<(), Crashed> {
         let shared = &mut *self.0.borrow_mut();
-        if shared.rng.random_bool(shared.launch.crashes) { Err(Failure::Crashed) } else { Ok(()) }
+        if shared.rng.random_bool(shared.launch.crashes) { Err(Crashed) } else { Ok(()) }
     }
 }
 
@@ -281,62 +252,43 @@ impl Transport for Link {
 
     fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
         let shared = &mut *self.0.borrow_mut();
-        call(shared.endpoint.as_mut().expect("an operator has an endpoint"), shared.now)
+        call(&mut shared.endpoint, shared.now)
     }
 
     async fn completions(&mut self, patience: Duration) -> io::Result<Vec<Completion>> {
-        self.wait(patience, |shared| !shared.completions.is_empty()).await;
+        self.wait(patience, |shared| !shared.completions.is_empty() || !shared.received.is_empty()).await;
         Ok(mem::take(&mut self.0.borrow_mut().completions))
     }
 }
 
 impl start::Host for Link {
-    type Transport = Self;
-    type Error = Failure;
+    type Error = Crashed;
 
-    fn now(&self) -> Instant {
-        Transport::now(self)
+    fn addresses(&self) -> Addresses {
+        self.0.borrow().addresses
     }
 
-    fn operator(&mut self) -> Result<Operator<Self>, Failure> {
-        let shared = &mut *self.0.borrow_mut();
-        let retransmit_initial = Duration::from_millis(5);
-        let config = ClientConfig { retransmit_initial, retransmit_min: retransmit_initial, ..ClientConfig::default() };
-        // With the highest epoch, the endpoint does not search for the members itself.
-        let (nodes, group) = (shared.seeds.clone(), Receivers::Unicast(Vec::new()));
-        let contacts = Contacts { epoch: u64::MAX, nodes, group, group_stays: false };
-        shared.endpoint =
-            Some(Endpoint::new(ClientConfig { sessions: false, ..config }, contacts, shared.rng.random()));
-        Ok(Operator::new(self.clone()))
+    fn receive(&mut self) -> Option<(Socket, Address, Bytes)> {
+        self.0.borrow_mut().received.pop_front()
     }
 
-    fn listen(&mut self, account: Option<&Account>) {
-        self.0.borrow_mut().account = account.cloned();
+    fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {
+        self.0.borrow_mut().actions.push_back(Action::Send(Some(socket), to, packet));
     }
 
-    fn look_up(&mut self, _: &Membership) -> Vec<Address> {
-        let mut shared = self.0.borrow_mut();
-        shared.running.clear();
-        shared.configured.clone()
+    fn is_stopping(&self) -> bool {
+        false
     }
 
-    async fn connect(&mut self, to: Address) -> Answer {
-        self.act(Action::Connect(to)).await;
-        let Some(answer) = self.0.borrow_mut().answer.take() else {
-            self.wait(CONNECT_TIMEOUT, |_| false).await;
-            return Answer::None;
+    async fn write(&mut self, write: Write) -> Result<(), Crashed> {
+        let duration = {
+            let rng = &mut self.0.borrow_mut().rng;
+            if rng.random_bool(SLOW.1) { SLOW.0 } else { SOON }.mul_f64(rng.random())
         };
-        if answer == Answer::Running {
-            self.0.borrow_mut().running.insert(to);
-        }
-        self.take_time().await;
-        answer
-    }
-
-    async fn write(&mut self, write: Write) -> Result<(), Failure> {
-        self.take_time().await;
+        self.wait(duration, |shared| shared.launch.is_prompt).await;
         self.survive()?;
-        self.act(Action::Write(write)).await;
-        if self.0.borrow().is_written { Ok(()) } else { Err(Failure::WriteRefused) }
+        self.0.borrow_mut().actions.push_back(Action::Write(write));
+        self.flush().await;
+        Ok(())
     }
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use crate::file_system::Trap;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
 use hovercraft_core::snapshot::{ArchiveEvent, MemoryArchive, Opened, load_newest};
-use hovercraft_core::start::Data;
+use hovercraft_core::start::{Data, Identity};
 use hovercraft_core::storage::{Journal, MemoryJournal, Persist, StorageError, Stored, Terms};
-use hovercraft_core::{Destination, LogIndex, MemberId, Membership, Node, NodeId, Term};
+use hovercraft_core::{Destination, LogIndex, Membership, Node, NodeId, Term};
 use hovercraft_storage::file_system::Access;
 use r2p2::Instant;
 use rand::Rng;
@@ -283,16 +283,17 @@ impl Volume {
     ///
     /// # Panics
     /// If the files cannot be loaded.
-    pub(super) fn load(&mut self, me: MemberId, first: &Membership) -> Option<(u64, Stored)> {
+    pub(super) fn load(&mut self, identity: &Identity) -> Option<Stored> {
         if self.thread.is_some() {
             self.crash();
         }
         let drive = self.drive.as_mut()?;
-        let cannot_start =
-            |error: StorageError| -> ! { panic!("{me:?} cannot start from its files: {}", error.detail()) };
+        let cannot_start = |error: StorageError| -> ! {
+            panic!("{:?} cannot start from its files: {}", identity.member, error.detail())
+        };
         let (Mounted { store, mut archive, tables, mut stored }, crashes) =
-            drive.mount(me, first).unwrap_or_else(|error| cannot_start(error));
-        let (boot_id, mut thread) = (store.identity().boot_id, DiskThread::new(store));
+            drive.mount(identity).unwrap_or_else(|error| cannot_start(error));
+        let mut thread = DiskThread::new(store);
         let is_damaged = drive.was_damaged();
         let checked = drive.acknowledged().loaded(&stored, thread.journal(), is_damaged);
         load_newest(&mut archive, &tables, &mut stored).unwrap_or_else(|error| cannot_start(error));
@@ -307,7 +308,7 @@ impl Volume {
         if let Some(choice) = self.rot_after_start.take() {
             self.damage_snapshot(choice);
         }
-        Some((boot_id, stored))
+        Some(stored)
     }
 
     /// Whether a trap has killed the current process.

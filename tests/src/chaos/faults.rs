@@ -107,7 +107,6 @@ impl Chaos {
     /// Records that this node has lost its state.
     pub(super) fn mark_as_lost(&mut self, id: u16) {
         let node = self.group.node(id);
-        node.lost_again = node.lost.is_some();
         node.lost = Some(node.lost.unwrap_or(node.incarnation));
     }
 

@@ -25,11 +25,10 @@ pub struct Node {
     pub incarnation: u32,
     /// Incarnation whose state was lost. `None` once a later incarnation is a voter.
     pub lost: Option<u32>,
-    /// Whether it has lost its state again since then. The leader may not have heard the process in
-    /// between, and then hands out that identity a second time (protocol.md §7.5).
-    pub lost_again: bool,
     /// Whether the node's removal was requested. It may then end by itself.
     pub leaving: bool,
+    /// Whether the node was removed, and has not become a voter again.
+    pub was_removed: bool,
 }
 
 /// A process that ended without being killed.
@@ -72,8 +71,8 @@ impl Group {
             wanted: !setup.is_spare(id),
             incarnation: u32::from(!setup.is_spare(id)),
             lost: None,
-            lost_again: false,
             leaving: false,
+            was_removed: false,
         };
         Ok(Self {
             nodes: setup.ids().map(node).collect(),
@@ -127,9 +126,8 @@ impl Group {
         let mut started = Vec::new();
         let is_due = |process: &Process| !process.is_running() && process.not_before <= now;
         for node in self.nodes.iter_mut().filter(|node| node.wanted && is_due(&node.process)) {
-            // In memory mode, marker files tell a node that it must join again. A durable node
-            // cannot know that its data was removed, so it needs `--join`.
-            let options: &[&str] = if self.durable && node.lost.is_some() { &["--join"] } else { &[] };
+            // Only a node that the group has removed needs an option to return.
+            let options: &[&str] = if node.was_removed { &["--join"] } else { &[] };
             node.process.start(&self.program, &config_of(node.process.host, &self.directory), options)?;
             started.push(node.process.host);
         }

@@ -151,7 +151,7 @@ impl Chaos {
                 if !status.is_some_and(|status| status.is_ok_and(|status| status.incarnation == incarnation)) {
                     continue;
                 }
-                (node.lost, node.lost_again) = (None, false);
+                (node.lost, node.was_removed) = (None, false);
                 node.incarnation = incarnation;
                 let line = format!("n{} is a voter as incarnation {incarnation}", node.id);
                 self.note(&line);
@@ -179,18 +179,11 @@ impl Chaos {
         };
         let node = self.group.node(id);
         if node.leaving && log_tail.contains("removed") {
-            (node.wanted, node.leaving) = (false, false);
+            (node.wanted, node.leaving, node.was_removed) = (false, false, true);
             // A later node with this id starts without any state.
             let incarnation = node.incarnation;
             node.lost = Some(node.lost.unwrap_or(incarnation));
             self.note(&format!("n{id} was removed and has ended"));
-        } else if log_tail.contains("the group did not add it") && !log_tail.contains("panicked") {
-            self.report.gave_up_joining += 1;
-            self.note(&format!("n{id} could not join in time; start it again"));
-        } else if log_tail.contains("has already heard another process") && std::mem::take(&mut node.lost_again) {
-            // An operator does what the message says.
-            self.group.wipe(id)?;
-            self.note(&format!("n{id} was refused after its second loss; remove its data, and join again"));
         } else {
             self.violation(format!("n{id} ended unexpectedly ({status}):\n{log_tail}"));
         }

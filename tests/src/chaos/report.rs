@@ -73,8 +73,6 @@ pub struct Report {
     pub equal_states: u64,
     /// Number of snapshots that nodes installed.
     pub snapshots_installed: u64,
-    /// Number of nodes that gave up joining and were restarted, as a supervisor would do.
-    pub gave_up_joining: u64,
     /// Violations other than those found in the histories.
     pub violations: Vec<String>,
 }
@@ -100,7 +98,6 @@ impl Report {
             leaders: Leaders::default(),
             equal_states: 0,
             snapshots_installed: 0,
-            gave_up_joining: 0,
             violations: Vec::new(),
         }
     }
@@ -168,7 +165,6 @@ impl Report {
             "leader_changes_unexplained": self.leaders.unexplained(),
             "equal_states": self.equal_states,
             "snapshots_installed": self.snapshots_installed,
-            "gave_up_joining": self.gave_up_joining,
             "violations": self.all_violations(),
         })
     }
@@ -218,8 +214,8 @@ impl fmt::Display for Report {
         )?;
         writeln!(
             f,
-            "replicas         equal after {} of {} rounds; {} snapshots installed, {} nodes gave up joining and were restarted",
-            self.equal_states, self.rounds, self.snapshots_installed, self.gave_up_joining
+            "replicas         equal after {} of {} rounds; {} snapshots installed",
+            self.equal_states, self.rounds, self.snapshots_installed
         )?;
         writeln!(
             f,

@@ -98,13 +98,17 @@ pub(super) struct Chaos {
     pub(super) report: Report,
 }
 
+/// Time limit for the nodes to start and to elect their first leader.
+const INIT_TIMEOUT: Duration = Duration::from_secs(15);
+
 impl Chaos {
     fn begin(plan: Plan) -> io::Result<Self> {
         let clock = Clock::new();
         let lab = Lab::new(&plan.setup.hosts(), plan.setup.network)?;
         let config = plan.setup.config(&plan.directory);
         create_cluster(&plan.directory.join(KEY_NAME)).map_err(io::Error::other)?;
-        let options = ClusterConfig::parse(&plan.setup.with_names(&config)).map_err(io::Error::other)?.client_options();
+        let named = ClusterConfig::parse(&plan.setup.with_names(&config)).map_err(io::Error::other)?;
+        let options = named.client_options();
         let mut report = Report::new(plan.setup.clone());
         report.delays = lab.delays.name();
         let mut chaos = Self {
@@ -128,6 +132,9 @@ impl Chaos {
         };
         chaos.note(&format!("{}", chaos.plan.setup));
         chaos.group.start_wanted(clock.now())?;
+        if let Err(error) = chaos.operator.init(&named, &[], INIT_TIMEOUT) {
+            chaos.violation(format!("`cluster init` fails: {error}"));
+        }
         Ok(chaos)
     }
 

@@ -159,7 +159,7 @@ impl Setup {
     }
 
     /// Configuration of the clients, from which that of other processes differs only in its
-    /// datapath. Key, data and marker files are kept in `directory`.
+    /// datapath. Key and data are kept in `directory`.
     ///
     /// # Panics
     /// If the configuration is invalid.
@@ -169,7 +169,7 @@ impl Setup {
         config.mode = self.mode;
         self.datapath(Host::Clients).clone_into(&mut config.datapath);
         config.fan_out = self.fan_out;
-        config.durability = self.durability;
+        config.durability = Some(self.durability);
         config.aggregator.address = Address::new(address(Host::Aggregator), PORT);
         config.gateway = self.gateway.then(|| GatewaySection {
             address: Address::new(address(Host::Gateway), PORT),
@@ -206,7 +206,6 @@ impl Setup {
             id,
             join: self.is_spare(id),
             learner: false,
-            new: false,
             accept_changed_replies: None,
             requests: at(PORT),
             group_requests: Some(at(PORT + 1)),

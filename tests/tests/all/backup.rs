@@ -10,7 +10,7 @@ use system_tests::{Scratch, Up, run};
 fn write_config(nodes: usize, data: &str, to: &str) {
     let mut config = ClusterConfig::local(nodes, &LocalPorts::free(nodes).expect("there are free ports"));
     config.fan_out = hovercraft_runtime::config::FanOut::Unicast;
-    (config.group, config.durability, config.data_dir) = (77, Durability::Os, Some(data.into()));
+    (config.group, config.durability, config.data_dir) = (77, Some(Durability::Os), Some(data.into()));
     std::fs::write(to, config.to_toml()).expect("the file can be written");
 }
 

@@ -9,8 +9,8 @@ use system_tests::{Finished, Up, run, run_with_input};
 
 fn config(nodes: usize, durability: Durability) -> ClusterConfig {
     let ports = LocalPorts::free(nodes).expect("there are free ports");
-    let mut config = ClusterConfig { durability, fan_out: FanOut::Unicast, ..ClusterConfig::local(nodes, &ports) };
-    config.timing.join_timeout_ms = 60_000;
+    let mut config =
+        ClusterConfig { durability: Some(durability), fan_out: FanOut::Unicast, ..ClusterConfig::local(nodes, &ports) };
     config
 }
 

@@ -13,6 +13,7 @@ fn an_operator_chooses_the_state_if_no_majority_agrees() {
     let nodes = Nodes::new(ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports")));
     let start = |id| hovercraft::start(&nodes.config, id, "stamp", Stamp { own: id.0 as u8, state: 0 }).unwrap();
     let _running: Vec<_> = nodes.config.nodes.iter().map(|entry| start(entry.node())).collect();
+    nodes.cluster(&["init"]).good();
     nodes.cluster(&["wait", "--timeout", "60"]).good();
     assert!(nodes.cluster(&["accept-state", "2"]).bad(1).contains("no dispute"));
 

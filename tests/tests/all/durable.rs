@@ -46,19 +46,19 @@ fn killing_all_nodes_at_once_loses_nothing() {
 
 #[test]
 fn killing_all_nodes_under_load_loses_nothing_with_sync() {
-    kill_all_nodes_repeatedly(|config| config.durability = Durability::Sync);
+    kill_all_nodes_repeatedly(|config| config.durability = Some(Durability::Sync));
 }
 
 #[test]
 fn killing_all_nodes_under_load_loses_nothing_with_os() {
-    kill_all_nodes_repeatedly(|config| config.durability = Durability::Os);
+    kill_all_nodes_repeatedly(|config| config.durability = Some(Durability::Os));
 }
 
 #[test]
 #[ignore = "second tier"]
 fn killing_all_nodes_between_snapshots_loses_nothing() {
     let mut cluster = kill_all_nodes_repeatedly(|config| {
-        config.durability = Durability::Os;
+        config.durability = Some(Durability::Os);
         // At most 200 entries.
         config.limits.snapshot_bytes = 16_000;
         config.limits.log_entries_max = 4096;
@@ -97,7 +97,7 @@ fn kill_all_nodes_repeatedly(change: impl FnOnce(&mut ClusterConfig)) -> Nodes {
 #[test]
 fn a_running_node_replaces_a_damaged_journal_and_starts_again() {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
-    (config.fan_out, config.durability) = (FanOut::Unicast, Durability::Os);
+    (config.fan_out, config.durability) = (FanOut::Unicast, Some(Durability::Os));
     config.client.operation_timeout_ms = 600_000;
     let mut cluster = Nodes::new(config);
     (1..=3).for_each(|id| cluster.start(id));
@@ -127,7 +127,7 @@ fn a_running_node_replaces_a_damaged_journal_and_starts_again() {
 #[test]
 fn a_node_that_has_lost_its_vote_joins_as_a_new_member() {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
-    (config.fan_out, config.durability) = (FanOut::Unicast, Durability::Os);
+    (config.fan_out, config.durability) = (FanOut::Unicast, Some(Durability::Os));
     config.client.operation_timeout_ms = 600_000;
     let mut cluster = Nodes::new(config);
     (1..=3).for_each(|id| cluster.start(id));

@@ -16,7 +16,7 @@ fn config(change: impl FnOnce(&mut ClusterConfig)) -> ClusterConfig {
     let ports = LocalPorts::free(3).expect("there are free ports");
     let mut config = ClusterConfig::local(3, &ports);
     config.fan_out = FanOut::Unicast;
-    config.durability = Durability::Os;
+    config.durability = Some(Durability::Os);
     config.client.operation_timeout_ms = 600_000;
     change(&mut config);
     config

@@ -48,7 +48,7 @@ fn no_increment_under_the_lock_is_lost_when_the_leader_dies() {
 #[test]
 fn the_lock_has_one_holder_and_forgets_no_client_under_chaos() {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("this machine has free ports"));
-    (config.durability, config.faults.loss, config.faults.duplicate) = (Durability::Os, 0.05, 0.05);
+    (config.durability, config.faults.loss, config.faults.duplicate) = (Some(Durability::Os), 0.05, 0.05);
     let mut nodes = Nodes::new(config);
     let start = |nodes: &mut Nodes, id| nodes.start_with_options(id, "--app locks");
     (1..=3).for_each(|id| start(&mut nodes, id));
@@ -177,7 +177,7 @@ fn the_lock_of_a_killed_process_is_free_after_its_lease() {
 #[test]
 fn tokens_rise_and_claims_wait_whenever_the_cluster_loses_data() {
     let mut config = ClusterConfig::local(1, &LocalPorts::free(1).expect("this machine has free ports"));
-    config.durability = Durability::Os;
+    config.durability = Some(Durability::Os);
     let mut nodes = Nodes::new(config);
     let (path, backup) = (nodes.path().display().to_string(), nodes.directory().join("backup").display().to_string());
     let data = nodes.config.node_dir(nodes.config.nodes[0].node()).expect("the node is durable");

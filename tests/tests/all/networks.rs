@@ -240,10 +240,11 @@ impl Site {
         None
     }
 
-    /// Writes the configuration, starts processes, and waits for a leader.
+    /// Writes the configuration, starts processes, and begins the cluster.
     fn start(&mut self, keys: &str, hosts: &[Host]) {
         configure(keys);
         hosts.iter().for_each(|host| self.run(*host));
+        on_clients(|| run(["cluster", "init", "--timeout", "60", "--config", CONFIG])).good();
         until("a node leads", || status()["leader"].is_u64());
     }
 
@@ -266,7 +267,7 @@ impl Drop for Site {
 }
 
 fn configure(keys: &str) {
-    let common = "key_file = '/run/key'\nruntime_dir = '/run/markers'\nclient.operation_timeout_ms = 60000";
+    let common = "key_file = '/run/key'\nclient.operation_timeout_ms = 60000";
     fs::write(CONFIG, format!("{common}\n{keys}")).unwrap();
 }
 

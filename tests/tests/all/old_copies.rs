@@ -20,7 +20,8 @@ fn kv(cluster: &Nodes, arguments: &[&str]) -> (Option<i32>, String) {
 fn an_old_copy_of_the_data_loses_no_acknowledged_write() {
     let ports = LocalPorts::free(3).expect("there are free ports");
     let config = ClusterConfig::local(3, &ports);
-    let mut cluster = Nodes::new(ClusterConfig { fan_out: FanOut::Unicast, durability: Durability::Sync, ..config });
+    let mut cluster =
+        Nodes::new(ClusterConfig { fan_out: FanOut::Unicast, durability: Some(Durability::Sync), ..config });
     (1..=3).for_each(|id| cluster.start(id));
     until("the cluster serves", || kv(&cluster, &["set", "x", "old"]).0 == Some(0));
     let data = cluster.config.node_dir(hovercraft_core::NodeId(1)).expect("the nodes are durable");

@@ -102,7 +102,7 @@ fn collector() -> (String, Receiver<Value>) {
 
 #[test]
 fn doctor_finds_what_would_keep_a_node_from_starting() {
-    let cluster = Nodes::new(ClusterConfig { durability: Durability::Sync, ..config(1) });
+    let cluster = Nodes::new(ClusterConfig { durability: Some(Durability::Sync), ..config(1) });
     let problems = |open_files: u32, severity: &str| -> BTreeSet<String> {
         let script = format!("ulimit -Sn {open_files}; exec \"$0\" doctor --before-start --json --config \"$1\"");
         let output = Command::new("sh").args(["-c", &script]).arg(program()).arg(cluster.path()).output().unwrap();
@@ -134,6 +134,7 @@ fn a_node_without_a_majority_feeds_the_watchdog_but_is_not_ready() {
     let alone: BTreeSet<String> = (0..9).map(|_| next()).collect();
     assert!(alone.contains("WATCHDOG=1\n") && !alone.contains("READY=1\n"), "{alone:?}");
     cluster.start(2);
+    cluster.init(&["--without", "3"]).good();
     until("the node is ready", || (0..50).any(|_| next() == "READY=1\n"));
     assert_eq!(next(), "WATCHDOG=1\n");
 }

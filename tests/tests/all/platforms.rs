@@ -12,7 +12,7 @@ use system_tests::{Finished, finish, program, run, until};
 
 fn three_nodes() -> Nodes {
     let config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
-    Nodes::new(ClusterConfig { durability: Durability::Os, ..config })
+    Nodes::new(ClusterConfig { durability: Some(Durability::Os), ..config })
 }
 
 /// Writes the configuration of `nodes` with another datapath, and returns its path.
@@ -40,6 +40,7 @@ fn nodes_and_clients_with_different_datapaths_form_one_cluster() {
     let [linux, portable] = ["linux", "portable"].map(|name| with_datapath(&nodes, name));
     nodes.start_by(1, &[], linux.as_ref());
     nodes.start_by(2, &[], portable.as_ref());
+    nodes.init(&["--without", "3"]).good();
     // Each write needs both nodes.
     assert_eq!([increment(&linux), increment(&portable)], ["1", "2"]);
     assert!(nodes.log(1).contains("linux") && nodes.log(2).contains("portable"));
@@ -47,7 +48,7 @@ fn nodes_and_clients_with_different_datapaths_form_one_cluster() {
     // Both change their datapath and keep their data.
     nodes.kill_all();
     nodes.start_by(1, &[], portable.as_ref());
-    nodes.start_by(3, &[], linux.as_ref());
+    nodes.start_by(2, &[], linux.as_ref());
     assert_eq!([increment(&linux), increment(&portable)], ["3", "4"]);
 }
 
@@ -63,6 +64,7 @@ fn a_sandbox_without_batched_calls_leads_to_the_portable_datapath() {
     assert_eq!(nodes.ended(1), Some(1));
     nodes.start_by(2, &sandbox, &nodes.path());
     nodes.start(3);
+    nodes.init(&["--without", "1"]).good();
     assert_eq!(increment(&linux), "1");
     for id in [1, 2] {
         let names_the_way_out = |log: String| log.contains("sendmmsg") && log.contains("datapath = \"portable\"");

@@ -41,7 +41,7 @@ fn clients_follow_new_members_in_mode_raft() {
 fn replace_all_nodes(change: impl FnOnce(&mut ClusterConfig)) {
     let ports = LocalPorts::free(6).expect("there are free ports");
     let mut config = ClusterConfig::local(6, &ports);
-    (config.client.operation_timeout_ms, config.timing.join_timeout_ms) = (60_000, 60_000);
+    config.client.operation_timeout_ms = 60_000;
     change(&mut config);
     for entry in &mut config.nodes[3..] {
         entry.join = true;

@@ -1,9 +1,9 @@
-//! Nodes without stored data after all of them have stopped (protocol.md §7.5).
+//! Nodes without data: they wait until their cluster adds them, or an operator begins one (protocol.md §7.5).
 
 use hovercraft_core::config::Mode;
 use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 use system_tests::nodes::Nodes;
-use system_tests::{run, until};
+use system_tests::{Scratch, run, until};
 
 fn config(nodes: usize) -> ClusterConfig {
     let ports = LocalPorts::free(nodes).expect("there are free ports");
@@ -26,44 +26,83 @@ fn an_unreplicated_node_starts_again() {
     }
 }
 
+/// Returns the output of a command of the program.
+fn said(cluster: &Nodes, command: &[&str]) -> String {
+    let path = cluster.path();
+    let finished = run(command.iter().chain(&["--config", path.to_str().expect("the path is valid UTF-8")]));
+    finished.stdout + &finished.stderr
+}
+
+const ADVICE: &str = "has never run, begin it with `hovercraft cluster init`";
+
 #[test]
-fn a_memory_mode_cluster_starts_again_after_all_nodes_have_stopped() {
-    let mut cluster = Nodes::new(config(3));
-    let all_vote = |cluster: &Nodes| (1..=3).all(|id| cluster.role(id).as_deref() == Some("voter"));
-    (1..=3).for_each(|id| cluster.start(id));
+fn nodes_without_data_wait_and_say_so_until_an_operator_begins_a_cluster() {
+    let mut cluster = Nodes::new(config(3)).without_init();
     for _ in 0..2 {
-        until("the cluster serves", || kv(&cluster, &["set", "x", "1"]) == Some(0));
-        cluster.kill_all();
         (1..=3).for_each(|id| cluster.start(id));
-        cluster.cluster(&["wait", "--timeout", "60"]).good();
-        until("all nodes vote", || all_vote(&cluster));
+        until("all nodes wait", || said(&cluster, &["status"]).matches(ADVICE).count() == 3);
+        until("the log has the advice", || cluster.log(1).contains(ADVICE));
+        assert!(said(&cluster, &["doctor", "--json", "--watch", "0.1"]).contains(ADVICE));
+        assert!(cluster.cluster(&["wait", "--timeout", "2"]).bad(1).contains("cluster init"));
+        assert!(said(&cluster, &["kv", "get", "x", "--timeout", "2"]).contains("wait for their cluster"));
+        cluster.init(&[]).good();
         assert_eq!(kv(&cluster, &["get", "x"]), Some(1), "the cluster must be empty");
-        assert!(cluster.log(1).contains("the cluster starts again, empty"), "{}", cluster.log(1));
+        assert_eq!(kv(&cluster, &["set", "x", "1"]), Some(0));
+        assert!(cluster.init(&[]).bad(1).contains("n1 has data"));
+        cluster.kill_all();
     }
 }
 
 #[test]
-fn an_operator_starts_an_empty_cluster_without_a_lost_node() {
-    let mut config = config(3);
-    config.timing.join_timeout_ms = 5000;
-    let mut cluster = Nodes::new(config);
-    (1..=3).for_each(|id| cluster.start(id));
-    until("the cluster serves", || kv(&cluster, &["set", "x", "1"]) == Some(0));
-    cluster.kill_all();
-    // Node 1 may still have the state.
+fn an_operator_begins_a_cluster_without_a_lost_node() {
+    let mut cluster = Nodes::new(config(3));
     (2..=3).for_each(|id| cluster.start(id));
-    for id in 2..=3 {
-        assert_eq!(cluster.ended(id), Some(1), "{}", cluster.log(id));
-        let log = cluster.log(id);
-        assert!(log.contains("n1 at") && log.contains("hovercraft node --new"), "{log}");
+    until("both nodes wait", || said(&cluster, &["status"]).matches(ADVICE).count() == 2);
+    assert!(cluster.init(&["--timeout", "2"]).bad(1).contains("do not answer, so nothing was changed: n1."));
+    assert!(cluster.init(&["--without", "1,2"]).bad(1).contains("no majority"));
+    cluster.init(&["--without", "1"]).good();
+    assert_eq!(kv(&cluster, &["set", "y", "1"]), Some(0));
+    cluster.start(1);
+    cluster.cluster(&["wait"]).good();
+}
+
+/// The file sets only `data_dir`, and the cluster grows from three nodes to five.
+#[test]
+fn nodes_that_lose_their_disks_while_the_others_pause_return_with_unchanged_options() {
+    let scratch = Scratch::new();
+    let mut config = ClusterConfig { data_dir: Some(scratch.path("data").into()), ..config(5) };
+    config.nodes[3..].iter_mut().for_each(|entry| entry.join = true);
+    let mut cluster = Nodes::new(config);
+    (1..=5).for_each(|id| cluster.start(id));
+    until("all nodes vote", || (1..=5).all(|id| cluster.role(id).as_deref() == Some("voter")));
+    cluster.cluster(&["wait"]).good();
+    assert_eq!(kv(&cluster, &["set", "x", "1"]), Some(0));
+    [2, 3].into_iter().for_each(|id| cluster.signal(id, libc::SIGKILL));
+    [1, 4, 5].into_iter().for_each(|id| cluster.signal(id, libc::SIGSTOP));
+    for id in [2, 3] {
+        cluster.ended(id);
+        std::fs::remove_dir_all(scratch.path(&format!("data/node-{id}"))).expect("the node has had data");
+        cluster.start(id);
     }
-    cluster.start_with_options(2, "--new");
-    cluster.start_with_options(3, "--new");
-    until("the cluster serves again", || kv(&cluster, &["set", "y", "1"]) == Some(0));
-    until("both nodes vote", || [2, 3].iter().all(|id| cluster.role(*id).as_deref() == Some("voter")));
-    // A late node joins the running cluster, also with `--new`.
-    cluster.start_with_options(1, "--new");
-    until("the late node votes", || cluster.role(1).as_deref() == Some("voter"));
-    assert_eq!(kv(&cluster, &["get", "x"]), Some(1), "the cluster must be empty");
-    assert_eq!(kv(&cluster, &["get", "y"]), Some(0));
+    until("both nodes wait", || said(&cluster, &["status"]).matches("no node with data answers").count() == 2);
+    assert!(cluster.init(&["--timeout", "1"]).bad(1).contains("n1"));
+    [1, 4, 5].into_iter().for_each(|id| cluster.signal(id, libc::SIGCONT));
+    cluster.cluster(&["wait"]).good();
+    assert_eq!(kv(&cluster, &["get", "x"]), Some(0));
+}
+
+#[test]
+fn a_waiting_node_continues_with_a_backup_that_is_restored_under_it() {
+    let scratch = Scratch::new();
+    let mut cluster = Nodes::new(ClusterConfig { data_dir: Some(scratch.path("data").into()), ..config(1) });
+    cluster.start(1);
+    assert_eq!(kv(&cluster, &["set", "x", "1"]), Some(0));
+    cluster.cluster(&["backup", &scratch.path("backup")]).good();
+    cluster.kill_all();
+    std::fs::remove_dir_all(scratch.path("data")).expect("the node has had data");
+    cluster.start(1);
+    until("the node waits", || said(&cluster, &["status"]).contains(ADVICE));
+    assert!(said(&cluster, &["cluster", "restore", &scratch.path("backup")]).contains("restored n1"));
+    cluster.cluster(&["wait"]).good();
+    assert_eq!(kv(&cluster, &["get", "x"]), Some(0));
 }

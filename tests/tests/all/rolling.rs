@@ -48,10 +48,14 @@ fn rolling_restart_in_memory_under_saturation() {
 
 fn restart_all_nodes_in_turn(durability: Durability, mode: Mode, start_load: fn(&ClientOptions, u64, usize) -> Load) {
     let ports = LocalPorts::free(3).expect("there are free ports");
-    let mut config = ClusterConfig { durability, mode, fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) };
+    let mut config = ClusterConfig {
+        durability: Some(durability),
+        mode,
+        fan_out: FanOut::Unicast,
+        ..ClusterConfig::local(3, &ports)
+    };
     // Only a busy machine makes operations take this long.
     config.client.operation_timeout_ms = 60_000;
-    config.timing.join_timeout_ms = 60_000;
     // At most 500 entries.
     config.limits.snapshot_bytes = 40_000;
     let mut cluster = Nodes::new(config);

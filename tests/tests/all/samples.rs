@@ -45,7 +45,7 @@ fn unpack(release: &Path) -> Scratch {
 /// Writes the configuration of a cluster with the sample key, and returns its path.
 fn configure(scratch: &Scratch, nodes: usize, data: &str) -> String {
     let mut config = ClusterConfig::local(nodes, &LocalPorts::free(nodes).expect("there are free ports"));
-    (config.fan_out, config.durability) = (FanOut::Unicast, Durability::Os);
+    (config.fan_out, config.durability) = (FanOut::Unicast, Some(Durability::Os));
     (config.data_dir, config.key_file) = (Some(scratch.path(data).into()), Some(scratch.path("cluster.key").into()));
     fs::write(scratch.path("cluster.toml"), config.to_toml()).expect("the file can be written");
     config.key_file = Some(scratch.path("alice.key").into());

@@ -297,7 +297,7 @@ fn a_configuration_that_another_user_can_write_is_refused() {
 fn keys_are_replaced_under_load() {
     let ports = LocalPorts::free(3).expect("there are free ports");
     let mut config =
-        ClusterConfig { durability: Durability::Os, fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) };
+        ClusterConfig { durability: Some(Durability::Os), fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) };
     config.client.operation_timeout_ms = 60_000;
     let mut cluster = Nodes::new(config);
     let scratch = Scratch::new();

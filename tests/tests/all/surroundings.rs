@@ -89,7 +89,7 @@ fn commands_report_output_that_cannot_be_written() {
 /// Each node finds a fresh volume where it keeps its data. A backup goes to a name without a slash.
 #[test]
 fn a_fresh_volume_and_a_bare_name_are_accepted() {
-    let mut cluster = Nodes::new(ClusterConfig { durability: Durability::Sync, ..config() });
+    let mut cluster = Nodes::new(ClusterConfig { durability: Some(Durability::Sync), ..config() });
     for id in 1..=3 {
         let volume = cluster.directory().join(format!("data/node-{id}"));
         fs::create_dir_all(volume.join("lost+found")).expect("the directory can be created");

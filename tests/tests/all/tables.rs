@@ -13,7 +13,7 @@ use system_tests::{Finished, run, until};
 /// counters.
 fn start() -> (Nodes, Load) {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
-    (config.fan_out, config.durability) = (FanOut::Unicast, Durability::Os);
+    (config.fan_out, config.durability) = (FanOut::Unicast, Some(Durability::Os));
     (config.limits.snapshot_bytes, config.client.operation_timeout_ms) = (320_000, 600_000);
     let mut cluster = Nodes::new(config);
     (1..=3).for_each(|id| cluster.start(id));

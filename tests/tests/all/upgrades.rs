@@ -90,7 +90,7 @@ fn migrate(stored: Stored) {
     cluster.restart(1, "third");
     cluster.nodes.stop(2);
     fs::remove_dir_all(cluster.data(2)).expect("the directory can be removed");
-    cluster.start(2, "third", &["--join"]);
+    cluster.start(2, "third", &[]);
     cluster.wait(2);
     cluster.restart(3, "third");
     cluster.wait_for_version(3);
@@ -326,11 +326,10 @@ struct Cluster {
 impl Cluster {
     fn stopped(durability: Durability) -> Self {
         let ports = LocalPorts::free(3).expect("there are free ports");
-        let mut config = ClusterConfig { durability, fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) };
+        let mut config =
+            ClusterConfig { durability: Some(durability), fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) };
         // Otherwise the leader of an idle cluster gives all replies.
         config.replier_choice = ReplierChoice::Random;
-        // Only a busy machine makes a join take this long.
-        config.timing.join_timeout_ms = 60_000;
         Self { nodes: Nodes::new(config), jobs: BTreeMap::new(), last_id: 0 }
     }
 

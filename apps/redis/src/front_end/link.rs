@@ -488,6 +488,7 @@ mod tests {
         let mut config = ClusterConfig::local(1, &LocalPorts::free(1).unwrap());
         (config.insecure, config.fan_out) = (true, FanOut::Unicast);
         let _node = hovercraft_runtime::node::start(&config, config.nodes[0].node(), "mute", Mute).unwrap();
+        hovercraft_runtime::node::init(&config, Duration::from_secs(60)).unwrap();
         let mut link = Link::open("default", None, &config.client_options(), Origin::default()).unwrap();
         let finish = |link: &mut Link| {
             while !link.waiting.is_empty() || !link.in_flight.is_empty() {

@@ -182,37 +182,12 @@ pub(crate) fn a_node_finds_its_group_although_all_others_were_replaced() {
     }
 }
 
-/// §3.4: one address is enough to show a node without data that the group has gone on.
-#[test]
-pub(crate) fn nodes_without_data_are_refused_by_a_group_with_other_addresses() {
-    let mut s = durable(group(3, 2)).registers();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    for (old, new) in [(1, 1), (2, 4), (3, 5)] {
-        remove(&mut s, old);
-        s.kill(old);
-        s.replace_disk(old);
-        admit(&mut s, new);
-        settle(&mut s);
-    }
-    let assert_refused = |s: &mut lab::Scenario, id| {
-        s.start_with(id, simulator::world::Launch::default());
-        s.until("the node runs", |world| world.node(id).is_some());
-        s.until("the node stops", |world| world.host(id).stopped().is_some());
-    };
-    // The group does not name this node, but a later incarnation has the address of node 1.
-    assert_refused(&mut s, 2);
-    // The group names this node, but none of its other members is an initial one.
-    s.kill(1);
-    s.replace_disk(1);
-    assert_refused(&mut s, 1);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
-}
-
-/// §3.4 [a new node moves before it has learnt its cluster, and all other members are replaced]
+/// §3.4: a new node moves before it knows more than the origin of its cluster, and all other members
+/// are replaced.
 ///
 /// The log states the second address of the node, which may have a third one by then.
 #[test]
-pub(crate) fn a_node_that_has_moved_before_it_knew_its_cluster_finds_its_group() {
+fn a_node_that_has_moved_before_it_knew_its_cluster_finds_its_group() {
     for moves_on in [false, true] {
         let (mut s, absent) = (group(3, 2).registers(), 3);
         s.lose("vote").from(absent);

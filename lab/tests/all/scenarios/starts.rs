@@ -2,86 +2,170 @@
 
 use std::time::Duration;
 
-use hovercraft_core::node::StopReason;
+use hovercraft_core::NodeId;
+use hovercraft_core::admin::MembersReport;
+use hovercraft_core::membership::MemberRole;
+use hovercraft_core::operator::{ConfiguredNode, InitError};
 use hovercraft_core::start::restore::{BackupPlace, latest};
 use lab::Scenario;
 use simulator::registers::Request::{Add, Get};
-use simulator::world::Launch;
+use simulator::swarm::terminal::{Purpose, Terminal};
+use simulator::world::{Launch, request_address};
 use simulator::{Party, World};
 
-fn has_three_voters(world: &World) -> bool {
+fn has_voters(world: &World, count: usize) -> bool {
     world.members_settled()
-        && world.members().is_some_and(|members| members.has_three_voters())
-        && world.running().len() == 3
+        && world.members().is_some_and(|all| all.voters().count() == count)
+        && world.running().len() == count
 }
 
+/// Starts a node again with the options of its first start. Its configuration lists only the first
+/// members.
 fn restart(s: &mut Scenario, id: u16) {
     s.kill(id);
-    s.start_with(id, Launch::default());
+    s.start_with(id, Launch { knows_first_only: true, ..Launch::default() });
+}
+
+fn wipe(s: &mut Scenario, id: u16) {
+    s.kill(id);
+    s.replace_disk(id);
+    restart(s, id);
+}
+
+/// Three nodes that wait for `cluster init`.
+fn waiting() -> Scenario {
+    Scenario::cluster(3)
+        .with(|config| (config.node.durable, config.waits_for_init, config.operators) = (true, true, 1))
+        .registers()
+}
+
+/// Runs `cluster init` with a configuration of the first members.
+fn init(s: &mut Scenario, without: &'static [NodeId]) -> Result<MembersReport, InitError> {
+    let node = |id| ConfiguredNode { node: NodeId(id), address: request_address(id), joins: false };
+    let (nodes, mut terminal) = (Vec::from_iter((1..=s.config().nodes).map(node)), Terminal::new(Purpose::Members));
+    terminal.start(s, "init", None, async move |operator| operator.init(&nodes, without, Duration::from_secs(5)).await);
+    loop {
+        if let Some(result) = terminal.poll(s) {
+            return result;
+        }
+        s.run_for(Duration::from_millis(1));
+    }
+}
+
+/// §7.5 [a cluster has grown, the first members lose their disks, and the others pause]
+#[test]
+pub(crate) fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
+    for (first, all, wiped) in [(3, 3, &[2, 3][..]), (3, 5, &[2, 3]), (1, 3, &[1])] {
+        let setup = Scenario::cluster(first)
+            .with(|config| (config.node.durable, config.spares, config.operators) = (true, all - first, 1));
+        let mut s = setup.registers();
+        assert_eq!(s.client(0).value(Add(1, 1)), 1);
+        (first + 1..=all).for_each(|id| s.start_with(id, Launch::default()));
+        s.until("the cluster has grown", |world| has_voters(world, all.into()));
+        let others: Vec<u16> = (1..=all).filter(|id| !wiped.contains(id)).collect();
+        others.iter().for_each(|id| s.pause(*id));
+        wiped.iter().for_each(|id| wipe(&mut s, *id));
+        s.run_for(Duration::from_secs(2));
+        assert_eq!(s.running(), others);
+        others.iter().for_each(|id| s.resume(*id));
+        if all > 3 || first == 1 {
+            s.until("the nodes have returned", |world| has_voters(world, all.into()));
+            assert_eq!(s.client(0).value(Get(1)), 1);
+        }
+        assert!(matches!(init(&mut s, &[]), Err(InitError::HasData(NodeId(1)))));
+    }
 }
 
 /// §7.5 [only node 1 knows the entry]
 #[test]
-fn nodes_without_state_wait_for_a_member_that_is_cut_off() {
-    let mut s = Scenario::cluster(3).registers();
-    let [leader, first, second] = s.cast();
+pub(crate) fn init_fails_while_a_node_is_silent() {
+    let mut s = Scenario::cluster(3).with(|config| config.operators = 1).registers();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    s.isolate(leader, &[]);
-    [first, second].into_iter().for_each(|id| restart(&mut s, id));
-    s.run_for(Duration::from_secs(2));
-    assert_eq!(s.running(), [leader]);
-    assert!(s.counter_totals()["starts_refused"] > 0);
-    s.heal();
-    restart(&mut s, leader);
-    s.until("the cluster has started empty", has_three_voters);
-    assert_eq!(s.counter_totals()["clusters_started_empty"], 1);
+    s.isolate(1, &[]);
+    [2, 3].into_iter().for_each(|id| restart(&mut s, id));
+    assert!(matches!(init(&mut s, &[]), Err(InitError::Silent(silent)) if silent == [NodeId(1)]));
+    assert!(matches!(init(&mut s, &[NodeId(1), NodeId(2)]), Err(InitError::Mismatch(_))));
+    assert_eq!(s.running(), [1]);
+}
+
+/// §7.5 [the configuration lists nodes 1 to 3, and the group has moved to nodes 4 to 6]
+#[test]
+fn init_fails_while_a_waiting_node_hears_a_member_that_is_not_configured() {
+    let mut s = Scenario::cluster(1).with(|config| (config.spares, config.operators) = (1, 1)).registers();
+    s.start_with(2, Launch::default());
+    s.until("the cluster has grown", |world| has_voters(world, 2));
+    restart(&mut s, 1);
+    s.run_for(Duration::from_secs(1));
+    assert!(matches!(init(&mut s, &[]), Err(InitError::HearsData(NodeId(1)))));
+}
+
+/// §7.5: a node without which the cluster has begun takes its place when it starts.
+#[test]
+fn init_begins_without_a_minority() {
+    let mut s = waiting();
+    s.kill(1);
+    s.permit_cluster();
+    init(&mut s, &[NodeId(1)]).unwrap();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    restart(&mut s, 1);
+    s.until("the node runs", |world| has_voters(world, 3));
+    assert_eq!(s.node(1).unwrap().me().incarnation().0, 1);
+    s.converge();
+}
+
+/// §7.5: the command reaches only the first node, and its operator goes away.
+#[test]
+fn the_other_nodes_learn_an_interrupted_init_from_the_first() {
+    let mut s = waiting();
+    s.permit_cluster();
+    let operator = Party::Client(1);
+    let node = |id| ConfiguredNode { node: NodeId(id), address: request_address(id), joins: false };
+    let mut terminal = Terminal::new(Purpose::Members);
+    terminal.start(&mut s, "init", None, async move |operator| {
+        operator.init(&[1, 2, 3].map(node), &[], Duration::from_secs(5)).await
+    });
+    while s.running().is_empty() {
+        terminal.poll(&mut s);
+        s.run_for(Duration::from_micros(100));
+    }
+    (1..=3).for_each(|id| s.block(operator, Party::Node(id)));
+    assert_eq!(s.running(), [1]);
+    s.until("all nodes run", |world| has_voters(world, 3));
+}
+
+/// §7.5: a permanent learner that loses its disk does not return as a voter.
+#[test]
+fn a_learner_without_data_stays_a_learner() {
+    let mut s = Scenario::cluster(3).with(|config| config.spares = 1).registers();
+    s.elect();
+    s.repeat("the learner is admitted", |world| world.admit(4, false));
+    restart(&mut s, 4);
+    s.until("the node runs", |world| world.node(4).is_some());
+    let (id, member) = s.members().unwrap().of_node(NodeId(4)).unwrap();
+    assert_eq!((id.incarnation().0, member.role), (2, MemberRole::Learner { promote: false }));
 }
 
 /// §7.5 [the node takes the identity that its lost disk had]
 #[test]
-pub(crate) fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
+fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
     let mut s = Scenario::cluster(5).with(|config| config.node.durable = true).registers();
     let [deposed, wiped, ..] = s.cast::<5>();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     // Its clock stands still, so it leads for itself while the others replace a member.
     s.set_clock_back(Party::Node(deposed), Duration::from_secs(100));
     s.isolate(deposed, &[]);
-    let wipe = |s: &mut Scenario| {
-        s.kill(wiped);
-        s.replace_disk(wiped);
-        s.start_with(wiped, Launch { join: true, ..Launch::default() });
-    };
-    wipe(&mut s);
+    wipe(&mut s, wiped);
     s.until("the second incarnation votes", |world| world.node(wiped).is_some() && world.members_settled());
     s.reconnect();
     let others: Vec<u16> = (1..=5).filter(|id| ![deposed, wiped].contains(id)).collect();
     others.iter().for_each(|id| s.isolate(*id, &others));
-    wipe(&mut s);
+    wipe(&mut s, wiped);
     s.run_for(Duration::from_millis(100));
     s.heal();
     s.let_clocks_run();
     s.until("the node runs", |world| world.node(wiped).is_some());
     assert_eq!(s.node(wiped).unwrap().me().incarnation().0, 3);
     assert_eq!(s.client(0).value(Get(1)), 1);
-}
-
-/// §3.4 [they know no incarnation of the running group, ignore its refusals, and elect each other]
-#[test]
-pub(crate) fn nodes_without_data_are_refused_by_a_group_of_later_incarnations() {
-    let mut s = Scenario::cluster(3).with(|config| config.node.durable = true).registers();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    let wipe = |s: &mut Scenario, id, join| {
-        s.kill(id);
-        s.replace_disk(id);
-        s.start_with(id, Launch { join, ..Launch::default() });
-    };
-    for id in 1..=3 {
-        wipe(&mut s, id, true);
-        s.until("the second incarnation votes", |world| world.node(id).is_some() && has_three_voters(world));
-    }
-    [2, 3].into_iter().for_each(|id| wipe(&mut s, id, false));
-    let is_refused = |world: &World, id| matches!(world.host(id).stopped(), Some(StopReason::OtherIncarnation { .. }));
-    s.until("both nodes stop", |world| is_refused(world, 2) && is_refused(world, 3));
 }
 
 /// §3.7 [a restore takes a backup from before an earlier restore, because its index is higher]
@@ -92,12 +176,13 @@ pub(crate) fn a_restore_does_not_choose_between_the_backups_of_two_histories() {
         let (node, written_us) = (s.node(leader).unwrap(), Some(s.now().as_nanos() / 1000));
         BackupPlace { cluster: node.cluster(), index: node.applied(), term: node.consensus().term(), written_us }
     };
-    let mut s = Scenario::cluster(3).registers();
+    let mut s = Scenario::cluster(3).with(|config| config.operators = 1).registers();
     let first = backup(&mut s);
     (1..=20).for_each(|n| assert_eq!(s.client(0).value(Add(1, 1)), n));
     let second = backup(&mut s);
     (1..=3).for_each(|id| restart(&mut s, id));
-    s.until("the cluster has started empty", has_three_voters);
+    s.permit_cluster();
+    init(&mut s, &[]).unwrap();
     let third = backup(&mut s);
     assert!(third.index < second.index);
     assert_eq!(latest(&[first, second, third], |backup| *backup), [&second, &third]);

@@ -1,12 +1,15 @@
 //! Commands of an operator to a node.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use prost::Message as _;
 use r2p2::Address;
 
 use super::RefusalReason;
-use crate::id::{Incarnation, LogIndex, NodeId};
-use crate::membership::Addresses;
+use crate::id::{ClusterId, Incarnation, LogIndex, NodeId};
+use crate::membership::{Addresses, HostName, UNCLAIMED};
+use crate::session::mix;
 
 /// Version of the commands and replies of this program. A node refuses commands of newer versions.
 pub const VERSION: u32 = 1;
@@ -27,16 +30,12 @@ pub enum AdminCommand {
     Service,
     /// Make a node a member of the group. Repeat the command until the answer contains the node's
     /// new identity.
-    Add {
-        /// The node to add.
-        node: NodeId,
-        /// Addresses of the node.
-        addresses: Addresses,
-        /// Last incarnation under which the node has run; 0 if none. That incarnation will not
-        /// return, and is removed if it is still a member.
-        after: Incarnation,
-        /// Whether the node stays a learner. Otherwise it becomes a voter when it has caught up.
-        learner: bool,
+    Add(Applicant),
+    /// Begin a cluster. Only a process without data carries this out, and only if it is named.
+    Init {
+        /// The boot id of the waiting process of each first member, or [`UNCLAIMED`] for a node
+        /// without which the cluster begins.
+        boot_ids: BTreeMap<NodeId, u64>,
     },
     /// Remove a node from the group.
     Remove {
@@ -110,6 +109,41 @@ pub enum AdminCommand {
     },
 }
 
+/// A node that is to become a member (protocol.md §7.5).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Applicant {
+    /// The node.
+    pub node: NodeId,
+    /// Addresses of the node.
+    pub addresses: Addresses,
+    /// Host name of the node, if it has one.
+    pub name: Option<HostName>,
+    /// Boot id of the process that asks, or [`UNCLAIMED`] if an operator adds the node before its
+    /// start.
+    pub boot_id: u64,
+    /// The last incarnation of the node that the process knows; 0 if none. The leader removes it if
+    /// it is still a member. It removes no later one, so a late copy of the command has no effect.
+    pub after: Incarnation,
+    /// Whether the node stays a learner. Otherwise it becomes a voter when it has caught up.
+    pub learner: bool,
+    /// Whether the node is to be added even if the group does not list it at its address or name.
+    pub join: bool,
+}
+
+impl Applicant {
+    /// Returns the request of an operator who adds a node before its start.
+    pub fn announced(node: NodeId, addresses: Addresses, learner: bool) -> Self {
+        Self { node, addresses, name: None, boot_id: UNCLAIMED, after: Incarnation(0), learner, join: true }
+    }
+}
+
+/// Returns the id with which a cluster of these processes begins, before its first leader completes
+/// it. Two commands that name the same processes begin the same cluster.
+pub fn cluster_of(boot_ids: &BTreeMap<NodeId, u64>) -> ClusterId {
+    let words: Vec<u64> = boot_ids.iter().flat_map(|(node, boot_id)| [node.0.into(), *boot_id]).collect();
+    ClusterId::of_origin(mix(&words) as u32)
+}
+
 impl AdminCommand {
     /// Name of the command on the command line.
     pub fn name(&self) -> &'static str {
@@ -117,7 +151,8 @@ impl AdminCommand {
             Self::Status => "status",
             Self::Members => "members",
             Self::Service => "service",
-            Self::Add { .. } => "add",
+            Self::Add(_) => "add",
+            Self::Init { .. } => "init",
             Self::Remove { .. } => "remove",
             Self::Transfer { .. } => "transfer",
             Self::Set { .. } => "set",
@@ -141,13 +176,21 @@ impl AdminCommand {
             Self::Status | Self::Members | Self::Service | Self::Snapshots => {
                 return Bytes::from_static(self.name().as_bytes());
             }
-            Self::Add { node, addresses, after, learner } => Arguments::Add(AddMessage {
-                node: node.0.into(),
-                after: after.0,
-                requests: addresses.requests.to_string(),
-                group_requests: addresses.group_requests.map_or_else(String::new, |address| address.to_string()),
-                peers: addresses.peers.to_string(),
-                learner,
+            Self::Add(Applicant { node, addresses, ref name, boot_id, after, learner, join }) => {
+                Arguments::Add(AddMessage {
+                    node: node.0.into(),
+                    after: after.0,
+                    requests: addresses.requests.to_string(),
+                    group_requests: addresses.group_requests.map_or_else(String::new, |address| address.to_string()),
+                    peers: addresses.peers.to_string(),
+                    learner,
+                    name: name.as_ref().map(|name| name.as_str().to_owned()),
+                    boot_id,
+                    join,
+                })
+            }
+            Self::Init { ref boot_ids } => Arguments::Init(InitMessage {
+                boot_ids: boot_ids.iter().map(|(node, boot_id)| (node.0.into(), *boot_id)).collect(),
             }),
             Self::Remove { node } => Arguments::Remove(NodeMessage { node: node.0.into() }),
             Self::Transfer { to } => Arguments::Transfer(NodeMessage { node: to.map_or(0, |to| to.0.into()) }),
@@ -194,12 +237,19 @@ impl AdminCommand {
             return Err(InvalidCommand::Unknown { name: printable(&message.name) });
         };
         Ok(match arguments {
-            Arguments::Add(add) => Self::Add {
+            Arguments::Add(add) => Self::Add(Applicant {
                 node: node_id(add.node)?,
                 addresses: add.addresses()?,
+                name: add.name.and_then(|name| HostName::parse(name.as_bytes())),
+                boot_id: add.boot_id,
                 after: Incarnation(add.after),
                 learner: add.learner,
-            },
+                join: add.join,
+            }),
+            Arguments::Init(InitMessage { boot_ids }) => {
+                let boot_ids = boot_ids.into_iter().map(|(node, boot_id)| Ok((node_id(node)?, boot_id)));
+                Self::Init { boot_ids: boot_ids.collect::<Result<_, _>>()? }
+            }
             Arguments::Remove(node) => Self::Remove { node: node_id(node.node)? },
             Arguments::Transfer(NodeMessage { node: 0 }) => Self::Transfer { to: None },
             Arguments::Transfer(node) => Self::Transfer { to: Some(node_id(node.node)?) },
@@ -295,7 +345,7 @@ struct CommandMessage {
     /// Allows a node that does not know the command to name it in its refusal.
     #[prost(string, tag = "2")]
     name: String,
-    #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10, 15, 20, 30, 40, 41")]
+    #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 20, 30, 40, 41")]
     arguments: Option<Arguments>,
 }
 
@@ -317,6 +367,8 @@ enum Arguments {
     Set(SetMessage),
     #[prost(message, tag = "10")]
     Skip(SkipMessage),
+    #[prost(message, tag = "11")]
+    Init(InitMessage),
     #[prost(message, tag = "15")]
     Revoke(RevokeMessage),
     #[prost(message, tag = "20")]
@@ -396,6 +448,18 @@ struct AddMessage {
     peers: String,
     #[prost(bool, tag = "6")]
     learner: bool,
+    #[prost(string, optional, tag = "7")]
+    name: Option<String>,
+    #[prost(fixed64, tag = "8")]
+    boot_id: u64,
+    #[prost(bool, tag = "9")]
+    join: bool,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct InitMessage {
+    #[prost(btree_map = "uint32, fixed64", tag = "1")]
+    boot_ids: BTreeMap<u32, u64>,
 }
 
 impl AddMessage {
@@ -431,8 +495,15 @@ mod tests {
         vec![
             AdminCommand::Status,
             AdminCommand::Members,
-            AdminCommand::Add { node, addresses, after: Incarnation(0), learner: true },
-            AdminCommand::Add { node, addresses: without, after: Incarnation(7), learner: false },
+            AdminCommand::Add(Applicant::announced(node, addresses, true)),
+            AdminCommand::Add(Applicant {
+                name: HostName::parse(b"four"),
+                boot_id: 9,
+                after: Incarnation(7),
+                join: false,
+                ..Applicant::announced(node, without, false)
+            }),
+            AdminCommand::Init { boot_ids: [(NodeId(1), 9), (node, UNCLAIMED)].into() },
             AdminCommand::Remove { node: NodeId(255) },
             AdminCommand::Transfer { to: Some(NodeId(3)) },
             AdminCommand::Transfer { to: None },
@@ -510,6 +581,7 @@ mod tests {
             group_requests: String::new(),
             peers: "10.0.0.4:2".into(),
             learner: false,
+            ..AddMessage::default()
         };
         let decode = |add: AddMessage| {
             let arguments = Some(Arguments::Add(add));

@@ -1,6 +1,6 @@
 //! Report of the members of a group.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -25,9 +25,6 @@ pub struct MembersReport {
     pub leader: Option<NodeId>,
     /// Term of the leader. Of several reports, the one with the highest term has the latest leader.
     pub term: Term,
-    /// Members whose processes have run, as far as the node knows: it has received messages from
-    /// them.
-    pub lived: BTreeSet<MemberId>,
 }
 
 impl MembersReport {
@@ -35,14 +32,8 @@ impl MembersReport {
     /// than 700 bytes loses its host names.
     pub fn encode(&self) -> Bytes {
         let leader = self.leader.map_or(0, |leader| leader.0.into());
-        let lived = self.lived.iter().map(|id| id.raft()).collect();
-        let mut message = ReportMessage {
-            membership: self.membership.emit(),
-            leader,
-            term: self.term,
-            lived,
-            cluster: self.cluster.0,
-        };
+        let mut message =
+            ReportMessage { membership: self.membership.emit(), leader, term: self.term, cluster: self.cluster.0 };
         if message.encoded_len() > WITH_NAMES_MAX {
             message.membership = Membership { names: BTreeMap::new(), ..self.membership.clone() }.emit();
         }
@@ -58,8 +49,7 @@ impl MembersReport {
             return None;
         }
         let leader = u16::try_from(message.leader).ok().map(NodeId).filter(|node| membership.of_node(*node).is_some());
-        let lived = membership.members.keys().copied().filter(|id| message.lived.contains(&id.raft())).collect();
-        Some(Self { cluster: ClusterId(message.cluster), membership, leader, term: message.term, lived })
+        Some(Self { cluster: ClusterId(message.cluster), membership, leader, term: message.term })
     }
 
     /// The leader, if it is known and a member.
@@ -77,9 +67,6 @@ struct ReportMessage {
     leader: u32,
     #[prost(uint64, tag = "3")]
     term: Term,
-    /// Ids in the form of the `raft` crate.
-    #[prost(uint64, repeated, tag = "4")]
-    lived: Vec<u64>,
     #[prost(fixed64, tag = "5")]
     cluster: u64,
 }
@@ -111,7 +98,6 @@ mod tests {
             membership: Membership::of_voters([1, 2, 3].map(voter)),
             leader: Some(NodeId(2)),
             term: 4,
-            lived: BTreeSet::new(),
         }
     }
 

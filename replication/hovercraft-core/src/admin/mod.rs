@@ -15,7 +15,8 @@
 //! | all others | protobuf: version, name of the command, arguments | [`AdminReply`] |
 //!
 //! Any node answers the first five commands. The others are for the leader, and the refusal of
-//! another node names the leader.
+//! another node names the leader. A node that [waits](crate::start) for its identity answers only
+//! `status` and `init`.
 //!
 //! Datagrams can be lost or duplicated, and so can commands. Therefore a command describes the
 //! desired state and not an action. If that state is reached already, the command is accepted, so
@@ -29,7 +30,7 @@ mod reply;
 mod service;
 mod snapshots;
 
-pub use command::{AdminCommand, COMMAND_LEN_MAX, InvalidCommand, VERSION};
+pub use command::{AdminCommand, Applicant, COMMAND_LEN_MAX, InvalidCommand, VERSION, cluster_of};
 pub use members::MembersReport;
 pub use overview::{Overview, StopVerdict};
 pub use reply::{AdminReply, LeaderHint, Refusal, RefusalReason};

@@ -145,6 +145,7 @@ impl Overview {
             None if mutated!(SilenceTakenForReady) => None,
             None => Some("it does not answer".to_owned()),
             Some(status) if status.role == "unreplicated" => None,
+            Some(status) if status.is_waiting() => status.unready(),
             Some(status) if status.incarnation != id.incarnation().0 => {
                 Some(format!("incarnation {} runs, but {} is the member", status.incarnation, id.incarnation().0))
             }
@@ -178,7 +179,6 @@ const CHANGING: &str = "a change of the members or settings is in progress";
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
     use std::net::Ipv4Addr;
 
     use r2p2::Address;
@@ -206,8 +206,8 @@ mod tests {
             peers.push(PeerStatus { node, in_step: true, heard_us_ago: Some(0), ..PeerStatus::default() });
         }
         (statuses[0].role, statuses[0].peers) = ("leader".into(), peers);
-        let (leader, lived) = (Some(NodeId(1)), BTreeSet::new());
-        Overview::new(MembersReport { cluster: ClusterId(0), membership, leader, term: 0, lived }, statuses)
+        let leader = Some(NodeId(1));
+        Overview::new(MembersReport { cluster: ClusterId(0), membership, leader, term: 0 }, statuses)
     }
 
     fn may_stop(overview: &Overview) -> Vec<u16> {

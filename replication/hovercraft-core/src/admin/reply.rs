@@ -57,6 +57,8 @@ pub enum RefusalReason {
     InvalidCommand = 8,
     /// The sender's key has no right to operate the cluster.
     Forbidden = 9,
+    /// The node has no identity yet, and waits until it is added or a cluster begins.
+    Waiting = 10,
 }
 
 /// The leader, and the address for commands to it.
@@ -98,8 +100,18 @@ impl AdminReply {
     /// Returns the refusal, if `bytes` say that the sender's key does not permit the command. A node
     /// sends that in place of any report, so check this before you decode one.
     pub fn forbidden(bytes: &[u8]) -> Option<Refusal> {
+        Self::refusal(bytes, RefusalReason::Forbidden)
+    }
+
+    /// Returns the refusal, if `bytes` say that the node has no identity yet. Such a node sends that
+    /// in place of any report but its status.
+    pub fn waiting(bytes: &[u8]) -> Option<Refusal> {
+        Self::refusal(bytes, RefusalReason::Waiting)
+    }
+
+    fn refusal(bytes: &[u8], reason: RefusalReason) -> Option<Refusal> {
         match Self::decode(bytes)? {
-            Self::Refused(refusal) if refusal.reason == RefusalReason::Forbidden => Some(refusal),
+            Self::Refused(refusal) if refusal.reason == reason => Some(refusal),
             Self::Refused(_) | Self::Accepted { .. } => None,
         }
     }

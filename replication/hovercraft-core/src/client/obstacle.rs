@@ -23,6 +23,9 @@ pub enum Obstacle {
          this client belongs to this cluster and was not replaced"
     )]
     NoNode,
+    /// Only nodes without data answer.
+    #[error("the nodes that answer have no data, and wait for their cluster; `hovercraft status` says what to do")]
+    NoCluster,
     /// Nodes answer, and none of them knows a leader.
     #[error("the cluster has no leader; check with `hovercraft status` that a majority of the nodes is running")]
     NoLeader,
@@ -37,6 +40,7 @@ pub(super) struct Observations {
     packet: Option<Instant>,
     with_leader: Option<Instant>,
     without_leader: Option<Instant>,
+    without_data: Option<Instant>,
 }
 
 impl Observations {
@@ -49,6 +53,11 @@ impl Observations {
         *if has_leader { &mut self.with_leader } else { &mut self.without_leader } = Some(now);
     }
 
+    /// Notes that a node has answered that it has no identity yet.
+    pub(super) const fn note_waiting(&mut self, now: Instant) {
+        self.without_data = Some(now);
+    }
+
     /// Returns the obstacle that explains the recent observations.
     pub(super) fn obstacle(&self, now: Instant) -> Obstacle {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) < RECENT);
@@ -57,6 +66,7 @@ impl Observations {
         match is_recent(self.packet) {
             false => Obstacle::NoNode,
             true if is_recent(self.without_leader) && lacks_leader => Obstacle::NoLeader,
+            true if is_recent(self.without_data) && !is_recent(self.with_leader) => Obstacle::NoCluster,
             true => Obstacle::NoReply,
         }
     }

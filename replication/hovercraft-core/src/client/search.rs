@@ -171,17 +171,25 @@ impl Search {
             core.refuse_key(KeyRefusal::Revoked);
             return None;
         }
-        let Some(report) = MembersReport::decode(report) else {
-            self.counters.unreadable += 1;
-            return None;
+        let report = match MembersReport::decode(report) {
+            Some(report) => Some(report),
+            None if AdminReply::waiting(report).is_some() => None,
+            None => {
+                self.counters.unreadable += 1;
+                return None;
+            }
         };
-        seen.note_report(now, report.leader.is_some());
         if core.waits_for_cluster() {
             // An election takes less than the pause that a long silence has caused.
             self.pause = self.pause.min(PAUSE_WITHOUT_CLUSTER);
             self.not_before = self.not_before.min(now + PAUSE_WITHOUT_CLUSTER);
             self.end_long_waits(now);
         }
+        let Some(report) = report else {
+            seen.note_waiting(now);
+            return None;
+        };
+        seen.note_report(now, report.leader.is_some());
         if !self.follow_cluster(now, &report, core, directory) {
             self.counters.other_cluster += 1;
             return None;

@@ -1,6 +1,5 @@
 //! Tests of the search for members, with hand-made answers.
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -408,7 +407,7 @@ impl World {
         };
         let membership = Membership { epoch, ..Membership::of_voters(nodes.iter().map(voter)) };
         let (cluster, leader) = self.cluster;
-        let report = MembersReport { cluster, membership, leader, term: 1, lived: BTreeSet::new() }.encode();
+        let report = MembersReport { cluster, membership, leader, term: 1 }.encode();
         let question = self.take_question();
         let extensions = Extensions { epoch: Some(epoch), ..question.header.extensions };
         self.respond(from, &question, extensions, &report);

@@ -42,6 +42,8 @@ struct MemberProto {
     ipv6: Vec<u8>,
     #[prost(string, optional, tag = "7")]
     name: Option<String>,
+    #[prost(fixed64, optional, tag = "8")]
+    boot_id: Option<u64>,
 }
 
 const ROLES: [MemberRole; 5] = [
@@ -62,6 +64,7 @@ pub(super) fn emit(membership: &Membership) -> Vec<u8> {
         group_requests: member.addresses.group_requests.map(address_word),
         ipv6: member.addresses.all().filter(|at| at.ipv4().is_none()).flat_map(|at| at.ipv6().octets()).collect(),
         name: membership.names.get(id).map(|name| name.as_str().to_owned()),
+        boot_id: membership.boot_ids.get(id).copied(),
     });
     MembershipProto {
         epoch: membership.epoch,
@@ -101,6 +104,7 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
         if let Some(name) = &member.name {
             membership.names.insert(id, HostName::parse(name.as_bytes())?);
         }
+        membership.boot_ids.extend(member.boot_id.map(|boot_id| (id, boot_id)));
         membership.members.insert(id, Member { role, addresses });
     }
     for removed in &proto.removed {

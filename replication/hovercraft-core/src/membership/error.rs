@@ -1,5 +1,7 @@
 //! Errors of membership changes.
 
+use r2p2::Address;
+
 use crate::id::{MemberId, NodeId};
 
 /// Reason why a membership cannot be changed. Each message says what to do.
@@ -11,6 +13,19 @@ pub enum ChangeError {
     /// The node is a member already.
     #[error("{0:?} is a member already; remove it first, or choose another id")]
     AlreadyMember(MemberId),
+    /// A node that is no member asks to be added, and its operator has not demanded that.
+    #[error("{0} is no member; to add it, run `hovercraft cluster add {id}`, or start it with `--join`", id = .0.0)]
+    NotListed(NodeId),
+    /// A node asks for the place of a member on another machine, and its operator has not demanded
+    /// that.
+    #[error("the member {0:?} has the address {1}; if this machine is to replace it, start the node with `--join`")]
+    Elsewhere(MemberId, Address),
+    /// A node asks for the place of a member that runs.
+    #[error("the leader still hears {0:?} at {1}; stop that process if this one is to replace it")]
+    StillRuns(MemberId, Address),
+    /// A node asks for the place of an incarnation that another one has replaced since.
+    #[error("the group has added or removed {0} meanwhile")]
+    Outdated(NodeId),
     /// Another member has the same address.
     #[error("{0:?} already uses one of these addresses; choose other addresses")]
     AddressTaken(MemberId),

@@ -47,7 +47,14 @@ pub struct Membership {
     /// Host names of the members that have one. Each stands for the IP address in
     /// [`Addresses::peers`].
     pub names: BTreeMap<MemberId, HostName>,
+    /// The boot id of the one process that may take each identity, or [`UNCLAIMED`]. The first
+    /// members of a restored cluster have none, because they get their identities with their data.
+    pub boot_ids: BTreeMap<MemberId, u64>,
 }
+
+/// The boot id of a member for which no process has asked yet. An operator has added such a member
+/// before its start, or has begun the cluster without it.
+pub const UNCLAIMED: u64 = 0;
 
 /// Role and addresses of a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -121,6 +128,14 @@ impl Membership {
         Self { epoch: 1, members: voters.into_iter().map(member).collect(), ..Self::default() }
     }
 
+    /// Returns this first membership for the processes with these boot ids. `None` unless they are
+    /// those of exactly its nodes.
+    pub fn of_processes(&self, boot_ids: &BTreeMap<NodeId, u64>) -> Option<Self> {
+        let has_same_nodes = self.members.keys().map(|id| id.node()).eq(boot_ids.keys().copied());
+        let boot_ids = self.members.keys().copied().zip(boot_ids.values().copied()).collect();
+        has_same_nodes.then(|| Self { boot_ids, ..self.clone() })
+    }
+
     /// The member with this identity.
     pub fn get(&self, id: MemberId) -> Option<&Member> {
         self.members.get(&id)
@@ -189,8 +204,8 @@ impl Membership {
         }
     }
 
-    /// The membership as it is sent to `node`: without names and awaited nodes, and without removed
-    /// nodes other than `node`. This bounds its length, so that it fits a datagram.
+    /// The membership as it is sent to `node`: without names, boot ids and awaited nodes, and without
+    /// removed nodes other than `node`. This bounds its length, so that it fits a datagram.
     #[must_use]
     pub fn as_sent_to(&self, node: NodeId) -> Self {
         let removed = self.removed.get(&node).map(|was| (node, *was)).into_iter().collect();
@@ -260,6 +275,13 @@ impl Membership {
         next.removed.remove(&node);
         next.awaited.remove(&node);
         Ok((id, next))
+    }
+
+    /// Reserves the identity `id` for the process with this boot id.
+    #[must_use]
+    pub fn claimed_by(mut self, id: MemberId, boot_id: u64) -> Self {
+        self.boot_ids.insert(id, boot_id);
+        self
     }
 
     /// Starts to make a learner a voter. The result is joint; [`Self::settled`] completes the
@@ -385,19 +407,6 @@ impl Membership {
         Some(alone)
     }
 
-    /// The first membership of the empty group that `node` starts after all members of this one
-    /// have lost their state (protocol.md §7.5). Returns the node's new identity too.
-    ///
-    /// `node` is the only member, and the other nodes join it. No incarnation that this group has
-    /// known returns, and neither does any up to `after` of `node`.
-    #[must_use]
-    pub fn started_empty(&self, node: NodeId, addresses: Addresses, after: Incarnation) -> (MemberId, Self) {
-        let mut removed = self.last_incarnations();
-        let last = removed.remove(&node).map_or(after, |known| known.max(after));
-        let id = MemberId::new(node, Incarnation(last.0.saturating_add(1)));
-        (id, Self { epoch: self.epoch.saturating_add(RECOVERY_EPOCHS), removed, ..Self::of_voters([(id, addresses)]) })
-    }
-
     /// The first membership of a new group that starts with the state of this one.
     ///
     /// Each node gets an incarnation that the old group has not known.
@@ -434,6 +443,7 @@ impl Membership {
     fn bury(&mut self, id: MemberId) {
         self.members.remove(&id);
         self.names.remove(&id);
+        self.boot_ids.remove(&id);
         self.removed.insert(id.node(), id.incarnation());
     }
 }

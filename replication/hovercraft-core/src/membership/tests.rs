@@ -96,16 +96,13 @@ fn a_new_group_accepts_no_member_of_the_old_one() {
 }
 
 #[test]
-fn an_empty_group_begins_with_one_node_and_new_incarnations() {
-    let old = three().without(NodeId(3)).unwrap().settled().unwrap();
-    for (after, expected) in [(0, 2), (1, 2), (5, 6)] {
-        let (started, new) = old.started_empty(NodeId(1), addresses(1), Incarnation(after));
-        assert_eq!((started, new.voters().collect::<Vec<_>>()), (id(1, expected), vec![id(1, expected)]));
-        assert!((1..=3).all(|node| new.was_removed(id(node, 1))) && new.epoch > old.epoch + 1000);
-        assert_eq!(Membership::parse(&new.emit()), Some(new.clone()));
-        let (joined, _) = new.with_learner(NodeId(2), addresses(2), true, Incarnation(0)).unwrap();
-        assert_eq!(joined, id(2, 2));
-    }
+fn boot_ids_are_encoded_and_end_with_their_members() {
+    let boot_ids = |nodes: &[u16]| nodes.iter().map(|node| (NodeId(*node), u64::from(*node - 1))).collect();
+    assert_eq!([&[1, 2][..], &[1, 2, 4]].map(|nodes| three().of_processes(&boot_ids(nodes))), [None, None]);
+    let first = three().of_processes(&boot_ids(&[1, 2, 3])).unwrap();
+    assert_eq!((first.boot_ids[&id(1, 1)], first.boot_ids[&id(3, 1)]), (UNCLAIMED, 2));
+    assert_eq!(Membership::parse(&first.emit()), Some(first.clone()));
+    assert_eq!(first.without(NodeId(3)).unwrap().settled().unwrap().boot_ids.len(), 2);
 }
 
 #[test]

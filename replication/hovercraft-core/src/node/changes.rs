@@ -26,14 +26,14 @@ use super::peers::Peers;
 use super::replica::Replica;
 use super::snapshots::Snapshots;
 use super::time::Timekeeper;
-use crate::admin::{AdminCommand, AdminReply, LeaderHint, Refusal, RefusalReason};
+use crate::admin::{AdminCommand, AdminReply, Applicant, LeaderHint, Refusal, RefusalReason, cluster_of};
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
-use crate::id::{Incarnation, LogIndex, MemberId, NodeId};
+use crate::id::{LogIndex, MemberId, NodeId};
 use crate::log::LogRecord;
 use crate::log::entry::{Entry, EntryKind};
 use crate::log::settings::{SettingError, Settings, Skip};
-use crate::membership::{Addresses, ChangeError, MemberRole, Membership};
+use crate::membership::{ChangeError, MemberRole, Membership, UNCLAIMED};
 use crate::message::AppendEntry;
 
 /// Number of terms that a node skips when it continues alone. The members that it lost may have
@@ -146,12 +146,12 @@ impl Changes<'_> {
     pub(super) fn command(&self, command: &AdminCommand) -> Result<Change, AdminReply> {
         let (raft, refused) = (self.raft(), |reason, why| Err(AdminReply::refused(reason, why)));
         let decided = match *command {
-            AdminCommand::Add { node, addresses, after, learner } => {
-                let present = raft.membership().of_node(node).filter(|(id, _)| id.incarnation() > after);
-                match present.filter(|(_, member)| member.addresses != addresses) {
-                    Some((id, _)) => Err(ChangeError::AlreadyMember(id).into()),
-                    None => self.admit(node, addresses, !learner, after),
-                }
+            AdminCommand::Add(ref applicant) => self.admit(applicant),
+            AdminCommand::Init { ref boot_ids } if cluster_of(boot_ids).agrees_with(self.peers.cluster()) => {
+                Ok(Change::None)
+            }
+            AdminCommand::Init { .. } => {
+                return refused(RefusalReason::Conflict, "this node belongs to another cluster already");
             }
             AdminCommand::Remove { node } => {
                 let committed = raft.committed_membership();
@@ -233,36 +233,58 @@ impl Changes<'_> {
 
 /// The membership and the leader.
 impl Changes<'_> {
-    /// Takes the next step in adding a node as a learner. If its incarnation `after` is still a
-    /// member, that is removed first.
-    pub(super) fn admit(
-        &self,
-        node: NodeId,
-        addresses: Addresses,
-        promote: bool,
-        after: Incarnation,
-    ) -> Result<Change, CommandError> {
+    /// Takes the next step in adding a node as a learner (protocol.md §7.5). If an earlier
+    /// incarnation is still a member, that is removed first.
+    pub(super) fn admit(&self, applicant: &Applicant) -> Result<Change, CommandError> {
         self.may_change()?;
-        let (latest, committed) = (self.raft().membership(), self.raft().committed_membership());
-        match latest.of_node(node).map(|(id, _)| id) {
-            Some(member) if member.incarnation() > after => {
-                Ok(committed.get(member).map_or(Change::None, |_| Change::Admitted(member)))
+        let Applicant { node, addresses, boot_id, after, learner, join, .. } = *applicant;
+        let latest = self.raft().membership();
+        let Some((id, member)) = latest.of_node(node) else {
+            if !join && !latest.awaited.contains(&node) {
+                return Err(ChangeError::NotListed(node).into());
             }
-            Some(_) => self.removal(node, &latest.without(node)?.awaiting([node])),
-            None => self.membership(&latest.with_learner(node, addresses, promote, after)?.1),
+            if boot_id != UNCLAIMED && latest.removed.get(&node) > Some(&after) {
+                return Err(ChangeError::Outdated(node).into());
+            }
+            let (id, next) = latest.with_learner(node, addresses, !learner, after)?;
+            return self.membership(&next.claimed_by(id, boot_id));
+        };
+        let owner = latest.boot_ids.get(&id).copied();
+        if boot_id == UNCLAIMED && member.addresses != addresses {
+            Err(ChangeError::AlreadyMember(id).into())
+        } else if boot_id == UNCLAIMED || owner == Some(boot_id) {
+            Ok(self.raft().committed_membership().get(id).map_or(Change::None, |_| Change::Admitted(id)))
+        } else if owner == Some(UNCLAIMED) {
+            // No process has had this identity, so it has no promises that this one could break.
+            self.membership(&latest.with_addresses(&[(id, addresses)])?.claimed_by(id, boot_id))
+        } else {
+            self.may_replace(id, applicant)?;
+            self.membership(&latest.without(node)?.awaiting([node]))
         }
     }
 
-    /// Begins to remove a node.
-    pub(super) fn remove(&self, node: NodeId) -> Result<Change, CommandError> {
-        self.may_change()?;
-        self.removal(node, &self.raft().membership().without(node)?)
+    /// Checks that the process of `applicant` may take the place of the member `id`.
+    fn may_replace(&self, id: MemberId, applicant: &Applicant) -> Result<(), CommandError> {
+        let located = self.peers.located(self.raft().membership());
+        let at = located.get(id).ok_or(ChangeError::Unknown(id.node()))?.addresses.peers;
+        let has_name = applicant.name.is_some() && located.names.get(&id) == applicant.name.as_ref();
+        let runs = id == self.config.me || self.must_lead()?.replicator().may_run(self.now, id);
+        if id.incarnation() > applicant.after {
+            Err(ChangeError::Outdated(id.node()).into())
+        } else if !applicant.join && at != applicant.addresses.peers && !has_name {
+            Err(ChangeError::Elsewhere(id, at).into())
+        } else if runs {
+            Err(ChangeError::StillRuns(id, at).into())
+        } else {
+            Ok(())
+        }
     }
 
-    /// Proposes the membership `next`, which lacks `node`. A leader that would remove itself steps
-    /// down instead.
-    fn removal(&self, node: NodeId, next: &Membership) -> Result<Change, CommandError> {
-        if node == self.config.me.node() { Ok(Change::StepDown(self.successor())) } else { self.membership(next) }
+    /// Begins to remove a node. A leader that would remove itself steps down instead.
+    pub(super) fn remove(&self, node: NodeId) -> Result<Change, CommandError> {
+        self.may_change()?;
+        let next = self.raft().membership().without(node)?;
+        if node == self.config.me.node() { Ok(Change::StepDown(self.successor())) } else { self.membership(&next) }
     }
 
     /// Lets this node continue alone, unless it follows a leader.
@@ -567,8 +589,14 @@ fn reason(error: &CommandError) -> RefusalReason {
         | CommandError::Damaged(_) => RefusalReason::Conflict,
         CommandError::Setting(_) => RefusalReason::InvalidCommand,
         CommandError::Unreplicated => RefusalReason::Unsupported,
-        CommandError::Change(ChangeError::Unknown(_)) => RefusalReason::UnknownNode,
-        CommandError::Change(ChangeError::AlreadyMember(_) | ChangeError::AddressTaken(_)) => RefusalReason::Conflict,
+        CommandError::Change(ChangeError::Unknown(_) | ChangeError::NotListed(_)) => RefusalReason::UnknownNode,
+        CommandError::Change(
+            ChangeError::AlreadyMember(_)
+            | ChangeError::AddressTaken(_)
+            | ChangeError::Elsewhere(..)
+            | ChangeError::StillRuns(..)
+            | ChangeError::Outdated(_),
+        ) => RefusalReason::Conflict,
         CommandError::Change(ChangeError::LastVoter(_)) => RefusalReason::LastVoter,
         CommandError::Change(ChangeError::NoQuorum(..)) => RefusalReason::NoQuorum,
         CommandError::Change(ChangeError::Full | ChangeError::NotCaughtUp(_)) => RefusalReason::Other,
@@ -602,7 +630,8 @@ mod tests {
         let (mut parts, mut leader) = Parts::elected(|_| {});
         assert_eq!(changes(&parts, Some(&leader), START).may_change(), Err(CommandError::NotNow));
         parts.acknowledge(START, &mut leader, 2);
-        let admitted = changes(&parts, Some(&leader), START).admit(NodeId(4), addresses(4), false, Incarnation(0));
+        let admitted =
+            changes(&parts, Some(&leader), START).admit(&Applicant::announced(NodeId(4), addresses(4), true));
         let Ok(Change::Propose(entry)) = admitted else { panic!("{admitted:?}") };
         parts.extend(vec![entry]);
         assert_eq!(changes(&parts, Some(&leader), START).may_change(), Err(ChangeError::UnderWay.into()));
@@ -615,6 +644,27 @@ mod tests {
         let changes = changes(&parts, Some(&leader), at(101));
         assert!(matches!(changes.remove(NodeId(3)), Ok(Change::Propose(_))));
         assert_eq!(changes.remove(NodeId(2)).err(), Some(ChangeError::NoQuorum(member(2), 1, 2).into()));
+    }
+
+    #[test]
+    fn a_process_replaces_only_a_silent_member_whose_place_it_has() {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        parts.acknowledge(at(101), &mut leader, 2);
+        let changes = changes(&parts, Some(&leader), at(101));
+        let admit = |node, at, after, join| {
+            let applicant = Applicant::announced(NodeId(node), addresses(at), false);
+            changes.admit(&Applicant { boot_id: 77, after: crate::Incarnation(after), join, ..applicant }).map(drop)
+        };
+        assert_eq!([admit(3, 3, 1, false), admit(3, 9, 1, true), admit(4, 4, 0, true)], [Ok(()), Ok(()), Ok(())]);
+        for (refused, error) in [
+            (admit(3, 9, 1, false), ChangeError::Elsewhere(member(3), addresses(3).peers)),
+            (admit(3, 3, 0, true), ChangeError::Outdated(NodeId(3))),
+            (admit(2, 9, 1, true), ChangeError::StillRuns(member(2), addresses(2).peers)),
+            (admit(1, 9, 1, true), ChangeError::StillRuns(member(1), addresses(1).peers)),
+            (admit(4, 4, 0, false), ChangeError::NotListed(NodeId(4))),
+        ] {
+            assert_eq!(refused, Err(error.into()));
+        }
     }
 
     #[test]

@@ -135,12 +135,12 @@ use self::report::Report;
 use self::scrubber::Scrubber;
 use self::snapshots::{Meta, Snapshots, Transfer};
 use self::time::Timekeeper;
-use crate::admin::{AdminCommand, MembersReport, SnapshotsReport};
+use crate::admin::{AdminCommand, Applicant, MembersReport, SnapshotsReport};
 use crate::applier::digests::StateDigest;
 use crate::applier::{Agenda, Halt, Work};
 use crate::config::{Mode, NodeConfig, OldCopy};
 use crate::consensus::{Consensus, Role};
-use crate::id::{ClusterId, Incarnation, LogIndex, MemberId, NodeId, Term};
+use crate::id::{ClusterId, LogIndex, MemberId, NodeId, Term};
 use crate::log::LogRecord;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Addresses, HostName, Membership};
@@ -1514,22 +1514,13 @@ impl Node {
         self.out.respond_to_admin(request, self.replica.raft().committed_membership().epoch, report);
     }
 
-    /// Adds a node to the group as a learner. With `promote` it becomes a voter when it has caught
-    /// up. Call it repeatedly until it returns the identity of the new member, which is known when
-    /// the change is committed.
+    /// Adds a node to the group as a learner. Call it repeatedly until it returns the identity of the
+    /// new member, which is known when the change is committed.
     ///
-    /// `after` is the last incarnation that the node remembers of itself, 0 if there is none. If
-    /// that incarnation is still a member, it is removed first, because it will not come back
+    /// An earlier incarnation of the node is removed first, if the leader no longer hears it
     /// (protocol.md §7.5).
-    pub fn admit(
-        &mut self,
-        now: Instant,
-        node: NodeId,
-        addresses: Addresses,
-        promote: bool,
-        after: Incarnation,
-    ) -> Result<Option<MemberId>, CommandError> {
-        self.carry_out(now, self.changes(now).admit(node, addresses, promote, after)?)
+    pub fn admit(&mut self, now: Instant, applicant: &Applicant) -> Result<Option<MemberId>, CommandError> {
+        self.carry_out(now, self.changes(now).admit(applicant)?)
     }
 
     /// Removes a node from the group. A leader does not remove itself: it transfers leadership and

@@ -112,6 +112,8 @@ impl Report<'_> {
             election: (self.config.mode != Mode::Unreplicated).then(|| self.election.status(now)),
             behind_us: self.execution.up_to_date_at().map(|at| now.since(at).as_micros() as u64),
             obstacle: self.obstacle().map(|obstacle| obstacle.to_string()),
+            boot_id: None,
+            hears_data: false,
             is_changing: raft.is_membership_uncommitted() || log.settings_since() > raft.commit(),
             awaited: raft.committed_membership().awaited.iter().map(|node| node.0.into()).collect(),
         }
@@ -168,7 +170,6 @@ impl Report<'_> {
         let is_alone = self.config.mode == Mode::Unreplicated;
         let leader = if is_alone { Some(self.config.me) } else { self.raft.leader() }.map(MemberId::node);
         let membership = self.peers.located(self.raft.committed_membership());
-        let lived = membership.members.keys().copied().filter(|id| self.peers.boot_id(*id).is_some()).collect();
-        MembersReport { cluster: self.peers.cluster(), membership, leader, term: self.raft.term(), lived }
+        MembersReport { cluster: self.peers.cluster(), membership, leader, term: self.raft.term() }
     }
 }

@@ -34,7 +34,8 @@ pub struct StatusReport {
     /// Longest datagram to other nodes in bytes, without its seal.
     #[prost(uint64, tag = "50")]
     pub packet_max: u64,
-    /// Role in the current term: `leader`, `follower`, `candidate` or `unreplicated`.
+    /// Role in the current term: `leader`, `follower`, `candidate` or `unreplicated`. A node without
+    /// an identity is [`waiting`](Self::is_waiting).
     #[prost(string, tag = "4")]
     pub role: String,
     /// Current term.
@@ -185,9 +186,24 @@ pub struct StatusReport {
     /// or an unreplicated node knows.
     #[prost(string, optional, tag = "140")]
     pub bottleneck: Option<String>,
+    /// Boot id of a waiting process that has no data, by which `cluster init` names it.
+    #[prost(fixed64, optional, tag = "150")]
+    pub boot_id: Option<u64>,
+    /// Whether a waiting node hears a node with data at present.
+    #[prost(bool, tag = "151")]
+    pub hears_data: bool,
 }
 
 impl StatusReport {
+    /// The role of a node without an identity.
+    pub(crate) const WAITING: &str = "waiting";
+
+    /// Whether the node has no identity yet, and [waits](crate::start) until it is added or a cluster
+    /// begins. It then has no log, and [`Self::unready`] says what it waits for.
+    pub fn is_waiting(&self) -> bool {
+        self.role == Self::WAITING
+    }
+
     /// The resource that limits the group, if this node leads and finds it overloaded. An overload
     /// makes no node [unready](Self::unready).
     pub fn overload(&self) -> Option<Bottleneck> {

@@ -7,6 +7,7 @@ use r2p2::Address;
 use r2p2::client::SubmitError;
 
 use crate::admin::{Refusal, RefusalReason};
+use crate::id::NodeId;
 use crate::storage::StorageError;
 
 /// Reason why a command or query failed. Every message says what to do.
@@ -22,6 +23,9 @@ pub enum OperatorError {
         /// The addresses asked.
         asked: Vec<Address>,
     },
+    /// Only nodes without an identity answered. The text is the reason that one of them has given.
+    #[error("{0}")]
+    Waiting(String),
     /// The answer cannot be decoded.
     #[error(
         "the answer from {address} is not from a node of this version; check that it is the `requests` address of a \
@@ -84,6 +88,49 @@ pub enum OperatorError {
     Socket(#[source] io::Error),
 }
 
+impl OperatorError {
+    /// Whether no member has answered, so that a later attempt may succeed.
+    pub(super) fn is_silence(&self) -> bool {
+        matches!(self, Self::NoAnswer { .. } | Self::Waiting(_))
+    }
+}
+
+/// Reason why `cluster init` failed. Only after [`Incomplete`](Self::Incomplete) may a cluster have
+/// begun.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum InitError {
+    /// A node has data, so a cluster has begun before.
+    #[error(
+        "{0} has data, so this cluster has begun already, and nothing was changed. A node without data joins by itself \
+         while a majority runs; `hovercraft status` says what it waits for"
+    )]
+    HasData(NodeId),
+    /// A node without data hears a node with data, which the command has not asked.
+    #[error("{0} has no data, but hears a node that has, so nothing was changed; `hovercraft status` says more")]
+    HearsData(NodeId),
+    /// These nodes have not answered, so they may have data.
+    #[error(
+        "these nodes do not answer, so nothing was changed: {}. Start them, and check addresses and key file. \
+         `--without ID` begins without a node that has never run or is lost for good",
+        .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    )]
+    Silent(Vec<NodeId>),
+    /// The command, the configuration and the nodes do not fit together.
+    #[error("{0}; nothing was changed")]
+    Mismatch(String),
+    /// The nodes cannot be asked, or have refused the command.
+    #[error(transparent)]
+    #[doc(hidden)]
+    Operator(#[from] OperatorError),
+    /// The command was sent, but the cluster does not serve yet.
+    #[error(
+        "a cluster may have begun, but does not serve yet: {0}. `hovercraft status` shows the state of each node. If \
+         too few of them have data for a majority, stop all, empty their data directories, and repeat the command"
+    )]
+    Incomplete(#[doc(hidden)] OperatorError),
+}
+
 /// Reason why a leader transfer failed.
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
@@ -132,9 +179,10 @@ impl BackupError {
     pub(super) fn may_pass(&self) -> bool {
         match self {
             Self::Operator(OperatorError::Refused { refusal, .. }) => {
-                matches!(refusal.reason, RefusalReason::Busy | RefusalReason::Other)
+                matches!(refusal.reason, RefusalReason::Busy | RefusalReason::Other | RefusalReason::Waiting)
             }
-            Self::Operator(OperatorError::NoAnswer { .. }) | Self::NoLeader(_) | Self::NotTaken(_) => true,
+            Self::Operator(error) => error.is_silence(),
+            Self::NoLeader(_) | Self::NotTaken(_) => true,
             _ => false,
         }
     }

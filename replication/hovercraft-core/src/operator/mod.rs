@@ -1,4 +1,4 @@
-//! The decisions of operator commands: membership changes, leader transfer, readiness, snapshots
+//! The decisions of operator commands: `init`, membership changes, leader transfer, readiness, snapshots
 //! and backups (protocol.md §7.6, §7.10).
 //!
 //! # Contract
@@ -18,6 +18,8 @@
 //!
 //! Datagrams may be lost, copied and late, and any node may fail during a command. The results mean:
 //!
+//! - [`init`](Operator::init) begins a cluster only if all nodes that have answered were without data
+//!   at the same time.
 //! - A successful [`add`](Operator::add) or [`remove`](Operator::remove) is committed.
 //! - After [`wait_ready`](Operator::wait_ready), the awaited processes have had their data and their
 //!   votes at some time during the call.
@@ -41,15 +43,15 @@ use prost::Message as _;
 use r2p2::client::{Completion, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 
-pub use error::{BackupError, OperatorError, TransferError};
+pub use error::{BackupError, InitError, OperatorError, TransferError};
 
 use crate::admin::{
-    AdminCommand, AdminReply, ChunkReport, MembersReport, Overview, RefusalReason, ServiceReport, SnapshotsReport,
-    StopVerdict,
+    AdminCommand, AdminReply, Applicant, ChunkReport, MembersReport, Overview, RefusalReason, ServiceReport,
+    SnapshotsReport, StopVerdict, cluster_of,
 };
 use crate::client::{Endpoint, Obstacle};
-use crate::id::{Incarnation, LogIndex, MemberId, NodeId, Term};
-use crate::membership::{Addresses, MemberRole};
+use crate::id::{LogIndex, MemberId, NodeId, Term};
+use crate::membership::{Addresses, MemberRole, UNCLAIMED};
 use crate::node::StatusReport;
 use crate::service::Descriptor;
 use crate::snapshot::{Archive, ChunkWindow, Sealed, SnapshotInfo};
@@ -129,6 +131,18 @@ impl<T: Transport> Operator<T> {
         Self { transport, learnt: Vec::new(), pace: Pace::default() }
     }
 
+    /// Returns the transport.
+    pub(crate) fn transport_mut(&mut self) -> &mut T {
+        &mut self.transport
+    }
+
+    /// Adds `requests` addresses at which the next search for the members asks too.
+    pub(crate) fn learn(&mut self, members: Vec<Address>) {
+        if !members.is_empty() {
+            self.learnt = members;
+        }
+    }
+
     /// Returns the status of the node whose `requests` address is `address`.
     ///
     /// # Errors
@@ -144,7 +158,8 @@ impl<T: Transport> Operator<T> {
     /// agrees or all members have had time to answer.
     ///
     /// # Errors
-    /// [`OperatorError::NoAnswer`] if no node has answered.
+    /// [`OperatorError::NoAnswer`] if no node has answered, [`OperatorError::Waiting`] if only nodes
+    /// without an identity have.
     pub async fn members(&mut self, patience: Duration) -> Result<MembersReport, OperatorError> {
         let end = self.now() + patience;
         let mut newest: Option<MembersReport> = None;
@@ -163,8 +178,11 @@ impl<T: Transport> Operator<T> {
                     return Ok(report.clone());
                 }
             }
-            if self.now() >= end {
-                return newest.ok_or(OperatorError::NoAnswer { asked: known });
+            let waiting: Vec<_> =
+                answers.iter().filter_map(|(_, answer)| AdminReply::waiting(answer.as_ref()?)).collect();
+            if self.now() >= end || newest.is_none() && !waiting.is_empty() && waiting.len() == known.len() {
+                let waiting = waiting.into_iter().next().map(|refusal| OperatorError::Waiting(refusal.text));
+                return newest.ok_or(waiting.unwrap_or(OperatorError::NoAnswer { asked: known }));
             }
             self.pause().await?;
         }
@@ -272,7 +290,7 @@ impl<T: Transport> Operator<T> {
         let left = end.since(self.now());
         match self.members(left).await {
             Ok(report) => Ok(Some(report)),
-            Err(error @ OperatorError::NoAnswer { .. }) => {
+            Err(error) if error.is_silence() => {
                 // Silence during the last moments of the time limit says nothing about the nodes.
                 if left >= PATIENCE || attempts.failure.is_none() {
                     attempts.failure = Some(error);
@@ -300,13 +318,13 @@ impl<T: Transport> Operator<T> {
         let failure = match self.command_to(to, command, end.since(self.now()).min(PATIENCE)).await {
             Ok(accepted) => {
                 attempts.may_have_begun = true;
-                if accepted.member.is_some() || !matches!(command, AdminCommand::Add { .. }) {
+                if accepted.member.is_some() || !matches!(command, AdminCommand::Add(_)) {
                     return Ok(Some(accepted));
                 }
                 // The leader has started the change and commits it soon.
                 OperatorError::NotCommitted
             }
-            Err(error @ OperatorError::NoAnswer { .. }) => {
+            Err(error) if error.is_silence() => {
                 attempts.may_have_begun = true;
                 attempts.failure.take().unwrap_or(error)
             }
@@ -393,7 +411,7 @@ impl<T: Transport> Operator<T> {
         learner: bool,
         patience: Duration,
     ) -> Result<MembersReport, OperatorError> {
-        let command = AdminCommand::Add { node, addresses, after: Incarnation(0), learner };
+        let command = AdminCommand::Add(Applicant::announced(node, addresses, learner));
         let is_added = |report: &MembersReport| {
             report.membership.of_node(node).is_some_and(|(_, member)| member.role != MemberRole::Leaving)
         };
@@ -576,7 +594,7 @@ impl<T: Transport> Operator<T> {
                     if mutated!(AcceptedTakenForDone) {
                         return Ok(report);
                     }
-                    if matches!(command, AdminCommand::Add { .. } | AdminCommand::Remove { .. }) {
+                    if matches!(command, AdminCommand::Add(_) | AdminCommand::Remove { .. }) {
                         epoch_min = epoch;
                     }
                     accepted = Some((self.now(), report.term));
@@ -630,7 +648,8 @@ impl<T: Transport> Operator<T> {
         patience: Duration,
     ) -> Result<Bytes, OperatorError> {
         let answer = self.ask(&[address], command, patience).await?.pop().and_then(|(_, answer)| answer);
-        answer.ok_or(OperatorError::NoAnswer { asked: vec![address] })
+        let answer = answer.ok_or(OperatorError::NoAnswer { asked: vec![address] })?;
+        AdminReply::waiting(&answer).map_or(Ok(answer), |refusal| Err(OperatorError::Waiting(refusal.text)))
     }
 
     /// Sends a command to several nodes at once. Each has `patience` to answer; the result of a
@@ -709,7 +728,12 @@ impl<T: Transport> Operator<T> {
     /// # Errors
     /// If the socket can no longer be used.
     pub async fn pause(&mut self) -> Result<(), OperatorError> {
-        let end: Instant = self.now() + self.pace.pause(self.now());
+        self.sleep(self.pace.pause(self.now())).await
+    }
+
+    /// Sends no new request for this time.
+    pub(crate) async fn sleep(&mut self, duration: Duration) -> Result<(), OperatorError> {
+        let end = self.now() + duration;
         while self.now() < end {
             self.wait(end.since(self.now())).await?;
         }
@@ -744,6 +768,134 @@ fn is_agreed(answers: &Answers) -> bool {
     newest.leader.is_some() && newest.membership.is_quorum(agrees)
 }
 
+/// A node in the configuration of an operator who begins a cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ConfiguredNode {
+    /// Id of the node.
+    pub node: NodeId,
+    /// Its `requests` address.
+    pub address: Address,
+    /// Whether it is none of the first members, and joins later (`join = true`).
+    pub joins: bool,
+}
+
+/// The beginning of a cluster (protocol.md §7.5).
+impl<T: Transport> Operator<T> {
+    /// Begins a cluster of the processes that wait at the addresses of `nodes`. Returns the report of
+    /// its first leader, when all these processes have stored their identities.
+    ///
+    /// Every node must answer that it has no data. Only nodes that join later may be silent, and a
+    /// minority of the others if `without` names them. Those are members too, and take their place when
+    /// they start.
+    ///
+    /// # Errors
+    /// Why no cluster has begun within `patience`, or why that is unknown.
+    pub async fn init(
+        &mut self,
+        nodes: &[ConfiguredNode],
+        without: &[NodeId],
+        patience: Duration,
+    ) -> Result<MembersReport, InitError> {
+        let end = self.now() + patience;
+        if let Some(node) = without.iter().find(|node| nodes.iter().all(|known| known.node != **node)) {
+            return Err(InitError::Mismatch(format!("the configuration has no node {node}")));
+        }
+        let first = || nodes.iter().filter(|node| !node.joins);
+        let (given_up, all) = (first().filter(|node| without.contains(&node.node)).count(), first().count());
+        if 2 * given_up >= all {
+            let why = format!("without {given_up} of the {all} first members, no majority of them is left");
+            return Err(InitError::Mismatch(why));
+        }
+        // One round does not show that all nodes were without data at the same time. A node may have
+        // got the data after it was asked, from one that has lost it before it was asked.
+        let mut before = None;
+        let boot_ids = loop {
+            match self.waiting_processes(nodes, without).await {
+                Ok(found) if before.as_ref() == Some(&found) => break found,
+                Ok(_) if self.now() >= end + STEADY => {
+                    return Err(InitError::Mismatch("the nodes restart again and again".to_owned()));
+                }
+                Ok(found) => before = Some(found),
+                Err(InitError::Silent(_) | InitError::HearsData(_)) if self.now() < end => self.pause().await?,
+                Err(error) => return Err(error),
+            }
+        };
+        let named = first().filter(|node| boot_ids[&node.node] != UNCLAIMED);
+        let named: Vec<Address> = named.map(|node| node.address).collect();
+        let end = end.max(self.now() + STEADY);
+        // One node decides between two commands that name different processes.
+        let command = AdminCommand::Init { boot_ids: boot_ids.clone() };
+        match self.command_to(named[0], &command, end.since(self.now())).await {
+            Ok(_) => self.complete_init(&named, &boot_ids, end).await.map_err(InitError::Incomplete),
+            Err(error @ OperatorError::NoAnswer { .. }) => Err(InitError::Incomplete(error)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Asks all nodes once, and returns the boot ids of the first members.
+    async fn waiting_processes(
+        &mut self,
+        nodes: &[ConfiguredNode],
+        without: &[NodeId],
+    ) -> Result<BTreeMap<NodeId, u64>, InitError> {
+        let addresses: Vec<Address> = nodes.iter().map(|node| node.address).collect();
+        let answers = self.ask(&addresses, &AdminCommand::Status, PATIENCE).await?;
+        let (mut boot_ids, mut silent, mut hearing, mut service) = (BTreeMap::new(), Vec::new(), None, None);
+        for (&ConfiguredNode { node, address, joins }, (_, answer)) in nodes.iter().zip(answers) {
+            let mut boot_id = UNCLAIMED;
+            if let Some(answer) = answer {
+                let status = StatusReport::decode(answer).map_err(|_| OperatorError::Unreadable { address })?;
+                if status.node != u32::from(node.0) {
+                    return Err(InitError::Mismatch(format!("n{} answers at the address of {node}", status.node)));
+                }
+                boot_id = status.boot_id.ok_or(InitError::HasData(node))?;
+                hearing = hearing.or(status.hears_data.then_some(node));
+                let (other, name) = service.get_or_insert((node, status.service.clone()));
+                if *name != status.service {
+                    let why = format!("{other} runs the service `{name}`, and {node} runs `{}`", status.service);
+                    return Err(InitError::Mismatch(why));
+                }
+            } else if !joins && !without.contains(&node) {
+                silent.push(node);
+            }
+            boot_ids.extend((!joins).then_some((node, boot_id)));
+        }
+        if mutated!(InitWithSilentNode) && 2 * silent.len() < boot_ids.len() {
+            silent.clear();
+        }
+        match hearing {
+            _ if !silent.is_empty() => Err(InitError::Silent(silent)),
+            Some(node) => Err(InitError::HearsData(node)),
+            None => Ok(boot_ids),
+        }
+    }
+
+    /// Sends the command to the `named` nodes, and waits until all of them run and have a leader.
+    async fn complete_init(
+        &mut self,
+        named: &[Address],
+        boot_ids: &BTreeMap<NodeId, u64>,
+        end: Instant,
+    ) -> Result<MembersReport, OperatorError> {
+        // A node that misses this learns the membership from the first one.
+        self.ask(named, &AdminCommand::Init { boot_ids: boot_ids.clone() }, PATIENCE).await?;
+        for &address in named {
+            loop {
+                match self.members_of(address, PATIENCE).await {
+                    Ok(report) if report.cluster.agrees_with(cluster_of(boot_ids)) => break,
+                    Ok(_) => {
+                        let reasons = vec![format!("the node at {address} belongs to another cluster")];
+                        return Err(OperatorError::Unready { patience: Duration::ZERO, reasons });
+                    }
+                    Err(error) if error.is_silence() && self.now() < end => self.pause().await?,
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        self.members_by_leader(end.since(self.now()).max(PATIENCE)).await
+    }
+}
+
 /// Questions about a whole group, for example between two steps of an upgrade: whether its members
 /// are ready, and whether one of them can stop. [`Overview`] decides both.
 impl<T: Transport> Operator<T> {
@@ -755,7 +907,7 @@ impl<T: Transport> Operator<T> {
         let end = self.now() + patience;
         let members = loop {
             match self.members(PATIENCE.min(patience)).await {
-                Err(OperatorError::NoAnswer { .. }) if self.now() < end => {}
+                Err(error) if error.is_silence() && self.now() < end => self.pause().await?,
                 members => break members?,
             }
         };
@@ -783,7 +935,7 @@ impl<T: Transport> Operator<T> {
                     reasons if reasons.is_empty() => return Ok(overview.members().clone()),
                     reasons => reasons,
                 },
-                Err(error @ OperatorError::NoAnswer { .. }) => vec![error.to_string()],
+                Err(error) if error.is_silence() => vec![error.to_string()],
                 Err(error) => return Err(error),
             };
             if self.now() >= end {
@@ -848,7 +1000,7 @@ impl<T: Transport> Operator<T> {
     ) -> Result<BTreeMap<NodeId, Result<(), OperatorError>>, OperatorError> {
         let end = self.now() + patience;
         let is_open = |result: &Result<(), OperatorError>| match result {
-            Err(OperatorError::NoAnswer { .. }) => true,
+            Err(error) if error.is_silence() => true,
             Err(OperatorError::Refused { refusal, .. }) => refusal.reason == RefusalReason::Busy,
             _ => false,
         };

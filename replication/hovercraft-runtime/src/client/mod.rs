@@ -152,7 +152,7 @@ pub enum Frontend {
 impl ClientOptions {
     /// Returns these options for asking nodes for reports, which may be longer than the replies of the
     /// service.
-    fn for_reports(&self) -> Self {
+    pub(crate) fn for_reports(&self) -> Self {
         Self { reply_max: self.reply_max.max(hovercraft_core::log::settings::SETTINGS_LEN_MAX), ..self.clone() }
     }
 

@@ -7,16 +7,20 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use hovercraft_core::admin::{AdminCommand, MembersReport, Overview, StopVerdict};
+use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::membership::Addresses;
 use hovercraft_core::node::StatusReport;
-use hovercraft_core::operator::{self, Accepted, BackupError, Copied, OperatorError, TransferError};
+use hovercraft_core::operator::{
+    self, Accepted, BackupError, ConfiguredNode, Copied, InitError, OperatorError, TransferError,
+};
 use hovercraft_core::service::Descriptor;
 use hovercraft_core::snapshot::Archive;
 use r2p2::Address;
 
 use super::connection::Connection;
 use super::{ClientOptions, ConnectError};
+use crate::config::{ClusterConfig, NodeEntry};
 
 /// Sends administrative commands to a group and reads the status of its nodes. Each method blocks
 /// until the method of the same name in [`operator::Operator`] has ended.
@@ -37,9 +41,23 @@ impl Operator {
         Ok(Self { core: operator::Operator::new(Connection::open(&options.for_reports())?) })
     }
 
-    /// Returns the core with its socket.
-    pub(crate) fn into_core(self) -> operator::Operator<Connection> {
-        self.core
+    /// Begins the cluster of `config`. The nodes `without` may be silent.
+    ///
+    /// # Errors
+    /// See [`operator::Operator::init`].
+    pub fn init(
+        &mut self,
+        config: &ClusterConfig,
+        without: &[NodeId],
+        patience: Duration,
+    ) -> Result<MembersReport, InitError> {
+        if config.mode == Mode::Unreplicated {
+            // Such nodes have no group, and serve as soon as they run.
+            return Ok(self.members(patience)?);
+        }
+        let node =
+            |entry: &NodeEntry| ConfiguredNode { node: entry.node(), address: entry.requests, joins: entry.join };
+        finish(self.core.init(&config.nodes.iter().map(node).collect::<Vec<_>>(), without, patience))
     }
 
     /// Returns the status of the node whose `requests` address is `address`.

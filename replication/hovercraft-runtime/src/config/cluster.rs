@@ -48,14 +48,14 @@ const LOOK_UP_PATIENCE: Duration = Duration::from_secs(12);
 section! {
     /// Configuration of a group: its nodes, their addresses and how they work.
     ///
-    /// Each field but `accepts_memory` is a field or a table of the configuration file; see the
+    /// Each field is a field or a table of the configuration file; see the
     /// [module](super). The default is three nodes on this machine, at the default ports.
     pub struct ClusterConfig as config {
         /// Failures that an acknowledged write survives: with `memory` the end of a minority of
         /// nodes, with `os` the end of all node processes, with `sync` a power loss everywhere.
-        pub durability: Durability = Durability::default(), see "operating.md#durability", common true;
-        /// Directory for the data of nodes with durability `os` or `sync`. Each node uses
-        /// `node-<id>` in it.
+        /// Default: `sync` with a `data_dir`, and `memory` without one.
+        pub durability: Option<Durability> = None, see "operating.md#durability", common true;
+        /// Directory in which the nodes keep their data. Each node uses `node-<id>` in it.
         pub data_dir: Option<PathBuf> = None, common true;
         /// File with the key of the cluster, or on the machine of a client with the key of that
         /// client. If all addresses are on this machine, the default is a file `key` that the first
@@ -84,9 +84,8 @@ section! {
         pub initial_nodes: Option<u16> = None, see "networks.md#one-name-for-all-nodes";
         /// Turns off all authentication and encryption, for measurements.
         pub insecure: bool = false;
-        /// Directory in which a node with durability `memory` leaves a marker that it has run, and
-        /// the newest membership. Default: `hovercraft-<uid>/group-<group>` in the system's
-        /// directory for temporary files.
+        /// Directory for the default key file of a cluster in memory. Default:
+        /// `hovercraft-<uid>/group-<group>` in the system's directory for temporary files.
         pub runtime_dir: Option<PathBuf> = None;
         /// Threads of a node for network and service together. `auto` means two on a machine with
         /// at least 4 cores.
@@ -134,10 +133,6 @@ section! {
         /// The nodes.
         #[serde(deserialize_with = "super::node_entry::list_or_name")]
         pub nodes: Vec<NodeEntry> = (0..3).map(|index| LocalPorts::default().node(index)).collect();
-        /// Whether the file states `durability = "memory"`. Otherwise the nodes of such a cluster
-        /// on several machines warn at each start.
-        #[serde(skip)]
-        pub accepts_memory: bool = false;
         /// The host names behind the addresses.
         #[serde(skip)]
         #[doc(hidden)]
@@ -158,13 +153,12 @@ pub enum FanOut {
 }
 
 /// Failures that an acknowledged write survives.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Durability {
-    /// A majority holds the write in memory. A node that stops loses its data and must not return
-    /// under the same identity.
-    #[default]
+    /// A majority holds the write in memory. A node that stops loses its data, and gets it back
+    /// from the others.
     Memory,
     /// A majority has handed the write to the operating system. The write survives the end of all
     /// node processes, but not a power loss of all machines.
@@ -320,7 +314,6 @@ impl ClusterConfig {
         // line.
         let mut config: Self = toml::from_str(text).map_err(|error| ConfigError::Syntax(Box::new(error)))?;
         config.names = names;
-        config.accepts_memory = config.durability == Durability::Memory && table.contains_key("durability");
         if let Some(name) = &config.names.discovery {
             (config.nodes, config.names.nodes) =
                 discovery::nodes(name, config.initial_nodes, &config.names).map_err(ConfigError::LookUp)?;
@@ -345,11 +338,7 @@ impl ClusterConfig {
     /// [`ClusterConfig::validate`] rejects such numbers.
     pub fn to_toml(&self) -> String {
         let value = |config: &Self| Value::try_from(config).expect("a valid configuration can be written as TOML");
-        let (mut file, mut defaults) = (value(self), value(&Self::default()));
-        // A copy of this file on other machines must not count as a choice of `memory`.
-        if let Value::Table(file) = &mut file {
-            file.retain(|name, _| name != "durability" || self.durability != Durability::Memory || self.accepts_memory);
-        }
+        let (file, mut defaults) = (value(self), value(&Self::default()));
         // The file states the addresses of all processes, also those that are the default.
         if let Value::Table(defaults) = &mut defaults {
             defaults.retain(|name, _| name != "nodes" && (name != "aggregator" || self.aggregator().is_none()));
@@ -457,9 +446,9 @@ impl ClusterConfig {
     /// The advice for any cluster that keeps its data only in memory, unless its file says so.
     #[doc(hidden)]
     pub fn memory_advice(&self) -> Option<String> {
-        (self.durability == Durability::Memory && !self.accepts_memory).then(|| {
-            "this cluster keeps its data only in memory, and loses it if a majority of the nodes stops; set durability = \
-             \"sync\" and `data_dir` to keep it, or durability = \"memory\" to accept that"
+        (self.durability.is_none() && self.data_dir.is_none()).then(|| {
+            "this cluster keeps its data only in memory, and loses it if a majority of the nodes stops; set `data_dir` \
+             to keep it, or durability = \"memory\" to accept that"
                 .to_owned()
         })
     }
@@ -473,14 +462,14 @@ impl ClusterConfig {
     }
 
     fn validate_durability(&self) -> Result<(), ConfigError> {
-        if self.durability == Durability::Memory {
+        if self.durability() == Durability::Memory {
             return Ok(());
         }
         if self.mode == Mode::Unreplicated {
             return Err(ConfigError::UnreplicatedDurable);
         }
         if self.data_dir.is_none() {
-            return Err(ConfigError::NoDataDir(self.durability.name()));
+            return Err(ConfigError::NoDataDir(self.durability().name()));
         }
         Ok(())
     }
@@ -646,12 +635,13 @@ impl ClusterConfig {
         ConfigError::NoSuchNode { node: node.0, known: self.nodes.iter().map(|entry| entry.id).collect() }
     }
 
-    /// Directory in which memory-mode nodes keep their boot markers and the newest membership: the
-    /// key `runtime_dir`, or a directory for this user and group in the system's directory for
-    /// temporary files.
-    ///
-    /// Nodes create the directory if it is missing. They never remove it or a marker. Remove it
-    /// only after all nodes of the cluster have stopped for good.
+    /// The durability in effect: the key `durability`, or else `sync` if there is a `data_dir`.
+    pub fn durability(&self) -> Durability {
+        self.durability.unwrap_or(if self.data_dir.is_some() { Durability::Sync } else { Durability::Memory })
+    }
+
+    /// Directory for the default key file of a cluster in memory: the key `runtime_dir`, or a
+    /// directory for this user and group in the system's directory for temporary files.
     pub fn runtime_dir(&self) -> PathBuf {
         self.runtime_dir.clone().unwrap_or_else(|| {
             std::env::temp_dir().join(format!("hovercraft-{}", own_uid())).join(format!("group-{}", self.group))
@@ -665,7 +655,7 @@ impl ClusterConfig {
         if self.insecure {
             return KeySource::Insecure;
         }
-        match (&self.key_file, self.data_dir.as_ref().filter(|_| self.durability != Durability::Memory)) {
+        match (&self.key_file, self.data_dir.as_ref().filter(|_| self.durability() != Durability::Memory)) {
             (Some(path), _) => KeySource::File(path.clone()),
             // The log refers to the key, so both have to survive the same failures.
             (None, Some(data_dir)) => KeySource::Own(data_dir.join(KEY_NAME)),
@@ -678,7 +668,7 @@ impl ClusterConfig {
     /// # Errors
     /// [`ConfigError::NoDataDir`] if `data_dir` is not set.
     pub fn node_dir(&self, node: NodeId) -> Result<PathBuf, ConfigError> {
-        let data_dir = self.data_dir.as_ref().ok_or(ConfigError::NoDataDir(self.durability.name()))?;
+        let data_dir = self.data_dir.as_ref().ok_or(ConfigError::NoDataDir(self.durability().name()))?;
         Ok(data_dir.join(format!("node-{}", node.0)))
     }
 
@@ -809,7 +799,7 @@ impl ClusterConfig {
             forwarders: self.forwarders(),
             registers: self.router.is_some(),
             mode: self.mode,
-            durable: self.durability != Durability::Memory,
+            durable: self.durability() != Durability::Memory,
             settings: self.settings(),
             // Clients of a router have no sessions.
             sessionless_clients: self.sessionless_clients || self.router.is_some(),

@@ -80,7 +80,9 @@ pub enum ConfigError {
     )]
     NoDataDir(&'static str),
     /// The unreplicated mode has no log to store.
-    #[error("mode = \"unreplicated\" has no log that could be kept on disk; set durability = \"memory\"")]
+    #[error(
+        "mode = \"unreplicated\" has no log that could be kept on disk; remove `data_dir`, or set durability = \"memory\""
+    )]
     UnreplicatedDurable,
     /// The group has no nodes, or too many.
     #[error(

@@ -17,15 +17,11 @@ pub const NODES_MAX: usize = 9;
 pub struct NodeEntry {
     /// Id of the node, from 1 to [`NodeId::MAX`].
     pub id: u16,
-    /// Whether the node joins an existing group, either as a new node or after losing its data. If
-    /// it starts without data, it asks the members to add it.
+    /// Whether the node is none of the first members. Without data, it asks to be added even if the
+    /// group does not list it at its address.
     pub join: bool,
     /// Whether a node that joins stays a learner, which receives the whole log and never votes.
     pub learner: bool,
-    /// Whether a memory-mode node may start an empty cluster although some members cannot be asked
-    /// whether they still have the state (protocol.md §7.5). An operator decides this for one start
-    /// (`hovercraft node --new`), so the configuration file has no such field.
-    pub new: bool,
     /// The index with which the node has stopped because the replay of its log gave other results
     /// ([`ChangedReplies`](hovercraft_core::node::ChangedReplies)). The node then continues with
     /// those results. An operator decides this for one difference (`hovercraft node
@@ -60,8 +56,8 @@ section! {
         pub(super) listen: Option<Address> = None, read "host::listen", common true;
         /// Address at which the node serves its metrics over HTTP, under `/metrics`.
         pub(super) metrics: Option<Address> = None, read "host::optional", see "operating.md#metrics", common true;
-        /// Marks a node that was not there when the group began, or has lost its data. If it starts
-        /// without data, it asks the members to add it.
+        /// Marks a node that is not there when the cluster begins. Without data, it asks to be added
+        /// even if the cluster does not list it at this address.
         pub(super) join: bool = false, common true;
         /// Makes a joining node a permanent learner, which has all data and no vote.
         pub(super) learner: bool = false;
@@ -99,18 +95,7 @@ impl TryFrom<NodeSection> for NodeEntry {
         let requests = requests.or(short).ok_or_else(|| missing("requests"))?;
         let next = short.map(|at| Address::new(at.ip(), at.port().wrapping_add(1)));
         let peers = peers.or(next).ok_or_else(|| missing("peers"))?;
-        Ok(Self {
-            id,
-            join,
-            learner,
-            new: false,
-            accept_changed_replies: None,
-            listen,
-            requests,
-            group_requests,
-            peers,
-            metrics,
-        })
+        Ok(Self { id, join, learner, accept_changed_replies: None, listen, requests, group_requests, peers, metrics })
     }
 }
 

@@ -106,7 +106,6 @@ impl LocalPorts {
             id,
             join: false,
             learner: false,
-            new: false,
             accept_changed_replies: None,
             listen: None,
             requests,

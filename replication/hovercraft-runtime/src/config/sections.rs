@@ -100,8 +100,6 @@ section! {
         /// Time after which a leader whose disk or service hangs transfers leadership, in
         /// milliseconds.
         pub hang_timeout_ms: u64 = millis(Timing::default().stuck_after), range 1..=HOUR_MS;
-        /// Time for which a node tries to join the group before it gives up, in milliseconds.
-        pub join_timeout_ms: u64 = 10_000, range 1..=HOUR_MS;
         /// Time after which an unused session ends, in seconds of log time. It must exceed the idle
         /// minute after which clients replace their session.
         pub session_expiry_s: u64 = SessionLimits::default().session_expiry.as_secs(), range 120..=1 << 32;

@@ -256,7 +256,7 @@ fn the_key_of_a_local_cluster_lies_beside_its_state() {
     };
     let config = ClusterConfig::default();
     assert_eq!(own(&config), config.runtime_dir().join("key"));
-    let config = ClusterConfig { data_dir: Some("/data".into()), durability: Durability::Os, ..config };
+    let config = ClusterConfig { data_dir: Some("/data".into()), durability: Some(Durability::Os), ..config };
     assert_eq!(own(&config), Path::new("/data/key"));
 }
 

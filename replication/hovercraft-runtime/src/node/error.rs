@@ -1,17 +1,17 @@
 //! Reasons why a node does not start or stops by itself.
 
 use std::io;
+use std::path::PathBuf;
 
 use hovercraft_core::applier::{ApplyPanic, RestoreError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::service::Misfit;
-use hovercraft_core::start::NotJoined;
 use hovercraft_core::storage::StorageError;
 use hovercraft_multicast::fan_out::{JoinError, SenderError};
 use r2p2_udp::SetupError;
 
-use super::startup::{BootMarkerError, DataMisfit};
+use super::startup::DataMisfit;
 use crate::client::ConnectError;
 use crate::config::ConfigError;
 use crate::keys::KeyError;
@@ -73,14 +73,20 @@ pub enum StartError {
     /// The sockets cannot be configured.
     #[error(transparent)]
     Setup(#[from] SetupError),
-    /// The members of the group did not add the node.
+    /// The node cannot open a socket to contact the members.
     #[error(transparent)]
     #[doc(hidden)]
-    JoinGroup(#[from] JoinGroupError),
-    /// The node cannot create its boot marker.
-    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    /// The node's data is damaged, and there is no node that could add it.
+    #[error(
+        "the stored data is damaged: {0}. The configuration names no other node from which this one could get the \
+         data. Repair the disk, or restore a backup"
+    )]
     #[doc(hidden)]
-    BootMarker(#[from] BootMarkerError),
+    DamagedAlone(String),
+    /// The data directory was empty, and has got a store while the node waited. Start the node again.
+    #[error("{} has got data while the node waited; start the node again", .0.display())]
+    DataAppeared(PathBuf),
     /// The node's stored data cannot be used.
     #[error("cannot use the node's stored data: {0}")]
     #[doc(hidden)]
@@ -110,28 +116,15 @@ impl StartError {
             _ => false,
         }
     }
-
-    /// Whether the node has damaged data, and can start as soon as the other members have a leader.
-    pub fn awaits_leader(&self) -> bool {
-        matches!(self, Self::JoinGroup(JoinGroupError::NotJoined(NotJoined::Damaged { .. })))
-    }
-}
-
-/// Reason why a node cannot join the group.
-#[derive(Debug, thiserror::Error)]
-pub enum JoinGroupError {
-    /// The node cannot open a socket to contact the members.
-    #[error(transparent)]
-    Connect(#[from] ConnectError),
-    /// The node has neither joined nor started an empty cluster.
-    #[error(transparent)]
-    NotJoined(#[from] NotJoined),
 }
 
 /// Reason why a node stopped without being asked to.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
+    /// The node has waited for its identity, and could not start then.
+    #[error(transparent)]
+    Start(#[from] StartError),
     /// The service panicked while it executed a write. It would do so on every replica.
     #[error(transparent)]
     #[doc(hidden)]
@@ -162,6 +155,7 @@ impl NodeError {
     /// Whether only another program can continue with the node's data and its cluster.
     pub fn is_misfit(&self) -> bool {
         match self {
+            Self::Start(error) => error.is_misfit(),
             Self::Stopped(reason) => reason.is_misfit(),
             Self::Restore(error) => error.is_misfit(),
             _ => false,

@@ -39,15 +39,13 @@
 //!
 //! Some helper threads never delay the network thread: one watches the processes of other members,
 //! one keeps snapshots ([`hovercraft_core::snapshot`]), and a durable node has one that writes its
-//! log ([`hovercraft_core::storage`]). A node in memory mode has one that records the membership.
+//! log ([`hovercraft_core::storage`]).
 //!
 //! # Files
-//! A node with memory durability creates a boot marker in [`ClusterConfig::runtime_dir`]. If a
-//! marker of an earlier process is there, the node asks the group to add it as its next incarnation
-//! (protocol.md §7.5). It keeps the newest membership beside the marker. An unreplicated node has
-//! no group, so it needs no marker. Any other node keeps its data in [`ClusterConfig::node_dir`]
-//! and continues from there. If that data is an old copy or cannot be loaded, the node joins as its
-//! next incarnation and keeps the files aside.
+//! A durable node keeps its data in [`ClusterConfig::node_dir`] and continues from there. A node
+//! without data waits on its network thread until its group adds it, or until [`init`] begins a
+//! cluster (protocol.md §7.5). So does a node whose data is an old copy or cannot be loaded; it keeps
+//! those files aside.
 //!
 //! A node whose program does not fit its data or its cluster changes none of these files.
 
@@ -61,25 +59,30 @@ mod role_watch;
 mod running;
 mod startup;
 
+use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 pub use hovercraft_core::consensus::Role;
 use hovercraft_core::id::NodeId;
-use hovercraft_core::service::{IntoStateMachine, Machine};
+pub use hovercraft_core::operator::InitError;
+use hovercraft_core::operator::OperatorError;
+use hovercraft_core::service::{IntoStateMachine, Machine, Versions};
+use hovercraft_core::start::Startup;
 use hovercraft_platform::thread::may_be_realtime;
 
-pub use error::{JoinGroupError, NodeError, StartError};
+pub use error::{NodeError, StartError};
 pub use role_watch::RoleChanges;
 pub use running::{Pulse, RunningNode, Stopper};
-pub use startup::{
-    BootMarkerError, DataMisfit, RestoreNodeError, StoredState, TrialService, check_restore, rehearse, restore,
-};
+pub use startup::{DataMisfit, RestoreNodeError, StoredState, TrialService, check_restore, rehearse, restore};
 
 use driver::Driver;
 use group::Group;
 use process::{Endpoint, Process};
-use startup::Stamp;
+use role_watch::Publisher;
+use startup::{Stamp, Unidentified};
 
+use crate::client::Operator;
 use crate::config::ClusterConfig;
 use crate::metrics::{MetricsListener, Subject};
 
@@ -89,7 +92,7 @@ use crate::metrics::{MetricsListener, Subject};
 /// explains the arguments.
 ///
 /// The node's sockets are open when this function returns, so it receives everything that is sent
-/// to it from then on.
+/// to it from then on. A node without data then waits for its group, or for [`init`].
 ///
 /// # Errors
 /// Why the node cannot start, and what to do about it.
@@ -118,14 +121,10 @@ fn start_machine(
     let stamp = Stamp::new(config, node, &versions)?;
     // No socket is open yet, so no datagram grows old during this check.
     let service = startup::check_data(config, node, stamp.as_ref(), (service, &versions))?;
-    let mut endpoint = Endpoint::open(config, entry)?;
+    let endpoint = Endpoint::open(config, entry)?;
     let datapath = endpoint.datapath();
     let metrics = entry.metrics.map(MetricsListener::bind).transpose()?;
-    // This creates the boot marker, so it comes after everything else that may fail: a node that
-    // did not start must be able to start later under the same identity.
-    let (startup, loaded) = startup::determine(config, &entry, &versions, &endpoint.secrets())?;
-    let (data, journal) = startup::load(config, node, loaded)?;
-    stamp.iter().for_each(Stamp::write);
+    let unidentified = Unidentified::read(config, &entry, &versions)?;
     let realtime = config.realtime;
     if realtime && !may_be_realtime() {
         tracing::warn!(
@@ -135,19 +134,66 @@ fn start_machine(
         );
     }
 
-    let identity = (startup.member, startup.boot_id);
     let stopper = Stopper::new(endpoint.waker());
     let (publisher, role_watch) = role_watch::channel(endpoint.clock());
-    let group = Group::start(config, startup, data, (service, versions, stamp), publisher, &mut endpoint)?;
-    let process = Process::start(endpoint, config, identity, journal)?;
-    let driver = Driver::new(process, group, stopper.clone());
-    let thread = thread::Builder::new().name(format!("{node}-network")).spawn(move || driver.run(realtime));
+    let resumed = unidentified.resume()?;
+    let service = (service, versions, stamp);
+    let parts = Parts { config: config.clone(), unidentified, service, endpoint, publisher, stopper: stopper.clone() };
+    let thread = thread::Builder::new().name(format!("{node}-network"));
+    let thread = match resumed {
+        Some(startup) => parts.assemble(startup).map(|driver| thread.spawn(move || driver.run(realtime)))?,
+        None => thread.spawn(move || parts.wait()?.map_or(Ok(()), |driver| driver.run(realtime))),
+    };
     let mut running = RunningNode::new(node, stopper, role_watch, thread.map_err(StartError::Thread)?);
     if let Some(metrics) = metrics {
         running.keep(metrics.serve(Subject::Node(node), config.client_options())?);
     }
     tracing::info!(%node, service = name, requests = %entry.requests, peers = %entry.peers, datapath, "node started");
     Ok(running)
+}
+
+/// All that a node has before it knows its identity.
+struct Parts {
+    config: ClusterConfig,
+    unidentified: Unidentified,
+    service: (Box<dyn Machine>, Arc<Versions>, Option<Stamp>),
+    endpoint: Endpoint,
+    publisher: Publisher,
+    stopper: Stopper,
+}
+
+impl Parts {
+    /// Waits for the identity of the node. Returns `None` if the node is asked to stop before.
+    fn wait(mut self) -> Result<Option<Driver>, StartError> {
+        let mut keeps_waiting = || {
+            // A watchdog must not take the wait for a hang.
+            self.publisher.publish(Role::Follower, None);
+            !self.stopper.is_requested()
+        };
+        let startup = self.unidentified.wait(&self.config, &mut self.endpoint, &mut keeps_waiting)?;
+        startup.map(|startup| self.assemble(startup)).transpose()
+    }
+
+    /// Loads the node's data, and starts all its threads but the network thread.
+    fn assemble(self, startup: Startup) -> Result<Driver, StartError> {
+        let Self { config, unidentified, service, mut endpoint, publisher, stopper } = self;
+        let (member, boot_id) = (startup.identity.member, startup.identity.boot_id);
+        let (data, journal) = startup::load(&config, member.node(), unidentified.into_store()?)?;
+        service.2.iter().for_each(Stamp::write);
+        let group = Group::start(&config, startup, data, service, publisher, &mut endpoint)?;
+        Ok(Driver::new(Process::start(endpoint, &config, (member, boot_id), journal)?, group, stopper))
+    }
+}
+
+/// Begins the cluster that `config` describes, as `hovercraft cluster init` does. `hovercraft::init`
+/// explains it.
+///
+/// # Errors
+/// Why no cluster has begun within `timeout`, or why that is unknown.
+pub fn init(config: &ClusterConfig, timeout: Duration) -> Result<(), InitError> {
+    let connected = Operator::connect(&config.client_options());
+    let mut operator = connected.map_err(|error| OperatorError::Socket(std::io::Error::other(error)))?;
+    operator.init(config, &[], timeout).map(drop)
 }
 
 /// Opens a datapath with one socket on loopback, for tests of the parts of a node.

@@ -80,7 +80,7 @@ mod tests {
     fn without_engines_a_start_and_a_restore_fail_before_they_write() {
         let directory = std::env::temp_dir().join(format!("hovercraft-engines-{:016x}", entropy::draw()));
         let mut config = ClusterConfig::default();
-        (config.durability, config.data_dir) = (Durability::Os, Some(directory.clone()));
+        (config.durability, config.data_dir) = (Some(Durability::Os), Some(directory.clone()));
         let start = node::start(&config, NodeId(1), "idle", Idle).unwrap_err().to_string();
         let restore = node::check_restore(&config, NodeId(1)).unwrap_err().to_string();
         assert_eq!([start, restore], [super::NoEngines.to_string(), super::NoEngines.to_string()]);

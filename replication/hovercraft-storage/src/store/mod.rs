@@ -48,9 +48,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hovercraft_core::id::{GroupId, LogIndex, MemberId, NodeId};
-use hovercraft_core::membership::Membership;
-use hovercraft_core::start::Data;
+use hovercraft_core::id::{GroupId, LogIndex, NodeId};
+use hovercraft_core::start::{Data, Identity};
 use hovercraft_core::storage::{Persist, Storage, StorageError, Stored, Terms, io_error};
 
 use crate::codec::Payload;
@@ -67,7 +66,7 @@ use crate::registers::{Register, Registers};
 use crate::replay::Replay;
 use crate::segment::{self, Segment};
 use crate::task::Task;
-use crate::{DiskJournal, Identity, Safety, StoreConfig};
+use crate::{DiskJournal, Safety, StoreConfig};
 
 /// Number of a store's first segment.
 const FIRST_SEGMENT: u64 = 1;
@@ -166,9 +165,7 @@ impl DiskStorage {
         let load = |mut store: Self| store.load().map(|stored| (store, stored));
         let loaded = opened.and_then(|store| store.map(load).transpose());
         let data = match &loaded {
-            Ok(Some((Self { identity, .. }, _))) => {
-                Data::Store { member: identity.member, membership: identity.membership.clone() }
-            }
+            Ok(Some((Self { identity, .. }, _))) => Data::Store(identity.clone()),
             Ok(None) => Data::None,
             Err(StorageError::Damaged(what)) => Data::Damaged { owner, what: what.clone() },
             Err(_) => Data::Unreadable,
@@ -247,34 +244,26 @@ impl DiskStorage {
         }
     }
 
-    /// Creates a store in the empty directory `path`, for a member whose log begins with this
-    /// membership.
+    /// Creates a store in the empty directory `path`.
     ///
     /// # Errors
     /// See [`StorageError`].
-    pub fn create(
-        path: &Path,
-        group: GroupId,
-        member: MemberId,
-        membership: &Membership,
-        config: &StoreConfig,
-    ) -> Result<Self, StorageError> {
-        Self::create_with(path, (group, member, membership), None, config)
+    pub fn create(path: &Path, identity: Identity, config: &StoreConfig) -> Result<Self, StorageError> {
+        Self::create_with(path, identity, None, config)
     }
 
     /// Creates a store that has the contents of `first`, a batch without records, from the moment
     /// at which it exists.
     pub(crate) fn create_with(
         path: &Path,
-        (group, member, membership): (GroupId, MemberId, &Membership),
+        identity: Identity,
         first: Option<&Persist>,
         config: &StoreConfig,
     ) -> Result<Self, StorageError> {
         let (files, safety) = (config.files(), config.safety());
-        // A node that has lost its whole directory would take itself for an initial member.
+        // A node that has lost its whole directory could not continue from the data in it.
         create_directory(files, path, Safety::Synced)?;
         let lock = lock(files, path)?;
-        let identity = Identity { group, member, boot_id: config.boot_id(), membership: Some(membership.clone()) };
         // The store exists once the registers contain its identity.
         let registers = Registers::open(files, &registers_path(path), safety)?;
         // A segment without the directory of the registers is damage.

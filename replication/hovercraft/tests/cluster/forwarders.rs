@@ -298,6 +298,7 @@ impl Cluster {
             hovercraft::start(&config, NodeId(id), "sum", Sum::default()).unwrap_or_else(|error| panic!("{error}"))
         };
         let nodes = config.nodes.iter().map(|entry| start(entry.id)).collect();
+        hovercraft::init(&config, Duration::from_secs(60)).unwrap();
         Self { nodes, config, directory, clock: Clock::new() }
     }
 

@@ -22,7 +22,7 @@ pub(crate) const GUARD: Duration = Duration::from_secs(120);
 pub(crate) struct Cluster {
     pub(crate) config: ClusterConfig,
     pub(crate) nodes: Vec<Option<RunningNode>>,
-    pub(crate) directory: TempDir,
+    _directory: TempDir,
     clock: Clock,
 }
 
@@ -45,7 +45,6 @@ impl Cluster {
         let mut config = config(nodes);
         config.threads = Threads::One;
         config.client.operation_timeout_ms = GUARD.as_millis() as u64;
-        config.timing.join_timeout_ms = 60_000;
         config.runtime_dir = Some(directory.0.clone());
         let key = directory.0.join("cluster.key");
         create_cluster(&key).unwrap();
@@ -57,7 +56,9 @@ impl Cluster {
                     .unwrap_or_else(|error| panic!("{error}")),
             )
         });
-        Self { nodes: nodes.collect(), config, directory, clock: Clock::new() }
+        let nodes = nodes.collect();
+        hovercraft::init(&config, GUARD).unwrap();
+        Self { nodes, config, _directory: directory, clock: Clock::new() }
     }
 
     pub(crate) fn restart(&mut self, node: usize) {

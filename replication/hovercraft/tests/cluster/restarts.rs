@@ -8,10 +8,9 @@ use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::{StatusReport, StopReason};
 use hovercraft_runtime::client::Operator;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts, Threads};
-use hovercraft_runtime::node::{NodeError, StartError};
+use hovercraft_runtime::node::NodeError;
 
 use crate::harness::{Cluster, counter, number};
-use crate::ledger::Ledger;
 
 #[test]
 fn durable_nodes_continue_from_their_stored_data() {
@@ -19,7 +18,7 @@ fn durable_nodes_continue_from_their_stored_data() {
         let mut cluster = Cluster::start(3, |config| {
             config.fan_out = FanOut::Unicast;
             config.threads = threads;
-            config.durability = durability;
+            config.durability = Some(durability);
             config.data_dir.clone_from(&config.runtime_dir);
             // About 20 entries.
             config.limits.snapshot_bytes = 1700;
@@ -56,7 +55,7 @@ fn durable_nodes_continue_from_their_stored_data() {
 fn a_node_without_its_data_is_refused_even_after_its_peers_restarted() {
     let mut cluster = Cluster::start(3, |config| {
         config.fan_out = FanOut::Unicast;
-        config.durability = Durability::Os;
+        config.durability = Some(Durability::Os);
         config.data_dir.clone_from(&config.runtime_dir);
     });
     let mut client = cluster.client();
@@ -109,26 +108,11 @@ fn a_memory_mode_node_returns_as_a_new_incarnation() {
 
     // Two of three nodes have lost their data, so there is no majority that could add a node.
     cluster.stop(2);
-    cluster.config.timing.join_timeout_ms = 3000;
-    let error = hovercraft::start(&cluster.config, NodeId(3), "ledger", Ledger::default()).unwrap_err();
-    assert!(matches!(error, StartError::JoinGroup(_)), "{error}");
-    for part in ["has already run as incarnation 3", "§7.5", "majority"] {
-        assert!(error.to_string().contains(part), "{error}");
-    }
-}
-
-#[test]
-fn a_node_without_its_boot_marker_is_refused_by_its_peers() {
-    let mut cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
-    assert_eq!(number(cluster.client().write(b"add a 1")), 1);
-    cluster.converge();
+    cluster.restart(2);
+    cluster.until(|| cluster.status(2).unready().is_some_and(|reason| reason.contains("has no leader")));
+    assert!(cluster.status(2).is_waiting());
+    // A node that waits can be stopped.
     cluster.stop(2);
-    let config = ClusterConfig { runtime_dir: Some(cluster.directory.0.join("elsewhere")), ..cluster.config.clone() };
-    let node = hovercraft::start(&config, NodeId(3), "ledger", Ledger::default()).unwrap();
-    let error = node.wait().unwrap_err();
-    assert!(matches!(error, NodeError::Stopped(_)), "{error}");
-    assert!(error.to_string().contains("another process"), "{error}");
-    assert_eq!(number(cluster.client().write(b"add a 1")), 2);
 }
 
 /// A durable cluster can move to other addresses as long as its membership has not changed, because
@@ -137,7 +121,7 @@ fn a_node_without_its_boot_marker_is_refused_by_its_peers() {
 fn a_durable_cluster_can_move_to_other_addresses() {
     let mut cluster = Cluster::start(3, |config| {
         config.fan_out = FanOut::Unicast;
-        config.durability = Durability::Os;
+        config.durability = Some(Durability::Os);
         config.data_dir.clone_from(&config.runtime_dir);
     });
     assert_eq!(number(cluster.client().write(b"add a 1")), 1);

@@ -1,6 +1,5 @@
 //! Errors of nodes that cannot start and of clients that reach no node.
 
-use std::fs;
 use std::net::UdpSocket;
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ fn a_port_in_use_is_reported_with_its_key() {
     let error = hovercraft::start(&config, NodeId(1), "ledger", Ledger::default()).unwrap_err();
     let message = error.to_string();
     assert!(message.contains("`peers`") && message.contains(&config.nodes[0].peers.port().to_string()), "{message}");
-    // The failed start has created no boot marker, so the node starts once the port is free.
+    // The node starts once the port is free.
     drop(taken);
     let node = hovercraft::start(&config, NodeId(1), "ledger", Ledger::default()).unwrap();
     node.stop();
@@ -38,7 +37,7 @@ fn a_port_in_use_is_reported_with_its_key() {
 #[test]
 fn the_data_of_another_group_is_refused() {
     let mut cluster = Cluster::start(1, |config| {
-        config.durability = Durability::Sync;
+        config.durability = Some(Durability::Sync);
         config.data_dir.clone_from(&config.runtime_dir);
     });
     let again = hovercraft::start(&cluster.config, NodeId(1), "ledger", Ledger::default()).unwrap_err();
@@ -59,7 +58,6 @@ fn an_unknown_multicast_interface_is_reported() {
         error.contains("`request_group`") && error.contains("nosuch0") && error.contains("its interfaces"),
         "{error}"
     );
-    assert!(fs::read_dir(&directory.0).unwrap().next().is_none(), "the failed start must not create a boot marker");
 }
 
 #[test]

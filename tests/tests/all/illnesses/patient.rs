@@ -51,13 +51,14 @@ impl Patient {
                 .threads
                 .push((hovercraft::start(&patient.nodes.config, entry.node(), "flawed", service).unwrap(), flaw));
         }
+        patient.nodes.init(&[]).good();
         patient.is_healthy();
         patient
     }
 
     fn new(durability: Durability) -> Self {
         let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
-        (config.durability, config.threads, config.spin_us) = (durability, Threads::Two, 0);
+        (config.durability, config.threads, config.spin_us) = (Some(durability), Threads::Two, 0);
         // The real disk may be slow or full, and the machine busy.
         config.data_dir = Some(PathBuf::from("/dev/shm").join(fresh_directory().file_name().unwrap()));
         (config.timing.tick_ms, config.telemetry.slow_operation_ms) = (20, 500);

@@ -28,8 +28,11 @@ impl Wrapped {
         let real =
             prerequisites::check("redis", all.into_iter().find(|path| path.is_file()).ok_or("it is not in PATH"))?;
         let ports = LocalPorts::free(count).unwrap();
-        let mut config = ClusterConfig { durability, fan_out: FanOut::Unicast, ..ClusterConfig::local(count, &ports) };
-        config.timing.join_timeout_ms = 60_000;
+        let mut config = ClusterConfig {
+            durability: Some(durability),
+            fan_out: FanOut::Unicast,
+            ..ClusterConfig::local(count, &ports)
+        };
         let cluster = Self { front_ends: Vec::new(), nodes: Nodes::new(config), real };
         cluster.wrap("");
         Some(cluster)
@@ -243,7 +246,7 @@ fn only_another_patch_release_of_the_server_is_admitted() {
             cluster.expect_end(3, 1, &both);
 
             fs::remove_dir_all(cluster.nodes.config.node_dir(hovercraft_core::NodeId(3)).unwrap()).unwrap();
-            cluster.nodes.start_program(3, cluster.command(), &["--app", "redis", "--join"]);
+            cluster.start(3);
             cluster.expect_end(3, 78, &both);
         }
     }

@@ -158,9 +158,7 @@ impl Intake {
     ) -> Option<Incoming> {
         let IncomingRequest { from, via, began, message } = request;
         if message.extensions.admin {
-            let Extensions { key, entry_index: nonce, .. } = message.extensions;
-            let admin = AdminRequest { from, rid: message.rid, key, nonce, body: message.body };
-            out.push(Output::Admin(admin));
+            out.push(Output::Admin(AdminRequest::new(from, message)));
             return None;
         }
         let session = message.extensions.session;
@@ -298,24 +296,19 @@ impl Intake {
         raft: &Consensus,
         out: &mut Outbox,
     ) -> Result<AdminCommand, AdminReply> {
-        let may_operate = request.key.is_none_or(|key| key.may(ClientKey::OPERATE)) || mutated!(AnyClientOperates);
-        match AdminCommand::decode(&request.body) {
-            _ if request.key.is_some_and(|key| raft.settings().revokes(key.number)) => {
-                out.counters_mut().requests_refused_revoked += 1;
-                Err(AdminReply::refused(RefusalReason::Forbidden, "this key is revoked; ask an operator for a new one"))
-            }
-            Ok(command) if command != AdminCommand::Members && !may_operate => {
-                out.counters_mut().admin_requests_forbidden += 1;
-                let why = "this key has no right to operate the cluster; use the key file of the cluster, or one from \
-                           `hovercraft key client --operate`";
-                Err(AdminReply::refused(RefusalReason::Forbidden, why))
-            }
-            Ok(command) => Ok(command),
-            Err(error) => {
-                out.counters_mut().admin_requests_invalid += 1;
-                Err(AdminReply::refused(error.reason(), error.to_string()))
-            }
+        if request.key.is_some_and(|key| raft.settings().revokes(key.number)) {
+            out.counters_mut().requests_refused_revoked += 1;
+            return Err(AdminReply::refused(
+                RefusalReason::Forbidden,
+                "this key is revoked; ask an operator for a new one",
+            ));
         }
+        request.decode().inspect_err(|reply| match reply {
+            AdminReply::Refused(refusal) if refusal.reason == RefusalReason::Forbidden => {
+                out.counters_mut().admin_requests_forbidden += 1;
+            }
+            _ => out.counters_mut().admin_requests_invalid += 1,
+        })
     }
 
     /// The incomplete requests, with their limits.

@@ -86,6 +86,13 @@ impl Replicator {
         raft.membership().is_quorum(|id| id == self.config.me || self.follower(id).is_some_and(is_heard))
     }
 
+    /// Whether the process of a follower may still run: it was heard within an election timeout, or
+    /// this leader was elected so recently that it cannot tell.
+    pub(crate) fn may_run(&self, now: Instant, member: MemberId) -> bool {
+        let heard = self.follower(member).and_then(Progress::heard).unwrap_or(self.elected);
+        now.since(heard) <= self.config.timing.election_min()
+    }
+
     /// Each follower with its program; `None` if it has stated none within an election timeout. A
     /// silent member may return with another program.
     pub(super) fn programs(&self, now: Instant) -> impl Iterator<Item = (NodeId, Option<Offer>)> + Clone {

@@ -1,13 +1,14 @@
 //! Outputs of the node core: the work that it gives to its driver.
 
+mod admin_request;
 mod changed_replies;
 mod counters;
 mod outbox;
 
 use bytes::Bytes;
-use r2p2::wire::ClientKey;
 use r2p2::{Address, Instant};
 
+pub use self::admin_request::AdminRequest;
 pub use self::changed_replies::ChangedReplies;
 pub use self::counters::Counters;
 pub(super) use self::outbox::Outbox;
@@ -82,32 +83,15 @@ pub enum Destination {
     },
 }
 
-/// A request about the node itself or its group.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct AdminRequest {
-    /// Address of the sender.
-    pub from: Address,
-    /// The sender's request id.
-    pub rid: u16,
-    /// The key with which the sender has proved itself. Without one, the network is trusted, and
-    /// the sender may do everything.
-    pub key: Option<ClientKey>,
-    /// A number that the answer repeats, so that the sender can tell it from a recorded one.
-    pub nonce: Option<u64>,
-    /// An encoded [`AdminCommand`](crate::admin::AdminCommand).
-    pub body: Bytes,
-}
-
 /// Reason why a node must stop.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StopReason {
     /// A peer remembers another process with this node's identity (protocol.md §7.5).
     #[error(
-        "node {by} has already heard another process that was {me:?}. A node that keeps its log in memory, or has lost \
-         its data directory, has forgotten its vote and its acknowledgements, so it must not use the same identity \
-         again (protocol.md §7.5). If its data directory still exists, start it with that. Otherwise start it with \
-         `--join` and an empty data directory: the group then admits it as a new member, which receives a copy of \
-         everything. Keep the present data until you know that nothing is missing"
+        "node {by} has already heard {me:?} with other data, as after a second restore of this node. This data lacks \
+         the votes and acknowledgements of the first (protocol.md §7.5). If the first data directory still exists, \
+         start the node with that. Otherwise start it with an empty one: the group then adds it as a new member, which \
+         receives a copy of everything. Keep the present data until you know that nothing is missing"
     )]
     OtherProcess {
         /// The peer that remembers the other process.
@@ -136,7 +120,7 @@ pub enum StopReason {
     #[error(
         "node {by} says that this node has gone on as another incarnation than {me:?}: the group has admitted it again \
          since then, or was restored from a backup. If the new incarnation is not running as another process, start \
-         this node with `--join` and an empty data directory (protocol.md §7.5)"
+         this node with an empty data directory (protocol.md §7.5)"
     )]
     OtherIncarnation {
         /// The node that has reported the change of the membership.
@@ -173,8 +157,8 @@ pub enum StopReason {
     /// This node has executed an entry that the group skips.
     #[error(
         "the group skips entry {index}, but this node has executed it, so its state differs from that of the others. \
-         Keep its data directory for an investigation, and start it as a new member with `--join` and another \
-         directory"
+         Keep its data directory for an investigation, and start it with another directory, so that it \
+         joins as a new member"
     )]
     HasExecuted {
         /// Index of the entry.

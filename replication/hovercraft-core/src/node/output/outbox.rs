@@ -10,7 +10,7 @@ use bytes::Bytes;
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::server::write_response;
-use r2p2::wire::{BASE_PACKET_MAX, ClientKey, Extensions, MessageType, Policy};
+use r2p2::wire::{BASE_PACKET_MAX, Extensions, MessageType, Policy};
 
 use super::{AdminRequest, Counters, Destination, Output, StopReason};
 use crate::applier::Work;
@@ -237,23 +237,16 @@ impl Outbox {
     pub(crate) fn respond(&mut self, to: Address, rid: u16, extensions: Extensions, body: &[u8]) {
         let cluster = self.cluster.is_complete().then_some(self.cluster.0);
         let extensions = Extensions { cluster, ..extensions };
-        self.write_response(to, rid, extensions, body, BASE_PACKET_MAX);
+        let written = write_response(rid, extensions, body, BASE_PACKET_MAX, &mut |packet| {
+            self.outputs.push_back(Output::Client { to, packet });
+        });
+        debug_assert!(written.is_ok(), "the node itself writes only short answers");
     }
 
     /// Answers a request about the node or its group.
     pub(crate) fn respond_to_admin(&mut self, request: &AdminRequest, epoch: u64, body: &[u8]) {
-        let key = request.key.and_then(|key| ClientKey::of_answer(key.number));
-        let packet_max = self.packet_max.min(BASE_PACKET_MAX);
-        let (epoch, entry_index) = (Some(epoch), request.nonce);
-        let extensions = Extensions { admin: true, epoch, key, entry_index, ..Extensions::default() };
-        self.write_response(request.from, request.rid, extensions, body, packet_max);
-    }
-
-    fn write_response(&mut self, to: Address, rid: u16, extensions: Extensions, body: &[u8], packet_max: usize) {
-        let written = write_response(rid, extensions, body, packet_max, &mut |packet| {
-            self.outputs.push_back(Output::Client { to, packet });
-        });
-        debug_assert!(written.is_ok(), "the node itself writes only short answers");
+        let (to, packet_max) = (request.from, self.packet_max.min(BASE_PACKET_MAX));
+        request.respond(epoch, body, packet_max, &mut |packet| self.outputs.push_back(Output::Client { to, packet }));
     }
 
     /// Checks that only a stopped node tells its driver to stop, and before any other output.

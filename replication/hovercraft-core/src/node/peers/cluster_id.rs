@@ -40,7 +40,7 @@ impl Belonging {
     /// Continues in the cluster to which this node belonged before a restart, or which it was told.
     pub(super) fn new(config: &Arc<NodeConfig>, stored: &Stored, replica: &mut Replica, out: &mut Outbox) -> Self {
         let stored = stored.boot_ids.iter().rev().find(|(member, _)| *member == CLUSTER).map(|(_, id)| ClusterId(*id));
-        // A joining node was told the cluster, and a restored one knows the origin from its
+        // The identity of a node names the cluster or its origin. A restored node has the origin in its
         // snapshot.
         let (log, told) = (replica.raft().log(), config.settings.cluster);
         let known = if told == ClusterId::UNKNOWN { log.settings_at(log.oldest() - 1).cluster } else { told };

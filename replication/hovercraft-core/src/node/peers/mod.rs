@@ -552,12 +552,8 @@ impl Peers {
     ) {
         out.counters_mut().peer_messages_ignored_unknown_sender += 1;
         if let Message::Members(membership) = message {
-            // A stranger may belong to another cluster, unless both sides know theirs.
-            let is_of_cluster = match self.belonging.id().is_complete() {
-                true => envelope.cluster.is_complete() || mutated!(NamelessStrangerBelieved),
-                false => self.shares_addresses(from, envelope.from.node(), membership),
-            };
-            if is_of_cluster {
+            // A stranger that has not had a leader yet may be of another cluster from the same backup.
+            if envelope.cluster.is_complete() || mutated!(NamelessStrangerBelieved) {
                 self.handle_members(envelope.from.node(), membership, raft, out);
             }
             return;
@@ -629,18 +625,6 @@ impl Peers {
             Refusal::Unintroduced => return self.introductions.unknown_to(from),
         };
         out.stop(reason);
-    }
-
-    /// Whether the addresses show that a stranger is of this node's group. Either it sends from the
-    /// address of a member with its node id, or `told` has this node id at an address of this node.
-    ///
-    /// Incarnations do not count. After a restore, or after all members were replaced, a node that
-    /// has lost its data knows none of them. It must still learn that it is no initial member.
-    fn shares_addresses(&self, from: Address, by: NodeId, told: &Membership) -> bool {
-        let me = self.config.me;
-        let named = told.of_node(me.node()).filter(|(id, _)| *id == me || !mutated!(SuccessorsDisbelieved));
-        named.is_some_and(|(_, member)| self.moves.has_had(member.addresses.peers))
-            || self.roster.address(by) == Some(from) && !mutated!(SuccessorsDisbelieved)
     }
 
     /// Learns a committed membership from another node, if it is later than any that this node

@@ -10,7 +10,7 @@
 //! configuration or a name server states now (its *hints*). The log has the host names too, because
 //! a configuration lacks the members that have joined later.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::sync::Arc;
 
@@ -28,9 +28,6 @@ use crate::node::output::{Destination, Outbox};
 /// Bit of the number in a Locate that marks it as the reaction to a Located with a wrong number.
 const SECOND_ATTEMPT: u64 = 1;
 
-/// Maximum number of its earlier addresses that a node remembers. It forgets the oldest first.
-const LEFT_MAX: usize = 16;
-
 /// A node's state for tracking the addresses and host names of members.
 #[derive(Debug)]
 pub(super) struct Moves {
@@ -41,8 +38,6 @@ pub(super) struct Moves {
     conflict: Recurring,
     /// The addresses that the configuration or a name server states for this node.
     own_addresses: Option<Addresses>,
-    /// The addresses for peers that this process has left, oldest first.
-    left: VecDeque<Address>,
     own_name: Option<HostName>,
     /// Host names that members have recently reported to this leader. A member repeats its name
     /// until the log has it.
@@ -57,7 +52,6 @@ impl Moves {
             check_at: Instant::ZERO,
             conflict: Recurring::default(),
             own_addresses: config.addresses,
-            left: VecDeque::new(),
             own_name: None,
             told_names: BTreeMap::new(),
         }
@@ -67,25 +61,10 @@ impl Moves {
     /// other nodes are hints.
     pub(super) fn handle_address(&mut self, node: NodeId, addresses: &[Addresses], roster: &mut Roster) {
         if node == self.config.me.node() {
-            let Some(&own) = addresses.first() else { return };
-            if let Some(before) = self.own_addresses.replace(own).filter(|before| before.peers != own.peers) {
-                self.left.retain(|at| *at != before.peers);
-                if self.left.len() == LEFT_MAX {
-                    self.left.pop_front();
-                }
-                self.left.push_back(before.peers);
-            }
+            self.own_addresses = addresses.first().copied().or(self.own_addresses);
         } else {
             roster.set_hints(node, addresses.iter().map(|of| of.peers).collect());
         }
-    }
-
-    /// Whether this node has or had the address `at` for its peers. The group may have recorded any
-    /// of these addresses, and cannot record a later one while it has no leader.
-    pub(super) fn has_had(&self, at: Address) -> bool {
-        let first = self.config.membership.get(self.config.me).map(|member| member.addresses.peers);
-        let mut later = self.own_addresses.iter().map(|own| own.peers).chain(self.left.iter().copied());
-        first == Some(at) || later.any(|own| own == at) && !mutated!(OwnMoveForgotten)
     }
 
     /// Sets the host name of this node, which the group writes into its membership.
@@ -334,20 +313,6 @@ mod tests {
         assert_eq!(next(&mut parts, true), None);
         send_from_elsewhere(&mut parts, 2, proof);
         assert_eq!([false, true].map(|may_change| next(&mut parts, may_change)), [None, Some(addresses(9))]);
-    }
-
-    #[test]
-    fn addresses_that_were_left_at_the_limit_and_one_past_it() {
-        let mut parts = Parts::new(|_| {});
-        let me = parts.config.me.node();
-        for node in 10..=10 + LEFT_MAX as u16 {
-            parts.peers.handle_address(me, &[addresses(node)]);
-            parts.peers.handle_address(me, &[addresses(node)]);
-        }
-        let has_had = |parts: &Parts| [me.0, 9, 10, 11].map(|node| parts.peers.moves.has_had(addresses(node).peers));
-        assert_eq!(has_had(&parts), [true, false, true, true]);
-        parts.peers.handle_address(me, &[addresses(99)]);
-        assert_eq!(has_had(&parts), [true, false, false, true]);
     }
 
     #[test]

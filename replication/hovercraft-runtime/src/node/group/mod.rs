@@ -1,12 +1,11 @@
 //! All that a node has once for each replication group: the node core, the applier with the
-//! service, the snapshots, and what the node records about its membership.
+//! service, and the snapshots.
 //!
 //! A [`Group`] has no socket, no key and no journal. It borrows the [`Process`] for those.
 
 mod archive;
 mod destinations;
 mod execution;
-mod membership_record;
 mod status_requests;
 
 use std::sync::Arc;
@@ -18,6 +17,7 @@ use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::MemberId;
 use hovercraft_core::node::{CounterValue, Destination, Node, Output, StatusReport, StopReason};
 use hovercraft_core::service::{Machine, UnixTime, Versions};
+use hovercraft_core::start::{Identity, Startup};
 use hovercraft_core::storage::{Journal, MemoryJournal};
 use hovercraft_platform::machine::uptime;
 use hovercraft_platform::process::build_id;
@@ -29,13 +29,12 @@ use r2p2_udp::datapath::ReceiveBatch;
 use archive::ArchiveThread;
 use destinations::Destinations;
 use execution::{Execution, Inline, OnPanic, Threaded, default_workers};
-use membership_record::MembershipRecord;
 use status_requests::StatusRequests;
 
 use super::error::{NodeError, StartError};
 use super::process::{Endpoint, NetworkChange, Process, REQUESTS};
 use super::role_watch::Publisher;
-use super::startup::{OldCopyMark, Stamp, Startup};
+use super::startup::{OldCopyMark, Stamp};
 use crate::config::{ClusterConfig, Durability, Threads};
 use crate::metrics::telemetry::{Recorder, Stopwatch};
 use crate::system::entropy;
@@ -49,8 +48,6 @@ pub(super) struct Group {
     node: Node,
     execution: Box<dyn Execution>,
     archive: ArchiveThread,
-    /// Keeps the membership beside the boot marker of a memory-mode node.
-    record: Option<MembershipRecord>,
     old_copy: OldCopyMark,
     /// Tells the program that runs the node about its role and its progress.
     publisher: Publisher,
@@ -81,7 +78,7 @@ impl Group {
         publisher: Publisher,
         endpoint: &mut Endpoint,
     ) -> Result<Self, StartError> {
-        let Startup { member, boot_id, membership, cluster, old_copy, markers } = startup;
+        let Startup { identity: Identity { member, boot_id, membership, cluster, .. }, old_copy, .. } = startup;
         let (id, clock) = (member.node(), endpoint.clock());
         // The node core and the applier send feedback to gateways independently, so each has its
         // own epoch.
@@ -119,9 +116,7 @@ impl Group {
 
         let store = durable.as_ref().map(|(_, tables)| Arc::clone(tables.store()));
         let archive = ArchiveThread::spawn(archive, durable, endpoint.waker(), id).map_err(StartError::Thread)?;
-        let record = markers.map(|markers| MembershipRecord::spawn(markers, id));
-        let record = record.transpose().map_err(StartError::Thread)?;
-        let directory = (config.durability != Durability::Memory).then(|| config.node_dir(id)).transpose()?;
+        let directory = (config.durability() != Durability::Memory).then(|| config.node_dir(id)).transpose()?;
         // Without a group, there is no leader that could decide to skip an entry.
         let on_panic = (id, if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt });
         let recorder = Recorder::new(id, clock, config.telemetry.slow_operation_ms);
@@ -148,7 +143,6 @@ impl Group {
             node,
             execution,
             archive,
-            record,
             old_copy: OldCopyMark::new(directory, old_copy),
             publisher,
             destinations: Destinations::new(config),
@@ -156,7 +150,7 @@ impl Group {
             stopwatch: Stopwatch::new(config.telemetry.trace_one_in),
             service: versions.own().name().to_owned(),
             stamp,
-            durability: config.durability,
+            durability: config.durability(),
             resignation,
             timeout: Instant::ZERO,
             time_of_day_due: Instant::ZERO,
@@ -295,9 +289,6 @@ impl Group {
                 Output::Members(members) => {
                     self.destinations.set_members(self.node.me(), &members);
                     process.set_members(&members);
-                    if let Some(record) = &self.record {
-                        record.set(members);
-                    }
                 }
                 Output::Client { to, packet } => process.answers().push(REQUESTS, to, packet),
                 Output::Apply(work) => {

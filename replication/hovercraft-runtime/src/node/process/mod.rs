@@ -8,6 +8,7 @@ mod disk;
 mod network_changes;
 mod sockets;
 mod vitals;
+mod waiting;
 mod watch;
 
 use bytes::Bytes;
@@ -23,6 +24,7 @@ use r2p2_udp::{Clock, Waker};
 
 pub(super) use network_changes::NetworkChange;
 pub(super) use sockets::{Answers, REQUESTS, Sockets, guards, open as open_sockets};
+pub(super) use waiting::WaitingSockets;
 
 use arrivals::Arrivals;
 use disk::Disk;
@@ -45,8 +47,7 @@ const CLIENT_BUDGET: usize = 512;
 /// Maximum number of datagrams read from one peer socket before the other sockets have their turn.
 const PEER_BUDGET: usize = 256;
 
-/// The keys and the open sockets of a process that is starting. It has changed no data yet, so a
-/// start that fails here can be repeated under the same identity.
+/// The keys and the open sockets of a process that is starting.
 pub(super) struct Endpoint {
     entry: NodeEntry,
     /// `None` if the configuration is insecure.
@@ -94,7 +95,7 @@ impl Endpoint {
     }
 
     /// The secrets with which members prove their membership on TCP connections.
-    pub(super) fn secrets(&self) -> Vec<Secret> {
+    fn secrets(&self) -> Vec<Secret> {
         self.keys.as_ref().map(Keys::connections).unwrap_or_default()
     }
 

@@ -10,11 +10,11 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::{Descriptor, Machine, Misfit, Versions};
-use hovercraft_core::start::FIRST_START_PATIENCE;
 use r2p2::Address;
 
 use super::rehearsal::StoredState;
@@ -71,7 +71,7 @@ pub(crate) struct Stamp {
 impl Stamp {
     /// The stamp of this program for `node`; `None` if the node is not durable.
     pub(crate) fn new(config: &ClusterConfig, node: NodeId, versions: &Versions) -> Result<Option<Self>, StartError> {
-        if config.durability == Durability::Memory {
+        if config.durability() == Durability::Memory {
             return Ok(None);
         }
         crate::storage::engines()?;
@@ -141,14 +141,18 @@ pub(crate) fn check_data(
 }
 
 /// Returns the `requests` addresses of the other nodes in the group of `node`, by the configuration.
-pub(super) fn other_nodes(config: &ClusterConfig, node: NodeId) -> Vec<Address> {
+fn other_nodes(config: &ClusterConfig, node: NodeId) -> Vec<Address> {
     let others = config.nodes.iter().filter(|entry| entry.node() != node && config.mode != Mode::Unreplicated);
     others.map(|entry| entry.requests).collect()
 }
+
+/// Time for which the other nodes may take to name their service. None answers before the first start
+/// of a cluster.
+const SERVICE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Asks the other nodes of the configuration once for the service in force; `None` if none names it
 /// at once.
 pub(super) fn service_of_others(config: &ClusterConfig, node: NodeId) -> Option<Arc<Descriptor>> {
     let others = Some(other_nodes(config, node)).filter(|others| !others.is_empty())?;
-    Operator::connect(&config.client_options()).ok()?.service_of(&others, FIRST_START_PATIENCE).ok()?
+    Operator::connect(&config.client_options()).ok()?.service_of(&others, SERVICE_TIMEOUT).ok()?
 }

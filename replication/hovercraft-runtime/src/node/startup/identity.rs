@@ -1,208 +1,247 @@
 //! Determines the identity with which a node starts. [`hovercraft_core::start`] makes all decisions;
-//! this module reads the files for it, and carries out its writes and its connections.
+//! this module reads the files for it, and carries out its writes and its datagrams.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hovercraft_core::config::{Mode, OldCopy};
-use hovercraft_core::id::{ClusterId, GroupId, MemberId};
-use hovercraft_core::membership::Membership;
-use hovercraft_core::operator;
+use bytes::Bytes;
+use hovercraft_core::client::{Completion, Endpoint as ClientEndpoint};
+use hovercraft_core::config::Mode;
+use hovercraft_core::id::{GroupId, NodeId};
+use hovercraft_core::membership::{Addresses, UNCLAIMED};
+use hovercraft_core::node::StatusReport;
+use hovercraft_core::operator::Transport;
 use hovercraft_core::service::Versions;
-use hovercraft_core::start::{self, Account, Answer, Data, Found, Host, Refusal, Start, StartConfig, Write};
+use hovercraft_core::start::{self, Data, Found, Host, Refusal, Socket, Start, StartConfig, Startup, Write};
 use hovercraft_core::storage::{Storage as _, StorageError, Stored, io_error};
+use hovercraft_platform::process::build_id;
+use hovercraft_storage::directory::REGISTERS;
 use r2p2::{Address, Instant};
-use r2p2_seal::Secret;
-use r2p2_udp::Clock;
 
-use super::boot_marker::BootMarkers;
-use super::fit::other_nodes;
 use super::old_copy;
-use super::survey::{self, Answering};
-use crate::client::{Connection, Operator, finish};
+use crate::client::{Connection, finish};
 use crate::config::{ClusterConfig, Durability, NodeEntry};
-use crate::network::host;
-use crate::node::error::{JoinGroupError, StartError};
+use crate::node::error::StartError;
+use crate::node::process::{Endpoint, WaitingSockets};
 use crate::storage::{DiskStorage, Safety, store_config};
 use crate::system::entropy;
 
-/// Identity of a starting node in its group.
-pub(crate) struct Startup {
-    pub(crate) member: MemberId,
-    /// Number that tells this copy of the node's state from any other. It is drawn at random for
-    /// each store, or for each process without a store.
-    pub(crate) boot_id: u64,
-    /// The membership with which the node's log begins.
-    pub(crate) membership: Membership,
-    /// The cluster that has added this node; unknown if it was not added just now.
-    pub(crate) cluster: ClusterId,
-    /// Set if the storage is an old copy, and the group has no leader that could add the node.
-    pub(crate) old_copy: Option<OldCopy>,
-    /// The node's boot markers. Only a replicated node in memory mode has them.
-    pub(crate) markers: Option<BootMarkers>,
+/// Longest time for which a waiting node blocks for the replies of the members. It reads its own
+/// sockets in between.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Interval at which a waiting node looks whether its directory has got data.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A node that has read its data directory, and has no identity yet.
+pub(crate) struct Unidentified {
+    start: StartConfig,
+    found: Found,
+    files: Files,
 }
 
-/// Determines the node's identity, and loads or creates its journal if it is durable. With
-/// `secrets`, other nodes have to prove that they belong to the cluster.
-///
-/// A node without data first checks that its program, which has `versions`, fits the cluster.
-pub(crate) fn determine(
-    config: &ClusterConfig,
-    entry: &NodeEntry,
-    versions: &Arc<Versions>,
-    secrets: &[Secret],
-) -> Result<(Startup, Option<(DiskStorage, Stored)>), StartError> {
-    let start_config = StartConfig {
-        group: GroupId(config.group),
-        node: entry.node(),
-        addresses: entry.addresses(),
-        first: config.first_membership(),
-        configured: config.nodes.iter().map(|entry| (entry.node(), entry.addresses())).collect(),
-        others: other_nodes(config, entry.node()),
-        join: entry.join,
-        new: entry.new,
-        learner: entry.learner,
-        versions: Arc::clone(versions),
-        process: entropy::draw(),
-        join_timeout: Duration::from_millis(config.timing.join_timeout_ms),
-    };
-    let (process, clock) = (start_config.process, Clock::new());
-    let mut host = ThisHost { config, entry, secrets, process, clock, answering: None, store: Ok(None) };
-    let found = host.read()?;
-    let markers = matches!(found, Found::Memory { .. }).then(|| boot_markers(config, entry));
-    let decision = finish(Start::new(&start_config, &mut host).run(found));
-    let start::Startup { member, membership, cluster, old_copy, .. } = match decision {
-        Ok(startup) => startup,
-        Err(Refusal::Misfit(misfit)) => return Err(StartError::Misfit(misfit)),
-        Err(Refusal::Unreadable) => return Err(host.store.expect_err("only an error makes data unreadable").into()),
-        Err(Refusal::NotJoined(error)) => return Err(JoinGroupError::from(error).into()),
-        Err(Refusal::Host(error)) => return Err(error),
-    };
-    let store = host.store?;
-    let boot_id = store.as_ref().map_or(process, |(store, _)| store.identity().boot_id);
-    Ok((Startup { member, boot_id, membership, cluster, old_copy, markers }, store))
-}
-
-/// The boot markers of a node in memory mode.
-pub(super) fn boot_markers(config: &ClusterConfig, entry: &NodeEntry) -> BootMarkers {
-    let (group, node) = (GroupId(config.group), entry.node());
-    let directory = config.runtime_dir();
-    // A node with a name must find its markers at any address.
-    let named = config.names.of_node(node).and_then(|names| host::placeholder(&names.peers).ok());
-    BootMarkers { directory, group, node, address: named.unwrap_or(entry.peers) }
-}
-
-/// The machine of a starting node. Its futures block, so they are ready at the first poll.
-struct ThisHost<'a> {
-    config: &'a ClusterConfig,
-    entry: &'a NodeEntry,
-    secrets: &'a [Secret],
-    /// Random number of this process.
-    process: u64,
-    clock: Clock,
-    /// Answers the surveys of other nodes, until it is dropped.
-    answering: Option<Answering>,
-    /// The store in the data directory, if there is one, and its contents; or why it cannot be
-    /// loaded.
+/// The data directory of a starting node.
+struct Files {
+    /// The directory and its safety; `None` in memory mode.
+    directory: Option<(PathBuf, Safety)>,
+    /// The store in the directory, if there is one, and its contents; or why it cannot be loaded.
     store: Result<Option<(DiskStorage, Stored)>, StorageError>,
+    /// Whether the directory had no store at the start, not even an unfinished one.
+    was_empty: bool,
 }
 
-impl ThisHost<'_> {
-    /// Reads the traces of earlier processes, and loads the store of a durable node.
-    fn read(&mut self) -> Result<Found, StartError> {
-        if self.config.durability == Durability::Memory {
-            if self.config.mode == Mode::Unreplicated {
-                return Ok(Found::Unreplicated);
-            }
-            let markers = boot_markers(self.config, self.entry);
-            markers.prepare()?;
-            return Ok(Found::Memory { last: markers.last_incarnation(), newest: markers.membership()? });
+impl Unidentified {
+    /// Reads the traces of earlier processes, and loads the store of a durable node. The node's
+    /// program has `versions`.
+    pub(crate) fn read(
+        config: &ClusterConfig,
+        entry: &NodeEntry,
+        versions: &Arc<Versions>,
+    ) -> Result<Self, StartError> {
+        let (group, node, durability) = (GroupId(config.group), entry.node(), config.durability());
+        let start = StartConfig {
+            group,
+            node,
+            name: config.names.host_of(node),
+            is_replicated: config.mode != Mode::Unreplicated,
+            first: config.first_membership(),
+            configured: config.nodes.iter().map(|entry| (entry.node(), entry.addresses())).collect(),
+            join: entry.join,
+            learner: entry.learner,
+            versions: Arc::clone(versions),
+            boot_id: entropy::draw().max(UNCLAIMED + 1),
+            status: StatusReport {
+                mode: config.mode.name().to_owned(),
+                durability: durability.name().to_owned(),
+                build: build_id(),
+                ..StatusReport::default()
+            },
+        };
+        if durability == Durability::Memory {
+            let files = Files { directory: None, store: Ok(None), was_empty: true };
+            return Ok(Self { start, found: Found::default(), files });
         }
-        let (path, group) = (self.directory()?, GroupId(self.config.group));
+        let path = config.node_dir(node)?;
+        let safety = if durability == Durability::Sync { Safety::Synced } else { Safety::Written };
         crate::storage::check_trusted(&path)?;
-        let data;
-        (data, self.store) = DiskStorage::find(&path, group, self.entry.node(), &store_config(self.safety()));
-        // No mark permits this node to set aside the data of another process, node or version.
-        if let Err(error @ (StorageError::InUse(_) | StorageError::Foreign { .. } | StorageError::Version { .. })) =
-            &self.store
-        {
-            return Err(error.clone().into());
-        }
-        match old_copy::read(&path) {
-            // Every mark forbids a vote with this data, also one that cannot be read.
-            Err(StorageError::Damaged(what)) => {
-                Ok(Found::Disk { data: Data::Damaged { owner: None, what }, mark: None })
+        let (data, store) = DiskStorage::find(&path, group, node, &store_config(safety));
+        match &store {
+            // No mark permits this node to set aside the data of another process, node or version.
+            Err(error @ (StorageError::InUse(_) | StorageError::Foreign { .. } | StorageError::Version { .. })) => {
+                return Err(error.clone().into());
             }
-            mark => Ok(Found::Disk { data, mark: mark? }),
+            // The node must not learn that it cannot store its identity only when it gets one.
+            Ok(None) => {
+                crate::storage::create_directory(&path, Safety::Synced).and_then(|()| super::check_writable(&path))?
+            }
+            _ => {}
         }
+        let found = match old_copy::read(&path) {
+            // Every mark forbids a vote with this data, also one that cannot be read.
+            Err(StorageError::Damaged(what)) => Found { data: Data::Damaged { owner: None, what }, mark: None },
+            mark => Found { data, mark: mark? },
+        };
+        let was_empty = !path.join(REGISTERS).exists();
+        Ok(Self { start, found, files: Files { directory: Some((path, safety)), store, was_empty } })
     }
 
-    fn directory(&self) -> Result<PathBuf, StartError> {
-        Ok(self.config.node_dir(self.entry.node())?)
+    /// Returns the identity of a node that need not wait for one.
+    pub(crate) fn resume(&self) -> Result<Option<Startup>, StartError> {
+        start::resume(&self.start, &self.found).or_else(|refusal| self.files.explain(refusal))
     }
 
-    fn safety(&self) -> Safety {
-        if self.config.durability == Durability::Sync { Safety::Synced } else { Safety::Written }
+    /// Waits until the node has an identity. Returns `None` if it was asked to stop before.
+    ///
+    /// `keeps_waiting` is called every few milliseconds, and returns false to end the wait.
+    pub(crate) fn wait(
+        &mut self,
+        config: &ClusterConfig,
+        endpoint: &mut Endpoint,
+        keeps_waiting: &mut dyn FnMut() -> bool,
+    ) -> Result<Option<Startup>, StartError> {
+        let mut host = ThisHost {
+            node: self.start.node,
+            files: &mut self.files,
+            connection: Connection::open(&config.client_options().for_reports())?,
+            sockets: WaitingSockets::new(config, endpoint).map_err(StartError::Thread)?,
+            keeps_waiting,
+            is_stopping: false,
+            look_at: Instant::ZERO,
+            has_seen_data: false,
+        };
+        let decision = finish(Start::new(&self.start, &mut host).run(std::mem::take(&mut self.found)));
+        decision.map(Some).or_else(|refusal| self.files.explain(refusal))
+    }
+
+    /// Returns the journal of a durable node that has its identity, and the journal's contents.
+    pub(crate) fn into_store(self) -> Result<Option<(DiskStorage, Stored)>, StorageError> {
+        self.files.store
     }
 }
 
-impl Host for ThisHost<'_> {
-    type Transport = Connection;
-    type Error = StartError;
-
-    fn now(&self) -> Instant {
-        self.clock.now()
+impl Files {
+    /// Turns the refusal of a start into its error. A node that was asked to stop has none.
+    fn explain(&self, refusal: Refusal<StartError>) -> Result<Option<Startup>, StartError> {
+        Err(match refusal {
+            Refusal::Stopped => match &self.directory {
+                Some((path, _)) if self.has_got_data() => StartError::DataAppeared(path.clone()),
+                _ => return Ok(None),
+            },
+            Refusal::Misfit(misfit) => StartError::Misfit(misfit),
+            Refusal::Unreadable => self.store.as_ref().expect_err("only an error makes data unreadable").clone().into(),
+            Refusal::Alone { what } => StartError::DamagedAlone(what),
+            Refusal::Host(error) => error,
+        })
     }
 
-    fn operator(&mut self) -> Result<operator::Operator<Connection>, StartError> {
-        Ok(Operator::connect(&self.config.client_options()).map_err(JoinGroupError::Connect)?.into_core())
+    /// Whether a store has appeared in the empty directory, by a restore or because a volume was
+    /// mounted late.
+    fn has_got_data(&self) -> bool {
+        self.was_empty && self.directory.as_ref().is_some_and(|(path, _)| path.join(REGISTERS).exists())
     }
 
-    fn listen(&mut self, account: Option<&Account>) {
-        let (node, at) = (self.entry.node(), self.entry.peers);
-        self.answering = None;
-        match account.map(|account| Answering::start(self.entry.local(at), account, self.secrets)).transpose() {
-            Ok(answering) => self.answering = answering,
-            Err(error) => {
-                tracing::warn!(%node, %error, "cannot listen for TCP connections at {at}, so no node can ask this one");
-            }
-        }
-    }
-
-    fn look_up(&mut self, recorded: &Membership) -> Vec<Address> {
-        let found = self.config.names.with_members(recorded, self.entry.node()).look_up().nodes;
-        let unnamed = self.config.nodes.iter().filter(|entry| !found.contains_key(&entry.node()));
-        found.values().filter_map(|all| Some(all.first()?.peers)).chain(unnamed.map(|entry| entry.peers)).collect()
-    }
-
-    async fn connect(&mut self, to: Address) -> Answer {
-        survey::ask(self.entry.peers.ip(), to, self.secrets)
-    }
-
-    async fn write(&mut self, write: Write) -> Result<(), StartError> {
-        let (config, node) = (self.config, self.entry.node());
+    fn write(&mut self, node: NodeId, write: Write) -> Result<(), StartError> {
+        let Some((path, safety)) = &self.directory else { return Ok(()) };
         match write {
-            Write::BootMarker(incarnation) => boot_markers(config, self.entry).create(incarnation, self.process)?,
-            Write::Membership(membership) => boot_markers(config, self.entry).write_membership(&membership)?,
-            Write::Mark(incarnation) => old_copy::set_damaged(&self.directory()?, incarnation)?,
+            Write::Mark(incarnation) => old_copy::set_damaged(path, incarnation)?,
             Write::SetAside(incarnation) => {
                 // This closes the files of the copy.
                 self.store = Ok(None);
-                let aside = old_copy::set_aside(&self.directory()?, incarnation, self.safety())?;
+                let aside = old_copy::set_aside(path, incarnation, *safety)?;
                 tracing::warn!(
                     %node,
                     "the previous data of the node is in {}; nothing uses it any more", aside.display()
                 );
             }
-            Write::Store { member, membership } => {
-                let (path, group) = (self.directory()?, GroupId(config.group));
-                let mut store = DiskStorage::create(&path, group, member, &membership, &store_config(self.safety()))?;
+            Write::Store(identity) => {
+                if self.has_got_data() {
+                    return Err(StartError::DataAppeared(path.clone()));
+                }
+                let mut store = DiskStorage::create(path, identity, &store_config(*safety))?;
                 let stored = store.load()?;
                 self.store = Ok(Some((store, stored)));
             }
-            Write::RemoveMark => old_copy::remove(&self.directory()?).map_err(|error| io_error(&error))?,
+            Write::RemoveMark => old_copy::remove(path).map_err(|error| io_error(&error))?,
         }
         Ok(())
+    }
+}
+
+/// The machine of a waiting node. Its futures block, so they are ready at the first poll.
+struct ThisHost<'a> {
+    node: NodeId,
+    files: &'a mut Files,
+    connection: Connection,
+    sockets: WaitingSockets<'a>,
+    keeps_waiting: &'a mut dyn FnMut() -> bool,
+    is_stopping: bool,
+    /// Time of the next look into the data directory, and whether the last one has found a store.
+    look_at: Instant,
+    has_seen_data: bool,
+}
+
+impl Transport for ThisHost<'_> {
+    fn now(&self) -> Instant {
+        Transport::now(&self.connection)
+    }
+
+    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut ClientEndpoint, Instant) -> R) -> R {
+        self.connection.with_endpoint(call)
+    }
+
+    async fn completions(&mut self, patience: Duration) -> io::Result<Vec<Completion>> {
+        let completions = self.connection.completions(patience.min(POLL_INTERVAL)).await?;
+        self.is_stopping = !(self.keeps_waiting)();
+        if self.now() >= self.look_at {
+            // A restore needs a moment to complete the store that it has begun.
+            self.is_stopping |= std::mem::replace(&mut self.has_seen_data, self.files.has_got_data());
+            self.look_at = self.now() + LOOK_INTERVAL;
+        }
+        self.sockets.read().map(|()| completions)
+    }
+}
+
+impl Host for ThisHost<'_> {
+    type Error = StartError;
+
+    fn addresses(&self) -> Addresses {
+        self.sockets.addresses()
+    }
+
+    fn receive(&mut self) -> Option<(Socket, Address, Bytes)> {
+        self.sockets.take()
+    }
+
+    fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {
+        self.sockets.send(socket, to, packet);
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    async fn write(&mut self, write: Write) -> Result<(), StartError> {
+        self.files.write(self.node, write)
     }
 }

@@ -1,26 +1,24 @@
 //! The start of a node: it checks its program, determines its identity, and loads its data. Also
 //! the commands that try a start, and that prepare one from a backup.
 
-mod boot_marker;
 mod fit;
 mod identity;
 mod old_copy;
 mod rehearsal;
 mod restore;
-mod survey;
 
 use hovercraft_core::id::NodeId;
 use hovercraft_core::snapshot::{Archive, MemoryArchive, load_newest};
 use hovercraft_core::storage::Stored;
 
-pub use boot_marker::BootMarkerError;
-pub(super) use boot_marker::BootMarkers;
 pub use fit::DataMisfit;
 pub(super) use fit::{Stamp, check_data, versions_of};
-pub(super) use identity::{Startup, determine};
+pub(super) use identity::Unidentified;
 pub(super) use old_copy::OldCopyMark;
 pub use rehearsal::{StoredState, TrialService, rehearse};
 pub use restore::{RestoreNodeError, check_restore, restore};
+
+use rehearsal::check_writable;
 
 use super::error::StartError;
 use crate::config::{ClusterConfig, NodeEntry};

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use hovercraft_core::applier::{Applier, RestoreError};
-use hovercraft_core::config::Mode;
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::{Node, service_of_snapshot};
 use hovercraft_core::service::{Class, Descriptor, IntoStateMachine, Machine, Versions};
@@ -18,7 +17,7 @@ use r2p2_udp::Clock;
 
 use super::fit::{DataMisfit, service_of_others};
 use super::restore::SNAPSHOTS;
-use super::{identity, old_copy, own_entry, with_snapshot};
+use super::{old_copy, own_entry, with_snapshot};
 use crate::config::{ClusterConfig, Durability, NodeEntry};
 use crate::metrics::MetricsListener;
 use crate::node::StartError;
@@ -81,7 +80,7 @@ impl StoredState {
         let stored = with_snapshot(stored, &mut snapshots, &tables)?;
         let tables = stored.snapshot.as_ref().is_some_and(|(info, _)| info.is_checkpoint()).then_some(tables);
         let is_intact = stored.damaged_snapshots.is_empty();
-        let membership = identity.membership.unwrap_or_else(|| config.first_membership());
+        let membership = identity.membership;
         let node_config = config.node_config(identity.member, identity.boot_id, membership);
         // The core only restores its log. It gets no request, so it classifies none.
         let core = Node::restart(Clock::new().now(), node_config, |_, _| Class::Write, stored, &mut journal)?;
@@ -210,10 +209,7 @@ fn ports(config: &ClusterConfig, entry: &NodeEntry) -> Result<(), StartError> {
 }
 
 fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartError> {
-    if config.durability == Durability::Memory {
-        if config.mode != Mode::Unreplicated {
-            identity::boot_markers(config, entry).rehearse()?;
-        }
+    if config.durability() == Durability::Memory {
         return Ok(StoredState::default());
     }
     let path = config.node_dir(entry.node())?;
@@ -230,7 +226,7 @@ fn only_untrusted(error: StorageError) -> Result<(), StorageError> {
 }
 
 /// Checks that this user can create the data directory, or write to it and to the data in it.
-fn check_writable(path: &Path) -> Result<(), StorageError> {
+pub(super) fn check_writable(path: &Path) -> Result<(), StorageError> {
     let failed = |path: &Path, error| StorageError::Io(format!("cannot write to {}: {error}", path.display()));
     trusted::check_creatable(path).map_err(|error| failed(path, error))?;
     for path in data_in(path)?.into_iter().map(|name| path.join(name)) {

@@ -75,7 +75,7 @@ pub fn restore(
 ) -> Result<SnapshotInfo, RestoreNodeError> {
     check_restore(config, node)?;
     let path = config.node_dir(node)?;
-    let safety = if config.durability == Durability::Os { Safety::Written } else { Safety::Synced };
+    let safety = if config.durability() == Durability::Os { Safety::Written } else { Safety::Synced };
     let group = GroupId(config.group);
     if backup.list().len() > 1 {
         return Err(RestoreNodeError::Several);

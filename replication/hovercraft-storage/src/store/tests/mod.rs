@@ -8,6 +8,7 @@ mod versions;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use hovercraft_core::MemberId;
 use hovercraft_core::id::{GroupId, Incarnation, NodeId};
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::membership::{Addresses, Membership};
@@ -123,7 +124,7 @@ impl TestStore {
     fn open_as(&self, safety: Safety) -> Result<DiskStorage, StorageError> {
         match DiskStorage::open(data(), GroupId(1), N1.node(), &self.config(safety))? {
             Some(store) => Ok(store),
-            None => DiskStorage::create(data(), GroupId(1), N1, &membership(), &self.config(safety)),
+            None => DiskStorage::create(data(), identity(), &self.config(safety)),
         }
     }
 
@@ -165,6 +166,11 @@ impl TestStore {
 /// Sets the size of a store's segments.
 fn resize(store: &mut DiskStorage, segment_bytes: u64) {
     store.config = store.config.clone().with_segment_bytes(segment_bytes);
+}
+
+fn identity() -> Identity {
+    let cluster = hovercraft_core::ClusterId::UNKNOWN;
+    Identity { group: GroupId(1), member: N1, boot_id: 7, cluster, membership: membership() }
 }
 
 fn membership() -> Membership {
@@ -364,7 +370,7 @@ fn the_starts_outlive_their_segment() {
 fn a_sync_reaches_the_disk_only_if_the_policy_requires_it() {
     for safety in [Safety::Written, Safety::Synced] {
         let directory = TestStore::new();
-        let mut store = DiskStorage::create(data(), GroupId(1), N1, &membership(), &directory.config(safety)).unwrap();
+        let mut store = DiskStorage::create(data(), identity(), &directory.config(safety)).unwrap();
         store.load().unwrap();
         for n in 1..20 {
             store.write(&batch(n, &[1], 500)).unwrap();

@@ -1,0 +1,60 @@
+//! The request of an operator, as a node has received it.
+
+use bytes::Bytes;
+use r2p2::Address;
+use r2p2::message::Message;
+use r2p2::server::write_response;
+use r2p2::wire::{ClientKey, Extensions};
+
+use crate::admin::{AdminCommand, AdminReply, RefusalReason};
+
+/// A request about the node itself or its group.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AdminRequest {
+    /// Address of the sender.
+    pub from: Address,
+    /// The sender's request id.
+    pub rid: u16,
+    /// The key with which the sender has proved itself. Without one, the network is trusted, and
+    /// the sender may do everything.
+    pub key: Option<ClientKey>,
+    /// A number that the answer repeats, so that the sender can tell it from a recorded one.
+    pub nonce: Option<u64>,
+    /// An encoded [`AdminCommand`].
+    pub body: Bytes,
+}
+
+impl AdminRequest {
+    /// Takes a message with the extension *admin*.
+    pub(crate) fn new(from: Address, message: Message) -> Self {
+        let Extensions { key, entry_index: nonce, .. } = message.extensions;
+        Self { from, rid: message.rid, key, nonce, body: message.body }
+    }
+
+    /// Decodes the command.
+    ///
+    /// # Errors
+    /// The refusal to send, if the request is malformed or its key lacks the right.
+    pub(crate) fn decode(&self) -> Result<AdminCommand, AdminReply> {
+        let may_operate = self.key.is_none_or(|key| key.may(ClientKey::OPERATE)) || mutated!(AnyClientOperates);
+        match AdminCommand::decode(&self.body) {
+            Ok(command) if command != AdminCommand::Members && !may_operate => {
+                let why = "this key has no right to operate the cluster; use the key file of the cluster, or one from \
+                           `hovercraft key client --operate`";
+                Err(AdminReply::refused(RefusalReason::Forbidden, why))
+            }
+            Ok(command) => Ok(command),
+            Err(error) => Err(AdminReply::refused(error.reason(), error.to_string())),
+        }
+    }
+
+    /// Writes the reply `body` as packets of at most `packet_max` bytes. It names the `epoch` of the
+    /// node's membership.
+    pub(crate) fn respond(&self, epoch: u64, body: &[u8], packet_max: usize, send: &mut dyn FnMut(Bytes)) {
+        let key = self.key.and_then(|key| ClientKey::of_answer(key.number));
+        let (epoch, entry_index) = (Some(epoch), self.nonce);
+        let extensions = Extensions { admin: true, epoch, key, entry_index, ..Extensions::default() };
+        let written = write_response(self.rid, extensions, body, packet_max, &mut |packet| send(packet));
+        debug_assert!(written.is_ok(), "a node writes only short replies to operators");
+    }
+}

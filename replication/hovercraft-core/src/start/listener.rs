@@ -1,0 +1,273 @@
+//! The sockets of a node that has no identity yet.
+//!
+//! Such a node reports its status, takes the command `cluster init`, and refuses all other commands
+//! with the reason why it waits. It ignores the requests of clients.
+//!
+//! Its configuration may list none of the present members. So it also asks a node whose messages
+//! reach it for the members, and believes an answer that lists this node at its own address.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+use r2p2::client::Completion;
+use r2p2::message::{MessageHead, write_packets};
+use r2p2::server::{Server, ServerConfig, ServerEvent, Via};
+use r2p2::wire::{BASE_PACKET_MAX, Extensions, Header, MessageType, Packet, Policy};
+use r2p2::{Address, Instant};
+
+use super::refusal::Wait;
+use super::{Host, Identity, Socket, StartConfig};
+use crate::admin::{AdminCommand, AdminReply, COMMAND_LEN_MAX, RefusalReason, cluster_of};
+use crate::client::Endpoint;
+use crate::id::{ClusterId, Incarnation, MemberId, NodeId};
+use crate::membership::{MEMBERS_MAX, UNCLAIMED};
+use crate::message::{Envelope, MembersQuery, Message};
+use crate::node::{AdminRequest, StatusReport};
+use crate::operator::Transport;
+
+/// The transport of a start's operator. It serves the node's own sockets whenever the operator
+/// waits, and interrupts the operator when the node has an identity or is to stop.
+#[derive(Debug)]
+pub(super) struct Listener<'a, H> {
+    config: &'a StartConfig,
+    host: &'a mut H,
+    server: Server,
+    /// The state of data that the node has and cannot use, as a clause.
+    unusable_data: Option<String>,
+    /// Why the node waits, and what to do; `None` until the first attempt has failed.
+    reason: Option<String>,
+    /// Whether a node with data has ever answered this process.
+    has_heard_data: bool,
+    /// Whether a node with data has answered the present attempt or the last one.
+    hears_data: bool,
+    /// The identity that `cluster init` has given to this process.
+    initial_identity: Option<Identity>,
+    /// The `requests` addresses of the members that a node has told.
+    members: Vec<Address>,
+    /// Whether the next message of a node is answered by a question for the members.
+    may_ask: bool,
+    /// Nodes whose members do not include this one. They are not asked again.
+    strangers: Vec<Address>,
+}
+
+impl<'a, H: Host> Listener<'a, H> {
+    pub(super) fn new(config: &'a StartConfig, host: &'a mut H) -> Self {
+        let mut server = ServerConfig::default();
+        server.reassembly.message_max = COMMAND_LEN_MAX;
+        Self {
+            config,
+            host,
+            server: Server::new(server),
+            unusable_data: None,
+            reason: None,
+            has_heard_data: false,
+            hears_data: false,
+            initial_identity: None,
+            members: Vec::new(),
+            may_ask: false,
+            strangers: Vec::new(),
+        }
+    }
+
+    pub(super) fn host(&mut self) -> &mut H {
+        self.host
+    }
+
+    /// Notes that the node has data, so that no cluster may begin with it.
+    pub(super) fn set_unusable_data(&mut self, clause: String) {
+        self.unusable_data = Some(clause);
+    }
+
+    /// Notes that a node with data has answered.
+    pub(super) fn note_data(&mut self) {
+        (self.has_heard_data, self.hears_data) = (true, true);
+    }
+
+    /// Takes the identity that `cluster init` has given to this process.
+    pub(super) fn take_initial_identity(&mut self) -> Option<Identity> {
+        self.initial_identity.take()
+    }
+
+    /// Takes the `requests` addresses of the members that a node has told since the last call.
+    pub(super) fn take_members(&mut self) -> Vec<Address> {
+        std::mem::take(&mut self.members)
+    }
+
+    /// Records why the last attempt has failed, and logs that if it is new.
+    pub(super) fn set_wait(&mut self, wait: &Wait) {
+        let is_silent = matches!(wait, Wait::NoNode);
+        let may_be_new = !self.has_heard_data && self.unusable_data.is_none() && !self.config.join;
+        let todo = match (is_silent, may_be_new) {
+            (false, _) => "",
+            (true, true) => {
+                ". If this cluster has never run, begin it with `hovercraft cluster init`. If it has run, start the \
+                 nodes that have its data; if none has, read `hovercraft cluster recover --help`"
+            }
+            (true, false) => {
+                ". Start the other nodes, and check addresses and key file. If no node has data, read `hovercraft \
+                 cluster recover --help`"
+            }
+        };
+        (self.may_ask, self.hears_data) = (is_silent, !is_silent && self.hears_data);
+        let reason = format!("{}, and {wait}{todo}", self.state());
+        if self.reason.as_ref() != Some(&reason) {
+            match self.unusable_data {
+                Some(_) => tracing::error!(node = %self.config.node, "the node waits, because {reason}"),
+                None => tracing::warn!(node = %self.config.node, "the node waits, because {reason}"),
+            }
+            self.reason = Some(reason);
+        }
+    }
+
+    fn state(&self) -> &str {
+        self.unusable_data.as_deref().unwrap_or("it has no data")
+    }
+
+    fn reason(&self) -> String {
+        self.reason.clone().unwrap_or_else(|| format!("{}, and looks for its cluster", self.state()))
+    }
+
+    /// Answers a datagram at the socket for requests, if it completes the request of an operator.
+    fn handle_request(&mut self, from: Address, packet: &[u8]) {
+        let now = self.host.now();
+        self.server.handle_timeout(now);
+        self.server.handle_datagram(now, Via::Unicast, from, packet);
+        while let Some(event) = self.server.poll_event() {
+            let ServerEvent::Request(request) = event else { continue };
+            if request.message.extensions.admin {
+                let request = AdminRequest::new(request.from, request.message);
+                let reply = request.decode().map_or_else(|refusal| refusal.encode(), |command| self.reply(command));
+                request
+                    .respond(0, &reply, BASE_PACKET_MAX, &mut |packet| self.host.send(Socket::Requests, from, packet));
+            }
+        }
+        while self.server.poll_too_long().is_some() || self.server.poll_transmit().is_some() {}
+    }
+
+    fn reply(&mut self, command: AdminCommand) -> Bytes {
+        match command {
+            AdminCommand::Status => self.status().encode_to_vec().into(),
+            AdminCommand::Init { boot_ids } => match self.init(&boot_ids) {
+                Ok(()) => AdminReply::Accepted { epoch: 1, member: None }.encode(),
+                Err(why) => AdminReply::refused(RefusalReason::Conflict, why).encode(),
+            },
+            _ => {
+                let why = format!("{} waits, because {}", self.config.node, self.reason());
+                AdminReply::refused(RefusalReason::Waiting, why).encode()
+            }
+        }
+    }
+
+    fn status(&self) -> StatusReport {
+        let StartConfig { node, group, boot_id, .. } = *self.config;
+        let own = self.config.versions.own();
+        StatusReport {
+            node: node.0.into(),
+            group: group.0,
+            role: StatusReport::WAITING.to_owned(),
+            obstacle: Some(self.reason()),
+            boot_id: self.unusable_data.is_none().then_some(boot_id),
+            hears_data: self.hears_data,
+            service: own.name().to_owned(),
+            program_version: own.version(),
+            program_fingerprint: own.fingerprint(),
+            program_format: own.format().number().into(),
+            ..self.config.status.clone()
+        }
+    }
+
+    /// Takes this process's place in the cluster that begins with the processes `boot_ids`.
+    ///
+    /// # Errors
+    /// Why the command is not for this process.
+    fn init(&mut self, boot_ids: &BTreeMap<NodeId, u64>) -> Result<(), String> {
+        let StartConfig { node, boot_id, ref first, .. } = *self.config;
+        if let Some(state) = &self.unusable_data {
+            return Err(format!("no cluster begins with {node}, because {state}"));
+        }
+        let mut boot_ids = boot_ids.clone();
+        if mutated!(InitForAnyProcess) {
+            boot_ids.insert(node, boot_id);
+        }
+        let Some(membership) = first.of_processes(&boot_ids) else {
+            let nodes: Vec<String> = first.voters().map(|id| id.node().to_string()).collect();
+            return Err(format!(
+                "by the configuration and the options of {node}, a cluster begins with {}; use the same \
+                 configuration for the command, and start these nodes without `--join`",
+                nodes.join(", ")
+            ));
+        };
+        let identity = self.config.identity_in(cluster_of(&boot_ids), &membership);
+        let identity =
+            identity.ok_or_else(|| format!("{node} has restarted during the command; repeat the command"))?;
+        if *self.initial_identity.get_or_insert_with(|| identity.clone()) != identity {
+            return Err(format!("another command has just begun a cluster with {node}"));
+        }
+        tracing::info!(%node, "an operator begins a cluster with this node");
+        Ok(())
+    }
+
+    /// Asks the sender of a message for the members, or learns them from its reply.
+    fn handle_message(&mut self, from: Address, packet: &Bytes) {
+        let Some((sender, message)) = parse(packet).filter(|(sender, _)| sender.group == self.config.group) else {
+            return;
+        };
+        if let Message::Members(members) = message {
+            let own = self.host.addresses().peers;
+            if members.of_node(self.config.node).is_some_and(|(_, member)| member.addresses.peers == own) {
+                self.members = members.members.values().map(|member| member.addresses.requests).collect();
+                self.note_data();
+            } else if self.strangers.len() < MEMBERS_MAX {
+                self.strangers.push(from);
+            }
+        } else if self.may_ask && sender.from.node() != NodeId::NONE && !self.strangers.contains(&from) {
+            self.may_ask = false;
+            self.ask_for_members(from);
+        }
+    }
+
+    fn ask_for_members(&mut self, to: Address) {
+        // No group has this incarnation, so the receiver answers as it does to any stranger.
+        let from = MemberId::new(self.config.node, Incarnation(u32::MAX));
+        let (group, cluster) = (self.config.group, ClusterId::UNKNOWN);
+        let envelope = Envelope { group, from, cluster, boot_id: UNCLAIMED, term: 0, stored: 0, process: 0 };
+        let body = Message::MembersQuery(MembersQuery { starts: Default::default() }).emit(&envelope);
+        let extensions = Extensions::default();
+        let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 0, extensions };
+        let written =
+            write_packets(&head, &body, BASE_PACKET_MAX, &mut |packet| self.host.send(Socket::Peers, to, packet));
+        debug_assert!(written.is_ok(), "a question for the members is short");
+    }
+}
+
+/// Parses a message of a node that has only one packet.
+fn parse(bytes: &Bytes) -> Option<(Envelope, Message)> {
+    let packet = Packet::new_checked(bytes).ok().filter(|packet| packet.is_first() && packet.is_last())?;
+    Header::parse(&packet).ok().filter(|header| header.kind == MessageType::RaftMessage)?;
+    Message::parse(&bytes.slice_ref(packet.payload())).ok()
+}
+
+impl<H: Host> Transport for Listener<'_, H> {
+    fn now(&self) -> Instant {
+        self.host.now()
+    }
+
+    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
+        self.host.with_endpoint(call)
+    }
+
+    async fn completions(&mut self, patience: Duration) -> io::Result<Vec<Completion>> {
+        let is_over = |of: &Self| of.initial_identity.is_some() || of.host.is_stopping();
+        let completions = if is_over(self) { Vec::new() } else { self.host.completions(patience).await? };
+        while let Some((socket, from, packet)) = self.host.receive() {
+            match socket {
+                Socket::Requests => self.handle_request(from, &packet),
+                Socket::Peers => self.handle_message(from, &packet),
+            }
+        }
+        if is_over(self) { Err(io::ErrorKind::Interrupted.into()) } else { Ok(completions) }
+    }
+}

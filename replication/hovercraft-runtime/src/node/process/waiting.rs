@@ -1,0 +1,85 @@
+//! The sockets of a node that waits for its identity.
+
+use std::collections::VecDeque;
+use std::io;
+
+use bytes::Bytes;
+use hovercraft_core::membership::{Addresses, Membership};
+use hovercraft_core::start::Socket;
+use r2p2::{Address, Instant};
+use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch};
+
+use super::network_changes::{NetworkChange, NetworkChanges};
+use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS};
+use super::{Endpoint, PEER_BUDGET};
+use crate::config::ClusterConfig;
+
+/// Reads and writes the sockets of an [`Endpoint`] for a [start](hovercraft_core::start), and follows
+/// the addresses of the machine meanwhile.
+pub(crate) struct WaitingSockets<'a> {
+    endpoint: &'a mut Endpoint,
+    network_changes: NetworkChanges,
+    /// The configured nodes, whose routes decide from which address this node sends.
+    configured: Membership,
+    addresses: Addresses,
+    batch: ReceiveBatch,
+    /// The datagrams of the last [`read`](Self::read), at most [`PEER_BUDGET`] of each socket.
+    received: VecDeque<(Socket, Address, Bytes)>,
+}
+
+impl<'a> WaitingSockets<'a> {
+    pub(crate) fn new(config: &ClusterConfig, endpoint: &'a mut Endpoint) -> io::Result<Self> {
+        Ok(Self {
+            network_changes: NetworkChanges::spawn(config, endpoint.entry, Vec::new())?,
+            configured: Membership::of_voters(config.nodes.iter().map(|entry| (entry.member(), entry.addresses()))),
+            addresses: endpoint.entry.addresses(),
+            batch: ReceiveBatch::new(),
+            received: VecDeque::new(),
+            endpoint,
+        })
+    }
+
+    /// The present addresses of the node.
+    pub(crate) fn addresses(&self) -> Addresses {
+        self.addresses
+    }
+
+    /// Reads what has arrived, without blocking. Requests for all nodes are dropped.
+    pub(crate) fn read(&mut self) -> io::Result<()> {
+        let (sockets, me) = (&mut self.endpoint.sockets, self.endpoint.entry.member());
+        let now = sockets.clock().now();
+        if self.network_changes.is_due(now) {
+            for change in self.network_changes.take(now, (me, &self.configured), false, sockets) {
+                if let NetworkChange::Node { id, addresses } = change
+                    && id == me.node()
+                {
+                    self.addresses = addresses.first().copied().unwrap_or(self.addresses);
+                }
+            }
+        }
+        sockets.wait(Some(Instant::ZERO))?;
+        let (requests, peers) = (Some(Socket::Requests), Some(Socket::Peers));
+        for (id, socket) in [(REQUESTS, requests), (GROUP_REQUESTS, None), (PEERS, peers), (PEER_GROUP, peers)] {
+            if sockets.has(id) {
+                sockets.receive(id, PEER_BUDGET, &mut self.batch)?;
+                let copies =
+                    self.batch.iter().filter_map(|got| Some((socket?, got.from, Bytes::copy_from_slice(got.bytes))));
+                self.received.extend(copies);
+                self.batch.clear();
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the next datagram that was read.
+    pub(crate) fn take(&mut self) -> Option<(Socket, Address, Bytes)> {
+        self.received.pop_front()
+    }
+
+    /// Sends a datagram. A failure counts as its loss.
+    pub(crate) fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {
+        let mut batch = TransmitBatch::new();
+        batch.push(if socket == Socket::Peers { PEERS } else { REQUESTS }, to, packet);
+        _ = self.endpoint.sockets.transmit(&mut batch);
+    }
+}
