@@ -17,7 +17,7 @@ RUN cargo build --locked --bin "$PROGRAM" $CARGO_OPTIONS \
 FROM scratch
 COPY --from=build /image /
 USER 65532:65532
-# Nodes in memory mode note there that they have run, and Redis keeps its checkpoints there.
+# Redis keeps its checkpoints there.
 ENV TMPDIR=/var/lib/hovercraft PATH=/usr/bin
 VOLUME /var/lib/hovercraft
 EXPOSE 7400/udp 7401/udp 7401/tcp 7409/tcp
