@@ -7,8 +7,11 @@ spec:
   replicas: 3
   # The number of a pod is the id of its node.
   ordinals: {start: 1}
-  # The first pod cannot become ready alone. Updates still replace one pod at a time.
+  # The first pod cannot become ready alone.
   podManagementPolicy: Parallel
+  # With `Parallel`, a rolling update deletes a ready pod while another is down, and a disruption
+  # budget does not prevent that. So the script ../update replaces the pods.
+  updateStrategy: {type: OnDelete}
   minReadySeconds: 5
   selector:
     matchLabels: {app.kubernetes.io/name: hovercraft}
@@ -24,6 +27,13 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app.kubernetes.io/name: hovercraft}
+      # With `DoNotSchedule`, no pod would start on machines without a zone.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: hovercraft}
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532

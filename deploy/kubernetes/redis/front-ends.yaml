@@ -17,6 +17,15 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
+      # A second constraint below would make the scheduler ignore both on machines without a zone.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: topology.kubernetes.io/zone
+                labelSelector:
+                  matchLabels: {app.kubernetes.io/name: hovercraft-redis}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
