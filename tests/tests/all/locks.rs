@@ -125,6 +125,26 @@ fn a_command_is_killed_when_its_lease_ends() {
     assert!(!alive(pid), "the child of the command is dead");
 }
 
+/// The command is a script that dies of the signal, and whose program survives it.
+#[test]
+fn no_signal_lets_a_process_of_the_command_outlive_the_lock() {
+    let up = Up::start(&["--app", "locks"]);
+    let scratch = Scratch::new();
+    for number in [libc::SIGUSR1, libc::SIGUSR2, libc::SIGALRM, libc::SIGTERM, libc::SIGXCPU, libc::SIGPROF] {
+        let [pid, got, end] = ["pid", "got", "end"].map(|name| scratch.path(&format!("{name}-{number}")));
+        let program =
+            format!("trap \"echo > {got}\" {number}; echo $$ > {pid}; until [ -e {end} ]; do sleep 0.01; done");
+        let script = format!("ulimit -c 0; sh -c '{program}'; true");
+        let mut holder = start(&up, &["--lease", "4", "a", "--", "sh", "-c", &script]);
+        read_pid(&pid);
+        assert!(signal(holder.id(), number));
+        until("the program gets the signal", || fs::exists(&got).expect("the path can be checked"));
+        assert!(lock(&up, &["--wait", "0.1", "a", "--", "true"]).bad(124).contains("not free"));
+        fs::write(&end, "").expect("the directory is writable");
+        assert_eq!(wait(&mut holder).code(), Some(128 + number));
+    }
+}
+
 #[test]
 fn the_exit_code_is_that_of_the_command_and_tokens_grow() {
     let up = Up::start(&["--app", "locks"]);
@@ -185,6 +205,9 @@ fn tokens_rise_and_claims_wait_whenever_the_cluster_loses_data() {
     let mut tokens = Vec::new();
     for round in 0..4 {
         nodes.start_with_options(1, "--app locks");
+        if round == 3 {
+            nodes.init(&["--timeout", "60"]).good();
+        }
         nodes.cluster(&["wait", "--timeout", "60"]).good();
         let early = lock(&["--lease", "3600", "--wait", "0", "b", "--", "true"]);
         assert!(early.bad(124).contains("restored or recovered"), "{early:?}");

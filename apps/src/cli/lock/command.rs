@@ -37,6 +37,12 @@ impl RunningCommand {
         self.ended
     }
 
+    /// Whether a process of the command still runs.
+    pub(super) fn has_processes(&mut self) -> bool {
+        self.status();
+        descendants().into_iter().next().is_some()
+    }
+
     /// Sends a signal to all processes of the command.
     pub(super) fn signal(&self, signal: c_int) {
         for pid in descendants() {

@@ -15,7 +15,7 @@ use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, NotExecuted
 use libc::c_int;
 use r2p2::Instant;
 use r2p2_udp::{Clock, Waker};
-use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP};
+use signal_hook::consts::{FORBIDDEN, SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP};
 use signal_hook::iterator::Signals;
 
 use self::command::RunningCommand;
@@ -44,7 +44,9 @@ use crate::locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Reply, Request, State};
 /// A process that waits for the lock gives up when the cluster has not answered for the time of the
 /// lease, and for at least 10 seconds (`client.operation_timeout_ms`).
 ///
-/// Processes that COMMAND leaves in the background continue without the lock.
+/// Signals that would end this process go to all processes of COMMAND, except SIGHUP, SIGINT and
+/// SIGQUIT, which a terminal sends to them anyway. After a signal the lock is held until all these
+/// processes have ended. Otherwise those that COMMAND leaves in the background continue without it.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit codes: that of COMMAND, or 128 and the number of the signal that ended it.\n\
     2 invalid arguments, 124 the lock was not free in time, 125 the lock was lost or the cluster does not answer, \
@@ -217,7 +219,7 @@ impl Holder {
                 State::Waiting => {}
                 State::Lost => unreachable!("only a lock that was held can be lost"),
             }
-            if let Some(signal) = self.signals.try_iter().find(|signal| *signal != SIGCHLD) {
+            if let Some(signal) = self.signals.try_iter().find(|signal| !HARMLESS.contains(signal)) {
                 return Ok(ExitStatus::from_raw(signal));
             }
             let now = self.client.now();
@@ -239,6 +241,7 @@ impl Holder {
             code: EXIT_NOT_STARTED,
             failure: Failure::new(format!("cannot start {}: {error}", words[0].display())),
         })?;
+        ignore_sent_faults();
         // A blocked standard error must not delay the signals.
         hovercraft_runtime::log_output::start();
         let result = self.supervise(&mut command);
@@ -268,15 +271,27 @@ impl Holder {
     /// Renews the lease until the command has ended. After an error the command must be killed.
     fn supervise(&mut self, command: &mut RunningCommand) -> Result<ExitStatus, Failure> {
         let lease = self.claim.lease();
-        let mut is_terminated = false;
+        let (mut is_terminated, mut is_signalled, mut has_ended) = (false, false, false);
         loop {
-            if let Some(status) = command.status() {
+            // The status comes first, because the signal that has ended the command may still wait.
+            let status = command.status();
+            for signal in self.signals.try_iter().filter(|signal| !HARMLESS.contains(signal)) {
+                is_signalled = true;
+                match signal {
+                    SIGHUP | SIGINT | SIGQUIT if has_ended => command.kill(),
+                    // The terminal sends its signals to the command too.
+                    SIGHUP | SIGINT | SIGQUIT => {}
+                    _ => command.signal(signal),
+                }
+            }
+            // A script dies of a signal that its program may survive.
+            let lingers = status.is_some() && (is_signalled || is_terminated) && command.has_processes();
+            if lingers && !std::mem::replace(&mut has_ended, true) && !is_terminated {
+                tell("the command has ended; holding the lock until its processes have ended too (Ctrl-C kills them)");
+            }
+            if let Some(status) = status.filter(|_| !lingers) {
                 // A command that handles SIGTERM may report success for half of its work.
                 return if is_terminated { Err(self.lost("stopped")) } else { Ok(status) };
-            }
-            // The terminal sends its signals to the command too.
-            if self.signals.try_iter().any(|signal| signal == SIGTERM) {
-                command.signal(SIGTERM);
             }
             let until = if let State::Held { until, .. } = self.claim.state() { until } else { Instant::ZERO };
             let (terminate, kill) = (until - lease / TERMINATE_AT, until - lease / KILL_AT);
@@ -358,14 +373,36 @@ impl Holder {
     }
 }
 
+/// The highest number of a signal on any supported system.
+const SIGNAL_MAX: c_int = 64;
+
+/// Signals that neither end this process nor concern the command.
+const HARMLESS: [c_int; 4] = [SIGCHLD, libc::SIGCONT, libc::SIGURG, libc::SIGWINCH];
+
+/// Signals whose handler must not return after a real fault.
+const FAULTS: [c_int; 4] = [libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV];
+
+/// Keeps `kill` from ending this process with one of the [`FAULTS`]. Linux still ends it after a real
+/// fault. The command would inherit this, so it must run already.
+fn ignore_sent_faults() {
+    for signal in FAULTS.into_iter().filter(|_| cfg!(target_os = "linux")) {
+        // SAFETY: no code runs when an ignored signal arrives.
+        unsafe { libc::signal(signal, libc::SIG_IGN) };
+    }
+}
+
 /// Starts to receive the signals that concern the command. Each one also ends a wait of the client.
 fn receive_signals(waker: Waker) -> io::Result<Receiver<c_int>> {
-    // A command that was stopped with Ctrl-Z would keep the lock unnoticed. It
-    // inherits that the signal is ignored. SAFETY: no code runs when an ignored signal arrives.
-    unsafe { libc::signal(SIGTSTP, libc::SIG_IGN) };
+    // A stopped command would keep the lock unnoticed, and this process would stop renewing the lease.
+    for signal in [SIGTSTP, libc::SIGTTIN, libc::SIGTTOU] {
+        // SAFETY: no code runs when an ignored signal arrives. The command inherits that.
+        unsafe { libc::signal(signal, libc::SIG_IGN) };
+    }
     // The command must inherit signals that are ignored, as `nohup` does it.
-    let ending = [SIGHUP, SIGINT, SIGQUIT, SIGTERM].into_iter().filter(|signal| !is_ignored(*signal));
-    let mut signals = Signals::new(ending.chain([SIGCHLD]))?;
+    let mut signals = Signals::new([SIGCHLD])?;
+    let is_caught = |signal: &c_int| !FAULTS.contains(signal) && !FORBIDDEN.contains(signal) && !is_ignored(*signal);
+    // The system refuses the numbers that it does not have, and those that its C library uses.
+    (1..=SIGNAL_MAX).filter(is_caught).for_each(|signal| _ = signals.add_signal(signal));
     let (sender, received) = mpsc::channel();
     let forward = move || {
         for signal in signals.forever() {
