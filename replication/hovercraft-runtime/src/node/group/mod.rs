@@ -221,7 +221,8 @@ impl Group {
                 self.node.answer_admin(&request, &status);
             }
         }
-        process.report_silent_addresses(now, self.node.counters().bodies_fetched);
+        process
+            .report_silent_addresses(now, self.node.consensus().leader().map(|_| self.node.counters().bodies_fetched));
         self.report_applied(now);
         self.settle(now, process)?;
         if self.node.probe_paths(now) {

@@ -27,15 +27,22 @@ pub(super) struct Arrivals {
 struct Shared {
     here: u64,
     elsewhere: u64,
+    /// Whether the node has known a leader ever since these numbers were taken.
+    is_judged: bool,
     silence: Recurring,
 }
 
 impl Shared {
+    /// Draws no conclusion from the present interval.
+    fn skip_interval(&mut self) {
+        self.is_judged = false;
+    }
+
     /// Takes the present counts. Returns whether to warn that datagrams persistently arrive by
     /// other ways, but not at this address.
     fn is_silent(&mut self, now: Instant, here: u64, elsewhere: u64) -> bool {
-        let is_silent = here == self.here && elsewhere > self.elsewhere;
-        (self.here, self.elsewhere) = (here, elsewhere);
+        let is_silent = self.is_judged && here == self.here && elsewhere > self.elsewhere;
+        (self.here, self.elsewhere, self.is_judged) = (here, elsewhere, true);
         is_silent && self.silence.occurs(now)
     }
 }
@@ -43,7 +50,14 @@ impl Shared {
 impl Arrivals {
     /// Logs the addresses at which persistently nothing arrives. Call it often; it looks at the
     /// counters once per [`INTERVAL`].
-    pub(super) fn report(&mut self, now: Instant, sockets: &Sockets, bodies_fetched: u64) {
+    ///
+    /// `fetched` is the number of requests that the node had to fetch, and `None` while it knows no
+    /// leader. Nodes send only unicast then, so such an interval is no evidence.
+    pub(super) fn report(&mut self, now: Instant, sockets: &Sockets, fetched: Option<u64>) {
+        let Some(bodies_fetched) = fetched else {
+            [&mut self.requests, &mut self.messages].into_iter().for_each(Shared::skip_interval);
+            return;
+        };
         if now < self.next {
             return;
         }
@@ -84,5 +98,14 @@ mod tests {
         assert_eq!(reported(|_| 0, |second| second), 1);
         assert_eq!(reported(|second| second, |second| second), 0);
         assert_eq!(reported(|_| 5, |_| 7), 0, "nothing arrives anywhere");
+    }
+
+    #[test]
+    fn an_interval_with_a_moment_without_a_leader_is_no_evidence() {
+        let mut address = Shared::default();
+        for second in 1..20 {
+            address.skip_interval();
+            assert!(!address.is_silent(Instant::ZERO + Duration::from_secs(second), 0, second));
+        }
     }
 }

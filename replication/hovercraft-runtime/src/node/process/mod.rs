@@ -299,8 +299,8 @@ impl Process {
     }
 
     /// Warns about addresses at which nothing arrives. `bodies_fetched` is the number of requests
-    /// that the node had to fetch from other nodes so far.
-    pub(super) fn report_silent_addresses(&mut self, now: Instant, bodies_fetched: u64) {
+    /// that the node had to fetch from other nodes so far, or `None` while it knows no leader.
+    pub(super) fn report_silent_addresses(&mut self, now: Instant, bodies_fetched: Option<u64>) {
         self.arrivals.report(now, &self.sockets, bodies_fetched);
     }
 
