@@ -240,8 +240,10 @@ impl AnyApp {
 
 /// Whether the service reads or writes when it executes the request.
 fn kind<K, S: Runnable<K>>(request: &Bytes) -> Kind {
-    match <S::Machine as StateMachine>::classify(request) {
-        Class::Read => Kind::Read,
-        Class::Write => Kind::Write,
+    let request = &request[..];
+    // After a panic only the cluster can say that the request has no effect.
+    match std::panic::catch_unwind(|| <S::Machine as StateMachine>::classify(request)) {
+        Ok(Class::Read) => Kind::Read,
+        Ok(Class::Write) | Err(_) => Kind::Write,
     }
 }

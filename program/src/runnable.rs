@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use history::subject::Subject;
 use hovercraft_core::Service;
-use hovercraft_core::service::{Bytewise, Introduction, StateMachine, Valuewise, decode, encode, with_key};
+use hovercraft_core::service::{Bytewise, Introduction, StateMachine, Valuewise, decode_message, encode, with_key};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -63,22 +63,25 @@ impl<S: Service> Runnable<Valuewise> for S {
     const MEDIA_TYPE: &'static str = "application/json";
 
     fn parse(text: &[u8]) -> Result<Bytes, String> {
-        from_text::<<S as Service>::Request>(text).map(|request| encode(&request))
+        let request = encode(&from_text::<<S as Service>::Request>(text)?);
+        // JSON has a limit on nesting too, but options do not count for it.
+        decode_message::<<S as Service>::Request>(&request)?;
+        Ok(request)
     }
 
     fn show_request(request: &[u8]) -> Option<String> {
-        let json = to_json(&decode::<<S as Service>::Request>(request).ok()?).ok()?;
+        let json = to_json(&decode_message::<<S as Service>::Request>(request).ok()?).ok()?;
         let plain = json.trim_matches('"');
         let is_word = !plain.is_empty() && plain.chars().all(char::is_alphanumeric);
         Some(if is_word { plain.to_owned() } else { json })
     }
 
     fn show_reply(reply: &Bytes) -> Result<Bytes, String> {
-        to_json(&decode::<<S as Service>::Reply>(reply)?).map(Bytes::from)
+        to_json(&decode_message::<<S as Service>::Reply>(reply)?).map(Bytes::from)
     }
 
     fn show_event(event: &Bytes) -> Result<Bytes, String> {
-        to_json(&decode::<S::Event>(event)?).map(Bytes::from)
+        to_json(&decode_message::<S::Event>(event)?).map(Bytes::from)
     }
 
     fn with_key(request: &[u8], key: &str) -> Option<Bytes> {
@@ -140,7 +143,7 @@ fn from_text<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
     let plain = std::str::from_utf8(text).map_err(|error| error.to_string())?.trim();
     // A number may also be the text of a string.
     let as_text = serde_json::from_value(Value::String(plain.to_owned()));
-    let is_json = serde_json::from_slice::<Value>(text).is_ok();
+    let is_json = plain.starts_with(['{', '[']) || serde_json::from_slice::<Value>(text).is_ok();
     as_text.map_err(|as_text| if is_json { error.to_string() } else { as_text.to_string() })
 }
 
@@ -168,5 +171,6 @@ mod tests {
         let why = |text: &str| from_text::<Request>(text.as_bytes()).expect_err(text);
         assert!(why("Hide").contains("unknown variant `Hide`, expected `Show` or `Add`"));
         assert!(why(r#"{"Add": {"item": "bolt"}}"#).contains("missing field `count`"));
+        assert!(why(r#"{"Add": {"item""#).contains("EOF"));
     }
 }

@@ -274,6 +274,8 @@ impl Phase<'_> {
         }
         let learner = self.options.is_durable && self.rng.random_bool(0.7);
         self.launches.push(Launch { join: true, learner, ..self.launches[0] });
+        // A recovery has handed the unused hosts to the checkers of the previous cluster too.
+        self.world.discard_data(id);
         self.restart(id);
         self.world.run_until(PREPARED_WITHIN, |world| is_member(world, id) && world.members_settled());
     }

@@ -166,7 +166,7 @@ fn without_a_majority_outcomes_are_unknown() {
 }
 
 #[test]
-fn a_restarted_in_memory_node_is_refused_and_says_why() {
+fn a_second_process_with_the_identity_of_a_member_is_refused_and_says_why() {
     let mut world = cluster(3, |_| {});
     let leader = world.elect();
     call(&mut world, 0, Request::Add(1, 1));
@@ -176,7 +176,7 @@ fn a_restarted_in_memory_node_is_refused_and_says_why() {
     world.start(victim);
     assert!(world.run_until(Duration::from_secs(2), |world| world.host(victim).stopped().is_some()));
     let reason = world.host(victim).stopped().unwrap().to_string();
-    assert!(reason.contains("forgotten its vote"), "{reason}");
+    assert!(reason.contains("lacks the votes"), "{reason}");
     assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 2);
 }
 

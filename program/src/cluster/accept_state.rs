@@ -1,4 +1,4 @@
-//! `hovercraft cluster accept-state`: ends a dispute between the replicas.
+//! `hovercraft cluster accept-state`: decides between the states of the replicas.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -14,14 +14,16 @@ use crate::output::{Failure, tell};
 /// Time limit for one answer of one member, so that a dead member does not use up the timeout.
 const MEMBER_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Choose the node whose state is right, if the replicas differ and no majority agrees.
+/// Choose the node whose state is right, if the replicas differ and cannot decide that.
+///
+/// That happens if no majority agrees, or if a replica differs from a majority with another program.
 ///
 /// The node becomes the leader, and the other replicas replace their states by a snapshot of it.
 /// To keep their states for an investigation, first run `hovercraft cluster backup --from` for
 /// each.
 ///
-/// The command does not overrule a majority. A replica that differs from one fetches a fresh state
-/// by itself.
+/// The command does not overrule a majority. To continue from a replica that differs from one, stop
+/// the other nodes and run `hovercraft cluster recover`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 1 if the replicas do not agree within the timeout.\n\n\
     Examples:\n  \
@@ -43,8 +45,15 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             Failure::new(format!("{node} is not a member")).todo("`hovercraft cluster members` lists the nodes.")
         );
     };
-    if contact.operator.status(chosen.addresses.requests, contact.timeout)?.disputed_at.is_none() {
-        return Err(Failure::new(format!("{node} reports no dispute between the replicas, so nothing was changed"))
+    let chosen = contact.operator.status(chosen.addresses.requests, contact.timeout)?;
+    if chosen.diverged_at.is_some() {
+        let what = format!("{node} differs from a majority, which this command does not overrule");
+        let todo = format!("If {node} is right, stop all other nodes and run `hovercraft cluster recover {}`.", node.0);
+        return Err(Failure::new(what).todo(todo));
+    }
+    let is_held = |at| contact.operator.status(at, MEMBER_PATIENCE).is_ok_and(|status| status.is_repair_held);
+    if chosen.disputed_at.is_none() && !membership.members.values().map(|of| of.addresses.requests).any(is_held) {
+        return Err(Failure::new("no replica waits for a decision about its state, so nothing was changed")
             .todo("`hovercraft cluster status` shows which replicas differ."));
     }
     let transfer = AdminCommand::Transfer { to: Some(node) };

@@ -14,6 +14,9 @@ use crate::output::{Failure, say};
 /// the members they must be a majority both before and after it. The command waits until --timeout
 /// for such a majority. The answer reserves nothing, so stop one node at a time, and ask again
 /// before the next.
+///
+/// No node can stop while the replicas differ and an operator has to decide, or while the service
+/// has panicked during an upgrade. The answer then says what to do.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 0 if the node can stop. Exit code 1 if it cannot, or if that is unknown.\n\n\
     Examples:\n  \

@@ -75,7 +75,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 say(finding.what);
             }
             if let Some(index) = status.diverged_at {
-                say(format_args!("{name} differs from the majority at entry {index}, and fetches a fresh state"));
+                let repair = if status.is_repair_held { "keeps its state" } else { "fetches a fresh state" };
+                say(format_args!("{name} differs from the majority at entry {index}, and {repair}"));
             }
             if let Some(index) = status.disputed_at {
                 say(format_args!(
@@ -160,6 +161,7 @@ fn to_json(id: MemberId, member: &Member, status: Option<&StatusReport>) -> Valu
         json["version_in_force"] = status.version_in_force.into();
         json["halted"] = status.halted.into();
         json["diverged_at"] = status.diverged_at.into();
+        json["repair_held"] = status.is_repair_held.into();
         json["disputed_at"] = status.disputed_at.into();
         json["confirmed"] = status.confirmed.into();
         json["affected_from"] = status.difference.as_ref().map(|difference| difference.affected_from).into();

@@ -30,6 +30,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let (before, after) = contact.operator.transfer(args.to, contact.timeout).map_err(|error| match error {
         TransferError::Operator(error) => error.into(),
         TransferError::NoLeader => no_leader(),
+        TransferError::Diverged(_) => Failure::new(error).todo("`hovercraft cluster status` says more."),
         TransferError::OnlyVoter => {
             Failure::new(error).todo("`hovercraft cluster members` lists the nodes and their roles.")
         }

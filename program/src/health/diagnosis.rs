@@ -126,6 +126,7 @@ fn diverged(node: &Activity) -> Option<Finding> {
     };
     let choice = match node.now.disputed_at {
         Some(_) => " If all nodes run, choose the right state with `hovercraft cluster accept-state NODE`.",
+        None if node.now.is_repair_held => " The node keeps its state. `hovercraft cluster wait` lists the choices.",
         None => "",
     };
     let what = format!("{what}. {}", difference.summary());

@@ -713,6 +713,14 @@ mutations! {
     DivergedStays "diverged-stays" "§7.13"
         "A diverged replica fetches no fresh state";
     RepairedFromOwnState "repaired-from-own-state" "§7.13" "A diverged replica continues from a snapshot of its own";
+    OtherProgramOverwrites "other-program-overwrites" "§7.13"
+        "A replica that differs from a majority with another program fetches the state of that majority";
+    CatchUpEndsHold "catch-up-ends-hold" "§7.13"
+        "A replica whose repair is held fetches a snapshot when it has fallen behind";
+    RestartEndsHold "restart-ends-hold" "§7.13"
+        "A replica whose repair is held forgets that when it restarts";
+    StopIgnoresAlarms "stop-ignores-alarms" "§7.13"
+        "A node may stop although another one may have the last right state";
     ReplayUnchecked "replay-unchecked" "§7.13"
         "A restarted node does not compare its replay with the stored hashes";
     UnverifiedAnswers "unverified-answers" "§7.13"
@@ -729,6 +737,7 @@ mutations! {
         "Replicas keep their own states although an operator has decided for that of the leader";
     // Settings and service versions.
     ExecutedSkipped "executed-skipped" "§7.9" "The leader skips entries that nodes have executed";
+    MarkedExecuted "marked-executed" "§7.9" "Replicas execute an operation on which the leader's `classify` has panicked";
     SkippedTimersStay "skipped-timers-stay" "§5.12" "A partition keeps the timers that were due with a skipped entry";
     SettingsOfConfig "settings-of-config" "§7.12"
         "A node executes entries with the session limits of its own configuration";
@@ -871,6 +880,10 @@ impl Mutation {
             | Self::VotesInherited => {
                 "It needs a process that has lost its promises, in a race that runs hardly ever draw."
             }
+            Self::CatchUpEndsHold | Self::RestartEndsHold => {
+                "The swarm's operator decides about a held repair before the node falls behind or restarts."
+            }
+            Self::MarkedExecuted => "No service of the swarm panics in `classify`.",
             Self::ReadyWithoutVote => "The commands of operators also read the role from the membership.",
             Self::BackupOfDeposedLeader => {
                 "It needs a backup in the short time for which a leader is cut off from all nodes and clients."

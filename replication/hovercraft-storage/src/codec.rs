@@ -10,7 +10,7 @@
 //! | 16 | term and vote (0 for none), if there is a hard state |
 //! | 16 | index and term of the last compacted entry, if there is a compaction |
 //! | 1, 12 each | number of starts, and process and loaded batch of each, if there are starts |
-//! | 2, 37 each | number of hashes, and of each: index, replies, version, build, has a state, state |
+//! | 2, 37 each | number of hashes, and of each: index, replies, version, build, flags (1 = has a state, 2 = is held), state |
 //! | 16, 8, 4, 16 each | in a summary: base and last index of the log, number of its terms, first index and term of each |
 //! | 16 each | boot ids: member, boot id |
 //! | 20 each | peers: member, process, number of its last batch |
@@ -23,7 +23,7 @@ use bytes::{Buf, BufMut, Bytes};
 use hovercraft_core::config::Program;
 use hovercraft_core::id::{LogIndex, MemberId};
 use hovercraft_core::message::{NUMBER_MAX, StateHash};
-use hovercraft_core::storage::hashes::ConfirmedHashes;
+use hovercraft_core::storage::hashes::{ConfirmedHashes, Outcome};
 use hovercraft_core::storage::starts::{Start, Starts};
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, StoredRecord, Terms};
 use siphasher::sip::SipHasher13;
@@ -98,12 +98,12 @@ pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>
     }
     if !batch.hashes.is_empty() {
         to.put_u16(batch.hashes.iter().len() as u16);
-        for StateHash { index, replies, state, program } in batch.hashes.iter() {
+        for (StateHash { index, replies, state, program }, outcome) in batch.hashes.iter() {
             to.put_u64(index);
             to.put_u64(replies);
             to.put_u32(program.version);
             to.put_u64(program.build);
-            to.put_u8(state.is_some().into());
+            to.put_u8(u8::from(state.is_some()) | u8::from(outcome == Outcome::Held) << 1);
             to.put_u64(state.unwrap_or(0));
         }
     }
@@ -167,8 +167,9 @@ pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Payload<'static>, B
             let (index, replies) = (from.try_get_u64().map_err(read)?, from.try_get_u64().map_err(read)?);
             let program =
                 Program { version: from.try_get_u32().map_err(read)?, build: from.try_get_u64().map_err(read)? };
-            let (has_state, state) = (from.try_get_u8().map_err(read)? != 0, from.try_get_u64().map_err(read)?);
-            hashes.push(StateHash { index, replies, state: has_state.then_some(state), program });
+            let (bits, state) = (from.try_get_u8().map_err(read)?, from.try_get_u64().map_err(read)?);
+            let outcome = if bits & 2 == 0 { Outcome::Confirmed } else { Outcome::Held };
+            hashes.push(StateHash { index, replies, state: (bits & 1 != 0).then_some(state), program }, outcome);
         }
     }
     let log = if flags & FLAG_SUMMARY != 0 { Some(parse_terms(&mut from).ok_or_else(damaged)?) } else { None };

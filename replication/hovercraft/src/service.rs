@@ -99,8 +99,9 @@ pub use bytes::Bytes;
 #[doc(inline)]
 pub use hovercraft_core::service::{
     AgreedClock, BoxError, Bytewise, DecodeError, Descriptor, Effects, History, Interface, IntoStateMachine, Message,
-    Migration, Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Parts, Reply, SnapshotView,
-    StateMachine, TIMERS_MAX, Timers, TooManyTimers, Typed, Valuewise, decode, encode, partition_of,
+    Migration, NESTING_MAX, Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Parts, Reply,
+    SnapshotView, StateMachine, TIMERS_MAX, Timers, TooManyTimers, Typed, Valuewise, decode, decode_message, encode,
+    partition_of,
 };
 
 #[doc(no_inline)]

@@ -31,6 +31,7 @@ pub fn is_of_record(node: NodeId, operation: &Committed, record: &LogRecord) -> 
                 && (own.client, own.key) == (whole.client, whole.key)
                 && (own.only_reads, own.operates) == (whole.only_reads, whole.operates)
                 && matches!(whole.bundling, Bundling::Bundle { reads, .. } if entry.read_only == (reads >> part.position & 1 == 1))
+                && matches!(whole.bundling, Bundling::Bundle { refused, .. } if own.is_refused == (refused >> part.position & 1 == 1))
                 && (entry.replier, entry.time) == (record.entry.replier, record.entry.time)
         }
     };

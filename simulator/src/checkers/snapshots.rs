@@ -48,6 +48,11 @@ impl Snapshots {
         self.now = now;
     }
 
+    /// Forgets the memberships behind `index`, because a node continues alone from there.
+    pub fn continue_from(&mut self, index: LogIndex) {
+        self.memberships.retain(|at, _| *at <= index);
+    }
+
     /// Records an entry in the log of any node.
     pub fn holds(&mut self, entry: &Entry) {
         if is_sessionless_write(entry) {

@@ -962,6 +962,7 @@ impl World {
         }
         let seeds: Vec<_> = hosts.map(|id| self.host(id).addresses().requests).collect();
         self.clients.iter_mut().for_each(|client| client.endpoint_mut().set_seeds(seeds.clone()));
+        self.hosts.iter_mut().filter_map(Host::starter_mut).for_each(|starter| starter.set_seeds(&seeds));
     }
 
     /// Tells all running nodes the longest datagram of their interfaces, so that they probe their

@@ -86,6 +86,8 @@ pub(super) enum Action {
 /// A process that has not decided yet under which identity it runs.
 pub(super) struct Starter {
     launch: Launch,
+    /// The other nodes in its configuration.
+    known: Vec<NodeId>,
     link: Link,
     start: Pin<Box<dyn Future<Output = Decision>>>,
     /// Whether the delay of the launch has passed, so that the sockets are open.
@@ -132,6 +134,7 @@ impl Starter {
         let all = (1..).map(NodeId).zip(hosts.iter().map(|at| at.requests));
         let nodes = all
             .filter(|(id, _)| *id != config.node && (!launch.knows_first_only || config.configured.contains_key(id)));
+        let known = nodes.clone().map(|(id, _)| id).collect();
         // With the highest epoch, the endpoint does not search for the members itself.
         let group = Receivers::Unicast(Vec::new());
         let contacts = Contacts { epoch: u64::MAX, nodes: nodes.collect(), group, group_stays: false };
@@ -151,7 +154,7 @@ impl Starter {
             let startup = Start::new(&config, &mut host).run(found).await?;
             host.survive().map(|()| startup).map_err(Refusal::Host)
         });
-        Self { launch, link, start, has_begun: false, timeout: Instant::FAR_FUTURE, wakes_at: Instant::ZERO }
+        Self { launch, known, link, start, has_begun: false, timeout: Instant::FAR_FUTURE, wakes_at: Instant::ZERO }
     }
 
     /// Returns the options of the process.
@@ -162,6 +165,12 @@ impl Starter {
     /// Tells the process the present addresses of its host.
     pub(super) fn set_addresses(&mut self, addresses: Addresses) {
         self.link.0.borrow_mut().addresses = addresses;
+    }
+
+    /// Tells the process the present `requests` addresses of the hosts, as a name server does.
+    pub(super) fn set_seeds(&mut self, hosts: &[Address]) {
+        let seeds = self.known.iter().map(|node| hosts[usize::from(node.0 - 1)]).collect();
+        self.link.0.borrow_mut().endpoint.set_seeds(seeds);
     }
 
     /// Hands the process a datagram for a socket of the node, or with `None` for its operator.

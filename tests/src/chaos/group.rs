@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
-use hovercraft_runtime::config::{ClusterConfig, Durability};
+use hovercraft_runtime::config::ClusterConfig;
 use r2p2::Instant;
 
 use super::process::Process;
@@ -52,7 +52,6 @@ pub struct Group {
     program: PathBuf,
     directory: PathBuf,
     config: PathBuf,
-    durable: bool,
 }
 
 impl Group {
@@ -80,7 +79,6 @@ impl Group {
             program: program.to_owned(),
             directory: directory.to_owned(),
             config: config_of(Host::Clients, directory),
-            durable: setup.durability != Durability::Memory,
         })
     }
 

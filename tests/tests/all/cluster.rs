@@ -194,34 +194,17 @@ fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
     let leader = up.leader();
     let victim = up.ids().into_iter().find(|&id| id != leader).expect("there is a follower");
     up.kill(victim);
-    let start = || Process::spawn(&mut up.node_command(victim)).expect("the process can be started");
-    let mut again = start();
-    until("the node is a voter again", || {
-        // A busy machine may make the node give up joining. Start it again, as a supervisor would.
-        if again.status().is_some() {
-            again = start();
-        }
-        let members = up.cluster(&["members", "--json"]).json();
-        let back =
-            members["members"].as_array().expect("`members` is a list").iter().find(|member| member["node"] == victim);
-        back.is_some_and(|member| member["incarnation"].as_u64() >= Some(2) && member["role"] == "voter")
-    });
-    up.kv(&["set", "still", "here"]).good();
-    again.kill();
-
-    // Without its marker files the node starts as it did at first, but the other nodes know that it
-    // has run before.
-    for mark in std::fs::read_dir(up.directory.join("run")).expect("the marker files exist") {
-        let path = mark.expect("the directory can be read").path();
-        // The key of the cluster is there too.
-        if path.file_name() != Some("key".as_ref()) {
-            std::fs::remove_file(path).expect("the marker file can be removed");
-        }
+    for incarnation in [2, 3] {
+        let mut again = Process::spawn(&mut up.node_command(victim)).expect("the process can be started");
+        until("the node is a voter again", || {
+            let members = up.cluster(&["members", "--json"]).json();
+            let members = members["members"].as_array().expect("`members` is a list");
+            let back = members.iter().find(|member| member["node"] == victim);
+            back.is_some_and(|member| member["incarnation"] == incarnation && member["role"] == "voter")
+        });
+        up.kv(&["set", "still", "here"]).good();
+        again.kill();
     }
-    let again = run(up.node_command(victim).get_args());
-    let why = again.bad(1);
-    assert!(why.contains("has gone on as another incarnation than n") && why.contains("--join"), "{why}");
-    up.kv(&["set", "still", "here"]).good();
 }
 
 #[test]

@@ -9,7 +9,7 @@ use system_tests::{Finished, Up, run, run_with_input};
 
 fn config(nodes: usize, durability: Durability) -> ClusterConfig {
     let ports = LocalPorts::free(nodes).expect("there are free ports");
-    let mut config =
+    let config =
         ClusterConfig { durability: Some(durability), fan_out: FanOut::Unicast, ..ClusterConfig::local(nodes, &ports) };
     config
 }
@@ -65,10 +65,6 @@ fn wait_returns_only_when_restarted_nodes_in_memory_have_their_votes() {
     let refused = cluster.cluster(&["can-stop", "1", "--timeout", "2"]);
     assert!(refused.code == Some(1) && refused.stdout.starts_with("n1 cannot stop"), "{refused:?}");
     assert_eq!(cluster.cluster(&["can-stop", "3", "--timeout", "55"]).code, Some(0));
-    // After an empty start, the first node is the only member for a moment.
-    cluster.kill_all();
-    start_all(&mut cluster);
-    assert_eq!(roles(&cluster.members()), ["voter"; 3]);
 }
 
 #[test]

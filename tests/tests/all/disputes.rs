@@ -15,7 +15,7 @@ fn an_operator_chooses_the_state_if_no_majority_agrees() {
     let _running: Vec<_> = nodes.config.nodes.iter().map(|entry| start(entry.node())).collect();
     nodes.cluster(&["init"]).good();
     nodes.cluster(&["wait", "--timeout", "60"]).good();
-    assert!(nodes.cluster(&["accept-state", "2"]).bad(1).contains("no dispute"));
+    assert!(nodes.cluster(&["accept-state", "2"]).bad(1).contains("no replica waits for a decision"));
 
     let mut client: Client = Client::connect(&nodes.config.client_options()).unwrap();
     assert!(matches!(client.write(&Bytes::from_static(b"write")), Outcome::Ok(_)));

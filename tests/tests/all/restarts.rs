@@ -100,9 +100,13 @@ fn a_waiting_node_continues_with_a_backup_that_is_restored_under_it() {
     cluster.cluster(&["backup", &scratch.path("backup")]).good();
     cluster.kill_all();
     std::fs::remove_dir_all(scratch.path("data")).expect("the node has had data");
+    // A process has died while it created its first store.
+    std::fs::create_dir_all(scratch.path("data/node-1/registers")).expect("the directory can be created");
+    std::fs::write(scratch.path("data/node-1/registers/conf"), [b'x'; 58]).expect("the file can be written");
     cluster.start(1);
     until("the node waits", || said(&cluster, &["status"]).contains(ADVICE));
     assert!(said(&cluster, &["cluster", "restore", &scratch.path("backup")]).contains("restored n1"));
+    assert!(cluster.init(&["--timeout", "55"]).bad(1).contains("has data"));
     cluster.cluster(&["wait"]).good();
     assert_eq!(kv(&cluster, &["get", "x"]), Some(0));
 }

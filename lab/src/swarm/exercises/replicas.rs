@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use hovercraft_core::LogIndex;
+use hovercraft_core::admin::Overview;
 use hovercraft_core::node::StopReason;
+use hovercraft_core::{LogIndex, NodeId};
 use rand::Rng;
 use rand::seq::SliceRandom;
 
@@ -137,16 +138,38 @@ pub(super) fn changed_program(site: &mut Site) -> Result {
     stop(c).map(drop)
 }
 
+/// Checks that a replica which differs from a majority with another program keeps its state, and
+/// that no node may stop meanwhile. Then the operator decides for the majority, or goes back.
+fn hold(c: &mut Cluster, held: u16, sound: u16) -> Result {
+    c.note(format!("n{sound} takes over while the repair of n{held} is held"));
+    _ = c.request_transfer(Some(sound));
+    c.load(10 * MS, 2 * SECOND);
+    forbid(c.counters(held).states_repaired > 0, || "another program has overwritten a state".to_owned())?;
+    let members = c.node(sound).map(|node| node.members_report());
+    let statuses = c.all().into_iter().filter_map(|id| status(c, id)).collect();
+    let overview = members.map(|members| Overview::new(members, statuses));
+    let may_stop = |id: &u16| overview.as_ref().is_some_and(|all| all.without(NodeId(*id)).objections.is_empty());
+    let stoppable = c.all().into_iter().find(may_stop);
+    forbid(stoppable.is_some(), || format!("node {stoppable:?} may stop while a repair is held"))?;
+    if c.chance(0.5) {
+        c.accept_state_of_leader(held);
+    } else {
+        c.restart_with(held, 0);
+    }
+    Ok(())
+}
+
 /// A bug damages a minority of the replicas, of which one may run the next version. One wrong reply
 /// shows the damage. These replicas notice it, and then serve neither clients nor peers, however long
-/// their repair takes. No other replica gives up its state.
+/// their repair takes or is held. No other replica gives up its state.
 pub(super) fn diverged_replicas(site: &mut Site) -> Result {
     let is_durable = site.rng().random_bool(0.8);
     let c = start(site, &[3, 5, 5, 5], is_durable)?;
     let mut damaged = c.all();
     damaged.shuffle(c.rng());
     let sound = damaged.split_off(damaged.len() / 2);
-    if is_durable && c.chance(0.4) {
+    let is_upgraded = is_durable && c.chance(0.4);
+    if is_upgraded {
         c.note(format!("n{} runs the next version", damaged[0]));
         c.restart_with(damaged[0], 1);
         agree(c)?;
@@ -177,6 +200,9 @@ pub(super) fn diverged_replicas(site: &mut Site) -> Result {
     forbid(answers.hits() > 0, || "a diverged replica answers a client".to_owned())?;
     forbid(chunks.hits() > 0, || "a diverged replica serves its snapshot".to_owned())?;
     delays.iter().for_each(|rule| c.stop(rule));
+    if is_upgraded {
+        hold(c, damaged[0], sound[0])?;
+    }
     agree(c)?;
     let wronged = sound.iter().find(|id| c.counters(**id).states_diverged > 0);
     forbid(wronged.is_some(), || format!("the sound replica {wronged:?} gives up its state"))?;

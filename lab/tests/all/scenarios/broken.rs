@@ -6,9 +6,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
-    aggregator, bodies, callers, changes, client_keys, clients, clusters, congestion, disks, divergence, elections,
-    forgetful, introductions, leaders, leases, members, messages, moves, multicast, old_copies, overload, paths, plain,
-    reads, recordings, repairs, replay, routers, starts, timers_and_messages,
+    aggregator, bodies, bundles, callers, changes, client_keys, clients, clusters, congestion, disks, divergence,
+    elections, forgetful, introductions, leaders, leases, members, messages, moves, multicast, old_copies, overload,
+    paths, plain, reads, recordings, repairs, replay, routers, starts, timers_and_messages,
 };
 use crate::{durability, normal_path};
 
@@ -64,6 +64,10 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::DivergedLeads, divergence::a_diverged_leader_transfers_leadership),
     (Mutation::DivergedServes, divergence::a_diverged_replica_serves_no_snapshot),
     (Mutation::DivergedStays, divergence::a_diverged_follower_fetches_a_fresh_state),
+    (Mutation::OtherProgramOverwrites, replay::no_node_can_stop_until_an_operator_decides_between_two_programs),
+    (Mutation::StopIgnoresAlarms, replay::no_node_can_stop_until_an_operator_decides_between_two_programs),
+    (Mutation::CatchUpEndsHold, replay::the_last_state_of_a_program_outlasts_a_backlog_and_a_restart),
+    (Mutation::RestartEndsHold, replay::the_last_state_of_a_program_outlasts_a_backlog_and_a_restart),
     (Mutation::ReplayUnchecked, replay::nodes_that_all_get_a_changed_program_stop_and_can_go_back),
     (Mutation::UnverifiedAnswers, replay::an_unverified_state_causes_no_answer_no_snapshot_and_no_new_version),
     (Mutation::UnverifiedSnapshot, replay::an_unverified_state_causes_no_answer_no_snapshot_and_no_new_version),
@@ -71,6 +75,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::AnyChangeAccepted, replay::an_accepted_change_is_not_asked_again_and_hides_no_later_one),
     (Mutation::AcceptanceForgotten, replay::an_accepted_change_is_not_asked_again_and_hides_no_later_one),
     (Mutation::DisputeEndless, replay::replicas_that_accept_from_different_snapshots_end_with_the_state_of_the_leader),
+    (Mutation::MarkedExecuted, bundles::operations_on_which_classify_panics_are_refused_and_the_rest_takes_effect),
     (Mutation::ExecutedSkipped, clusters::an_executed_entry_cannot_be_skipped),
     (Mutation::PlainCopyOrdered, clients::a_reused_rid_names_a_new_request),
     (Mutation::NoticeBeyondVerified, messages::a_commit_notice_commits_nothing_in_a_divergent_log),

@@ -7,7 +7,7 @@ use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, Node, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::scenario::Rule;
-use r2p2::client::{Completion, Kind, Outcome};
+use r2p2::client::{Completion, Kind, NotExecuted, Outcome};
 use r2p2::wire::BUNDLE_MAX;
 use simulator::registers::Request::{self, Add, Get};
 use simulator::registers::decode_reply;
@@ -18,12 +18,21 @@ const MS: Duration = Duration::from_millis(1);
 /// The register whose writes panic.
 const FATAL: u64 = 13;
 
-/// Registers that panic after a write to [`FATAL`].
+/// The register whose operations panic before they are ordered.
+const UNCLASSIFIED: u64 = 14;
+
+/// The register with which the state cannot be hashed.
+const UNHASHED: u64 = 15;
+
+/// Registers that panic after a write to [`FATAL`], and when they classify an operation on
+/// [`UNCLASSIFIED`] or hash a state that has [`UNHASHED`].
 #[derive(Default)]
 struct Fragile(Registers);
 
 impl StateMachine for Fragile {
     fn classify(request: &[u8]) -> Class {
+        let is_fatal = matches!(Request::decode(request), Some(Add(UNCLASSIFIED, _) | Get(UNCLASSIFIED)));
+        assert!(!is_fatal, "the scenario asks for a panic");
         Registers::classify(request)
     }
 
@@ -37,6 +46,7 @@ impl StateMachine for Fragile {
     }
 
     fn state_hash(&self) -> Option<u64> {
+        assert_eq!(self.0.value(UNHASHED), 0, "the scenario asks for a panic");
         self.0.state_hash()
     }
 
@@ -97,6 +107,34 @@ fn operations_of_one_turn_share_a_request_an_entry_and_an_answer() {
     s.client(0).begin_together(WRITES);
     assert_eq!(replies(&mut s, 4), [1, 11, 111, 1111].map(Some));
     assert_eq!((requests.hits(), s.last(leader) - last, answers.hits()), (1, 1, 1));
+}
+
+#[test]
+pub(super) fn operations_on_which_classify_panics_are_refused_and_the_rest_takes_effect() {
+    // The checkers call the service too, and report its panics.
+    let mut s = bundling(|config| config.checks = false);
+    let is_refused = |end: &Completion| matches!(end.outcome, Outcome::NotExecuted(NotExecuted::Refused(_)));
+    let requests = watch(&mut s, "request", 4);
+    s.client(0).begin_together([Add(UNCLASSIFIED, 1), Add(1, 1), Add(UNCLASSIFIED, 1), Add(1, 10)]);
+    assert_eq!(ends(&mut s, 4).iter().map(is_refused).collect::<Vec<_>>(), [true, false, true, false]);
+    assert!(requests.hits() > 0);
+    for request in [Get(UNCLASSIFIED), Add(UNCLASSIFIED, 1)] {
+        s.client(0).begin(request);
+        assert!(is_refused(&ends(&mut s, 1)[0]));
+    }
+    s.converge();
+    for id in 1..=3 {
+        assert_eq!([1, UNCLASSIFIED].map(|register| s.service::<Fragile>(id).0.value(register)), [11, 0]);
+    }
+}
+
+#[test]
+fn a_panic_of_the_state_hash_ends_no_node() {
+    // The checkers call the service too, and report its panics.
+    let mut s = bundling(|config| config.checks = false);
+    s.client(0).value(Add(UNHASHED, 1));
+    s.run_for(1000 * MS);
+    assert_eq!((s.client(0).value(Add(UNHASHED, 1)), s.running().len()), (2, 3));
 }
 
 #[test]

@@ -5,9 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::admin::Overview;
 use hovercraft_core::node::{ChangedReplies, StatusReport, StopReason};
 use hovercraft_core::service::BoxError;
-use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachine};
+use hovercraft_core::{Class, Context, LogIndex, NodeId, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use r2p2::wire::{Header, Packet};
 use simulator::registers::Request::{Add, Get};
@@ -213,6 +214,67 @@ pub(super) fn a_later_version_that_breaks_the_old_behaviour_is_blamed_within_a_s
     let difference = status(&c.s, upgraded).unwrap().difference.expect("the replica has diverged");
     assert_eq!(difference.affected_from, equal_at + 1);
     assert!(difference.upgrade.unwrap().contains("runs version 2 (build 0000000000000002)"));
+}
+
+/// A cluster in which one node runs a build that has just executed a write differently.
+fn with_changed_node(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> (Cluster, u16) {
+    let mut c = Cluster::new(nodes, change);
+    let upgraded = c.s.elect() % nodes + 1;
+    c.write(1);
+    c.restart(upgraded, 2, None);
+    c.until_healthy();
+    c.write(CHANGED);
+    (c, upgraded)
+}
+
+#[test]
+pub(super) fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
+    for goes_back in [false, true] {
+        let (mut c, upgraded) = with_changed_node(5, |_| {});
+        let leader = c.s.leader().unwrap();
+        c.restart(leader, 1, None);
+        c.write(1);
+        c.s.run_for(20 * SECOND);
+        let members = c.s.node(leader).unwrap().members_report();
+        let overview = Overview::new(members, c.all().filter_map(|id| status(&c.s, id)).collect());
+        for id in c.all() {
+            assert!(overview.without(NodeId(id)).objections.concat().contains("go back"), "n{id}");
+            assert_eq!(overview.unready(Some(NodeId(id))).is_empty(), id != upgraded, "n{id}");
+        }
+        if goes_back {
+            c.restart(upgraded, 1, None);
+        } else {
+            c.s.accept_state_of_leader(upgraded);
+        }
+        c.until_healthy();
+        assert_eq!(c.s.service::<Scaling<1>>(upgraded).registers.value(CHANGED), 1);
+    }
+}
+
+#[test]
+pub(super) fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
+    let (mut c, kept) = with_changed_node(3, |config| {
+        let limits = &mut config.node.limits;
+        (limits.window_entries_max, limits.retention.entries_max) = (4, 4);
+    });
+    for _ in 0..3 {
+        (0..40).for_each(|_| _ = c.s.client(0).value(Add(1, 1)));
+        c.all().filter(|id| *id != kept).for_each(|id| _ = c.s.take_snapshot(id));
+        c.s.run_for(SECOND);
+    }
+    assert_eq!(c.s.service::<Scaling<1>>(kept).registers.value(CHANGED), 2);
+    c.restart(kept, 2, None);
+    c.s.run_for(3 * SECOND);
+    assert!(status(&c.s, kept).unwrap().is_repair_held);
+
+    // The operator decides that only this node is right.
+    c.all().filter(|id| *id != kept).for_each(|id| c.s.kill(id));
+    c.s.run_for(SECOND);
+    c.s.begin_recovery(kept);
+    c.s.recover(kept).unwrap();
+    c.s.run_for(3 * SECOND);
+    assert!(status(&c.s, kept).unwrap().unready().is_none());
+    assert_eq!(c.s.service::<Scaling<1>>(kept).registers.value(CHANGED), 2);
 }
 
 #[test]

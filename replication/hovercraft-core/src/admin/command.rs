@@ -86,8 +86,8 @@ pub enum AdminCommand {
     /// Confirm that the clock of the receiving node is right, although it has jumped. For a short
     /// time that node, as a leader, lets the agreed time of day follow the clocks in any direction.
     AcceptTime,
-    /// If the replicas differ and no majority agrees, let the receiving node replace its state by
-    /// that of its leader (protocol.md §7.13).
+    /// Let the receiving node replace its state by that of its leader, if no majority agrees or if
+    /// its repair is held (protocol.md §7.13).
     AcceptState {
         /// The node whose state is right. The command is refused unless that node leads.
         node: NodeId,

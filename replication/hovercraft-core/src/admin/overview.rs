@@ -106,8 +106,12 @@ impl Overview {
 
     /// Whether the other voters keep a majority if `node` stops now. Only ready voters count, and
     /// during a change of the membership they must be a majority before and after it.
+    ///
+    /// No node can stop while a member may have the last right state, or while the programs behave
+    /// differently. A rolling upgrade would otherwise give the wrong program a majority.
     pub fn without(&self, node: NodeId) -> StopVerdict {
         let membership = &self.members.membership;
+        let alarms: Vec<String> = membership.members.keys().filter_map(|id| self.alarm(*id)).collect();
         let others = || membership.voters().filter(|id| id.node() != node);
         // A leaving voter is not ready, so it counts in neither majority. It may stop at any time.
         let counts =
@@ -120,6 +124,7 @@ impl Overview {
             .and_then(|(id, _)| membership.promoting(id).ok());
         let future = promoted.as_ref().unwrap_or(membership);
         let objections = match self.leader() {
+            _ if !alarms.is_empty() && !mutated!(StopIgnoresAlarms) => alarms,
             Err(reason) => vec![reason],
             Ok(_) if membership.of_node(node).is_none() && !membership.removed.contains_key(&node) => {
                 vec![format!("the cluster has no node {node}")]
@@ -139,8 +144,43 @@ impl Overview {
         StopVerdict { remaining, objections }
     }
 
+    /// Why the state of a member needs the decision of an operator, and the choices.
+    fn alarm(&self, id: MemberId) -> Option<String> {
+        let (node, status) = (id.node(), self.status(id.node())?);
+        if status.is_repair_held {
+            let cause = status.difference.as_ref().map(|difference| difference.summary()).unwrap_or_default();
+            Some(format!(
+                "{node} differs from a majority with another program, and keeps its state: {cause}. If {node} has the \
+                 new program, go back: restart it with the previous one. If the majority is right, run `hovercraft \
+                 cluster accept-state` with one of its nodes. If only {node} is right, stop all other nodes and run \
+                 `hovercraft cluster recover {}`. Decide soon: once its log is full, {node} stores no further writes",
+                node.0
+            ))
+        } else if let Some(index) = status.disputed_at {
+            Some(format!(
+                "{node} finds no majority for any state at entry {index}. Start missing nodes, or choose a state with \
+                 `hovercraft cluster accept-state`"
+            ))
+        } else {
+            let index = status.halted.filter(|_| self.has_other_build(status))?;
+            Some(format!(
+                "the service on {node} has panicked on entry {index}, and other nodes run another program. Restart \
+                 {node} with a program that can execute the entry"
+            ))
+        }
+    }
+
+    /// Whether a member runs another build than the one with this report.
+    fn has_other_build(&self, status: &StatusReport) -> bool {
+        let members = self.members.membership.members.keys().filter_map(|id| self.status(id.node()));
+        members.filter(|other| !other.is_waiting()).any(|other| other.build != status.build)
+    }
+
     /// Why a member is not ready, beginning with its name.
     fn unready_member(&self, id: MemberId) -> Option<String> {
+        if let Some(alarm) = self.alarm(id) {
+            return Some(alarm);
+        }
         let reason = match self.status(id.node()) {
             None if mutated!(SilenceTakenForReady) => None,
             None => Some("it does not answer".to_owned()),
@@ -152,7 +192,12 @@ impl Overview {
             Some(_) if mutated!(AnswerTakenForReady) => None,
             Some(status) => status.unready().or_else(|| self.doubt_of_leader(id, status).map(str::to_owned)),
         };
-        reason.map(|reason| format!("{}: {reason}", id.node()))
+        // The verdict on a new program comes up to half a second after it has caught up.
+        let is_untried = |status: &StatusReport| !status.is_compared && self.has_other_build(status);
+        let is_untried =
+            self.status(id.node()).is_some_and(|status| status.role != "unreplicated" && is_untried(status));
+        let untried = is_untried.then(|| "its state has not been compared with that of the other program yet".into());
+        reason.or(untried).map(|reason| format!("{}: {reason}", id.node()))
     }
 
     /// Why the leader does not confirm a process that reports itself as ready.
@@ -250,6 +295,25 @@ mod tests {
             assert_eq!(may_stop(&overview), [3], "flaw {number}");
             let reasons = [None, Some(NodeId(2)), Some(NodeId(3))].map(|node| overview.unready(node).len());
             assert_eq!(reasons, [1, 0, 1], "flaw {number}");
+        }
+    }
+
+    #[test]
+    fn no_node_can_stop_while_one_may_have_the_last_right_state() {
+        let alarms: [fn(&mut StatusReport); 3] = [
+            |status| status.is_repair_held = true,
+            |status| status.disputed_at = Some(7),
+            |status| status.halted = Some(7),
+        ];
+        for (number, alarm) in alarms.into_iter().enumerate() {
+            let mut overview = group(&[Voter; 5]);
+            overview.statuses[4].build = 1;
+            assert_eq!(overview.unready(None).len(), 5, "no state is compared yet");
+            overview.statuses.iter_mut().for_each(|status| status.is_compared = true);
+            assert_eq!(may_stop(&overview), [1, 2, 3, 4, 5]);
+            alarm(&mut overview.statuses[4]);
+            assert_eq!((may_stop(&overview), overview.unready(None).len()), (vec![], 1), "alarm {number}");
+            assert_eq!(overview.unready(Some(NodeId(2))), [""; 0]);
         }
     }
 

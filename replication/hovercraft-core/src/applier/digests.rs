@@ -77,7 +77,7 @@ impl StateDigests {
         self.0.get(&member)?.back().copied()
     }
 
-    fn at(&self, member: MemberId, index: LogIndex) -> Option<&StateHash> {
+    pub(crate) fn at(&self, member: MemberId, index: LogIndex) -> Option<&StateHash> {
         self.0.get(&member)?.iter().find(|hash| hash.index == index)
     }
 
@@ -121,14 +121,19 @@ impl StateDigests {
     }
 
     /// Returns a member that contradicts `me` at `index`, with its program, if an upgrade explains
-    /// the difference. It does not if a member with the program of `me` contradicts too.
-    pub(crate) fn other_program(&self, me: MemberId, index: LogIndex) -> Option<(MemberId, Program)> {
+    /// the difference: all members that contradict run another program, or a quorum does.
+    pub(crate) fn other_program(
+        &self,
+        me: MemberId,
+        index: LogIndex,
+        members: &Membership,
+    ) -> Option<(MemberId, Program)> {
         let own = self.at(me, index)?;
-        let rival =
-            |member: &MemberId| Some((*member, self.at(*member, index).filter(|of| of.contradicts(own))?.program));
-        let mut rivals = self.0.keys().filter_map(rival);
-        let is_explained = rivals.clone().all(|(_, program)| program != own.program);
-        rivals.next().filter(|_| is_explained)
+        let rival = |member| self.at(member, index).filter(|of| of.contradicts(own)).map(|of| of.program);
+        let is_other = |member| rival(member).is_some_and(|program| program != own.program);
+        let is_explained = members.is_quorum(is_other) || self.0.keys().all(|of| rival(*of) != Some(own.program));
+        let other = *self.0.keys().find(|member| is_explained && is_other(**member))?;
+        Some((other, rival(other)?))
     }
 
     /// Returns the newest index at which both members have a hash, if they differ there.

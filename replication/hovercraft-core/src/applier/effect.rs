@@ -90,7 +90,7 @@ r2p2::counters! {
     /// Messages to clients without a session, which have no effect.
     messages_without_session,
     /// Requests refused as not executed: the version in force does not know them, their client is
-    /// one of another service, or its key permits only reads.
+    /// one of another service, its key permits only reads, or `classify` has panicked on them.
     requests_refused,
     /// Writes refused because the key of their client permits only reads.
     writes_forbidden,

@@ -57,7 +57,8 @@ const SECTION_NUMBERING: u16 = 5;
 /// [`view`](crate::StateMachine::view) does.
 pub struct Frozen {
     head: Head,
-    service: Box<dyn SnapshotView>,
+    /// The error is the message of a panic.
+    service: Result<Box<dyn SnapshotView>, String>,
     tables: Vec<Image>,
     /// See [`Frozen::origin`].
     origin: (u64, u64),
@@ -87,7 +88,7 @@ pub(super) struct Sections {
 
 impl Frozen {
     pub(super) fn new(head: Head, service: &dyn Machine, origin: (u64, u64)) -> Self {
-        let (service, tables) = scope::collect(|| service.view());
+        let (service, tables) = scope::collect(|| catch(|| service.view()));
         Self { head, service, tables: tables.into_iter().map(Image::of).collect(), origin }
     }
 
@@ -107,7 +108,7 @@ impl Frozen {
     fn write_without_tables(self, to: &mut dyn Write) -> io::Result<Vec<Image>> {
         self.head.write(to)?;
         let mut blocks = BlockWriter::new(to);
-        let write = || catch(|| self.service.write(&mut blocks));
+        let write = || self.service.and_then(|view| catch(|| view.write(&mut blocks)));
         let (written, late) = if self.tables.is_empty() { (write(), Vec::new()) } else { scope::collect(write) };
         written.unwrap_or_else(|panic| Err(io::Error::other(format!("the service panicked: {panic}"))))?;
         if !late.is_empty() {

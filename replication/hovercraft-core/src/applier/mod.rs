@@ -53,8 +53,9 @@ use crate::table::{ByteTable, Store, scope};
 use answering::{Answer, Answering};
 pub use config::ApplierConfig;
 pub use effect::{ApplierCounters, Effect};
+pub(crate) use failure::catch;
 pub use failure::{ApplyPanic, Halt, RestoreError};
-use failure::{Cause, Panic, catch};
+use failure::{Cause, Panic};
 pub use frozen::Frozen;
 use frozen::Head;
 use health::Health;
@@ -354,6 +355,9 @@ impl Applier {
         };
         let (request, is_replier) = (&entry.request, entry.replier == self.me);
         let effect = match admission {
+            Admission::Execute if entry.is_refused() && request.is_refused => {
+                self.refuse(turn.index, entry, refusal::OF_PANIC, send)
+            }
             Admission::Execute if entry.is_forbidden() => {
                 self.counters.writes_forbidden += 1;
                 let standing = request.session.map(|session| self.sessions().standing(session.client));

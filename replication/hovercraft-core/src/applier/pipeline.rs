@@ -68,7 +68,7 @@ impl Pipeline {
         for (work, number) in upcoming.take(self.depth).zip(replicated.number() + 1..) {
             let &Work::Apply(Committed { index, ref entry, ref body, replayed, .. }) = work else { return };
             time = time.max(entry.time);
-            if entry.kind != EntryKind::Request || entry.is_forbidden() || health.skips(index) || time >= due {
+            if entry.kind != EntryKind::Request || entry.is_refused() || health.skips(index) || time >= due {
                 return;
             }
             if let Some(session) = entry.request.session {

@@ -10,6 +10,10 @@ use crate::session::Standing;
 /// Start of the reason with which a node refuses a write of a client whose key lacks that right.
 pub const ONLY_READS: &str = "the key of this client permits only reads";
 
+/// Reason for a request on which the leader's service has panicked before it was ordered.
+pub(super) const OF_PANIC: &str =
+    "the service has panicked when it decoded or classified this request; the log of the leader has the message";
+
 /// Maximum length of the answer to an introduction in bytes.
 const OBJECTION_LEN_MAX: usize = 1024;
 

@@ -473,7 +473,12 @@ impl Replicated {
 
     /// Hash of the whole state; `None` if the service has no state hash.
     pub(super) fn state_hash(&self) -> Option<u64> {
-        self.service.state_hash().map(|service| mix(&[service, self.hash_without_service()]))
+        self.hash_of_service().map(|service| mix(&[service, self.hash_without_service()]))
+    }
+
+    /// A panic counts as no hash. It would otherwise end every replica, and again after a restart.
+    fn hash_of_service(&self) -> Option<u64> {
+        catch(|| self.service.state_hash()).ok()?
     }
 
     /// The hashes that replicas compare.
@@ -482,7 +487,7 @@ impl Replicated {
             index: self.applied,
             version: self.settings.service_version(),
             replies: self.hash_without_service(),
-            state: self.service.state_hash(),
+            state: self.hash_of_service(),
         }
     }
 

@@ -51,12 +51,13 @@ impl Committed {
     #[inline]
     pub fn for_each_operation(self, mut each: impl FnMut(Self)) {
         let Self { index, entry, received, replayed, .. } = self;
-        let Bundling::Bundle { count, reads } = entry.request.bundling else { return each(self) };
+        let Bundling::Bundle { count, reads, refused } = entry.request.bundling else { return each(self) };
         let mut position = 0;
         entry.request.for_each_operation(self.body, |request, body| {
             let is_member = request.bundling == Bundling::Member;
             let read_only =
                 entry.read_only || is_member && !mutated!(BundledReadsWritten) && reads >> position & 1 == 1;
+            let request = RequestHead { is_refused: refused >> position & 1 == 1, ..request };
             let part = Part { position, is_last: !is_member || position + 1 == count };
             each(Self { index, entry: Entry { request, read_only, ..entry }, body, received, replayed, part });
             position += 1;

@@ -83,6 +83,9 @@ pub struct RequestHead {
     pub only_reads: bool,
     /// Whether that key has the right of operators, on which a service may depend.
     pub operates: bool,
+    /// In an entry: whether the service has panicked when the leader classified this operation. Every
+    /// replica then refuses it (protocol.md §7.9). A bundle has a bit for each operation instead.
+    pub is_refused: bool,
     /// Whether the request is a bundle, or was in one.
     pub bundling: Bundling,
 }
@@ -99,6 +102,9 @@ pub enum Bundling {
         /// In an entry: one bit for each operation that is a read, from the lowest. The leader decides
         /// that for all replicas, whose programs may classify a request differently during an upgrade.
         reads: u32,
+        /// In an entry: one bit for each operation that [is refused](RequestHead::is_refused), and so
+        /// is no read.
+        refused: u32,
     },
     /// The request is one operation from a bundle, so its answer may share a packet. No message or
     /// record has such a head.
@@ -117,6 +123,7 @@ impl RequestHead {
         key: 0,
         only_reads: false,
         operates: false,
+        is_refused: false,
         bundling: Bundling::Alone,
     };
 
@@ -128,7 +135,8 @@ impl RequestHead {
         let nonce = extensions.entry_index.filter(|_| session.is_none()).unwrap_or(0);
         let (key, only_reads) = extensions.key.map_or((0, false), |key| (key.number, !key.may(ClientKey::WRITE)));
         let operates = extensions.key.is_some_and(|key| key.may(ClientKey::OPERATE));
-        let bundling = extensions.bundle.map_or(Bundling::Alone, |count| Bundling::Bundle { count, reads: 0 });
+        let bundling =
+            extensions.bundle.map_or(Bundling::Alone, |count| Bundling::Bundle { count, reads: 0, refused: 0 });
         Self { client, rid, session, nonce, key, only_reads, operates, bundling, ..Self::NONE }
     }
 
@@ -282,6 +290,12 @@ impl Entry {
         self.request.only_reads && !self.read_only && self.kind == EntryKind::Request && !mutated!(ReadersWrite)
     }
 
+    /// Whether every replica refuses the operation because of what the entry states.
+    #[inline]
+    pub fn is_refused(&self) -> bool {
+        self.is_forbidden() || self.request.is_refused && !mutated!(MarkedExecuted)
+    }
+
     /// Encodes the entry for the network and for the disk.
     pub fn to_bytes(&self) -> [u8; ENTRY_LEN] {
         let mut flags = self.mark.to_bits() << MARK_SHIFT;
@@ -343,6 +357,19 @@ const OPERATES_BIT: u32 = 1 << 29;
 /// The other four have the bits of its reads.
 const BUNDLE_BIT: u32 = 1 << 30;
 
+/// The bit of the encoded body length that says [`RequestHead::is_refused`], or that a bundle has such
+/// an operation.
+///
+/// Each operation of that bundle is a write (0), a read (1) or refused (2). The eight bytes of the
+/// first unacknowledged seq then have a number with these digits in base 3, from the lowest, and
+/// with the distance above them.
+const REFUSED_BIT: u32 = 1 << 28;
+
+/// Maximum distance of a bundle's first unacknowledged seq from its seq.
+pub(crate) const BUNDLE_DISTANCE_MAX: u64 = 1 << 13;
+
+const _: () = assert!(3u64.pow(BUNDLE_MAX as u32).checked_mul(BUNDLE_DISTANCE_MAX + 1).is_some());
+
 /// Length of an encoded [`RequestHead`] in bytes. A flag outside of it says whether the request has
 /// a session.
 pub(crate) const HEAD_LEN: usize = 68;
@@ -357,11 +384,17 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
     bytes[4..20].copy_from_slice(&head.client.ipv6().octets());
     let rights = if head.only_reads { ONLY_READS_BIT } else { 0 } | if head.operates { OPERATES_BIT } else { 0 };
     let (bundle, unacked) = match head.bundling {
-        Bundling::Bundle { count, reads } => {
+        Bundling::Bundle { count, reads, refused: 0 } => {
             let distance = session.seq.wrapping_sub(session.first_unacked) as u32;
             (BUNDLE_BIT | u32::from(count) << 16, u64::from(reads) << 32 | u64::from(distance))
         }
-        Bundling::Alone | Bundling::Member => (0, session.first_unacked),
+        Bundling::Bundle { count, reads, refused } => {
+            let digit = |at| u64::from((reads >> at & 1) + 2 * (refused >> at & 1));
+            let distance = session.seq.wrapping_sub(session.first_unacked);
+            let number = (0..BUNDLE_MAX).rfold(distance, |number, at| number * 3 + digit(at));
+            (BUNDLE_BIT | REFUSED_BIT | u32::from(count) << 16, number)
+        }
+        Bundling::Alone | Bundling::Member => (if head.is_refused { REFUSED_BIT } else { 0 }, session.first_unacked),
     };
     bytes[20..24].copy_from_slice(&(head.body_len | rights | bundle).to_be_bytes());
     bytes[24..28].copy_from_slice(&head.key.to_be_bytes());
@@ -379,11 +412,20 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
     let u64_at = |at: usize| u64::from(u32_at(at)) << 32 | u64::from(u32_at(at + 4));
 
     let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
-    let (body_len, bundling, first_unacked) = match u32_at(20) & !(ONLY_READS_BIT | OPERATES_BIT) {
+    let (body_len, bundling, first_unacked) = match u32_at(20) & !(ONLY_READS_BIT | OPERATES_BIT | REFUSED_BIT) {
         len if len & BUNDLE_BIT == 0 => (len, Bundling::Alone, u64_at(44)),
         _ => {
-            let bundling = Bundling::Bundle { count: bytes[21].clamp(2, BUNDLE_MAX), reads: u32_at(44) };
-            (u16_at(22).into(), bundling, u64_at(36).wrapping_sub(u32_at(48).into()))
+            let (mut reads, mut refused, mut distance) = (u32_at(44), 0, u64::from(u32_at(48)));
+            if u32_at(20) & REFUSED_BIT != 0 {
+                (reads, distance) = (0, u64_at(44));
+                for at in 0..BUNDLE_MAX {
+                    reads |= u32::from(distance % 3 == 1) << at;
+                    refused |= u32::from(distance % 3 == 2) << at;
+                    distance /= 3;
+                }
+            }
+            let bundling = Bundling::Bundle { count: bytes[21].clamp(2, BUNDLE_MAX), reads, refused };
+            (u16_at(22).into(), bundling, u64_at(36).wrapping_sub(distance))
         }
     };
     let session = has_session.then(|| Session { client: u64_at(28), seq: u64_at(36), first_unacked });
@@ -394,6 +436,7 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
         bundling,
         only_reads: u32_at(20) & ONLY_READS_BIT != 0,
         operates: u32_at(20) & OPERATES_BIT != 0,
+        is_refused: u32_at(20) & (REFUSED_BIT | BUNDLE_BIT) == REFUSED_BIT,
         session,
         nonce: if has_session { 0 } else { u64_at(36) },
         identity: Digest(u128::from(u64_at(52)) << 64 | u128::from(u64_at(60))),
@@ -424,6 +467,7 @@ mod tests {
                 key: 0x0102_0304,
                 only_reads: false,
                 operates: false,
+                is_refused: false,
             },
             time: Instant::from_nanos(0x0102_0304_0506_0708),
         }
@@ -450,6 +494,12 @@ mod tests {
         assert_eq!(Entry::parse(&forbidden.to_bytes()), Some(forbidden));
         let read = Entry { read_only: true, ..forbidden };
         assert_eq!([write, forbidden, read].map(|entry| entry.is_forbidden()), [false, true, false]);
+    }
+
+    #[test]
+    fn a_refusal_survives_the_encoding() {
+        let entry = Entry { request: RequestHead { is_refused: true, ..sample().request }, ..sample() };
+        assert_eq!(Entry::parse(&entry.to_bytes()), Some(entry));
     }
 
     #[test]
@@ -502,10 +552,10 @@ mod tests {
     }
 
     #[test]
-    fn the_head_of_a_bundle_keeps_its_reads_and_its_first_unacknowledged_seq() {
-        for distance in [0, u32::MAX.into()] {
+    fn the_head_of_a_bundle_keeps_its_reads_its_refusals_and_its_first_unacknowledged_seq() {
+        for (distance, refused) in [(0, 0), (BUNDLE_DISTANCE_MAX, 0), (0, 2), (BUNDLE_DISTANCE_MAX, 0x7fff_fffa)] {
             let session = Some(Session { client: 3, seq: 1 << 40, first_unacked: (1 << 40) - distance });
-            let bundling = Bundling::Bundle { count: BUNDLE_MAX, reads: 0x8000_0005 };
+            let bundling = Bundling::Bundle { count: BUNDLE_MAX, reads: 0x8000_0005, refused };
             let head = RequestHead {
                 session,
                 bundling,

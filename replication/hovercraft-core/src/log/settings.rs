@@ -379,8 +379,8 @@ const KEYS: [Key; 7] = [
     },
 ];
 
-/// Upper bound on [`SessionLimits::seq_window`]. Each session takes one bit for each seq.
-const SEQ_WINDOW_MAX: u64 = 1 << 20;
+/// Upper bound on [`SessionLimits::seq_window`]. An entry could not hold the bundles of a wider window.
+const SEQ_WINDOW_MAX: u64 = super::entry::BUNDLE_DISTANCE_MAX;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct SettingsMessage {

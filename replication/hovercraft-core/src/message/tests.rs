@@ -150,7 +150,6 @@ prop_compose! {
         nonce in any::<u64>(), (only_reads, operates) in any::<(bool, bool)>(),
     ) -> RequestHead {
         RequestHead {
-bundling: crate::log::entry::Bundling::Alone,
             client: Address::v4(Ipv4Addr::from(ip), port),
             rid,
             session: session.map(|(client, seq, first_unacked)| Session { client, seq, first_unacked }),
@@ -160,6 +159,7 @@ bundling: crate::log::entry::Bundling::Alone,
             key,
             only_reads,
             operates,
+            ..RequestHead::NONE
         }
     }
 }

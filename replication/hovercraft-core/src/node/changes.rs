@@ -187,6 +187,11 @@ impl Changes<'_> {
             AdminCommand::Snapshot { .. } if self.config.mode == Mode::Unreplicated => {
                 return refused(RefusalReason::Unsupported, "an unreplicated node takes no snapshots");
             }
+            AdminCommand::Snapshot { .. } if self.execution.divergence().is_repair_held() => {
+                let why = "this replica differs from the majority, and takes no snapshot; to save its state, stop it \
+                           and copy its data directory";
+                return refused(RefusalReason::Unsupported, why);
+            }
             AdminCommand::Snapshot { .. } if self.execution.divergence().diverged_at().is_some() => {
                 return refused(RefusalReason::Busy, "the state of this replica has diverged; try again");
             }

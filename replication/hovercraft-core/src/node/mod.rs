@@ -547,7 +547,7 @@ impl Node {
             return;
         }
         if let Some(leader) = &mut self.leader {
-            leader.set_members(self.peers.members(), self.replica.raft());
+            leader.set_members(now, self.peers.members(), self.replica.raft());
         }
         self.intake.set_acknowledging(self.acknowledges_handshakes(now));
     }
@@ -1443,7 +1443,8 @@ impl Node {
     /// Continues from a received snapshot, if it goes beyond the commit index of this node.
     fn continue_from(&mut self, now: Instant, info: SnapshotInfo, meta: &Meta) {
         let (SnapshotInfo { index, term, .. }, raft, out) = (info, self.replica.raft(), &mut self.out);
-        if raft.is_leader() || index <= raft.commit() {
+        let is_held = self.execution.divergence().is_repair_held() && !mutated!(CatchUpEndsHold);
+        if raft.is_leader() || index <= raft.commit() || is_held {
             return out.counters_mut().snapshots_outdated += 1;
         }
         if raft.log().term_at(index) == Some(term) {

@@ -80,6 +80,8 @@ impl Report<'_> {
             halted: self.execution.halted(),
             halted_position: self.execution.halt().map_or(0, |halt| halt.position.into()),
             diverged_at: divergence.diverged_at(),
+            is_repair_held: divergence.is_repair_held(),
+            is_compared: divergence.is_compared(),
             disputed_at: divergence.disputed_at(),
             confirmed: divergence.confirmed(),
             difference: divergence.difference().cloned(),
@@ -114,6 +116,7 @@ impl Report<'_> {
             obstacle: self.obstacle().map(|obstacle| obstacle.to_string()),
             boot_id: None,
             hears_data: false,
+            has_heard_data: false,
             is_changing: raft.is_membership_uncommitted() || log.settings_since() > raft.commit(),
             awaited: raft.committed_membership().awaited.iter().map(|node| node.0.into()).collect(),
         }
@@ -154,6 +157,8 @@ impl Report<'_> {
             Some(Obstacle::OldCopy)
         } else if let Some(repair) = self.repair {
             Some(Obstacle::Damaged(repair.position()))
+        } else if self.execution.divergence().is_repair_held() {
+            Some(Obstacle::RepairHeld)
         } else if self.execution.divergence().diverged_at().is_some() {
             Some(Obstacle::Diverged)
         } else if let Some(index) = self.execution.halted() {

@@ -117,6 +117,13 @@ pub struct StatusReport {
     /// fresh state.
     #[prost(uint64, optional, tag = "70")]
     pub diverged_at: Option<u64>,
+    /// Whether this replica keeps its diverged state, because the majority runs another program. No
+    /// node [can stop](crate::admin::Overview::without) meanwhile.
+    #[prost(bool, tag = "75")]
+    pub is_repair_held: bool,
+    /// Whether a majority has confirmed the state of this replica since the process started.
+    #[prost(bool, tag = "76")]
+    pub is_compared: bool,
     /// The index from which on the replicas differ, if no majority of them agrees.
     #[prost(uint64, optional, tag = "71")]
     pub disputed_at: Option<u64>,
@@ -192,6 +199,9 @@ pub struct StatusReport {
     /// Whether a waiting node hears a node with data at present.
     #[prost(bool, tag = "151")]
     pub hears_data: bool,
+    /// Whether a node with data has ever answered this waiting process.
+    #[prost(bool, tag = "152")]
+    pub has_heard_data: bool,
 }
 
 impl StatusReport {
@@ -299,6 +309,12 @@ impl Difference {
         Self { affected_from, upgrade: Some(upgrade) }
     }
 
+    /// A difference to a majority with another program, which an earlier process has found.
+    pub(super) fn before_restart(affected_from: LogIndex) -> Self {
+        let upgrade = "the replay has given the state that differed from a majority with another program";
+        Self { affected_from, upgrade: Some(upgrade.to_owned()) }
+    }
+
     /// The remedy for the operator.
     pub fn remedy(&self) -> &'static str {
         if self.upgrade.is_some() {
@@ -380,6 +396,8 @@ pub(super) enum Obstacle {
     Damaged(LogIndex),
     #[error("its state differs from that of the majority")]
     Diverged,
+    #[error("its state differs from that of a majority with another program, and may be the right one")]
+    RepairHeld,
     #[error("its service has panicked on entry {0}")]
     Halted(LogIndex),
     #[error("it knows no leader")]

@@ -143,6 +143,9 @@ pub enum TransferError {
     /// The command names no successor, and there is none.
     #[error("the leader is the only voter, so no other node can lead")]
     OnlyVoter,
+    /// The successor would hand leadership over at once.
+    #[error("the state of {0} differs from that of the majority, so it cannot lead")]
+    Diverged(NodeId),
 }
 
 /// Reason why a backup failed. The partial copy is discarded.

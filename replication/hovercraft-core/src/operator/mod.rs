@@ -445,6 +445,12 @@ impl<T: Transport> Operator<T> {
         if to.is_none() && report.membership.incoming().all(|voter| voter.node() == before) {
             return Err(TransferError::OnlyVoter);
         }
+        // A diverged leader hands over at once, so each repetition would cause two elections.
+        if let Some((id, member)) = to.and_then(|to| report.membership.of_node(to))
+            && self.status(member.addresses.requests, PATIENCE).await.is_ok_and(|status| status.diverged_at.is_some())
+        {
+            return Err(TransferError::Diverged(id.node()));
+        }
         let is_done =
             |report: &MembersReport| report.leader.is_some_and(|now| to.map_or(now != before, |to| now == to));
         Ok((before, self.carry_out(&AdminCommand::Transfer { to }, patience, is_done).await?))
@@ -841,6 +847,7 @@ impl<T: Transport> Operator<T> {
         let addresses: Vec<Address> = nodes.iter().map(|node| node.address).collect();
         let answers = self.ask(&addresses, &AdminCommand::Status, PATIENCE).await?;
         let (mut boot_ids, mut silent, mut hearing, mut service) = (BTreeMap::new(), Vec::new(), None, None);
+        let mut has_run = false;
         for (&ConfiguredNode { node, address, joins }, (_, answer)) in nodes.iter().zip(answers) {
             let mut boot_id = UNCLAIMED;
             if let Some(answer) = answer {
@@ -850,16 +857,19 @@ impl<T: Transport> Operator<T> {
                 }
                 boot_id = status.boot_id.ok_or(InitError::HasData(node))?;
                 hearing = hearing.or(status.hears_data.then_some(node));
+                has_run |= status.has_heard_data;
                 let (other, name) = service.get_or_insert((node, status.service.clone()));
                 if *name != status.service {
                     let why = format!("{other} runs the service `{name}`, and {node} runs `{}`", status.service);
                     return Err(InitError::Mismatch(why));
                 }
-            } else if !joins && !without.contains(&node) {
+            } else if !without.contains(&node) {
                 silent.push(node);
             }
             boot_ids.extend((!joins).then_some((node, boot_id)));
         }
+        // If the cluster has run, a node that has joined it may have its data.
+        silent.retain(|node| has_run || boot_ids.contains_key(node));
         if mutated!(InitWithSilentNode) && 2 * silent.len() < boot_ids.len() {
             silent.clear();
         }

@@ -165,8 +165,9 @@ impl<S: Service> Typed<S> {
 impl Older {
     /// Whether a request is free of new variants.
     fn knows<S: Service>(&self, request: &[u8]) -> bool {
+        // `is_older` has no limit on nesting.
         self.requests.added().is_none()
-            || is_older::<S::Request>(request, &self.requests)
+            || decode_request::<S::Request>(request).is_some() && is_older::<S::Request>(request, &self.requests)
             || mutated!(UnknownRequestExecuted)
     }
 }
@@ -355,7 +356,7 @@ mod tests {
     use serde::{Deserialize, Serialize};
 
     use super::*;
-    use crate::service::{Effects, IntoStateMachine, KEY_REUSED, with_key};
+    use crate::service::{Effects, IntoStateMachine, KEY_REUSED, NESTING_MAX, with_key};
 
     #[derive(Default, Serialize, Deserialize)]
     struct Stock(BTreeMap<String, u32>);
@@ -438,6 +439,49 @@ mod tests {
         }
         assert!(stock.0.0.is_empty());
         assert!(copy_of_garbage().is_err());
+    }
+
+    /// Keeps its last request within one more level, and returns and sends that.
+    #[derive(Default, Serialize, Deserialize)]
+    struct Nest(Option<Box<Nest>>);
+
+    impl Service for Nest {
+        type Request = Self;
+        type Reply = Self;
+        type Event = Self;
+
+        fn classify(_: &Self) -> Class {
+            Class::Write
+        }
+
+        fn apply(&mut self, request: Self, context: &mut Context<'_, Self>) -> Self {
+            self.0 = Some(request.into());
+            context.send(ClientId(1), self);
+            decode(&encode(self)).unwrap()
+        }
+
+        fn query(&self, request: Self, _: &QueryContext) -> Self {
+            request
+        }
+    }
+
+    #[test]
+    fn requests_replies_and_events_have_a_limit_on_nesting_and_states_have_none() {
+        for (levels, is_refused, is_too_deep) in [
+            (NESTING_MAX - 1, false, false),
+            (NESTING_MAX, false, true),
+            (NESTING_MAX + 1, true, false),
+            (60_000, true, false),
+        ] {
+            let (mut nest, mut effects, mut reply) = (Typed::<Nest>::default(), Effects::default(), Reply::new(1000));
+            let request = Bytes::from([vec![1; levels - 1], vec![0]].concat());
+            assert_eq!(Typed::<Nest>::classify(&request), Class::Write);
+            nest.apply(&mut Context::new(QueryContext::at(1), &mut effects), &request, &mut reply);
+            assert_eq!((reply.refused(), reply.failed()), (is_refused, is_too_deep), "{levels}");
+            assert_eq!(reply.as_bytes().starts_with(b"executed"), is_too_deep);
+            assert_eq!(effects.messages.iter().any(|(_, event)| event.is_empty()), is_too_deep);
+            Typed::<Nest>::default().restore(&nest.snapshot()).unwrap();
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::nesting::{self, NESTING_MAX, TOO_DEEP};
 use super::{KEY_OF_SESSION, Reply};
 
 /// Longest idempotency key in bytes.
@@ -27,10 +28,19 @@ pub fn encode<T: Serialize>(value: &T) -> Bytes {
 
 /// Encodes a value as a reply. Short values need no allocation.
 pub(super) fn encode_into<T: Serialize>(value: &T, reply: &mut Reply) {
-    match postcard::to_slice(value, &mut [0; 128]) {
+    // Each level takes a byte, so a value that fits here is not too deep.
+    match postcard::to_slice(value, &mut [0; NESTING_MAX]) {
         Ok(short) => reply.write(short),
+        Err(_) if nesting::is_too_deep(value) => {
+            reply.fail(&format!("executed, but the reply is nested deeper than {NESTING_MAX} levels"))
+        }
         Err(_) => reply.write(&encode(value)),
     }
+}
+
+/// Encodes an event. One that is nested too deeply becomes empty, so that no client can decode it.
+pub(super) fn encode_event<T: Serialize>(event: &T) -> Bytes {
+    if nesting::is_too_deep(event) { Bytes::new() } else { encode(event) }
 }
 
 /// The error of [`decode`]. Its text names the type, and says what is wrong with the bytes.
@@ -45,7 +55,8 @@ impl From<DecodeError> for String {
     }
 }
 
-/// Decodes a value, which must take up all bytes.
+/// Decodes a stored value, which must take up all bytes. It may be nested to any depth, so use
+/// [`decode_message`] for bytes from a client.
 ///
 /// # Errors
 /// If the bytes are no value of the type, or if further bytes follow it.
@@ -58,7 +69,19 @@ impl From<DecodeError> for String {
 /// assert!(decode::<u8>(&[1, 2]).is_err());
 /// ```
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    match decode_first(bytes).map_err(DecodeError)? {
+    whole(decode_first(bytes))
+}
+
+/// Decodes a request, a reply or an event, which must take up all bytes.
+///
+/// # Errors
+/// As [`decode`], and if the value is nested deeper than [`NESTING_MAX`] levels.
+pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    whole(nesting::take(bytes).map_err(|error| explain(error, bytes, name::<T>())))
+}
+
+fn whole<T>(first: Result<(T, &[u8]), String>) -> Result<T, DecodeError> {
+    match first.map_err(DecodeError)? {
         (value, []) => Ok(value),
         (_, rest) => Err(DecodeError(format!("{} bytes follow a complete {}", rest.len(), name::<T>()))),
     }
@@ -66,7 +89,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
 
 /// Decodes a request, and the idempotency key behind it if there is one.
 pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&str>)> {
-    let (request, rest) = postcard::take_from_bytes(bytes).ok()?;
+    let (request, rest) = nesting::take(bytes).ok()?;
     if rest.is_empty() {
         return Some((request, None));
     }
@@ -80,14 +103,17 @@ pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Op
 
 /// Decodes a value, and returns the bytes behind it.
 pub(super) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
-    postcard::take_from_bytes(bytes).map_err(|error| {
-        let why = match error {
-            // Postcard drops the text of such an error.
-            postcard::Error::SerdeDeCustom => "they have an unknown variant, or a value that a type refuses".to_owned(),
-            other => other.to_string(),
-        };
-        format!("{} bytes are not a valid {}: {why}", bytes.len(), name::<T>())
-    })
+    postcard::take_from_bytes(bytes).map_err(|error| explain(error, bytes, name::<T>()))
+}
+
+fn explain(error: postcard::Error, bytes: &[u8], name: &str) -> String {
+    let why = match error {
+        // Postcard drops the text of such an error.
+        postcard::Error::SerdeDeCustom => "they have an unknown variant, or a value that a type refuses".to_owned(),
+        TOO_DEEP => format!("they are nested deeper than {NESTING_MAX} levels"),
+        other => other.to_string(),
+    };
+    format!("{} bytes are not a valid {name}: {why}", bytes.len())
 }
 
 fn name<T>() -> &'static str {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use r2p2::Instant;
 use serde::{Deserialize, Serialize};
 
-use super::codec::encode;
+use super::codec::encode_event;
 use super::history::History;
 use super::timers::{Timers, TooManyTimers};
 use super::wall_clock::{AgreedClock, UnixTime};
@@ -257,12 +257,12 @@ impl<'a, E> Context<'a, E> {
     }
 
     /// Sends a message to a client. See [`send_bytes`](Self::send_bytes) for what the client
-    /// receives.
+    /// receives. It cannot decode an event of more than [`NESTING_MAX`](super::NESTING_MAX) levels.
     pub fn send(&mut self, client: ClientId, event: &E)
     where
         E: Serialize,
     {
-        self.send_bytes(client, encode(event));
+        self.send_bytes(client, encode_event(event));
     }
 }
 

@@ -4,7 +4,7 @@ use crate::service::BoxError;
 use bytes::Bytes;
 
 use super::Introduction;
-use super::codec::{decode, encode};
+use super::codec::{decode_message, encode};
 use super::typed::Service;
 
 /// The requests, replies and events that clients exchange with a service.
@@ -60,11 +60,11 @@ impl<S: Service> Interface for S {
     }
 
     fn decode_reply(reply: Bytes) -> Result<S::Reply, BoxError> {
-        Ok(decode(&reply)?)
+        Ok(decode_message(&reply)?)
     }
 
     fn decode_event(event: Bytes) -> Result<S::Event, BoxError> {
-        Ok(decode(&event)?)
+        Ok(decode_message(&event)?)
     }
 }
 

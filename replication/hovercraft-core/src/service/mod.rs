@@ -18,6 +18,7 @@ mod history;
 mod idempotency;
 mod interface;
 mod machine;
+mod nesting;
 mod parallel;
 mod reply;
 pub mod schema;
@@ -31,13 +32,14 @@ use std::io::{self, Read, Write};
 use bytes::Bytes;
 
 pub use adapter::Typed;
-pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, encode};
+pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode};
 pub(crate) use context::Caller;
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
 pub use history::History;
 pub use idempotency::{KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEY_REUSED, KEYS_MAX, with_key};
 pub use interface::Interface;
 pub use machine::Machine;
+pub use nesting::NESTING_MAX;
 pub(crate) use parallel::{Access, Loan, PartitionSet};
 pub use parallel::{
     Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Partitions, Parts, partition_of,

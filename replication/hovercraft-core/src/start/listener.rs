@@ -114,10 +114,7 @@ impl<'a, H: Host> Listener<'a, H> {
         (self.may_ask, self.hears_data) = (is_silent, !is_silent && self.hears_data);
         let reason = format!("{}, and {wait}{todo}", self.state());
         if self.reason.as_ref() != Some(&reason) {
-            match self.unusable_data {
-                Some(_) => tracing::error!(node = %self.config.node, "the node waits, because {reason}"),
-                None => tracing::warn!(node = %self.config.node, "the node waits, because {reason}"),
-            }
+            tracing::warn!(node = %self.config.node, "the node waits, because {reason}");
             self.reason = Some(reason);
         }
     }
@@ -171,6 +168,7 @@ impl<'a, H: Host> Listener<'a, H> {
             obstacle: Some(self.reason()),
             boot_id: self.unusable_data.is_none().then_some(boot_id),
             hears_data: self.hears_data,
+            has_heard_data: self.has_heard_data,
             service: own.name().to_owned(),
             program_version: own.version(),
             program_fingerprint: own.fingerprint(),
@@ -187,6 +185,9 @@ impl<'a, H: Host> Listener<'a, H> {
         let StartConfig { node, boot_id, ref first, .. } = *self.config;
         if let Some(state) = &self.unusable_data {
             return Err(format!("no cluster begins with {node}, because {state}"));
+        }
+        if self.hears_data {
+            return Err(format!("no cluster begins with {node}, because it hears a node with data"));
         }
         let mut boot_ids = boot_ids.clone();
         if mutated!(InitForAnyProcess) {

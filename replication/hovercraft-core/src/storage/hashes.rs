@@ -10,36 +10,48 @@ pub const HASHES_MAX: usize = 256;
 ///
 /// A hash covers all replies up to its entry, so the newest one suffices to find a difference. The
 /// older ones only tell where it begins. At [`HASHES_MAX`], every second one is dropped.
+///
+/// A replica whose repair is held also stores the hash with which it has [lost](Outcome::Held).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct ConfirmedHashes(Vec<StateHash>);
+pub struct ConfirmedHashes(Vec<(StateHash, Outcome)>);
+
+/// The verdict of the quorum on a stored hash.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Outcome {
+    /// The quorum has the same hash.
+    Confirmed,
+    /// The quorum has another hash and another program. A replay that gives this hash again has the
+    /// state that was held.
+    Held,
+}
 
 impl ConfirmedHashes {
     /// Adds a hash. It replaces those from its index on.
-    pub fn push(&mut self, hash: StateHash) {
+    pub fn push(&mut self, hash: StateHash, outcome: Outcome) {
         self.remove_from(hash.index);
         if self.0.len() == HASHES_MAX {
             self.0 = self.0.iter().copied().skip(1).step_by(2).collect();
         }
-        self.0.push(hash);
+        self.0.push((hash, outcome));
     }
 
     /// Adds the hashes of a later batch.
     pub fn update(&mut self, later: &Self) {
-        later.iter().for_each(|hash| self.push(hash));
+        later.iter().for_each(|(hash, outcome)| self.push(hash, outcome));
     }
 
     /// Removes the hashes up to `index`, because a snapshot or a comparison has covered them.
     pub fn remove_up_to(&mut self, index: LogIndex) {
-        self.0.drain(..self.0.partition_point(|hash| hash.index <= index));
+        self.0.drain(..self.0.partition_point(|(hash, _)| hash.index <= index));
     }
 
     /// Removes the hashes from `index` on.
     pub fn remove_from(&mut self, index: LogIndex) {
-        while self.0.pop_if(|hash| hash.index >= index).is_some() {}
+        while self.0.pop_if(|(hash, _)| hash.index >= index).is_some() {}
     }
 
     /// The hashes, the oldest first.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = StateHash> + DoubleEndedIterator {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (StateHash, Outcome)> + DoubleEndedIterator {
         self.0.iter().copied()
     }
 
@@ -52,7 +64,7 @@ impl ConfirmedHashes {
 impl FromIterator<StateHash> for ConfirmedHashes {
     fn from_iter<I: IntoIterator<Item = StateHash>>(hashes: I) -> Self {
         let mut all = Self::default();
-        hashes.into_iter().for_each(|hash| all.push(hash));
+        hashes.into_iter().for_each(|hash| all.push(hash, Outcome::Confirmed));
         all
     }
 }
@@ -66,7 +78,7 @@ mod tests {
     }
 
     fn indices(hashes: &ConfirmedHashes) -> Vec<LogIndex> {
-        hashes.iter().map(|hash| hash.index).collect()
+        hashes.iter().map(|(hash, _)| hash.index).collect()
     }
 
     #[test]

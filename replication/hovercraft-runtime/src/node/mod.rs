@@ -86,6 +86,23 @@ use crate::client::Operator;
 use crate::config::ClusterConfig;
 use crate::metrics::{MetricsListener, Subject};
 
+/// Size in bytes of the stack of a thread that runs the service. Serde recurses once for each level
+/// of a state, whose nesting has no limit. Pages that are never used take no memory.
+const SERVICE_STACK: usize = 64 << 20;
+
+/// Prepares a thread that runs code of the service.
+fn service_thread(name: String) -> thread::Builder {
+    thread::Builder::new().name(name).stack_size(SERVICE_STACK)
+}
+
+/// Runs code of the service on a stack of its usual size, and waits for the result.
+fn on_service_stack<T: Send>(work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
+    thread::scope(|scope| {
+        let thread = service_thread("trial".to_owned()).spawn_scoped(scope, work)?;
+        Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
+}
+
 /// Starts node `node` of the group that `config` describes, on threads of this process.
 ///
 /// A durable node needs the [engines](crate::storage::Engines). `hovercraft::start` installs them, and
@@ -139,7 +156,7 @@ fn start_machine(
     let resumed = unidentified.resume()?;
     let service = (service, versions, stamp);
     let parts = Parts { config: config.clone(), unidentified, service, endpoint, publisher, stopper: stopper.clone() };
-    let thread = thread::Builder::new().name(format!("{node}-network"));
+    let thread = service_thread(format!("{node}-network"));
     let thread = match resumed {
         Some(startup) => parts.assemble(startup).map(|driver| thread.spawn(move || driver.run(realtime)))?,
         None => thread.spawn(move || parts.wait()?.map_or(Ok(()), |driver| driver.run(realtime))),

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::admin::AdminCommand;
-use hovercraft_core::node::{StatusReport, StopReason};
+use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::Operator;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts, Threads};
-use hovercraft_runtime::node::NodeError;
 
 use crate::harness::{Cluster, counter, number};
 
@@ -49,10 +48,10 @@ fn durable_nodes_continue_from_their_stored_data() {
     }
 }
 
-/// §7.5: a node that returns without its data has lost its vote. The other members remember its
-/// boot id, also after restarts.
+/// §7.5: a node that returns without its data has lost its vote. It becomes a new incarnation
+/// with unchanged options.
 #[test]
-fn a_node_without_its_data_is_refused_even_after_its_peers_restarted() {
+fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
     let mut cluster = Cluster::start(3, |config| {
         config.fan_out = FanOut::Unicast;
         config.durability = Some(Durability::Os);
@@ -68,15 +67,7 @@ fn a_node_without_its_data_is_refused_even_after_its_peers_restarted() {
     for node in 0..3 {
         cluster.restart(node);
     }
-    let refused = cluster.nodes[0].take().unwrap().wait().unwrap_err();
-    assert!(matches!(refused, NodeError::Stopped(StopReason::OtherProcess { .. })), "{refused}");
     assert_eq!(number(client.write(b"add a 1")), 2);
-
-    // The new data has been refused, so it is deleted too. With `join`, the node then asks the
-    // group to add it.
-    fs::remove_dir_all(cluster.config.node_dir(NodeId(1)).unwrap()).unwrap();
-    cluster.config.nodes[0].join = true;
-    cluster.restart(0);
     cluster.until(|| cluster.voters() == [(1, 2), (2, 1), (3, 1)]);
     cluster.stop(1);
     assert_eq!(number(client.write(b"add a 1")), 3, "the new incarnation must count towards the majority");

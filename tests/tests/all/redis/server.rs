@@ -28,7 +28,7 @@ impl Wrapped {
         let real =
             prerequisites::check("redis", all.into_iter().find(|path| path.is_file()).ok_or("it is not in PATH"))?;
         let ports = LocalPorts::free(count).unwrap();
-        let mut config = ClusterConfig {
+        let config = ClusterConfig {
             durability: Some(durability),
             fan_out: FanOut::Unicast,
             ..ClusterConfig::local(count, &ports)
@@ -155,6 +155,7 @@ fn a_node_whose_log_is_not_read_serves_a_server_that_logs() {
     let mut command = cluster.command();
     command.args(["node", "--app", "redis", "--id", "1", "--config"]).arg(cluster.nodes.path());
     let mut node = Process::spawn(command.env("RUST_LOG", "warn").stderr(Stdio::piped())).unwrap();
+    cluster.nodes.init(&["--timeout", "55"]).good();
     let script = "for n = 1, 5000 do redis.log(redis.LOG_WARNING, 'noise' .. string.rep('x', 900)) end return 7";
     cluster.connect().expect(&format!("EVAL \"{script}\" 0"), "7");
     let mut lines = BufReader::new(node.take_stderr().unwrap()).lines().map(Result::unwrap);

@@ -91,7 +91,7 @@ impl<'a> Request<'a> {
                 Some(Self { head: request, body, class: Class::Read, is_answered: true })
             }
             Work::Apply(Committed { entry, body, replayed, .. })
-                if entry.kind == EntryKind::Request && !entry.is_forbidden() =>
+                if entry.kind == EntryKind::Request && !entry.is_refused() =>
             {
                 let is_answered = entry.replier == me && !replayed;
                 let class = if entry.read_only { Class::Read } else { Class::Write };

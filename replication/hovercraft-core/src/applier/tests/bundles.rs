@@ -21,7 +21,7 @@ impl Group {
         let is_read = |body: &str| u32::from(Text::classify(body.as_bytes()) == Class::Read);
         let reads = operations.iter().zip(0..).map(|((_, body), at)| is_read(body) << at).sum();
         (entry.request.bundling, entry.request.body_len) =
-            (Bundling::Bundle { count: writer.count(), reads }, body.len() as u32);
+            (Bundling::Bundle { count: writer.count(), reads, refused: 0 }, body.len() as u32);
         assert_eq!(Entry::parse(&entry.to_bytes()), Some(entry));
         let whole =
             Committed { index: self.index, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE };

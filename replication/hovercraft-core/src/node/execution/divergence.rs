@@ -7,6 +7,9 @@
 //! from then on: no answer, no message to a client, no snapshot. Its log is still right, so it
 //! votes and acknowledges as before. The snapshot of another member ends this.
 //!
+//! If the quorum runs another program, the diverged replica may have the last right state. Its
+//! repair is then *held* until an operator decides, or until a quorum runs its program.
+//!
 //! If no hash has a quorum, only an operator can decide. A replica then *defers* to its leader: it
 //! counts as diverged if the leader has another hash.
 
@@ -17,12 +20,13 @@ use r2p2::Instant;
 
 use crate::applier::Work;
 use crate::applier::digests::{StateDigests, Verdict};
-use crate::config::NodeConfig;
+use crate::config::{NodeConfig, Program};
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::message::{Message, StateHash};
 use crate::node::output::{ChangedReplies, Outbox, StopReason};
 use crate::node::status::Difference;
+use crate::storage::hashes::Outcome;
 
 /// Log time between two hashes. It is no setting, because it must be equal on all nodes.
 const PERIOD: Duration = Duration::from_millis(250);
@@ -51,6 +55,10 @@ pub(crate) struct Divergence {
     confirmed: LogIndex,
     /// The index at which a quorum had another hash, until the state is replaced.
     diverged_at: Option<LogIndex>,
+    /// Whether the diverged state stays, because the quorum that differs runs another program.
+    is_repair_held: bool,
+    /// Whether a quorum has confirmed a hash since this process started.
+    is_compared: bool,
     /// The time and the index from which on the hashes differ although none has a quorum.
     dispute: Option<(Instant, LogIndex)>,
     /// The index of a dispute that has lasted for [`DISPUTE_PATIENCE`].
@@ -74,6 +82,16 @@ impl Divergence {
     /// The index at which a quorum had another hash than this replica, until its state is replaced.
     pub(crate) fn diverged_at(&self) -> Option<LogIndex> {
         self.diverged_at
+    }
+
+    /// Whether no snapshot may replace the diverged state.
+    pub(crate) fn is_repair_held(&self) -> bool {
+        self.is_repair_held
+    }
+
+    /// Whether a quorum has confirmed a hash since this process started.
+    pub(crate) fn is_compared(&self) -> bool {
+        self.is_compared
     }
 
     /// The index from which on the replicas differ, if no quorum has agreed for a while.
@@ -112,6 +130,8 @@ impl Divergence {
             round: (Instant::ZERO, 0),
             confirmed: 0,
             diverged_at: None,
+            is_repair_held: false,
+            is_compared: false,
             dispute: None,
             disputed_at: None,
             defers: false,
@@ -211,34 +231,48 @@ impl Divergence {
     }
 
     /// Compares the hashes, and stops all use of the state if it differs from that of a quorum.
-    /// Snapshots are trusted again from the index `untouched` on. Returns the hash that a quorum
-    /// has newly confirmed.
+    /// Snapshots are trusted again from the index `untouched` on. Returns a hash with which
+    /// the next replay is to be compared.
     pub(super) fn judge(
         &mut self,
         now: Instant,
         raft: &Consensus,
         untouched: LogIndex,
         out: &mut Outbox,
-    ) -> Option<StateHash> {
+    ) -> Option<(StateHash, Outcome)> {
+        let (me, members) = (self.config.me, raft.membership());
+        if self.is_repair_held {
+            let has_my_program = |of| self.digests.newest(of).is_some_and(|of| of.program == self.config.program());
+            self.is_repair_held = !members.is_quorum(|member| member != me && has_my_program(member));
+        }
         if self.diverged_at.is_some() || mutated!(HashesIgnored) {
             return None;
         }
-        let node = self.config.me.node();
-        match self.digests.judge(self.config.me, self.open_from, raft.membership())? {
+        let node = me.node();
+        match self.digests.judge(me, self.open_from, members)? {
             (index, Verdict::Confirmed(hash)) => {
-                (self.confirmed, self.open_from) = (index, index + 1);
+                (self.confirmed, self.open_from, self.is_compared) = (index, index + 1, true);
                 (self.dispute, self.disputed_at, self.defers) = (None, None, false);
-                return Some(hash);
+                return Some((hash, Outcome::Confirmed));
             }
             (index, Verdict::Diverged) => {
-                let difference = self.explain(index);
+                let other = self.digests.other_program(me, index, members);
+                let difference = self.explain(other);
+                self.is_repair_held = other.is_some() && !self.defers && !mutated!(OtherProgramOverwrites);
+                let until = if self.is_repair_held {
+                    "and keeps its state, which may be the right one"
+                } else {
+                    "until it has fetched a fresh state"
+                };
                 tracing::error!(
                     %node, index, equal_at = self.confirmed,
-                    "the state of this replica differs from that of the majority; it answers no client until it has \
-                     fetched a fresh state. {difference}"
+                    "the state of this replica differs from that of the majority; it answers no client {until}. \
+                     {difference}"
                 );
                 self.difference = Some(difference);
                 self.quarantine(index, untouched, out);
+                let is_stored = self.is_repair_held && !mutated!(RestartEndsHold);
+                return self.digests.at(me, index).filter(|_| is_stored).map(|own| (*own, Outcome::Held));
             }
             (newest, Verdict::Disputed) => {
                 let (since, index) = *self.dispute.get_or_insert((now, newest));
@@ -246,7 +280,7 @@ impl Divergence {
                     return None;
                 }
                 if self.disputed_at.replace(index).is_none() {
-                    let difference = self.explain(newest);
+                    let difference = self.explain(self.digests.other_program(me, newest, members));
                     tracing::error!(
                         %node, index, equal_at = self.confirmed,
                         "the states of the replicas differ, and no majority agrees, so clients may get contradictory \
@@ -260,10 +294,10 @@ impl Divergence {
         None
     }
 
-    /// Describes the difference to the other replicas at `index`.
-    fn explain(&self, index: LogIndex) -> Difference {
+    /// Describes the difference to the other replicas, of which one may have an `other` program.
+    fn explain(&self, other: Option<(MemberId, Program)>) -> Difference {
         let (me, own) = (self.config.me, self.config.program());
-        match self.digests.other_program(me, index) {
+        match other {
             // This program has executed no entry before its snapshot.
             Some((other, program)) => {
                 let equal_at = self.confirmed.max(self.installed);
@@ -276,6 +310,11 @@ impl Divergence {
     /// Lets the leader's state count as right in a dispute, because an operator has decided so.
     pub(super) fn defer(&mut self) {
         self.defers = !mutated!(DisputeEndless);
+    }
+
+    /// Lets the repair begin, because an operator has decided against the state of this replica.
+    pub(super) fn release_repair(&mut self) {
+        self.is_repair_held = false;
     }
 
     /// Gives up the state of this replica, if it defers to the leader and differs from it.
@@ -297,6 +336,17 @@ impl Divergence {
     /// Notes that the replay has given a hash that a quorum confirmed before the restart.
     pub(super) fn note_replayed(&mut self, index: LogIndex) {
         self.confirmed = self.confirmed.max(index);
+    }
+
+    /// Holds the state again that the replay has given at `index`, as before the restart.
+    pub(super) fn note_held(&mut self, index: LogIndex, untouched: LogIndex, out: &mut Outbox) {
+        let difference = Difference::before_restart(self.confirmed.max(self.installed) + 1);
+        tracing::error!(
+            node = %self.config.me.node(), index,
+            "this replica answers no client, and keeps its state, which may be the right one. {difference}"
+        );
+        (self.difference, self.is_repair_held) = (Some(difference), true);
+        self.quarantine(index, untouched, out);
     }
 
     /// Stops all use of a state that the same program has computed differently before the restart.
@@ -334,7 +384,7 @@ impl Divergence {
 
     /// Whether the pause after the last repair has ended.
     pub(super) fn may_repair(&self, now: Instant) -> bool {
-        now >= self.repair_at && !mutated!(DivergedStays)
+        now >= self.repair_at && !self.is_repair_held && !mutated!(DivergedStays)
     }
 
     /// Notes that a repair installs a snapshot now.
@@ -348,6 +398,7 @@ impl Divergence {
         self.digests.retain(|member| member != me);
         self.open_from = self.open_from.max(self.requested + 1);
         (self.dispute, self.disputed_at, self.changed, self.installed) = (None, None, None, index);
+        self.is_repair_held = false;
         if self.diverged_at.take().is_some() {
             tracing::warn!(node = %me.node(), index, "this replica continues from the state of another member");
             out.counters_mut().states_repaired += 1;
@@ -369,7 +420,6 @@ impl Divergence {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Program;
     use crate::node::fixture::*;
 
     /// The hashes of entry 5 from the build with this number.
@@ -379,7 +429,7 @@ mod tests {
 
     /// Judges this replica of build 0, whose hashes at entry 5 are both 1. Members 2 and 3 have
     /// sent the `others`. Member 2 leads.
-    fn judged(others: [(u64, Option<u64>, u64); 2]) -> (Parts, Divergence, Option<StateHash>) {
+    fn judged(others: [(u64, Option<u64>, u64); 2]) -> (Parts, Divergence, Option<(StateHash, Outcome)>) {
         let mut parts = Parts::following(|_| {});
         parts.extend(blanks(5));
         let mut divergence = Divergence::new(&parts.config);
@@ -401,7 +451,7 @@ mod tests {
             ([(2, None, 7), (2, Some(1), 0)], None, true),
         ] {
             let (_, divergence, hash) = judged(others);
-            assert_eq!(hash.map(|hash| hash.state), confirmed, "{others:?}");
+            assert_eq!(hash.map(|(hash, _)| hash.state), confirmed, "{others:?}");
             assert_eq!(divergence.diverged_at(), is_diverged.then_some(5), "{others:?}");
         }
     }
@@ -412,6 +462,17 @@ mod tests {
             let text = judged(builds.map(|build| (2, None, build))).1.difference().unwrap().to_string();
             assert_eq!(text.contains("n2 runs version 1 (build 0000000000000007)"), is_blamed, "{text}");
             assert!(text.contains("from entry 1 on"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_repair_is_held_until_the_other_members_are_a_quorum_with_the_same_program() {
+        let (mut parts, mut divergence, stored) = judged([(2, None, 7); 2]);
+        assert_eq!(stored, Some((hash((1, Some(1), 0)), Outcome::Held)));
+        for (from, may_repair) in [(2, false), (3, true)] {
+            divergence.add_other(member(from), hash((2, None, 0)));
+            divergence.judge(START, parts.replica.raft(), 6, &mut parts.out);
+            assert_eq!(divergence.may_repair(START), may_repair);
         }
     }
 

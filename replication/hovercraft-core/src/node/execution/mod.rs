@@ -41,7 +41,7 @@ use crate::message::StateHash;
 use crate::requests::unordered::Arrival;
 use crate::service::{Descriptor, Misfit};
 use crate::snapshot::SnapshotInfo;
-use crate::storage::hashes::ConfirmedHashes;
+use crate::storage::hashes::{ConfirmedHashes, Outcome};
 
 /// How far this node has executed its log.
 pub(super) struct Execution {
@@ -506,6 +506,7 @@ impl Execution {
         match self.replay.compare(digest.comparable(self.config.program()), out) {
             Comparison::None => {}
             Comparison::Equal => self.divergence.note_replayed(digest.index),
+            Comparison::Held => self.divergence.note_held(digest.index, self.untouched(newest_snapshot), out),
             Comparison::Accepted(last) => {
                 // The nodes replay from different snapshots, so all their states may differ now.
                 self.divergence.defer();
@@ -556,15 +557,15 @@ impl Execution {
     }
 
     /// Compares the state hashes of all members, and stops the use of a diverged state.
-    /// `newest_snapshot` is the index of the newest snapshot that this node has begun. Returns the
-    /// hash that a quorum has newly confirmed.
+    /// `newest_snapshot` is the index of the newest snapshot that this node has begun. Returns a
+    /// hash to store.
     pub(super) fn judge_state(
         &mut self,
         now: Instant,
         newest_snapshot: LogIndex,
         raft: &Consensus,
         out: &mut Outbox,
-    ) -> Option<StateHash> {
+    ) -> Option<(StateHash, Outcome)> {
         self.divergence.judge(now, raft, self.untouched(newest_snapshot), out)
     }
 
@@ -583,8 +584,16 @@ impl Execution {
         }
     }
 
-    /// Lets the leader's state end a dispute, because an operator has chosen it.
+    /// Whether no snapshot may replace the state. The repair is held, or the replay has yet to show
+    /// whether this program computes what another one did.
+    pub(super) fn keeps_state(&self) -> bool {
+        let is_replaying = self.halt.is_none() && self.divergence.diverged_at().is_none();
+        self.divergence.is_repair_held() || is_replaying && self.replay.expects_other_program()
+    }
+
+    /// Lets the leader's state end a dispute or a hold, because an operator has chosen it.
     pub(super) fn defer_to_leader(&mut self) {
+        self.divergence.release_repair();
         if self.divergence.disputed_at().is_some() {
             self.divergence.defer();
         }
@@ -599,6 +608,9 @@ impl Execution {
         kept: impl Iterator<Item = SnapshotInfo>,
         out: &mut Outbox,
     ) -> Option<LogIndex> {
+        if self.divergence.is_repair_held() {
+            return None;
+        }
         let trusted_from = if mutated!(RepairedFromOwnState) { 0 } else { self.divergence.trusted_from() };
         let Some(info) = kept.filter(|info| info.index >= trusted_from).last() else {
             return self.divergence.may_repair(now).then_some(trusted_from);
@@ -615,6 +627,8 @@ impl Execution {
     /// Uses a diverged state again, because an operator lets this node continue alone. Returns
     /// whether the state had diverged.
     pub(super) fn accept_state(&mut self, out: &mut Outbox) -> bool {
+        // This node may never reach the commit indices of the leader that it has lost.
+        self.lag = Lag::default();
         let diverged_at = self.divergence.diverged_at();
         self.divergence.accept(out);
         diverged_at.inspect(|index| self.replay.accept(*index, out)).is_some()

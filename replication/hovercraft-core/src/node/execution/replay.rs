@@ -11,7 +11,7 @@ use crate::config::NodeConfig;
 use crate::id::LogIndex;
 use crate::message::StateHash;
 use crate::node::output::{ChangedReplies, Outbox};
-use crate::storage::hashes::ConfirmedHashes;
+use crate::storage::hashes::{ConfirmedHashes, Outcome};
 
 /// The stored hashes that the applier has not reached yet.
 #[derive(Debug)]
@@ -31,6 +31,8 @@ pub(super) enum Comparison {
     None,
     /// The hashes are equal.
     Equal,
+    /// The hashes are equal, but a quorum with another program has had another one.
+    Held,
     /// The hashes differ, and an operator has accepted that. The stored hashes up to this index are
     /// obsolete.
     Accepted(LogIndex),
@@ -54,7 +56,12 @@ impl Replay {
 
     /// Index of the next hash to compare; `None` if the state is verified.
     pub(super) fn next(&self) -> Option<LogIndex> {
-        self.expected.iter().next().map(|hash| hash.index)
+        self.expected.iter().next().map(|(hash, _)| hash.index)
+    }
+
+    /// Whether another program has computed or contradicted one of the hashes that are still to compare.
+    pub(super) fn expects_other_program(&self) -> bool {
+        self.expected.iter().any(|(hash, outcome)| hash.program != self.config.program() || outcome == Outcome::Held)
     }
 
     /// Whether a stored hash proves that a quorum has executed the entry at `index`, which the
@@ -62,16 +69,19 @@ impl Replay {
     /// proof up.
     pub(super) fn covers(&self, index: LogIndex) -> bool {
         let is_given_up = self.is_accepted || self.config.accept_changed_replies == Some(index);
-        !is_given_up && self.expected.iter().next_back().is_some_and(|last| last.index >= index)
+        !is_given_up && self.expected.iter().next_back().is_some_and(|(last, _)| last.index >= index)
     }
 
     /// Compares a hash of the applier with the stored one of the same index.
     pub(super) fn compare(&mut self, own: StateHash, out: &mut Outbox) -> Comparison {
-        let Some(stored) = self.expected.iter().next().filter(|stored| stored.index == own.index) else {
+        let Some((stored, outcome)) = self.expected.iter().next().filter(|(stored, _)| stored.index == own.index)
+        else {
             return Comparison::None;
         };
         let comparison = if self.is_accepted {
             Comparison::None
+        } else if outcome == Outcome::Held {
+            if own.contradicts(&stored) { Comparison::None } else { Comparison::Held }
         } else if !own.contradicts(&stored) {
             Comparison::Equal
         } else {
@@ -86,7 +96,7 @@ impl Replay {
                 "the replay of the log gives other results than before; continuing with them, as commanded"
             );
             self.is_accepted = true;
-            Comparison::Accepted(self.expected.iter().next_back().map_or(index, |last| last.index))
+            Comparison::Accepted(self.expected.iter().next_back().map_or(index, |(last, _)| last.index))
         };
         self.pass(own.index, out);
         comparison

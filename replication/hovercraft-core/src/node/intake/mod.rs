@@ -20,11 +20,11 @@ use super::execution::Execution;
 use super::output::{AdminRequest, Outbox, Output};
 use super::status::Queue;
 use crate::admin::{AdminCommand, AdminReply, RefusalReason};
-use crate::applier::Work;
+use crate::applier::{Work, catch};
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, NodeId};
-use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
+use crate::log::entry::{BUNDLE_DISTANCE_MAX, Bundling, Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::message::NUMBER_MAX;
 use crate::requests::unordered::Arrival;
@@ -227,29 +227,38 @@ impl Intake {
 
     /// Whether the service takes this request for a read, or all operations of this bundle.
     pub(super) fn is_read(&self, head: &RequestHead, body: &[u8]) -> bool {
-        self.reads(head, body).count_ones() == u32::from(head.operations())
+        self.classify(head, body).0.count_ones() == u32::from(head.operations())
     }
 
-    /// One bit for each operation of a request that the service takes for a read, from the lowest.
+    /// One bit for each operation of a request that the service takes for a read, from the lowest,
+    /// and one for each on which it panics.
     #[inline]
-    fn reads(&self, head: &RequestHead, body: &[u8]) -> u32 {
-        let is_read = |body| u32::from((self.classify)(self.version, body) == Class::Read);
+    fn classify(&self, head: &RequestHead, body: &[u8]) -> (u32, u32) {
+        let bits = |body, position: u32| match catch(|| (self.classify)(self.version, body)) {
+            Ok(class) => (u32::from(class == Class::Read) << position, 0),
+            Err(_) => (0, 1 << position),
+        };
         match head.items(body) {
             Some(mut items) if mutated!(BundleClassedByFirst) => {
-                items.next().map_or(0, |first| is_read(&body[first.body]) * (u32::MAX >> (32 - head.operations())))
+                let all = u32::MAX >> (32 - head.operations());
+                (items.next().map_or(0, |first| bits(&body[first.body], 0).0 * all), 0)
             }
-            Some(items) => items.zip(0..).map(|(item, position)| is_read(&body[item.body]) << position).sum(),
-            None if head.opens_session() => 0,
-            None => is_read(body),
+            Some(items) => {
+                let each = items.zip(0..).map(|(item, position)| bits(&body[item.body], position));
+                each.fold((0, 0), |all, one| (all.0 | one.0, all.1 | one.1))
+            }
+            None if head.opens_session() => (0, 0),
+            None => bits(body, 0),
         }
     }
 
     /// Makes the entry that orders a request.
     pub(super) fn entry_for(&self, head: &RequestHead, body: &[u8], replier: NodeId, time: Instant) -> Entry {
         let kind = if head.opens_session() { EntryKind::SessionOpen } else { EntryKind::Request };
-        let (reads, mut request) = (self.reads(head, body), *head);
-        if let Bundling::Bundle { count, .. } = head.bundling {
-            request.bundling = Bundling::Bundle { count, reads };
+        let ((reads, refused), mut request) = (self.classify(head, body), *head);
+        match head.bundling {
+            Bundling::Bundle { count, .. } => request.bundling = Bundling::Bundle { count, reads, refused },
+            Bundling::Alone | Bundling::Member => request.is_refused = refused != 0,
         }
         let read_only = reads.count_ones() == u32::from(head.operations());
         Entry { kind, read_only, mark: Mark::NONE, replier, request, time }
@@ -494,8 +503,8 @@ impl Intake {
 /// one credit, so none may come through them.
 fn is_valid_bundle(head: &RequestHead, message: &Message) -> bool {
     let is_operation = |session: Session| session.client != 0 && (1..NUMBER_MAX / 2).contains(&session.seq);
-    // An entry has four bytes for this distance, which a window of seqs keeps far lower.
-    let is_near = |session: Session| u32::try_from(session.seq.wrapping_sub(session.first_unacked)).is_ok();
+    // A window of seqs keeps this distance lower.
+    let is_near = |session: Session| session.seq.wrapping_sub(session.first_unacked) <= BUNDLE_DISTANCE_MAX;
     head.session.is_some_and(|session| is_operation(session) && is_near(session))
         && message.extensions.forwarded.is_none()
         && message.body.len() <= usize::from(u16::MAX)

@@ -177,9 +177,9 @@ impl Leader {
     }
 
     /// Adopts the latest membership: `members` are the followers, and all voters may be repliers.
-    pub(super) fn set_members(&mut self, members: &[MemberId], raft: &Consensus) {
+    pub(super) fn set_members(&mut self, now: Instant, members: &[MemberId], raft: &Consensus) {
         let voters: Vec<NodeId> = raft.membership().incoming().map(MemberId::node).collect();
-        self.replicator.set_members(members);
+        self.replicator.set_members(now, members);
         self.orderer.repliers_mut().set_nodes(&voters);
     }
 
@@ -619,7 +619,7 @@ mod tests {
     fn check_finds_followers_that_are_not_the_members() {
         let (parts, mut leader) = Parts::leading(|_| {});
         assert_eq!(leader.check(parts.peers.members(), parts.replica.raft()), Ok(()));
-        leader.set_members(&[member(2)], parts.replica.raft());
+        leader.set_members(START, &[member(2)], parts.replica.raft());
         assert_broken(leader.check(parts.peers.members(), parts.replica.raft()), "not the members");
     }
 }

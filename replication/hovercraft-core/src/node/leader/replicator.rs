@@ -46,6 +46,8 @@ pub(crate) struct Replicator {
     config: Arc<NodeConfig>,
     /// Time of the election.
     elected: Instant,
+    /// When the last follower was added, or else the election.
+    changed_at: Instant,
     followers: Vec<Progress>,
     /// First index that has not been sent to the followers in step.
     next: LogIndex,
@@ -87,9 +89,9 @@ impl Replicator {
     }
 
     /// Whether the process of a follower may still run: it was heard within an election timeout, or
-    /// this leader was elected so recently that it cannot tell.
+    /// this leader knows it so briefly that it cannot tell.
     pub(crate) fn may_run(&self, now: Instant, member: MemberId) -> bool {
-        let heard = self.follower(member).and_then(Progress::heard).unwrap_or(self.elected);
+        let heard = self.follower(member).and_then(Progress::heard).unwrap_or(self.changed_at);
         now.since(heard) <= self.config.timing.election_min()
     }
 
@@ -202,6 +204,7 @@ impl Replicator {
         Self {
             config: Arc::clone(config),
             elected: now,
+            changed_at: now,
             followers: members.iter().map(probed).collect(),
             next: last + 1,
             applied,
@@ -215,11 +218,12 @@ impl Replicator {
     }
 
     /// Adopts a changed membership: `members` are the followers from now on.
-    pub(crate) fn set_members(&mut self, members: &[MemberId]) {
+    pub(crate) fn set_members(&mut self, now: Instant, members: &[MemberId]) {
         self.followers.retain(|follower| members.contains(&follower.member));
         for member in members {
             if self.followers.iter().all(|follower| follower.member != *member) {
                 self.followers.push(Progress::new(*member, &self.config.timing));
+                self.changed_at = now;
             }
         }
     }

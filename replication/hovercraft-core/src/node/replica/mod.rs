@@ -29,6 +29,7 @@ use crate::consensus::{Consensus, Role, Unstable};
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::log::{Log, LogRecord, Retention};
 use crate::message::{AppendAck, AppendEntry, Message, Reject, StateHash, Vote, VoteReply};
+use crate::storage::hashes::Outcome;
 use crate::storage::starts::Starts;
 use crate::storage::{HardState, PeerStorage, StoredRecord};
 
@@ -421,7 +422,7 @@ impl Replica {
     ///
     /// The hash makes its entry committed after a restart. So `news` about the storage of the
     /// members go with it, by which this node recognises a member that has lost that entry.
-    pub(super) fn store_hash(&mut self, hash: StateHash, news: &[PeerStorage]) {
+    pub(super) fn store_hash(&mut self, hash: (StateHash, Outcome), news: &[PeerStorage]) {
         self.persistence.note_hash(hash, news);
     }
 

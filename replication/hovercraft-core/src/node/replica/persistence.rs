@@ -23,6 +23,7 @@ use crate::node::output::{Outbox, Output};
 use crate::node::snapshots::Snapshots;
 use crate::node::status::Queue;
 use crate::storage::hashes::ConfirmedHashes;
+use crate::storage::hashes::Outcome;
 use crate::storage::starts::Starts;
 use crate::storage::{HardState, PeerStorage, Persist, StoredRecord};
 
@@ -160,10 +161,10 @@ impl Persistence {
 
     /// Notes a hash that a quorum has confirmed, and news about the storage of other members. Both
     /// wait for a batch with other contents.
-    pub(super) fn note_hash(&mut self, hash: StateHash, news: &[PeerStorage]) {
+    pub(super) fn note_hash(&mut self, (hash, outcome): (StateHash, Outcome), news: &[PeerStorage]) {
         if self.durable {
             PeerStorage::update(&mut self.peers, news);
-            self.hashes.push(hash);
+            self.hashes.push(hash, outcome);
         }
     }
 
@@ -426,7 +427,7 @@ mod tests {
         for is_busy in [false, true] {
             let mut parts = Parts::new(|_| {});
             let mut persistence = in_new_term(&mut parts);
-            persistence.note_hash(StateHash { index: 1, ..StateHash::default() }, &[]);
+            persistence.note_hash((StateHash { index: 1, ..StateHash::default() }, Outcome::Confirmed), &[]);
             if is_busy {
                 persistence.hard_state_is(HardState { term: 2, vote: None });
             }

@@ -91,7 +91,7 @@ impl Restoration {
     /// A quorum has executed the entry of each hash. So the node can compare its replay without a
     /// leader (protocol.md §7.13).
     pub(crate) fn confirmed(&self) -> LogIndex {
-        self.stored.hashes.iter().map(|hash| hash.index).rfind(|index| *index <= self.last).unwrap_or(0)
+        self.stored.hashes.iter().map(|(hash, _)| hash.index).rfind(|index| *index <= self.last).unwrap_or(0)
     }
 
     /// Reads as much as `journal` has.

@@ -76,6 +76,9 @@ impl Transfer {
         execution: &Execution,
         out: &mut Outbox,
     ) {
+        if execution.keeps_state() && !mutated!(CatchUpEndsHold) {
+            return;
+        }
         // The next transfer waits until the last snapshot is installed. Otherwise the applier would
         // have to install one after the other and would never execute an entry. The leader repeats
         // its message.
@@ -332,12 +335,13 @@ impl Transfer {
         }
     }
 
-    /// Whether this node already knows everything that the snapshot contains.
+    /// Whether this node already knows everything that the snapshot contains, or must keep its state.
     fn is_needless(&self, raft: &Consensus, execution: &Execution) -> bool {
         let Some(receiver) = &self.receiver else { return false };
         let index = receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index);
         let is_sealing = receiver.chunks.as_ref().is_some_and(|chunks| chunks.is_sealing);
-        let is_needless = raft.is_leader() || index < useful_from(raft, execution);
+        let is_held = execution.divergence().is_repair_held() && !mutated!(CatchUpEndsHold);
+        let is_needless = raft.is_leader() || index < useful_from(raft, execution) || is_held;
         is_needless && !is_sealing
     }
 

@@ -241,7 +241,7 @@ impl ArchiveHandle {
     ) -> io::Result<JoinHandle<()>> {
         let own = self.clone();
         let work = move || own.shared.failure.watch(&own.waker, || run_jobs(archive, &mut journal, &jobs, &own));
-        thread::Builder::new().name(name).spawn(work)
+        crate::node::service_thread(name).spawn(work)
     }
 
     fn push(&self, job: Job) {
@@ -325,7 +325,7 @@ fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
     let mut job = Some(job);
     let mut run = || job.take().expect("the job runs once")();
     let done = thread::scope(|scope| {
-        let thread = thread::Builder::new().name("snapshot".to_owned()).spawn_scoped(scope, || {
+        let thread = crate::node::service_thread("snapshot".to_owned()).spawn_scoped(scope, || {
             // The threads that serve requests run first.
             set_priority(Priority::Low);
             run()

@@ -2,7 +2,7 @@
 //! this module reads the files for it, and carries out its writes and its datagrams.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,7 +85,15 @@ impl Unidentified {
         let path = config.node_dir(node)?;
         let safety = if durability == Durability::Sync { Safety::Synced } else { Safety::Written };
         crate::storage::check_trusted(&path)?;
-        let (data, store) = DiskStorage::find(&path, group, node, &store_config(safety));
+        let find = || DiskStorage::find(&path, group, node, &store_config(safety));
+        let (data, store) = match find() {
+            // sled cannot open a database whose creation was interrupted. No journal had been begun.
+            (Data::Damaged { .. }, _) if has_only_registers(&path) => {
+                std::fs::remove_dir_all(path.join(REGISTERS)).map_err(|error| io_error(&error))?;
+                find()
+            }
+            found => found,
+        };
         match &store {
             // No mark permits this node to set aside the data of another process, node or version.
             Err(error @ (StorageError::InUse(_) | StorageError::Foreign { .. } | StorageError::Version { .. })) => {
@@ -188,6 +196,12 @@ impl Files {
     }
 }
 
+/// Whether the registers are the only entry of a data directory.
+fn has_only_registers(path: &Path) -> bool {
+    let is_registers = |entry: io::Result<std::fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == REGISTERS);
+    std::fs::read_dir(path).is_ok_and(|mut entries| entries.all(is_registers))
+}
+
 /// The machine of a waiting node. Its futures block, so they are ready at the first poll.
 struct ThisHost<'a> {
     node: NodeId,
@@ -230,7 +244,8 @@ impl Host for ThisHost<'_> {
     }
 
     fn receive(&mut self) -> Option<(Socket, Address, Bytes)> {
-        self.sockets.take()
+        // A node that is about to restart with new data must not tell `cluster init` that it has none.
+        self.sockets.take().filter(|(socket, ..)| *socket == Socket::Peers || !self.files.has_got_data())
     }
 
     fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {

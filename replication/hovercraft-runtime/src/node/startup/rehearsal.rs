@@ -21,6 +21,7 @@ use super::{old_copy, own_entry, with_snapshot};
 use crate::config::{ClusterConfig, Durability, NodeEntry};
 use crate::metrics::MetricsListener;
 use crate::node::StartError;
+use crate::node::on_service_stack;
 use crate::node::process::{guards, open_sockets};
 use crate::storage::archive::FileArchive;
 use crate::storage::{DiskStorage, Tables, data_in, files};
@@ -121,10 +122,13 @@ impl StoredState {
         self.running.iter().try_for_each(|running| versions.check(running)).map_err(|misfit| misfit.to_string())?;
         DataMisfit::find(&versions, &self.stored).map_err(|misfit| misfit.to_string())?;
         if let Some(source) = self.open().map_err(|error| error.to_string())? {
-            let mut applier = source.applier(Applier::new(service, config.applier_config(node)));
-            source.restore(&mut applier).map_err(|error| error.to_string())?;
-            let failed = |error| format!("the change of the state to version {} fails: {error}", own.version());
-            applier.try_upgrade(&own).map_err(failed)?;
+            let trial = || {
+                let mut applier = source.applier(Applier::new(service, config.applier_config(node)));
+                source.restore(&mut applier).map_err(|error| error.to_string())?;
+                let failed = |error| format!("the change of the state to version {} fails: {error}", own.version());
+                applier.try_upgrade(&own).map_err(failed)
+            };
+            on_service_stack(trial).map_err(|error| StartError::Thread(error).to_string())??;
         }
         Ok(own)
     }
@@ -142,7 +146,8 @@ impl StoredState {
         let Some(source) = self.open()? else { return Ok(service) };
         tracing::info!(%node, "the program has changed; trying to load the snapshot before the start");
         let applier = source.applier(Applier::new(service, config.applier_config(node)));
-        applier.try_snapshot(|applier| source.restore(applier)).map_err(StartError::Restore)
+        let trial = || applier.try_snapshot(|applier| source.restore(applier));
+        on_service_stack(trial).map_err(StartError::Thread)?.map_err(StartError::Restore)
     }
 
     fn open(&mut self) -> Result<Option<Source>, StorageError> {

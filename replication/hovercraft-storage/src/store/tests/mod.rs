@@ -124,7 +124,10 @@ impl TestStore {
     fn open_as(&self, safety: Safety) -> Result<DiskStorage, StorageError> {
         match DiskStorage::open(data(), GroupId(1), N1.node(), &self.config(safety))? {
             Some(store) => Ok(store),
-            None => DiskStorage::create(data(), identity(), &self.config(safety)),
+            None => {
+                let boot_id = self.1.load(Ordering::Relaxed);
+                DiskStorage::create(data(), Identity { boot_id, ..identity() }, &self.config(safety))
+            }
         }
     }
 

@@ -185,7 +185,7 @@ impl Workers {
                 }
             }
         };
-        match thread::Builder::new().name(format!("{}-worker", self.node)).spawn(work) {
+        match crate::node::service_thread(format!("{}-worker", self.node)).spawn(work) {
             Ok(thread) => self.threads.push(thread),
             Err(error) => {
                 self.can_spawn = false;

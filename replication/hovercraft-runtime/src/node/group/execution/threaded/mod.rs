@@ -8,7 +8,7 @@ mod tests;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use hovercraft_core::applier::{Agenda, Applier, Halt, StateDigest};
@@ -79,8 +79,7 @@ impl Threaded {
         let has_pipeline = applier.has_pipeline();
         let apply =
             ApplyThread::new(applier, archive, answers, clock, waker, (Arc::clone(&shared), node, on_panic), recorder);
-        let thread = thread::Builder::new()
-            .name(format!("{node}-apply"))
+        let thread = crate::node::service_thread(format!("{node}-apply"))
             .spawn(move || apply.run(&work, &to_network, returner))?;
         Ok(Self {
             backlog: Backlog::default(),

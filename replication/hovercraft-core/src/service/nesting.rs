@@ -1,0 +1,394 @@
+//! Limits the nesting of requests, replies and events (protocol.md §3.3).
+//!
+//! Serde recurses once for each level of a value, so a short request of a type that contains itself
+//! could overflow the stack of every node. A *level* is an enum, an option, a sequence or a map.
+//! Only these can end a recursive type, and each takes at least one byte.
+
+use postcard::Error;
+use postcard::de_flavors::Slice;
+use serde::de::{
+    Deserialize, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, MapAccess, SeqAccess, VariantAccess,
+    Visitor,
+};
+use serde::ser::{self, Serialize, Serializer};
+
+/// Maximum number of enums, options, sequences and maps within each other in a request, a reply or
+/// an event. It is a part of the format, so all nodes and clients have the same.
+pub const NESTING_MAX: usize = 128;
+
+/// The error for a value with too many levels. Postcard itself never returns it.
+pub(super) const TOO_DEEP: Error = Error::NotYetImplemented;
+
+/// Decodes a value of at most [`NESTING_MAX`] levels, and returns the bytes behind it.
+#[inline]
+pub(super) fn take<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<(T, &'de [u8]), Error> {
+    let mut from = postcard::Deserializer::from_bytes(bytes);
+    let value = T::deserialize(Reader { from: &mut from, levels: Levels(NESTING_MAX), len: bytes.len() })?;
+    Ok((value, from.finalize()?))
+}
+
+/// Whether a value has more than [`NESTING_MAX`] levels. This visits no deeper ones.
+pub(super) fn is_too_deep<T: Serialize>(value: &T) -> bool {
+    value.serialize(Levels(NESTING_MAX)) == Err(TOO_DEEP)
+}
+
+/// The number of levels that a value may still have. As a serializer it only counts them.
+#[derive(Clone, Copy)]
+struct Levels(usize);
+
+impl Levels {
+    #[inline]
+    fn enter(self) -> Result<Self, Error> {
+        self.0.checked_sub(1).map(Self).ok_or(TOO_DEEP)
+    }
+}
+
+/// Reads the structure of a value itself, and leaves primitive values to postcard.
+struct Reader<'a, 'de> {
+    from: &'a mut postcard::Deserializer<'de, Slice<'de>>,
+    levels: Levels,
+    /// Length of the input in bytes.
+    len: usize,
+}
+
+impl Reader<'_, '_> {
+    #[inline]
+    fn enter(self) -> Result<Self, Error> {
+        Ok(Self { levels: self.levels.enter()?, ..self })
+    }
+}
+
+macro_rules! forward {
+    ($($method:ident)*) => {
+        $(#[inline]
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            self.from.$method(visitor)
+        })*
+    };
+}
+
+impl<'de> Deserializer<'de> for Reader<'_, 'de> {
+    type Error = Error;
+
+    forward! {
+        deserialize_any deserialize_ignored_any deserialize_identifier deserialize_unit deserialize_bool
+        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
+        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
+        deserialize_f32 deserialize_f64 deserialize_char deserialize_str deserialize_string
+        deserialize_bytes deserialize_byte_buf
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_unit()
+    }
+
+    #[inline]
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    #[inline]
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let inner = self.enter()?;
+        if bool::deserialize(&mut *inner.from)? { visitor.visit_some(inner) } else { visitor.visit_none() }
+    }
+
+    #[inline]
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let left = usize::deserialize(&mut *self.from)?;
+        visitor.visit_seq(Parts { reader: self.enter()?, left })
+    }
+
+    #[inline]
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let left = usize::deserialize(&mut *self.from)?;
+        visitor.visit_map(Parts { reader: self.enter()?, left })
+    }
+
+    #[inline]
+    fn deserialize_tuple<V: Visitor<'de>>(self, left: usize, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_seq(Parts { reader: self, left })
+    }
+
+    #[inline]
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        len: usize,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_tuple(len, visitor)
+    }
+
+    #[inline]
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_tuple(fields.len(), visitor)
+    }
+
+    #[inline]
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_enum(self.enter()?)
+    }
+}
+
+impl<'de> EnumAccess<'de> for Reader<'_, 'de> {
+    type Error = Error;
+    type Variant = Self;
+
+    #[inline]
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Error> {
+        let index = u32::deserialize(&mut *self.from)?;
+        Ok((seed.deserialize(index.into_deserializer())?, self))
+    }
+}
+
+impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
+    type Error = Error;
+
+    #[inline]
+    fn unit_variant(self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    #[inline]
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Error> {
+        seed.deserialize(self)
+    }
+
+    #[inline]
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_tuple(len, visitor)
+    }
+
+    #[inline]
+    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_tuple(fields.len(), visitor)
+    }
+}
+
+/// The items, entries or fields of one value.
+struct Parts<'a, 'de> {
+    reader: Reader<'a, 'de>,
+    /// Number of those that are still to come.
+    left: usize,
+}
+
+impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
+    type Error = Error;
+
+    #[inline]
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
+        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
+        self.left = left;
+        self.next_value_seed(seed).map(Some)
+    }
+
+    /// The hint decides an allocation, so a length that the input cannot fill gives none.
+    #[inline]
+    fn size_hint(&self) -> Option<usize> {
+        Some(self.left).filter(|left| *left <= self.reader.len)
+    }
+}
+
+impl<'de> MapAccess<'de> for Parts<'_, 'de> {
+    type Error = Error;
+
+    #[inline]
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {
+        self.next_element_seed(seed)
+    }
+
+    #[inline]
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
+        seed.deserialize(Reader { from: &mut *self.reader.from, ..self.reader })
+    }
+
+    #[inline]
+    fn size_hint(&self) -> Option<usize> {
+        SeqAccess::size_hint(self)
+    }
+}
+
+macro_rules! flat {
+    ($($method:ident($($value:ty)?))*) => {
+        $(#[inline]
+        fn $method(self $(, _: $value)?) -> Result<(), Error> {
+            Ok(())
+        })*
+    };
+}
+
+impl Serializer for Levels {
+    type Ok = ();
+    type Error = Error;
+    type SerializeSeq = Self;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeTupleVariant = Self;
+    type SerializeMap = Self;
+    type SerializeStruct = Self;
+    type SerializeStructVariant = Self;
+
+    flat! {
+        serialize_bool(bool) serialize_char(char) serialize_str(&str) serialize_bytes(&[u8])
+        serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
+        serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128)
+        serialize_f32(f32) serialize_f64(f64) serialize_unit() serialize_unit_struct(&'static str)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+
+    fn collect_str<T: ?Sized>(self, _: &T) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_none(self) -> Result<(), Error> {
+        self.enter().map(drop)
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
+        value.serialize(self.enter()?)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result<(), Error> {
+        value.serialize(self)
+    }
+
+    fn serialize_unit_variant(self, _: &str, _: u32, _: &str) -> Result<(), Error> {
+        self.enter().map(drop)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(self, _: &str, _: u32, _: &str, of: &T) -> Result<(), Error> {
+        of.serialize(self.enter()?)
+    }
+
+    fn serialize_tuple_variant(self, _: &str, _: u32, _: &str, _: usize) -> Result<Self, Error> {
+        self.enter()
+    }
+
+    fn serialize_struct_variant(self, _: &str, _: u32, _: &str, _: usize) -> Result<Self, Error> {
+        self.enter()
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Self, Error> {
+        self.enter()
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Self, Error> {
+        self.enter()
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    fn serialize_struct(self, _: &str, _: usize) -> Result<Self, Error> {
+        Ok(self)
+    }
+}
+
+macro_rules! parts {
+    ($($name:ident: $($method:ident($($key:ty)?))*;)*) => {
+        $(impl ser::$name for Levels {
+            type Ok = ();
+            type Error = Error;
+
+            $(#[inline]
+            fn $method<T: Serialize + ?Sized>(&mut self, $(_: $key,)? part: &T) -> Result<(), Error> {
+                part.serialize(*self)
+            })*
+
+            fn end(self) -> Result<(), Error> {
+                Ok(())
+            }
+        })*
+    };
+}
+
+parts! {
+    SerializeSeq: serialize_element();
+    SerializeTuple: serialize_element();
+    SerializeTupleStruct: serialize_field();
+    SerializeTupleVariant: serialize_field();
+    SerializeMap: serialize_key() serialize_value();
+    SerializeStruct: serialize_field(&'static str);
+    SerializeStructVariant: serialize_field(&'static str);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+    use crate::service::{decode, encode};
+
+    #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+    enum Tree {
+        Leaf,
+        Newtype(Box<Tree>),
+        Tuple(u8, Box<Tree>),
+        Struct { name: String, inner: Box<(Tree,)> },
+        Option(Option<Box<Tree>>),
+        Seq(Vec<Tree>),
+        Map(BTreeMap<i32, Tree>),
+    }
+
+    /// Wraps a leaf in these variants. Returns the number of levels too.
+    fn tree(variants: &[u8]) -> (Tree, usize) {
+        variants.iter().fold((Tree::Leaf, 1), |(tree, levels), variant| match variant {
+            0 => (Tree::Newtype(tree.into()), levels + 1),
+            1 => (Tree::Tuple(7, tree.into()), levels + 1),
+            2 => (Tree::Struct { name: "a".into(), inner: (tree,).into() }, levels + 1),
+            3 => (Tree::Option(Some(tree.into())), levels + 2),
+            4 => (Tree::Seq(vec![Tree::Leaf, tree]), levels + 2),
+            _ => (Tree::Map([(-1, tree)].into()), levels + 2),
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn both_directions_have_the_same_limit_and_stored_values_have_none(
+            variants in prop::collection::vec(0..6u8, 78..92),
+        ) {
+            let (tree, levels) = tree(&variants);
+            let bytes = encode(&tree);
+            prop_assert_eq!(is_too_deep(&tree), levels > NESTING_MAX);
+            let expected = if levels > NESTING_MAX { Err(TOO_DEEP) } else { Ok((tree.clone(), &[][..])) };
+            prop_assert_eq!(take(&bytes), expected);
+            prop_assert_eq!(decode(&bytes), Ok(tree));
+        }
+
+        #[test]
+        fn shallow_bytes_are_decoded_as_postcard_does(bytes in prop::collection::vec(0..8u8, 0..24)) {
+            prop_assert_eq!(take::<Tree>(&bytes).ok(), postcard::take_from_bytes(&bytes).ok());
+        }
+    }
+
+    #[test]
+    fn a_long_chain_does_not_overflow_the_stack() {
+        assert_eq!(take::<Tree>(&vec![1; 1 << 20]), Err(TOO_DEEP));
+    }
+}
