@@ -2,10 +2,10 @@
 //!
 //! After a clean run, some seeds overload a second cluster ([`Overload`]), let a follower of one catch
 //! up ([`CatchUp`]), or end and start its nodes in all ways ([`Starts`]). Others restore or recover one
-//! ([`Histories`]), or replace its keys ([`Rekeying`]). Each run ends with an [`Exercise`].
+//! ([`Histories`]), or replace its keys ([`Rekeying`]). Some compare appliers with and
+//! without workers on [random logs](crate::workers::logs).
 
 mod catch_up;
-mod exercises;
 mod histories;
 mod ledger;
 pub mod model;
@@ -22,7 +22,6 @@ mod witness;
 use simulator::swarm::{Case, Report};
 
 pub use catch_up::{CatchUp, Missed};
-pub use exercises::Exercise;
 pub use histories::Histories;
 pub use overload::{Bottleneck, Overload};
 pub use registers::{LongRegisters, check_of, registers};

@@ -149,8 +149,9 @@ impl Overload {
         (world.node.durable, world.disk) = (options.disk.is_some(), options.disk.unwrap_or_default());
         (world.client.give_up, world.client.direct_reads) = (GIVE_UP, options.direct_reads && !has_no_bursts);
         if options.bundles.is_some() {
-            (world.client.bundle_max, world.client.orders_lone_reads) = (BUNDLE_MAX.into(), true);
+            world.client.bundle_max = BUNDLE_MAX.into();
         }
+        world.client.orders_lone_reads = true;
         world.client.session_expiry = (has_log && self.clients <= 32).then_some(OWN_EXPIRY);
         if !mode.is_spread() {
             world.client.fan_out = Route::Sticky;

@@ -1,23 +1,26 @@
 //! The phases that follow a clean run of the project's own swarm. Each has a cluster of its own.
 
 use r2p2::Instant;
+use rand::Rng;
 use simulator::checkers::Violation;
 use simulator::recording::{Recording, RecordingConfig};
+use simulator::streams::stream;
 use simulator::swarm::events::ErrorWatch;
 use simulator::swarm::random::Draw;
 use simulator::swarm::{Case, FurtherPhases, Options, Report, Verdict};
 use simulator::{World, panics};
 
 use super::catch_up::CatchUp;
-use super::exercises::Exercise;
 use super::histories::Histories;
 use super::overload::Overload;
 use super::rekeying::Rekeying;
 use super::starts::Starts;
 use crate::overload::Experiment;
+use crate::workers::logs::{self, Flaw};
 
-/// Share of the runs with bundles that also have [`Exercise::BUNDLES`].
-const BUNDLES_SHARE: f64 = 0.15;
+/// Share of the runs that have random logs, and the number of these logs.
+const LOGS_SHARE: f64 = 0.07;
+const LOGS: usize = 8;
 
 /// The name of a feature on the command line, and the function that leaves it out.
 type Feature = (&'static str, fn(&mut Phases));
@@ -36,7 +39,7 @@ const FEATURES: &[Feature] = &[
     ("early-clocks", |p| p.histories.iter_mut().for_each(|histories| histories.begins_ahead = false)),
     ("rekeying", |p| p.rekeying = None),
     ("catch-up", |p| p.catch_up = None),
-    ("exercise", |p| p.exercises.clear()),
+    ("logs", |p| p.has_logs = false),
     ("overload", |p| p.overload = None),
     ("narrow-links", |p| p.overload.iter_mut().for_each(Overload::widen_links)),
     ("mixed-lengths", |p| p.overload.iter_mut().for_each(|overload| overload.mixes_lengths = false)),
@@ -50,24 +53,20 @@ struct Phases {
     starts: Option<Starts>,
     histories: Option<Histories>,
     rekeying: Option<Rekeying>,
-    exercises: Vec<Exercise>,
+    has_logs: bool,
 }
 
 impl Phases {
-    /// Draws the phases of a case whose run has these options.
-    fn draw(case: &Case, options: &Options) -> Self {
+    /// Draws the phases of a case.
+    fn draw(case: &Case) -> Self {
         let draw = Draw::new(case.seed);
-        let has_bundles = options.bundles.is_some() && draw.chance("exercise of bundles", BUNDLES_SHARE);
         let mut phases = Self {
             overload: Overload::draw(draw),
             catch_up: CatchUp::draw(draw),
             starts: Starts::draw(draw),
             histories: Histories::draw(draw),
             rekeying: Rekeying::draw(draw),
-            exercises: [Exercise::draw(case.seed)]
-                .into_iter()
-                .chain(has_bundles.then_some(Exercise::BUNDLES))
-                .collect(),
+            has_logs: draw.chance("logs", LOGS_SHARE),
         };
         for (_, leave_out) in FEATURES.iter().filter(|(name, _)| case.overrides.leaves_out(name)) {
             leave_out(&mut phases);
@@ -85,20 +84,20 @@ impl FurtherPhases for OwnPhases {
     }
 
     fn are_equal(&self, one: &Case, other: &Case) -> bool {
-        Phases::draw(one, &one.options()) == Phases::draw(other, &other.options())
+        Phases::draw(one) == Phases::draw(other)
     }
 
     fn describe(&self, case: &Case) -> String {
-        let phases = Phases::draw(case, &case.options());
+        let phases = Phases::draw(case);
         let lines = [
             phases.overload.map(|overload| format!("\noverload   {overload}")),
             phases.catch_up.map(|catch_up| format!("\ncatch-up   {catch_up}")),
             phases.starts.map(|starts| format!("\nstarts     {starts}")),
             phases.histories.map(|histories| format!("\nhistories  {histories}")),
             phases.rekeying.map(|rekeying| format!("\nrekeying   {rekeying}")),
+            phases.has_logs.then(|| format!("\nlogs       {LOGS} random ones, with and without workers")),
         ];
-        let exercises = phases.exercises.iter().map(|exercise| format!("\nexercise   {exercise}"));
-        lines.into_iter().flatten().chain(exercises).collect()
+        lines.into_iter().flatten().collect()
     }
 
     fn run(
@@ -108,7 +107,7 @@ impl FurtherPhases for OwnPhases {
         recording: Option<RecordingConfig>,
         report: &mut Report,
     ) -> Option<Recording> {
-        let (phases, mut failure) = (Phases::draw(case, options), None);
+        let (phases, mut failure) = (Phases::draw(case), None);
         if let Some(overload) = phases.overload {
             failure = run_apart(report, |slot| overload.run(options, recording, slot), Experiment::world_mut);
         }
@@ -124,13 +123,31 @@ impl FurtherPhases for OwnPhases {
         if let Some(rekeying) = phases.rekeying.filter(|_| !report.has_failed()) {
             failure = run_apart(report, |slot| rekeying.run(options, recording, slot), |world| world);
         }
-        for exercise in phases.exercises {
-            if !report.has_failed() {
-                failure = exercise.add_to(report, recording);
-            }
+        if phases.has_logs && !report.has_failed() {
+            let compared = panics::catch(|| ErrorWatch::default().over(|| compare_logs(case.seed)));
+            report.verdict = match compared {
+                Ok(Ok(())) => return None,
+                Ok(Err(violation)) => Verdict::Safety(violation),
+                Err(panic) => Verdict::Panic(panic),
+            };
+            report.recent.clear();
         }
         failure
     }
+}
+
+/// Lets appliers with and without workers execute [random logs](logs). They must agree.
+fn compare_logs(seed: u64) -> Result<(), Violation> {
+    let mut rng = stream(seed, "logs", 0);
+    for _ in 0..LOGS {
+        let (seed, flaw) = (rng.random(), Flaw::ALL[rng.random_range(0..Flaw::ALL.len())]);
+        match rng.random_range(0..8) {
+            0 => logs::compare_eager(seed)?,
+            1..4 => logs::compare_partitioned(seed, None)?,
+            _ => logs::compare_partitioned(seed, Some(flaw))?,
+        };
+    }
+    Ok(())
 }
 
 /// Executes a phase that has a cluster of its own, and adds it to the report. If the phase fails,

@@ -190,7 +190,7 @@ fn a_replaced_disk_is_refused() {
 /// A restarted node executes its log again without answering. A sessionless client may already use
 /// the same RPC id for another request.
 #[test]
-pub(crate) fn a_restarted_node_executes_its_log_without_answering() {
+fn a_restarted_node_executes_its_log_without_answering() {
     let mut world = durable(1, 3, |_| {});
     world.elect();
     for _ in 0..30 {
@@ -261,7 +261,7 @@ fn a_leader_whose_disk_hangs_transfers_leadership() {
 /// §7.7: the group would execute one window for each sync of its leader. If all disks are slow, no
 /// other node would do better.
 #[test]
-pub(crate) fn a_leader_whose_disk_alone_is_slow_transfers_leadership() {
+fn a_leader_whose_disk_alone_is_slow_transfers_leadership() {
     let slow = DiskConfig { latency: Duration::from_millis(200), jitter: Duration::ZERO };
     for is_alone in [true, false] {
         let mut world = durable(1, 3, |config| config.node.limits.window_entries_max = 1);

@@ -15,10 +15,6 @@ use simulator::swarm::mutants::{hunt, kind, run_mutated};
 use simulator::swarm::shrink::shrink;
 use simulator::swarm::{Case, Report, Verdict};
 
-use crate::scenarios::BROKEN;
-use crate::upgrade_from::ABOUT_SCHEMAS;
-use crate::upgrades::ABOUT_VERSIONS;
-
 /// Seed of the swarm.
 const SWARM: u64 = 1;
 
@@ -30,11 +26,9 @@ const RUNS_MAX: u64 = 1_000;
 fn every_mutation_is_found() {
     let is_update = std::env::var_os("HOVERCRAFT_UPDATE_SEEDS").is_some();
     let next = AtomicUsize::new(0);
-    // The other mutations have tests of their own.
-    let all: Vec<_> = Mutation::ALL.iter().filter(|mutation| mutation.shows_in_swarm()).collect();
     let search = || {
         let mut seeds = Vec::new();
-        while let Some(&&mutation) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
+        while let Some(&mutation) = Mutation::ALL.get(next.fetch_add(1, Ordering::Relaxed)) {
             let first = registers().recorded_seed(mutation.name()).filter(|_| !is_update);
             let hunt = hunt(&registers(), mutation, first, SWARM, |runs| runs < RUNS_MAX);
             if let Some(Report { seed, verdict, .. }) = &hunt.found {
@@ -56,22 +50,6 @@ fn every_mutation_is_found() {
     }
     let missed: Vec<_> = seeds.iter().filter(|(_, seed)| seed.is_none()).map(|(name, _)| name).collect();
     assert!(missed.is_empty(), "not found in {RUNS_MAX} runs of swarm {SWARM}: {missed:?}");
-}
-
-#[test]
-fn every_exempt_mutation_has_a_scenario() {
-    for mutation in Mutation::ALL.iter().filter(|mutation| !mutation.shows_in_swarm()) {
-        let in_scenario = BROKEN.iter().any(|(broken, _)| broken == mutation);
-        let in_upgrade = ABOUT_SCHEMAS.iter().any(|(broken, _)| broken == mutation);
-        let is_found = in_scenario || in_upgrade || ABOUT_VERSIONS.contains(mutation);
-        assert!(is_found, "neither the swarm nor a scenario finds {mutation}");
-    }
-}
-
-#[test]
-fn at_most_a_quarter_of_the_mutations_is_exempt() {
-    let exempt = Mutation::ALL.iter().filter(|mutation| !mutation.shows_in_swarm()).count();
-    assert!(exempt * 4 <= Mutation::ALL.len(), "{exempt} of {} mistakes are exempt", Mutation::ALL.len());
 }
 
 #[test]

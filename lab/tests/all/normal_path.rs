@@ -276,7 +276,7 @@ fn a_sessionless_client_is_answered_once_in_the_c_format() {
 }
 
 #[test]
-pub(crate) fn only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request() {
+fn only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request() {
     let mut world = cluster(3, |_| {});
     let leader = world.elect();
     world.run_for(Duration::from_millis(20));

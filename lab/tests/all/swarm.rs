@@ -49,7 +49,7 @@ fn a_logged_error_fails_the_run_at_once() {
 fn the_log_order_proves_histories_linearizable() {
     let simulation = registers().without_search();
     for number in 0..10 {
-        let without = "schemas,overload,catch-up,starts,histories,rekeying,exercise";
+        let without = "schemas,overload,catch-up,starts,histories,rekeying,logs";
         let case = Case::parse(&simulation, &format!("--seed {} --without {without}", seed_of(2, number))).unwrap();
         assert_eq!(simulation.run(&case).verdict, Verdict::Clean, "{case}");
     }
@@ -71,7 +71,7 @@ fn every_feature_changes_some_run() {
 #[ignore = "run by `.ci/run` beside the other tests"]
 fn kept_seeds_are_clean() {
     // These runs are older than bundles, which would change their schedules.
-    let older = KEPT.iter().map(|seed| format!("--seed {seed} --without ordered-lone-reads,bundles"));
+    let older = KEPT.iter().map(|seed| format!("--seed {seed} --without bundles"));
     for case in older.chain(KEPT_WITH_BUNDLES.iter().map(|seed| format!("--seed {seed}"))) {
         let report = registers().run(&Case::parse(&registers(), &case).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay {case}");

@@ -5,7 +5,6 @@ mod programs;
 
 use std::panic::catch_unwind;
 
-use hovercraft_core::mutation::{self, Mutation};
 use hovercraft_core::service::Parallel;
 use simulator::checkers::Violation;
 use simulator::swarm::{Case, Options, Report, Verdict, seed_of};
@@ -156,25 +155,4 @@ fn old_clients_send_the_requests_of_the_old_check() {
     let Report { verdict, log, .. } = failed.expect("an old client adds a job");
     assert!(matches!(verdict, Verdict::Safety(Violation::InvariantBroken { .. })), "{verdict}");
     assert!(log.iter().all(|call| !call.contains("Mail") && !call.contains("Take")), "{log:?}");
-}
-
-/// The mistakes of the framework that upgrades of typed services find.
-pub(crate) const ABOUT_SCHEMAS: [(Mutation, fn() -> Simulation); 5] = [
-    (Mutation::NewFieldsKept, extended::<CORRECT>),
-    (Mutation::UnknownRequestExecuted, extended::<CORRECT>),
-    (Mutation::UndecodableIsRead, extended::<CORRECT>),
-    (Mutation::SnapshotOfProgram, extended::<CORRECT>),
-    (Mutation::MigrationSkipped, migrated::<CORRECT>),
-];
-
-#[test]
-fn every_mutation_about_schemas_is_found() {
-    for (mutation, simulation) in ABOUT_SCHEMAS {
-        mutation::set(Some(mutation));
-        let failed = reports(simulation()).find(Report::has_failed);
-        mutation::set(None);
-        let Report { seed, verdict, .. } = failed.unwrap_or_else(|| panic!("{mutation} is not found"));
-        println!("{mutation}: {verdict}\n");
-        assert_eq!(simulation().run(&Case::of(seed)).verdict, Verdict::Clean, "without {mutation}");
-    }
 }

@@ -101,18 +101,6 @@ impl Arming {
         }
     }
 
-    /// Deliberate bug: keeps the acknowledgements of the previous arming.
-    #[cfg(feature = "mutations")]
-    pub(super) fn keeping(mut self, before: Option<&Self>) -> Self {
-        let before = before.filter(|_| mutated!(AggregatorKeepsCounts));
-        for old in before.iter().flat_map(|before| &before.members) {
-            if let Some(member) = self.members.iter_mut().find(|member| member.id == old.id) {
-                (member.matched, member.applied) = (old.matched, old.applied);
-            }
-        }
-        self
-    }
-
     /// Returns whether a message comes from the leader of this arming.
     pub(super) fn is_leader(&self, from: Address, envelope: &Envelope) -> bool {
         let is_it = |member: &Member| member.id == self.leader && member.is(from, envelope);
@@ -129,8 +117,7 @@ impl Arming {
         // The leader has all entries that it has persisted. This Append may not contain the last of
         // them.
         self.last = self.last.max(head.last()).max(head.persisted);
-        let persisted = if mutated!(AggregatorCountsLeaderUnsynced) { head.last() } else { head.persisted };
-        let leader = self.leader;
+        let (leader, persisted) = (self.leader, head.persisted);
         if let Some(member) = self.members.iter_mut().find(|member| member.id == leader)
             && persisted > member.matched
         {
@@ -151,11 +138,10 @@ impl Arming {
         ack: AppendAck,
         config: &AggregatorConfig,
     ) -> Result<(), Refused> {
-        let any = mutated!(AggregatorCountsAnyArm);
-        if ack.arm != self.id && !any {
+        if ack.arm != self.id {
             return Err(Refused::OtherArm);
         }
-        if envelope.term != self.term && !any {
+        if envelope.term != self.term {
             return Err(Refused::OtherTerm);
         }
         let Some(member) = self.members.iter_mut().find(|member| member.id == envelope.from) else {
@@ -167,7 +153,7 @@ impl Arming {
         if member.boot_id != envelope.boot_id && !mutated!(AggregatorCountsAnyProcess) {
             return Err(Refused::OtherProcess);
         }
-        if ack.epoch != self.epoch && !any {
+        if ack.epoch != self.epoch {
             return Err(Refused::OtherEpoch);
         }
         if member.id == self.leader {
@@ -241,7 +227,7 @@ impl Arming {
 
     /// Updates the commit index from the voters' acknowledgements.
     fn recount(&mut self) {
-        let counts = |member: &&Member| member.voter || mutated!(AggregatorCountsLearners);
+        let counts = |member: &&Member| member.voter;
         // An array on the stack avoids an allocation.
         let mut matched = [0; crate::message::MEMBERS_MAX];
         let mut voters = 0;
@@ -252,8 +238,7 @@ impl Arming {
         let matched = &mut matched[..voters];
         matched.sort_unstable_by(|a, b| b.cmp(a));
         let Some(&majority) = matched.get(voters / 2) else { return };
-        let of_term = majority >= self.first || mutated!(AggregatorBelowFirst);
-        if majority > self.commit && of_term {
+        if majority > self.commit && majority >= self.first {
             self.commit = majority;
             self.risen = true;
         }

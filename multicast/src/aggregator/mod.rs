@@ -282,11 +282,8 @@ impl Aggregator {
             }
         }
         self.count += 1;
-        let boot_id = if mutated!(AggregatorRepeatsIds) { 0 } else { self.config.boot_id };
-        let id = arm_id(boot_id, self.count);
+        let id = arm_id(self.config.boot_id, self.count);
         let next = Arming::new(id, envelope, arm, config.multicast);
-        #[cfg(feature = "mutations")]
-        let next = next.keeping(self.armed[at].as_ref());
         self.armed[at] = Some(next);
         self.heard[at] = Some(now);
         self.counters.arms_accepted += 1;

@@ -210,8 +210,7 @@ impl Role for Gateway {
         if let Some(output) = self.outputs.pop_front() {
             return output;
         }
-        let expiry = self.credits.next_expiry().filter(|_| !mutated!(GatewayKeepsCredit));
-        let ends = [expiry, self.admitted.next_end(), self.refused.next_end()];
+        let ends = [self.credits.next_expiry(), self.admitted.next_end(), self.refused.next_end()];
         Output::Timeout(ends.into_iter().flatten().min().map_or(Instant::FAR_FUTURE, |end| end + SLACK))
     }
 
@@ -280,7 +279,8 @@ impl Gateway {
         } else if !self.admit(now, rpc, operation) {
             self.counters.requests_refused += 1;
             // No packet follows one that waits for an ACK, but a new request with its id may.
-            if !(header.first && header.last) && (!header.wants_ack() || mutated!(GatewayKeepsRefusedIds)) {
+            let is_last_packet = header.first && header.last || header.wants_ack();
+            if !is_last_packet {
                 if self.refused.is_full() {
                     self.refused.pop_oldest();
                 }
@@ -301,9 +301,7 @@ impl Gateway {
 
     /// Takes back the credits whose deadline has passed, and forgets old operations.
     fn expire(&mut self, now: Instant) {
-        while !mutated!(GatewayKeepsCredit)
-            && let Some((_, held)) = self.credits.pop_expired(now)
-        {
+        while let Some((_, held)) = self.credits.pop_expired(now) {
             self.shares.remove(held.owner.0, 1);
             if let Operation::Plain(_) = held.owner.1 {
                 self.admitted.remove(&held.owner);
@@ -318,7 +316,7 @@ impl Gateway {
             self.updates = (now, Default::default());
         }
         let shares = &mut self.updates.1[usize::from(is_receipt)];
-        let is_free = shares.admits(key, 1, UPDATES_MAX) && !mutated!(GatewayRefusesUpdates);
+        let is_free = shares.admits(key, 1, UPDATES_MAX);
         shares.add(key, usize::from(is_free));
         is_free
     }
@@ -330,13 +328,12 @@ impl Gateway {
         // longer waits.
         let replaced = self.credits.get(&rpc).map(|held| held.owner.0);
         let takes_over = replaced.is_some();
-        let out = self.credits.out() - usize::from(takes_over);
         let limit = self.limit();
         let is_full = !self.shares.admits(operation.0, usize::from(!takes_over), limit);
         if let Some(pace) = &mut self.pace {
             pace.wanted(now, is_full);
         }
-        if is_full || mutated!(GatewayRefusesEarly) && out + 1 >= limit || !self.charge(now, rpc, operation) {
+        if is_full || !self.charge(now, rpc, operation) {
             return false;
         }
         if let Some(key) = replaced {
@@ -373,7 +370,6 @@ impl Gateway {
             Err(error) => return self.reject(error),
         }
         let Self { shares, credits, admitted, pace, .. } = self;
-        let unknown = credits.counters().feedback_ignored_without_credit;
         credits.feedback(from, packet, |_| true, &mut |_, held| {
             shares.remove(held.owner.0, 1);
             if let Operation::Plain(_) = held.owner.1 {
@@ -385,16 +381,10 @@ impl Gateway {
                 pace.completed(now);
             }
         });
-        if mutated!(GatewayMintsCredit) && credits.counters().feedback_ignored_without_credit > unknown {
-            credits.pop_expired(Instant::FAR_FUTURE).inspect(|(_, held)| shares.remove(held.owner.0, 1));
-        }
     }
 
     /// Processes a node's report of the group's members.
     fn update_nodes(&mut self, now: Instant, nodes: &Nodes) {
-        if mutated!(GatewayKeepsNodes) {
-            return;
-        }
         match self.directory.update(now, nodes) {
             Update::Unchanged => {}
             Update::Outdated => self.counters.nodes_outdated += 1,

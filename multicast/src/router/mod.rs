@@ -278,8 +278,7 @@ impl Router {
     }
 
     fn send_waiting(&mut self, now: Instant) {
-        while !mutated!(RouterIdles)
-            && self.workers.any_free()
+        while self.workers.any_free()
             && let Some((rpc, packets)) = self.waiting.first()
         {
             let packets = packets.to_vec();
@@ -304,16 +303,15 @@ impl Router {
             Ok(answered) => answered,
             Err(error) => return self.reject(error.into()),
         };
-        if let Some(answered) = answered.filter(|answered| answered.registers) {
-            self.register(now, from, answered.epoch);
-        }
-        if !self.workers.heard(now, from) && !mutated!(RouterBelievesAnybody) {
+        let registration = answered.filter(|answered| answered.registers);
+        let is_replaced = registration.is_some_and(|answered| !self.register(now, from, answered.epoch));
+        if is_replaced || !self.workers.heard(now, from) {
             self.counters.feedback_ignored_unknown_sender += 1;
             return;
         }
         let workers = &mut self.workers;
         let mut returned = |_, held: Held<WorkerRef>| workers.relieve(held.owner);
-        let has_it = |owner: &WorkerRef| owner.address == from || mutated!(RouterBelievesAnybody);
+        let has_it = |owner: &WorkerRef| owner.address == from;
         self.credits.feedback(from, packet, has_it, &mut returned);
         if let Some(leaving) = answered.filter(|answered| answered.leaves)
             && self.config.servers.is_empty()
@@ -325,20 +323,23 @@ impl Router {
         self.send_waiting(now);
     }
 
-    fn register(&mut self, now: Instant, from: Address, epoch: u64) {
+    /// Returns false if a later process has replaced the sender.
+    fn register(&mut self, now: Instant, from: Address, epoch: u64) -> bool {
         let permitted = self.config.permitted.as_ref().is_none_or(|permitted| permitted.contains(&from));
         if !permitted || !self.config.servers.is_empty() || from.port() == 0 {
             self.counters.workers_refused_not_permitted += 1;
-            return;
+            return true;
         }
         match self.workers.register(now, from, epoch) {
             workers::Registration::Known => {}
+            workers::Registration::Replaced => return false,
             workers::Registration::New => {
                 tracing::info!(worker = %from, "worker registered");
                 self.counters.workers_registered += 1;
             }
             workers::Registration::Full => self.counters.workers_refused_full += 1,
         }
+        true
     }
 
     fn reject(&mut self, reject: Reject) {

@@ -207,6 +207,26 @@ fn workers_register_leave_and_are_evicted() {
 }
 
 #[test]
+fn late_messages_of_a_replaced_worker_do_not_remove_its_successor() {
+    let mut router = router(RouterConfig::default(), 1);
+    for (epoch, leaves) in [(99, false), (0, false), (0, true)] {
+        router.handle_packet(at(1), worker(0), &Outbox::new(epoch).registration(leaves));
+    }
+    assert_eq!(send(&mut router, at(2), 1, 1), [worker(0)]);
+}
+
+#[test]
+fn a_living_worker_returns_after_a_late_first_message_of_its_predecessor() {
+    let mut router = router(RouterConfig::default(), 1);
+    router.handle_packet(at(1), worker(0), &Outbox::new(99).registration(false));
+    for time in [500, 1001] {
+        router.handle_timeout(at(time));
+        router.handle_packet(at(time), worker(0), &Outbox::new(0).registration(false));
+    }
+    assert_eq!((router.counters().workers_evicted, router.counters().workers_registered), (1, 3));
+}
+
+#[test]
 fn only_the_requests_worker_returns_its_credit() {
     let mut router = router(RouterConfig { bound: 1, ..RouterConfig::default() }, 2);
     assert_eq!(send(&mut router, at(0), 1, 1), [worker(0)]);

@@ -63,7 +63,7 @@ impl Waiting {
         }
         if let Some(request) = self.requests.get_mut(&rpc) {
             if let Some(at) = request.orders.iter().position(|known| *known == order) {
-                if request.packets[at] == packet || mutated!(RouterKeepsReplacedRequests) {
+                if request.packets[at] == packet {
                     return Err(Full::Copy);
                 }
                 let replaced = std::mem::replace(&mut request.packets[at], packet);

@@ -1,5 +1,6 @@
 //! The workers and the number of their unanswered requests.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use r2p2::{Address, Instant};
@@ -32,6 +33,8 @@ struct Worker {
 pub(super) enum Registration {
     Known,
     New,
+    /// A later process has replaced the sender.
+    Replaced,
     Full,
 }
 
@@ -42,6 +45,9 @@ pub(super) struct Workers {
     limit: usize,
     /// All workers in the order of registration.
     all: Vec<Worker>,
+    /// Address and epoch of the processes that a successor has replaced, oldest first. There are at
+    /// most `limit`.
+    replaced: VecDeque<(Address, u64)>,
     next_number: u64,
     turn: u64,
     rng: SmallRng,
@@ -50,7 +56,16 @@ pub(super) struct Workers {
 impl Workers {
     pub(super) fn new(choice: Choice, bound: usize, limit: usize, seed: u64) -> Self {
         let rng = SmallRng::seed_from_u64(seed);
-        Self { choice, bound: bound.max(1), limit, all: Vec::new(), next_number: 0, turn: 0, rng }
+        Self {
+            choice,
+            bound: bound.max(1),
+            limit,
+            all: Vec::new(),
+            replaced: VecDeque::new(),
+            next_number: 0,
+            turn: 0,
+            rng,
+        }
     }
 
     /// Adds a worker that is never evicted.
@@ -75,8 +90,16 @@ impl Workers {
             if self.all[index].epoch == epoch {
                 return Registration::Known;
             }
+            // A registration of a process may arrive after that of its successor. If this sender is
+            // the later process after all, it registers again when the other one has been evicted.
+            if self.replaced.contains(&(address, epoch)) {
+                return Registration::Replaced;
+            }
             // The worker has restarted and has lost its requests.
-            self.all.remove(index);
+            if self.replaced.len() >= self.limit {
+                self.replaced.pop_front();
+            }
+            self.replaced.push_back((address, self.all.remove(index).epoch));
         } else if self.all.len() >= self.limit {
             return Registration::Full;
         }
@@ -96,23 +119,19 @@ impl Workers {
     /// has. The last message of a process may arrive after the first one of its successor.
     pub(super) fn remove(&mut self, address: Address, epoch: u64) -> bool {
         let before = self.all.len();
-        let is_sender = |worker: &Worker| worker.epoch == epoch || mutated!(RouterBelievesOldProcess);
-        self.all.retain(|worker| worker.me.address != address || !is_sender(worker));
+        self.all.retain(|worker| (worker.me.address, worker.epoch) != (address, epoch));
         self.all.len() < before
     }
 
     /// Removes the workers that were silent for `silence`, and returns their addresses.
     pub(super) fn pop_silent(&mut self, now: Instant, silence: Duration) -> Vec<Address> {
-        let silent = |worker: &Worker| worker.heard + silence <= now && !mutated!(RouterKeepsSilent);
+        let silent = |worker: &Worker| worker.heard + silence <= now;
         let gone = self.all.iter().filter(|worker| silent(worker)).map(|worker| worker.me.address).collect();
         self.all.retain(|worker| !silent(worker));
         gone
     }
 
     pub(super) fn next_silent(&self, silence: Duration) -> Option<Instant> {
-        if mutated!(RouterKeepsSilent) {
-            return None;
-        }
         self.all.iter().map(|worker| worker.heard + silence).min()
     }
 

@@ -69,8 +69,7 @@ pub(crate) struct Flow {
 impl Flow {
     /// Creates an idle flow whose window grows to at most `bytes_max`.
     pub(crate) fn new(bytes_max: usize) -> Self {
-        let max = if mutated!(FlowWindowFixed) { bytes_max.min(INITIAL) } else { bytes_max };
-        let limits = WindowLimits { unit: UNIT, initial: INITIAL, min: MIN.min(max), max };
+        let limits = WindowLimits { unit: UNIT, initial: INITIAL, min: MIN.min(bytes_max), max: bytes_max };
         Self { window: Window::new(limits), in_flight: 0 }
     }
 
@@ -93,7 +92,6 @@ impl Flow {
 
     /// Ends the flight of a message that has arrived.
     pub(crate) fn arrived(&mut self, now: Instant, sent: Instant, len: usize, queue: Queueing) {
-        let queue = if mutated!(FlowIgnoresQueue) { Queueing::None } else { queue };
         queue.adapt(&mut self.window, now, InFlight { sent, cost: len, total: self.in_flight });
         self.forget(len);
     }
@@ -154,7 +152,7 @@ impl RoundTrip {
     }
 
     fn wait_max(&self) -> Duration {
-        if mutated!(TimeoutsIgnoreDistance) { self.near_wait_max } else { self.near_wait_max.max(self.bound * 2) }
+        self.near_wait_max.max(self.bound * 2)
     }
 }
 

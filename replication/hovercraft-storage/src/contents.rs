@@ -53,7 +53,7 @@ impl Contents {
             }),
             boot_ids: boot_ids.clone(),
             peers: peers.clone(),
-            starts: if mutated!(SegmentWithoutStarts) { Default::default() } else { starts.clone() },
+            starts: starts.clone(),
             hashes: if with_hashes { hashes.clone() } else { Default::default() },
             first: 1,
             ..Persist::default()

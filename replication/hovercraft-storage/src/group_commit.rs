@@ -16,8 +16,5 @@ pub const REST_AFTER: Duration = Duration::from_millis(100);
 /// system may have given up the data, and would then report success without writing it.
 pub fn commit(store: &mut impl Storage, batches: &[Persist]) -> Result<(), StorageError> {
     batches.iter().try_for_each(|batch| store.write(batch))?;
-    match store.sync() {
-        Err(_) if mutated!(FailedSyncRetried) => store.sync(),
-        synced => synced,
-    }
+    store.sync()
 }

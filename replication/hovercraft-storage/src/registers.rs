@@ -109,7 +109,7 @@ impl Registers {
     /// Overwrites a number. The new value is as safe as the policy requires.
     pub(super) fn put(&self, register: Register, number: u64) -> Result<(), StorageError> {
         self.db.put(&[(register.key(), emit(number, None))])?;
-        if mutated!(RegistersUnsynced) { Ok(()) } else { self.make_safe() }
+        self.make_safe()
     }
 
     /// Overwrites what [`Self::safe`] returns. The new value is as safe as the policy requires.

@@ -76,18 +76,12 @@ fn write_files(
     };
     // The snapshot names the cluster.
     let (boot_id, cluster) = (config.boot_id(), ClusterId::UNKNOWN);
-    let identity = || Identity { group, member, boot_id, cluster, membership: membership.clone() };
-    let create_store = || DiskStorage::create_with(path, identity(), Some(&first), config).map(drop);
+    let identity = Identity { group, member, boot_id, cluster, membership: membership.clone() };
     // Write the snapshot first. If the process dies in between, a node refuses a directory without
     // a journal. A journal without a snapshot would start from an empty state instead.
-    if mutated!(JournalRestoredFirst) {
-        create_store()?;
-    }
     let mut archive = FileArchive::open(config.files(), &path.join(SNAPSHOTS), config.safety())?;
     let restored = archive.put(info.index, info.term, &meta, Box::new(CopiedState(state)))?;
-    if !mutated!(JournalRestoredFirst) {
-        create_store()?;
-    }
+    DiskStorage::create_with(path, identity, Some(&first), config)?;
     Ok(restored)
 }
 

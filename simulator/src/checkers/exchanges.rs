@@ -82,7 +82,8 @@ impl Exchanges {
     }
 }
 
-/// Returns a number that changes when a node fetches, stores, commits or executes anything new.
+/// Returns a number that changes when a node fetches, stores, commits or executes anything new, or
+/// gives a body up. A leader may do that for one hinted request after the other.
 fn progress(node: &Node) -> u64 {
     let (consensus, counters) = (node.consensus(), node.counters());
     consensus.log().last()
@@ -90,6 +91,7 @@ fn progress(node: &Node) -> u64 {
         + node.applied()
         + counters.snapshot_chunks_received
         + counters.bodies_fetched
+        + counters.hinted_bodies_given_up
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 //! |---|---|---|
 //! | 1 | at most one leader per term | [`one_leader`] |
 //! | 1 | one vote per node and term; a node's term never decreases | [`votes`] |
-//! | 1, 2 | votes and entries are on disk before they are sent or counted | [`persisted`] |
+//! | 1, 2 | votes, entries and snapshots are on disk before they are sent or counted | [`persisted`] |
 //! | 1 | log matching | [`log_matching`] |
 //! | 1 | leader completeness | [`leader_completeness`] |
 //! | 1 | a leader has the votes of a majority | [`elected`] |
@@ -48,7 +48,7 @@
 //! | 3.8 | a client keeps the deadline, the kind and the end of each operation | [`own_fate`] |
 //! | 4 | no two processes answer each other for ever | [`exchanges`] |
 //! | 5.8 | the place of a direct read is proposed after the question | [`read_places`] |
-//! | 5.8 | a direct read waits for an entry that is committed after it was sent | [`stated`] |
+//! | 5.8 | a direct read runs behind an entry that is proposed after it was sent | [`stated`] |
 //! | 7.4 | a snapshot and a log hold the membership and the settings of their index | [`snapshots`] |
 //! | 7.4 | a replica that continues from a snapshot behaves like its source | [`restored`] |
 //! | 7.5 | a restart loads what was reported as safe | [`durable`] |
@@ -438,7 +438,15 @@ impl Checkers {
     pub fn inspects(what: &str) -> bool {
         matches!(
             what,
-            "append_ack" | "vote" | "vote_reply" | "members" | "arm" | "agg_commit" | "read_index" | "read_place"
+            "append_ack"
+                | "vote"
+                | "vote_reply"
+                | "members"
+                | "arm"
+                | "agg_commit"
+                | "read_index"
+                | "read_place"
+                | "installed"
         )
     }
 
@@ -587,9 +595,9 @@ impl Checkers {
     }
 
     /// Checks a node that answers a read that has no log entry of its own.
-    pub(crate) fn read_directly(&mut self, node: &Node, request: &RequestHead) -> Result {
+    pub(crate) fn read_directly(&mut self, node: &Node, applied: LogIndex, request: &RequestHead) -> Result {
         self.same_answer.ordered(&Entry { read_only: true, request: *request, ..Entry::term_start() });
-        self.stated.reads(node.me().node(), node.consensus().commit(), request)
+        self.stated.reads(node.me().node(), (node.consensus().log().term_at(applied), applied), request)
     }
 }
 
@@ -711,6 +719,7 @@ impl Checkers {
             self.log_matching.holds(id, index, record.term, log.term_at(index - 1), &record.entry)?;
             bodies::holds(&self.digest_key, id, index, &record.entry, &record.body)?;
             self.snapshots.holds(&record.entry);
+            self.stated.holds(record.term, index);
             if record.entry.is_request() && log.settings_at(index).revoked.contains(&record.entry.request.key) {
                 return Err(Violation::RightsExceeded { index, what: "a request of a revoked key" });
             }

@@ -2,8 +2,8 @@
 //! term and vote before it sends a vote or a request for votes, and entries before it acknowledges
 //! or counts them.
 
-use hovercraft_core::message::Message;
-use hovercraft_core::storage::HardState;
+use hovercraft_core::message::{Installed, Message};
+use hovercraft_core::storage::{HardState, Terms};
 use hovercraft_core::{LogIndex, MemberId, NodeId, Term};
 
 use super::{Result, Violation};
@@ -47,6 +47,15 @@ pub fn counted(node: NodeId, index: LogIndex, term: Option<Term>, safe: Option<T
     } else {
         Err(Violation::EntryNotPersisted { node, index, term, safe })
     }
+}
+
+/// Checks that a node may report a snapshot as installed. Its journal holds the entries `safe`.
+///
+/// # Errors
+/// After a crash the journal would not state that the node has acknowledged these entries. If the
+/// snapshot is damaged then, the node votes without them (protocol.md §7.4).
+pub fn installed(node: NodeId, Installed { index, term }: Installed, safe: &Terms) -> Result {
+    if index < safe.base().0 { Ok(()) } else { counted(node, index, Some(term), safe.term_at(index)) }
 }
 
 #[cfg(test)]

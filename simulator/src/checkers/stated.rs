@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, RequestHead};
-use hovercraft_core::{ClusterId, LogIndex, NodeId};
+use hovercraft_core::{ClusterId, LogIndex, NodeId, Term};
 use r2p2::Address;
 use r2p2::wire::{Header, MessageType, Packet};
 
@@ -22,6 +22,8 @@ pub struct Stated {
     operations: Recent<(u64, u64), Statement, HISTORY_MAX>,
     /// Highest index that any node has executed.
     applied: LogIndex,
+    /// Term and index of the newest entry in any log.
+    newest: (Term, LogIndex),
     /// Ids of the clusters that this one has replaced. The ids of their sessions recur here.
     replaced: Vec<u64>,
 }
@@ -37,6 +39,8 @@ struct Statement {
     first_unacked: (u64, u64),
     /// Highest index that any node had executed before the first copy.
     after: LogIndex,
+    /// Term and index of the newest entry in any log before the first copy.
+    newest: (Term, LogIndex),
 }
 
 impl Stated {
@@ -60,9 +64,15 @@ impl Stated {
         let Some(session) = header.extensions.session.filter(|session| session.client != 0) else { return };
         let is_replaced = header.extensions.cluster.is_some_and(|cluster| self.replaced.contains(&cluster));
         if header.kind == MessageType::Request && !is_replaced {
-            let (said, after) = (session.first_unacked, self.applied);
-            let new =
-                || Statement { from, translated: Vec::new(), rid: header.rid, first_unacked: (said, said), after };
+            let (said, after, newest) = (session.first_unacked, self.applied, self.newest);
+            let new = || Statement {
+                from,
+                translated: Vec::new(),
+                rid: header.rid,
+                first_unacked: (said, said),
+                after,
+                newest,
+            };
             let stated = self.operations.get_or_insert_with((session.client, session.seq), new);
             if from != stated.from && !stated.translated.contains(&from) {
                 stated.translated.push(from);
@@ -82,15 +92,21 @@ impl Stated {
         }
     }
 
-    /// Checks a direct read on a node with this commit index.
+    /// Records an entry in the log of any node.
+    pub fn holds(&mut self, term: Term, index: LogIndex) {
+        self.newest = self.newest.max((term, index));
+    }
+
+    /// Checks a direct read that a node executes behind the entry at `index`, whose term it may know.
     ///
     /// # Errors
-    /// The node has committed nothing that is newer than the read.
-    pub fn reads(&self, node: NodeId, commit: LogIndex, request: &RequestHead) -> Result {
-        match request.session.and_then(|session| self.operations.get(&(session.client, session.seq))) {
-            Some(&Statement { after, .. }) if commit <= after => Err(Violation::ReadTooEarly { node, commit, after }),
-            _ => Ok(()),
-        }
+    /// That entry is older than the read. The reply is stale only if a write was acknowledged in
+    /// between, so the history of the clients hardly ever shows this.
+    pub fn reads(&self, node: NodeId, (term, index): (Option<Term>, LogIndex), request: &RequestHead) -> Result {
+        let stated = request.session.and_then(|session| self.operations.get(&(session.client, session.seq)));
+        let Some(&Statement { after, newest, .. }) = stated else { return Ok(()) };
+        let after = if term == Some(newest.0) { after.max(newest.1) } else { after };
+        if index > after { Ok(()) } else { Err(Violation::ReadTooEarly { node, index, after }) }
     }
 
     /// Checks an entry that a node has executed.

@@ -30,9 +30,6 @@ pub enum Violation {
     /// A cluster without faults sends more than its timers and its work explain.
     #[error("traffic stays within its budget: {what}")]
     TooMuchTraffic { what: String },
-    /// A cluster breaks a promise about safety in an exercise of the project's own swarm.
-    #[error("a cluster keeps its promises: {what}")]
-    PromiseBroken { what: String },
     /// See [`super::sealed`].
     #[error("seals hold (protocol.md §3.5): the guard of {party} {what}")]
     SealBroken { party: Party, what: String },
@@ -445,10 +442,10 @@ pub enum Violation {
     OtherEntryAcknowledged { node: NodeId, term: Term, index: LogIndex, found: Term, known: Term },
     /// See [`super::stated`].
     #[error(
-        "a direct read waits for a new entry (protocol.md §5.8): {node} answers with commit index {commit}, but \
-         entry {after} was executed before the client sent the read"
+        "a direct read waits for a new entry (protocol.md §5.8): {node} answers behind entry {index}, but \
+         entry {after} existed before the client sent the read"
     )]
-    ReadTooEarly { node: NodeId, commit: LogIndex, after: LogIndex },
+    ReadTooEarly { node: NodeId, index: LogIndex, after: LogIndex },
     /// See [`super::notices`].
     #[error(
         "a notice commits only verified entries (protocol.md §6.6): {node} relies on entry {index}, but has \

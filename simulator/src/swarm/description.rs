@@ -151,7 +151,6 @@ impl fmt::Display for Options {
             ("snapshot-commands", self.snapshot_commands),
             ("intruder", self.intruder),
             ("anonymous", self.anonymous),
-            ("ordered-lone-reads", self.direct_reads && self.orders_lone_reads),
             ("abandons", self.abandons && self.closes > 0.0),
         ];
         let others: Vec<&str> = others.into_iter().filter_map(|(name, is_drawn)| is_drawn.then_some(name)).collect();

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use hovercraft_core::admin::Overview;
 use hovercraft_core::node::CLOCK_JUMP_MAX;
 use hovercraft_core::{LogIndex, MemberId, Mode, Node};
 use r2p2::client::{Kind, NotExecuted, Outcome};
@@ -147,6 +148,7 @@ impl Drill<'_> {
         // The quorum may need each follower.
         await_followers(world)?;
         if self.can_lose_leader(world) {
+            await_permission(world)?;
             self.lose_leader(world)?;
         }
         Ok(())
@@ -441,4 +443,21 @@ fn elections(world: &World) -> Vec<u64> {
     let count =
         |node: &Node| node.counters().elections_started.saturating_sub(node.counters().leader_suspected_transfer);
     (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).collect()
+}
+
+/// Waits until `cluster can-stop` would let the leader stop. It must, because the others are healthy.
+fn await_permission(world: &mut World) -> Result {
+    let end = world.now() + FOUND_WITHIN;
+    while let Some(leader) = world.leader().and_then(|id| world.node(id)) {
+        let status = |id| Some(world.node(id)?.status(world.local_now(Party::Node(id))));
+        let overview = Overview::new(leader.members_report(), world.running().into_iter().filter_map(status).collect());
+        let objections = overview.without(leader.me().node()).objections;
+        if objections.is_empty() {
+            break;
+        } else if world.now() >= end {
+            return Err(format!("`cluster can-stop` objects in a healthy cluster: {}", objections.join("; ")));
+        }
+        world.run_for(REST);
+    }
+    Ok(())
 }

@@ -73,8 +73,6 @@ pub struct Options {
     pub imposters: f64,
     /// Whether clients first send a read to a single node.
     pub direct_reads: bool,
-    /// Whether clients with direct reads send a lone read through the log nevertheless.
-    pub orders_lone_reads: bool,
     /// How clients form bundles, if they do. Behind a gateway or router they only submit in bursts.
     pub bundles: Option<Bundles>,
     /// When checkpoints are due, if the project's own service has a table.
@@ -484,7 +482,7 @@ impl Options {
         config.client.give_up = Duration::from_secs(3600);
         config.client.remote = self.nats || self.multicast_failures;
         config.client.direct_reads = self.direct_reads;
-        config.client.orders_lone_reads = self.orders_lone_reads;
+        config.client.orders_lone_reads = true;
         config.client.bundle_max = self.bundle_max();
         // With the policy `Fixed`, every copy of a read is a direct one. But only an entry can
         // refuse a read that the version in force does not know (protocol.md §3.3).
@@ -535,6 +533,7 @@ impl Options {
             if draw.chance("plain", 0.3) { draw.range("plain clients", 1..=2) } else { 0 },
         );
         let has_gateway = draw.chance("gateway", 0.3);
+        let direct_reads = draw.chance("direct reads", 0.5);
         let short_sessions = draw.chance("short sessions", 0.2);
         let few_sessions = draw.chance("few sessions", 0.1);
         let mut options = Self {
@@ -572,8 +571,7 @@ impl Options {
             gateway_crashes: draw.chance("gateway crashes", 0.5),
             gateway_pauses: draw.chance("gateway pauses", 0.3),
             gateway_cuts: draw.chance("gateway cuts", 0.3),
-            direct_reads: draw.chance("direct reads", 0.5),
-            orders_lone_reads: draw.chance("ordered lone reads", 0.4),
+            direct_reads,
             bundles: Bundles::draw(draw),
             tables: Tables::draw(draw),
             unicast: draw.chance("unicast", 0.3),
@@ -672,7 +670,8 @@ impl Options {
             clients,
             plain_clients,
             operations: draw.range("operations", 20..=200),
-            pipeline: *draw.pick("pipeline", &[1, 1, 2, 4, 16]),
+            // A lone read goes through the log, so direct reads need several operations in flight.
+            pipeline: *draw.pick("pipeline", if direct_reads { &[2, 2, 4, 4, 16] } else { &[1, 1, 2, 4, 16] }),
             registers: draw.range("registers", 1..=5),
             mix: [
                 draw.range("get", 0..=4),

@@ -140,7 +140,6 @@ pub const FEATURES: &[Feature] = &[
     feature("sets", |o| o.mix[1] = 0),
     feature("cas", |o| o.mix[2] = 0),
     feature("direct-reads", |o| o.direct_reads = false),
-    feature("ordered-lone-reads", |o| o.orders_lone_reads = false),
     feature("tables", |o| o.tables = None),
     feature("bundles", |o| o.bundles = None),
     feature("session-limits", |o| {

@@ -237,7 +237,9 @@ impl Process {
                 return;
             }
             Work::Apply(ref committed) => entry = Some(committed.clone()),
-            Work::Query { ref request, .. } => drained.judge(checkers.read_directly(&self.node, request)),
+            Work::Query { ref request, .. } => {
+                drained.judge(checkers.read_directly(&self.node, self.applier.applied(), request))
+            }
             _ => {}
         }
         let copy = (self.twin.is_some() || self.restored.is_some()).then(|| work.clone());

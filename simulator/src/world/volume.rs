@@ -499,6 +499,11 @@ impl Volume {
             Destination::Group | Destination::Aggregator { .. } => None,
         };
         persisted::voted(node.me(), safe, envelope.term, to, message)?;
+        if let Message::Installed(installed) = *message
+            && let Some(stored) = self.stored()
+        {
+            persisted::installed(node.me().node(), installed, &stored.log)?;
+        }
         if let Message::AppendAck(AppendAck { matched, .. }) = *message {
             persisted::acknowledged(node.me().node(), envelope.term, matched, safe.term)?;
             // A later datagram of the same batch may have replaced the entry.

@@ -9,9 +9,7 @@ use system_tests::{Finished, Up, run, run_with_input};
 
 fn config(nodes: usize, durability: Durability) -> ClusterConfig {
     let ports = LocalPorts::free(nodes).expect("there are free ports");
-    let config =
-        ClusterConfig { durability: Some(durability), fan_out: FanOut::Unicast, ..ClusterConfig::local(nodes, &ports) };
-    config
+    ClusterConfig { durability: Some(durability), fan_out: FanOut::Unicast, ..ClusterConfig::local(nodes, &ports) }
 }
 
 fn start_all(cluster: &mut Nodes) {

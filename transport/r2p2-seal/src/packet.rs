@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use bytes::BytesMut;
+use r2p2::Address;
 use r2p2::wire::{HEADER_LEN, HEADER_LEN_MAX, KEY, KEY_LEN, SEAL_TAG_LEN, SEALED_KEY_LEN};
-use r2p2::{Address, mutated};
 use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
 use crate::key::{GateKey, KeyName, NAME_LEN, Secret};
@@ -122,7 +122,7 @@ impl Seal {
         to[2..HEADER_LEN].copy_from_slice(&fixed[2..HEADER_LEN]);
         to[HEADER_LEN..START].copy_from_slice(&self.0[TOKEN..]);
         to[START..end].copy_from_slice(extensions);
-        Aad::from(&to[..if mutated!(ExtensionsUnprotected) { START } else { end }])
+        Aad::from(&to[..end])
     }
 }
 

@@ -5,11 +5,10 @@ use std::collections::hash_map::Entry;
 
 use ahash::RandomState;
 use bytes::{Bytes, BytesMut};
-use r2p2::mutated;
 use r2p2::wire::{ClientKey, HEADER_LEN_MAX, SEAL_LEN};
 
 use crate::key::{Key, KeyName, Purpose, Source};
-use crate::packet::{CHALLENGE, Options, Seal, Traffic, seal};
+use crate::packet::{Options, Seal, Traffic, seal};
 use crate::salt::{RENEW_AFTER, Salt, WallTime};
 
 /// Size in bytes of one allocation. Packets are slices of it, so that most packets need no
@@ -65,7 +64,7 @@ impl Sequence {
 
     fn seal(&mut self, batch: Batch, key: &Key, traffic: &Traffic, packet: &[u8], options: Options) -> Option<Bytes> {
         let value = Seal::new(key.name, self.salt, (self.next, batch.random), options);
-        self.next += u32::from(!(mutated!(ChallengesUncounted) && options.flags & CHALLENGE != 0));
+        self.next += 1;
         let needed = packet.len() + SEAL_LEN + HEADER_LEN_MAX;
         if self.buffer.capacity() < needed && !self.buffer.try_reclaim(needed) {
             self.buffer = BytesMut::with_capacity(CHUNK.max(needed));
@@ -100,7 +99,7 @@ impl Sealer {
 
     /// A receiver says that its time is `theirs`. If this clock is ahead, later salts have no time.
     pub(crate) fn compare_clock(&mut self, theirs: WallTime) {
-        if self.sequence.salt.is_from_the_future(theirs) && !mutated!(ClockAheadTrusted) {
+        if self.sequence.salt.is_from_the_future(theirs) {
             self.sequence.trusts_clock = false;
             self.end_salt();
         }

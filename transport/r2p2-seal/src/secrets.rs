@@ -7,7 +7,7 @@
 //! Each method that configures a guard completes a `blank` one from [`GuardConfig::new`].
 
 use r2p2::wire::ClientKey;
-use r2p2::{Address, DigestKey, mutated};
+use r2p2::{Address, DigestKey};
 
 use crate::guard::{Accepted, Aggregation, GuardConfig, SocketRole};
 use crate::key::{Gates, Key, KeyName, Purpose, Secret, Source};
@@ -89,10 +89,8 @@ impl ClusterSecrets {
         if step != due {
             return Err(due);
         }
-        for (list, is_of_members) in [(&mut self.members, true), (&mut self.clients, false)] {
+        for list in [&mut self.members, &mut self.clients] {
             match step {
-                Rotation::Drop if is_of_members && mutated!(OldMemberSecretKept) => {}
-                Rotation::Drop if !is_of_members && mutated!(OldClientSecretKept) => {}
                 Rotation::Add => list.push((after(list[0].0), draw())),
                 Rotation::Use => list.reverse(),
                 Rotation::Drop => list.truncate(1),
@@ -147,7 +145,7 @@ impl ClusterSecrets {
         let (feedback, aggregation) = (derive(&self.members, FEEDBACK), derive(&self.members, AGGREGATION));
         let accepted = [
             accept(Purpose::Members, &self.members),
-            accept(Purpose::Request, if mutated!(OldClientsLockedOut) { &self.clients[..1] } else { &self.clients }),
+            accept(Purpose::Request, &self.clients),
             accept(Purpose::Aggregation, &aggregation),
             accept(Purpose::Announcement, &feedback),
         ];
@@ -202,8 +200,7 @@ pub struct GatewayKeys {
 impl GatewayKeys {
     /// Configures the guard of a gateway or router at this address.
     pub fn guard(&self, blank: GuardConfig, address: Address) -> GuardConfig {
-        let gates = if mutated!(GatewayKnowsOneSecret) { &self.gates[..1] } else { &self.gates };
-        let requests = gates.iter().map(|&(epoch, gates)| Accepted::Unopened(Purpose::Request, epoch, gates));
+        let requests = self.gates.iter().map(|&(epoch, gates)| Accepted::Unopened(Purpose::Request, epoch, gates));
         let mut config = role(blank, &self.roles);
         config.accepted.extend(requests);
         config.accepted.extend(accept(Purpose::Feedback, &self.feedback));
@@ -268,6 +265,5 @@ fn accept(purpose: Purpose, secrets: &[(u8, Secret)]) -> Vec<Accepted> {
 }
 
 fn in_use(purpose: Purpose, secrets: &[(u8, Secret)]) -> Option<Key> {
-    let used = if mutated!(AddedSecretUsed) { secrets.last() } else { secrets.first() };
-    used.map(|(epoch, secret)| Source::new(secret).key(KeyName::shared(purpose, *epoch)))
+    secrets.first().map(|(epoch, secret)| Source::new(secret).key(KeyName::shared(purpose, *epoch)))
 }

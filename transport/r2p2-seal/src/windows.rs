@@ -61,7 +61,7 @@ impl Windows {
             known: HashMap::with_hasher(hash.clone()),
             by_age: VecDeque::new(),
             counts: HashMap::with_hasher(hash),
-            horizon: if mutated!(EarlierSaltsFresh) { 0 } else { started + CLOCK_TOLERANCE },
+            horizon: started + CLOCK_TOLERANCE,
             wrong_clock_at: None,
         }
     }
@@ -137,9 +137,7 @@ impl Windows {
             self.by_age.pop_front();
             self.known.remove(&id);
             // Only packets that need no proof can have had a later time.
-            if !mutated!(ForgottenSaltsFresh) {
-                self.horizon = self.horizon.max(salt.time().min(since + CLOCK_TOLERANCE));
-            }
+            self.horizon = self.horizon.max(salt.time().min(since + CLOCK_TOLERANCE));
             match self.counts.get_mut(&owner) {
                 Some(count) if *count > 1 => *count -= 1,
                 _ => _ = self.counts.remove(&owner),

@@ -76,7 +76,7 @@ fn is_no_heartbeat(flight: &simulator::Flight<'_>) -> bool {
 /// 2. The leader sends further Appends without an arm id, and no operation waits any more.
 /// 3. Another aggregator starts. The leader must arm it and use it.
 #[test]
-pub(crate) fn the_group_works_without_a_dead_aggregator_and_arms_the_next() {
+fn the_group_works_without_a_dead_aggregator_and_arms_the_next() {
     let mut s = cluster(5).patient_clients().registers();
     let [leader, ..] = s.cast::<5>();
     begin(&mut s);
@@ -167,7 +167,7 @@ fn a_restarted_aggregator_counts_nothing_until_it_is_armed() {
 /// 3. F hears the new leader's term and the AggCommits, but receives none of the Appends.
 /// 4. The commit index of F must not move.
 #[test]
-pub(crate) fn an_agg_commit_commits_nothing_in_a_divergent_log() {
+fn an_agg_commit_commits_nothing_in_a_divergent_log() {
     let mut s = cluster(5).clients(2).registers();
     let [old, f, ..] = s.cast::<5>();
     begin(&mut s);
@@ -313,7 +313,7 @@ fn the_group_works_while_leader_and_aggregator_are_cut_off() {
 /// 2. The fast followers acknowledge an entry.
 /// 3. The entry must not be committed before the leader's disk has synced it.
 #[test]
-pub(crate) fn the_aggregator_counts_only_what_the_leader_has_synced() {
+fn the_aggregator_counts_only_what_the_leader_has_synced() {
     let mut s = cluster(5).with(|config| config.node.durable = true).registers();
     let [leader, f, _, one, other] = s.cast::<5>();
     begin(&mut s);
@@ -375,7 +375,7 @@ fn lost_agg_commits_cause_no_client_retransmissions() {
 /// An AggCommit must change nothing if its figures are beyond the leader's log, if it has another
 /// arm id, or if it comes from another address.
 #[test]
-pub(crate) fn forged_agg_commits_are_counted_and_commit_nothing() {
+fn forged_agg_commits_are_counted_and_commit_nothing() {
     let mut s = cluster(5).registers();
     let [leader, f, ..] = s.cast::<5>();
     begin(&mut s);
@@ -407,7 +407,7 @@ pub(crate) fn forged_agg_commits_are_counted_and_commit_nothing() {
 
 /// §6.7: a group has four voters and one learner. Two voters and the learner are not a majority.
 #[test]
-pub(crate) fn the_aggregator_does_not_count_learners() {
+fn the_aggregator_does_not_count_learners() {
     let mut s = cluster(4).with(|config| config.spares = 1).registers();
     begin(&mut s);
     s.repeat("the learner is admitted", |world| world.admit(5, false));
@@ -440,7 +440,7 @@ pub(crate) fn the_aggregator_does_not_count_learners() {
 /// §6.7: the disk of a new leader is slow. So when the leader and two followers have been heard,
 /// the majority holds only entries of an earlier term. The aggregator must not announce them.
 #[test]
-pub(crate) fn the_aggregator_announces_no_index_of_an_earlier_term() {
+fn the_aggregator_announces_no_index_of_an_earlier_term() {
     let mut s = cluster(5).with(|config| config.node.durable = true).registers();
     let [_, next, ..] = s.cast::<5>();
     begin(&mut s);
@@ -465,7 +465,7 @@ pub(crate) fn the_aggregator_announces_no_index_of_an_earlier_term() {
 /// 3. F hears only the aggregator, so it does not learn the new term.
 /// 4. The AggCommits must not commit the three entries.
 #[test]
-pub(crate) fn an_agg_commit_of_an_unknown_term_commits_nothing() {
+fn an_agg_commit_of_an_unknown_term_commits_nothing() {
     let mut s = cluster(5).clients(2).registers();
     let [old, f, ..] = s.cast::<5>();
     begin(&mut s);

@@ -8,7 +8,7 @@ use simulator::registers::Request::Add;
 /// §7.1: a request reaches only the leader. The followers must fetch its body, without a
 /// retransmission by the client.
 #[test]
-pub(crate) fn followers_fetch_a_body_that_only_the_leader_received() {
+fn followers_fetch_a_body_that_only_the_leader_received() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     let [leader, n2, n3] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -42,7 +42,7 @@ fn a_follower_that_is_far_behind_gets_bodies_with_its_entries() {
 /// 3. The leader must drop the requests that are too old. So followers have the body of every
 ///    entry.
 #[test]
-pub(crate) fn the_leader_orders_no_request_whose_body_followers_have_dropped() {
+fn the_leader_orders_no_request_whose_body_followers_have_dropped() {
     let setup = Scenario::cluster(3).with(|config| {
         config.client.retransmit_initial = Duration::from_millis(250);
         config.client.retransmit_min = Duration::from_millis(250);
@@ -74,7 +74,7 @@ pub(crate) fn the_leader_orders_no_request_whose_body_followers_have_dropped() {
 /// 3. Now only F has the body, and no log names it. The request must still be ordered, without a
 ///    retransmission.
 #[test]
-pub(crate) fn the_request_of_a_replaced_entry_is_ordered_again() {
+fn the_request_of_a_replaced_entry_is_ordered_again() {
     let mut s = Scenario::cluster(5).patient_clients().registers();
     let [old, f, _, _, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -98,7 +98,7 @@ pub(crate) fn the_request_of_a_replaced_entry_is_ordered_again() {
 /// 2. The follower catches up.
 /// 3. It must send no hints for these requests, or the leader would order them again.
 #[test]
-pub(crate) fn a_follower_that_is_behind_sends_no_hints_for_old_requests() {
+fn a_follower_that_is_behind_sends_no_hints_for_old_requests() {
     const MANY: u64 = 10_000;
     let mut s = Scenario::cluster(3).registers();
     let [leader, f, _] = s.cast();
@@ -124,7 +124,7 @@ pub(crate) fn a_follower_that_is_behind_sends_no_hints_for_old_requests() {
 /// 2. The follower waits for a snapshot. Its hints would make the leader order the requests again
 ///    and again.
 #[test]
-pub(crate) fn a_follower_behind_a_short_log_sends_no_hints() {
+fn a_follower_behind_a_short_log_sends_no_hints() {
     let setup = Scenario::cluster(3).with(|config| {
         (config.node.limits.retention.entries_max, config.node.limits.snapshots.hold_entries_max) = (10, 10);
     });
@@ -174,7 +174,7 @@ fn outdated_hints_do_not_delay_a_deaf_leader() {
 /// 2. Much later it receives a copy of that write. The leader fetches it and answers from its
 ///    cache.
 #[test]
-pub(crate) fn the_leader_fetches_a_copy_of_an_old_write_only_twice() {
+fn the_leader_fetches_a_copy_of_an_old_write_only_twice() {
     let setup = Scenario::cluster(3).with(|config| {
         (config.node.limits.retention.entries_max, config.node.limits.snapshots.hold_entries_max) = (10, 10);
     });

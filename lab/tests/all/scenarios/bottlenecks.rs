@@ -111,7 +111,7 @@ fn a_leader_that_cannot_read_its_socket_is_limited_by_its_processor_and_not_by_i
 
 /// The disk of the leader is fast, so it sees only late acknowledgements.
 #[test]
-pub(crate) fn slow_disks_of_the_followers_are_a_limit_of_the_disk() {
+fn slow_disks_of_the_followers_are_a_limit_of_the_disk() {
     let mut s = cluster(3).with(|config| config.node.durable = true).registers();
     let [_, followers @ ..] = s.cast::<3>();
     for id in followers {
@@ -170,7 +170,7 @@ fn set_disk(s: &mut Scenario, id: u16, latency: Duration) {
 
 /// §7.7 [equally slow disks pass the leadership around]
 #[test]
-pub(crate) fn disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does() {
+fn disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does() {
     let mut s = cluster(3).with(|config| config.node.durable = true).registers();
     let [first, a, b] = s.cast();
     for id in [a, b, first] {

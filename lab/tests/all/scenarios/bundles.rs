@@ -110,7 +110,7 @@ fn operations_of_one_turn_share_a_request_an_entry_and_an_answer() {
 }
 
 #[test]
-pub(super) fn operations_on_which_classify_panics_are_refused_and_the_rest_takes_effect() {
+fn operations_on_which_classify_panics_are_refused_and_the_rest_takes_effect() {
     // The checkers call the service too, and report its panics.
     let mut s = bundling(|config| config.checks = false);
     let is_refused = |end: &Completion| matches!(end.outcome, Outcome::NotExecuted(NotExecuted::Refused(_)));

@@ -61,7 +61,7 @@ fn answer(s: &mut Scenario, client: usize) -> Seen {
 
 /// The first write is retransmitted until all nodes have restarted from their snapshots.
 #[test]
-pub(crate) fn an_anonymous_request_has_no_client_and_is_executed_once() {
+fn an_anonymous_request_has_no_client_and_is_executed_once() {
     let setup = Scenario::cluster(3).with(|config| {
         (config.client.acts_for, config.client.direct_reads, config.node.durable) = (ActsFor::Anyone, true, true);
     });
@@ -91,7 +91,7 @@ pub(crate) fn an_anonymous_request_has_no_client_and_is_executed_once() {
 }
 
 #[test]
-pub(crate) fn an_abandoned_session_ends_at_once_and_counts_as_expired() {
+fn an_abandoned_session_ends_at_once_and_counts_as_expired() {
     let mut s = Scenario::cluster(3).clients(2).of(Typed::<Visitors>::default);
     s.elect();
     for client in 0..2 {

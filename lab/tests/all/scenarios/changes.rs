@@ -14,7 +14,7 @@ use super::operator::{
 /// leader must complete the change or roll it back. The operator repeats the command until it is
 /// done.
 #[test]
-pub(crate) fn a_membership_change_survives_a_crash_of_the_leader_at_any_step() {
+fn a_membership_change_survives_a_crash_of_the_leader_at_any_step() {
     for joins in [true, false] {
         for outputs in 0..60 {
             let mut s = durable(group(3, 1)).seed(u64::from(outputs)).registers();
@@ -46,7 +46,7 @@ pub(crate) fn a_membership_change_survives_a_crash_of_the_leader_at_any_step() {
 /// The same in memory, where the leader does not return: another leader completes the change, or it
 /// never took effect.
 #[test]
-pub(crate) fn a_new_leader_completes_or_discards_a_membership_change() {
+fn a_new_leader_completes_or_discards_a_membership_change() {
     for outputs in 0..40 {
         let mut s = group(3, 1).seed(u64::from(outputs)).registers();
         let [leader, _, _] = s.cast();
@@ -71,7 +71,7 @@ pub(crate) fn a_new_leader_completes_or_discards_a_membership_change() {
 /// §7.6: a voter that is being removed is elected while both majorities still decide. It completes
 /// the change by transferring leadership.
 #[test]
-pub(crate) fn a_leaving_node_that_is_elected_transfers_leadership() {
+fn a_leaving_node_that_is_elected_transfers_leadership() {
     let mut s = durable(group(5, 0)).registers();
     let [old, leaves, ..] = s.cast::<5>();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -94,7 +94,7 @@ pub(crate) fn a_leaving_node_that_is_elected_transfers_leadership() {
 /// §7.6: only one leader has a change in its log, and the next leader replaces that entry. From
 /// then on the previous membership must count again, also on that node.
 #[test]
-pub(crate) fn an_uncommitted_membership_change_is_rolled_back() {
+fn an_uncommitted_membership_change_is_rolled_back() {
     for is_durable in [false, true] {
         let mut s = if is_durable { durable(group(3, 1)) } else { group(3, 1) }.registers();
         let [old, n2, n3] = s.cast();
@@ -122,7 +122,7 @@ pub(crate) fn an_uncommitted_membership_change_is_rolled_back() {
 /// §7.6: a restarted node uses the latest membership in its log, although it does not know whether
 /// that entry is committed.
 #[test]
-pub(crate) fn a_restarted_node_uses_the_latest_membership_in_its_log() {
+fn a_restarted_node_uses_the_latest_membership_in_its_log() {
     let mut s = durable(group(1, 1)).registers();
     s.elect();
     admit(&mut s, 2);
@@ -147,7 +147,7 @@ pub(crate) fn a_restarted_node_uses_the_latest_membership_in_its_log() {
 /// §7.6: while a node is cut off, all other nodes are replaced. It knows none of the current
 /// members, but must find its group again.
 #[test]
-pub(crate) fn a_node_finds_its_group_although_all_others_were_replaced() {
+fn a_node_finds_its_group_although_all_others_were_replaced() {
     for is_durable in [false, true] {
         let mut s = if is_durable { durable(group(3, 2)) } else { group(3, 2) }.registers();
         let [n1, n2, absent] = s.cast();
@@ -215,7 +215,7 @@ fn a_node_that_has_moved_before_it_knew_its_cluster_finds_its_group() {
 /// §7.6: while a node is cut off, another node is replaced by its next incarnation, which then
 /// leads. The first node knows the leader's address, but not its identity, and must accept it.
 #[test]
-pub(crate) fn a_node_accepts_the_next_incarnation_of_a_peer() {
+fn a_node_accepts_the_next_incarnation_of_a_peer() {
     let mut s = group(5, 0).registers();
     let [_, replaced, absent, _, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -234,7 +234,7 @@ pub(crate) fn a_node_accepts_the_next_incarnation_of_a_peer() {
 /// §7.6: a node is removed while it is cut off. The only member that could tell it is one that it
 /// does not know.
 #[test]
-pub(crate) fn a_removed_node_is_told_by_a_member_it_does_not_know() {
+fn a_removed_node_is_told_by_a_member_it_does_not_know() {
     let mut s = group(3, 0).registers();
     let [leader, other, leaves] = s.cast();
     s.isolate(leaves, &[]);
@@ -253,7 +253,7 @@ pub(crate) fn a_removed_node_is_told_by_a_member_it_does_not_know() {
 /// §7.4, §7.6: while a new node goes through the log, it passes memberships whose nodes are all
 /// gone. It must get the bodies from the current members.
 #[test]
-pub(crate) fn a_new_node_gets_the_bodies_although_their_nodes_are_gone() {
+fn a_new_node_gets_the_bodies_although_their_nodes_are_gone() {
     let mut s = group(2, 2).registers();
     s.elect();
     remove(&mut s, 2);
@@ -275,7 +275,7 @@ pub(crate) fn a_new_node_gets_the_bodies_although_their_nodes_are_gone() {
 /// §7.7: a leader whose disk hangs must transfer leadership to a voter, and not to a learner that
 /// has executed as many entries.
 #[test]
-pub(crate) fn a_leader_whose_disk_hangs_transfers_leadership_to_a_voter() {
+fn a_leader_whose_disk_hangs_transfers_leadership_to_a_voter() {
     let mut s = durable(group(3, 1)).registers();
     let [hangs, _, _] = s.cast();
     s.repeat("the node is admitted", |world| world.admit(4, false));

@@ -90,7 +90,7 @@ fn value(answer: Option<Message>) -> Result<u64, Option<ReplyStatus>> {
 
 /// Ids of sessions are log indexes and seqs count from 1, so anyone can guess them.
 #[test]
-pub(crate) fn a_client_cannot_use_the_session_of_another() {
+fn a_client_cannot_use_the_session_of_another() {
     let mut s = Scenario::cluster(3).registers();
     s.elect();
     let mut victim = Client::open(&mut s, 1, ALL);
@@ -108,7 +108,7 @@ pub(crate) fn a_client_cannot_use_the_session_of_another() {
 }
 
 #[test]
-pub(crate) fn an_idempotency_key_belongs_to_its_client_key() {
+fn an_idempotency_key_belongs_to_its_client_key() {
     let mut s = Scenario::cluster(3).of(Typed::<Visitors>::default);
     s.elect();
     let writes = [1, 2, 1, 2].map(|number| {
@@ -120,7 +120,7 @@ pub(crate) fn an_idempotency_key_belongs_to_its_client_key() {
 }
 
 #[test]
-pub(crate) fn a_key_without_that_right_cannot_write() {
+fn a_key_without_that_right_cannot_write() {
     let mut s = Scenario::cluster(3).registers();
     s.elect();
     let mut reader = Client::open(&mut s, 1, 0);
@@ -132,7 +132,7 @@ pub(crate) fn a_key_without_that_right_cannot_write() {
 }
 
 #[test]
-pub(crate) fn a_key_without_that_right_cannot_operate_the_group() {
+fn a_key_without_that_right_cannot_operate_the_group() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
     let mut client = Client::open(&mut s, 1, ClientKey::WRITE);
@@ -153,7 +153,7 @@ pub(crate) fn a_key_without_that_right_cannot_operate_the_group() {
 }
 
 #[test]
-pub(crate) fn a_revoked_key_loses_its_sessions_and_gets_no_new_ones() {
+fn a_revoked_key_loses_its_sessions_and_gets_no_new_ones() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, f, g] = s.cast();
     let [mut operator, mut revoked] = [1, 2].map(|number| Client::open(&mut s, number, ALL));
@@ -175,7 +175,7 @@ pub(crate) fn a_revoked_key_loses_its_sessions_and_gets_no_new_ones() {
 }
 
 #[test]
-pub(crate) fn a_greedy_client_delays_only_itself() {
+fn a_greedy_client_delays_only_itself() {
     let narrow = |config: &mut simulator::WorldConfig| {
         config.node.limits.unordered.count_max = 500;
         config.node.limits.window_entries_max = 8;
@@ -217,7 +217,7 @@ fn a_flood_of_session_updates_delays_no_other_client() {
 
 /// Requests that reach only followers make the leader seem deaf.
 #[test]
-pub(crate) fn one_client_cannot_change_the_leader() {
+fn one_client_cannot_change_the_leader() {
     for (numbers, is_believed) in [(&[2][..], false), (&[2, 3], true), (&[ClientKey::OWNER], true)] {
         let mut s = Scenario::cluster(3).with(|config| config.node.digest_key = DigestKey::new([7; 16])).registers();
         let [leader, follower, _] = s.cast();
@@ -235,7 +235,7 @@ pub(crate) fn one_client_cannot_change_the_leader() {
 
 /// §7.1 [Two clients send only to followers, and each new leader hands over at once.]
 #[test]
-pub(crate) fn two_clients_change_the_leader_ever_more_rarely() {
+fn two_clients_change_the_leader_ever_more_rarely() {
     let window = Duration::from_millis(50);
     let cluster = Scenario::cluster(3).with(|config| {
         (config.node.digest_key, config.node.timing.deaf_window) = (DigestKey::new([7; 16]), window);

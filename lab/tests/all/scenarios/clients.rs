@@ -17,7 +17,7 @@ const CLIENT: Party = Party::Client(0);
 /// §3.3 [7 overtakes 6]: operations in flight at the same time may be ordered in any order. The
 /// execution of the later one must not fence the earlier one.
 #[test]
-pub(crate) fn a_later_operation_may_overtake_an_earlier_one() {
+fn a_later_operation_may_overtake_an_earlier_one() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     s.elect();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -36,7 +36,7 @@ pub(crate) fn a_later_operation_may_overtake_an_earlier_one() {
 /// 2. The client sends SET 2 and gets the answer.
 /// 3. The copies of SET 1 arrive. They must not be executed.
 #[test]
-pub(crate) fn an_abandoned_write_is_fenced_by_the_next_one() {
+fn an_abandoned_write_is_fenced_by_the_next_one() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, _, _] = s.cast();
     s.client(0).value(Set(1, 0));
@@ -56,7 +56,7 @@ pub(crate) fn an_abandoned_write_is_fenced_by_the_next_one() {
 /// §3.3 [a timed-out SET 1 executed after SET 2]: as above, but the leader receives SET 2 only by
 /// Fetch from a follower. The fetched request must also say that SET 1 was given up.
 #[test]
-pub(crate) fn a_given_up_write_is_fenced_by_one_that_the_leader_fetches() {
+fn a_given_up_write_is_fenced_by_one_that_the_leader_fetches() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, _, _] = s.cast();
     s.client(0).value(Set(1, 0));
@@ -84,7 +84,7 @@ pub(crate) fn a_given_up_write_is_fenced_by_one_that_the_leader_fetches() {
 /// 3. Client 0 gives up SET 1 and sends SET 2 again.
 /// 4. SET 2 is executed. Then SET 1 arrives, which must not be executed.
 #[test]
-pub(crate) fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
+fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
     let setup = Scenario::cluster(3).clients(2).with(|config| config.node.limits.window_entries_max = 1);
     let mut s = setup.registers();
     let [leader, _, _] = s.cast();
@@ -118,7 +118,7 @@ pub(crate) fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
 /// The leader's log either still has the request or not. This decides which part of the node
 /// detects the copy, but not the result.
 #[test]
-pub(crate) fn a_retransmission_in_an_expired_session_is_not_executed() {
+fn a_retransmission_in_an_expired_session_is_not_executed() {
     for entries_kept in [1, 1000] {
         let setup = Scenario::cluster(3).clients(2).with(|config| {
             config.client.retransmit_initial = Duration::from_secs(700);
@@ -146,7 +146,7 @@ pub(crate) fn a_retransmission_in_an_expired_session_is_not_executed() {
 
 /// §3.3: if there are too many sessions, the least recently used one ends.
 #[test]
-pub(crate) fn a_session_too_many_ends_the_one_that_was_unused_for_longest() {
+fn a_session_too_many_ends_the_one_that_was_unused_for_longest() {
     let mut s = Scenario::cluster(3).clients(3).with(|config| config.sessions.sessions_max = 2).registers();
     s.elect();
     for (client, value) in [(0, 1), (1, 2), (0, 3), (2, 4), (0, 5)] {
@@ -159,7 +159,7 @@ pub(crate) fn a_session_too_many_ends_the_one_that_was_unused_for_longest() {
 /// §3.3 [a new leader one hour ahead expires all sessions]: log time continues from the last entry,
 /// and advances only while there is a leader. An hour without a leader must not expire sessions.
 #[test]
-pub(crate) fn an_hour_without_a_leader_expires_no_session() {
+fn an_hour_without_a_leader_expires_no_session() {
     let setup = Scenario::cluster(3).patient_clients().with(|config| {
         config.node.timing.tick = Duration::from_millis(100);
         config.node.timing.fresh = Duration::from_secs(1);
@@ -183,7 +183,7 @@ pub(crate) fn an_hour_without_a_leader_expires_no_session() {
 /// §5.7, §7.8: the replier dies after the entry is committed and before its answer arrives. The
 /// leader must answer the retransmission from the session's cache.
 #[test]
-pub(crate) fn the_leader_answers_again_after_the_replier_crashed() {
+fn the_leader_answers_again_after_the_replier_crashed() {
     for seed in 0..10 {
         let mut s = Scenario::cluster(3).seed(seed).registers();
         let [_, replier, _] = s.cast();
@@ -202,7 +202,7 @@ pub(crate) fn the_leader_answers_again_after_the_replier_crashed() {
 /// §3.2 [a read answered again by another replica at a later index must not fill the gaps of the
 /// first answer]: both answers have several packets, and both lose some.
 #[test]
-pub(crate) fn fragments_of_two_answers_are_not_mixed() {
+fn fragments_of_two_answers_are_not_mixed() {
     for seed in 0..20 {
         let mut s = Scenario::cluster(3).seed(seed).clients(2).of(Wide::default);
         s.elect();
@@ -244,7 +244,7 @@ impl StateMachine for Wide {
 /// §1, §3.3: after 65 536 requests a sessionless client uses a rid again. It then names a new
 /// request, even if the body is the same.
 #[test]
-pub(crate) fn a_reused_rid_names_a_new_request() {
+fn a_reused_rid_names_a_new_request() {
     let mut s = Scenario::cluster(3).registers();
     s.elect();
     let me = "10.9.9.9:777".parse().unwrap();

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::message::{Envelope, Message, Refusal, Refused};
-use hovercraft_core::mutation::{self, Mutation};
-use hovercraft_core::node::{CommandError, StopReason};
+use hovercraft_core::node::CommandError;
 use hovercraft_core::session::SessionLimits;
 use hovercraft_core::{ClusterId, GroupId};
 use lab::Scenario;
@@ -19,7 +18,7 @@ const OTHER: ClusterId = ClusterId(9 << 32 | 9);
 /// §3.4: a node was restored from a backup at its old address. It has another cluster, so its
 /// refusals have no effect. Within one cluster a refusal still stops a node.
 #[test]
-pub(crate) fn a_refusal_of_another_cluster_stops_no_node() {
+fn a_refusal_of_another_cluster_stops_no_node() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
     let (ours, theirs) = (envelope(&mut s, "append", leader), envelope(&mut s, "append_ack", other));
@@ -63,7 +62,7 @@ fn a_client_learns_the_cluster_before_it_sends_to_all_nodes() {
 
 /// §7.12: only the log determines how many sessions there are.
 #[test]
-pub(crate) fn replicas_with_different_configurations_stay_equal() {
+fn replicas_with_different_configurations_stay_equal() {
     let mut s = Scenario::cluster(3).clients(3).with(|config| config.node.durable = true).registers();
     let [_, other, _] = s.cast();
     s.kill(other);
@@ -79,29 +78,10 @@ pub(crate) fn replicas_with_different_configurations_stay_equal() {
 
 /// §7.9: the decision to skip an entry must come before any node executes it.
 #[test]
-pub(crate) fn an_executed_entry_cannot_be_skipped() {
+fn an_executed_entry_cannot_be_skipped() {
     let mut s = Scenario::cluster(3).registers();
     assert!(matches!(skip_executed_entry(&mut s), Err(CommandError::CannotSkip { .. })));
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
-}
-
-/// §7.9: a node whose state contains a skipped entry differs from the others, so it stops.
-#[test]
-fn a_node_that_has_executed_a_skipped_entry_stops() {
-    let mut s = Scenario::cluster(3).registers();
-    mutation::set(Some(Mutation::ExecutedSkipped));
-    let skipped = skip_executed_entry(&mut s);
-    mutation::set(None);
-    assert_eq!(skipped, Ok(()));
-    // The last node commits nothing alone, so it never learns of the decision.
-    s.until("a majority has stopped", |world| world.hosts_stopped().len() == 2);
-    for id in s.hosts_stopped() {
-        assert!(
-            matches!(s.host(id).stopped(), Some(StopReason::HasExecuted { .. })),
-            "n{id}: {:?}",
-            s.host(id).stopped()
-        );
-    }
 }
 
 /// Tells the leader to skip the entry of a write that was answered.

@@ -17,7 +17,7 @@ const MS: Duration = Duration::from_millis(1);
 ///    waits.
 /// 2. The second write waits in the leader's queue until the client has given it up.
 #[test]
-pub(crate) fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
+fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
     let setup = Scenario::cluster(3).with(|config| {
         (config.client.give_up, config.node.limits.window_entries_max) = (20 * MS, 1);
     });
@@ -37,7 +37,7 @@ pub(crate) fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
 ///
 /// Only the followers receive a write. Its client gives up before their hints are due.
 #[test]
-pub(crate) fn followers_send_no_hints_for_a_request_that_was_given_up() {
+fn followers_send_no_hints_for_a_request_that_was_given_up() {
     let mut s = Scenario::cluster(3).with(|config| config.client.give_up = 5 * MS).registers();
     let [leader, ..] = s.cast::<3>();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -52,7 +52,7 @@ pub(crate) fn followers_send_no_hints_for_a_request_that_was_given_up() {
 ///
 /// The leader falls silent, and 32 operations time out together. That is no sign of overload.
 #[test]
-pub(crate) fn a_client_does_not_pause_after_a_failover() {
+fn a_client_does_not_pause_after_a_failover() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, ..] = s.cast::<3>();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -68,7 +68,7 @@ pub(crate) fn a_client_does_not_pause_after_a_failover() {
 /// No write of a client is answered, as in a cluster that is far behind. So the client pauses for
 /// longer than its session lasts without a keep-alive.
 #[test]
-pub(crate) fn a_client_that_pauses_keeps_its_session() {
+fn a_client_that_pauses_keeps_its_session() {
     let setup = Scenario::cluster(3).with(|config| {
         (config.client.give_up, config.client.session_expiry) = (600 * MS, Some(200 * MS));
     });
@@ -86,7 +86,7 @@ pub(crate) fn a_client_that_pauses_keeps_its_session() {
 
 /// §9 [keep-alives take effect and their answers are lost, and the client drops its locks]
 #[test]
-pub(crate) fn a_client_keeps_a_session_whose_keep_alives_get_no_answers() {
+fn a_client_keeps_a_session_whose_keep_alives_get_no_answers() {
     let mut s = Scenario::cluster(3).with(|config| config.client.session_expiry = Some(200 * MS)).registers();
     let [leader, ..] = s.cast::<3>();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -113,13 +113,13 @@ fn assert_short_queue(mut setup: Setup, goodput_min: f64) {
 
 /// §9: the service is the limit, so requests wait after they are committed.
 #[test]
-pub(crate) fn clients_slow_down_for_a_queue_before_the_service() {
+fn clients_slow_down_for_a_queue_before_the_service() {
     assert_short_queue(Setup::new(1, 4, MS / 2), 1_500.0);
 }
 
 /// §9: the processor is the limit, so requests wait in the sockets of the node.
 #[test]
-pub(crate) fn clients_slow_down_for_a_queue_in_the_socket() {
+fn clients_slow_down_for_a_queue_in_the_socket() {
     let mut setup = Setup { datagram_time: MS / 5, ..Setup::new(1, 4, Duration::ZERO) };
     (setup.world.nodes, setup.world.read_at_once) = (1, 8);
     assert_short_queue(setup, 1_500.0);
@@ -127,7 +127,7 @@ pub(crate) fn clients_slow_down_for_a_queue_in_the_socket() {
 
 /// §9: a link is the limit, and its queue is so long that it loses nothing. No request is marked.
 #[test]
-pub(crate) fn clients_slow_down_for_a_queue_in_the_network() {
+fn clients_slow_down_for_a_queue_in_the_network() {
     let mut setup = Setup { len: 1_200, ..Setup::new(1, 4, Duration::ZERO) };
     (setup.world.nodes, setup.world.network.bandwidth) = (1, Some(20_000_000));
     assert_short_queue(setup, 1_200.0);
@@ -145,7 +145,7 @@ fn alone(mut setup: Setup) -> Setup {
 /// a second, so even their longest pauses leave an overload. The nodes need the first
 /// requests to learn how slow the service is.
 #[test]
-pub(crate) fn a_slow_service_answers_hundreds_of_clients_in_time() {
+fn a_slow_service_answers_hundreds_of_clients_in_time() {
     let mut writes = Setup::new(1, 300, 25 * MS);
     writes.world.client.give_up = 1000 * MS;
     let mut direct_reads = Setup { kind: Kind::Read, ..writes.clone() };
@@ -173,7 +173,7 @@ pub(crate) fn a_slow_service_answers_hundreds_of_clients_in_time() {
 ///
 /// A read takes longer than several timeouts of its client. Its first answer is lost.
 #[test]
-pub(crate) fn an_unreplicated_node_executes_a_waiting_read_once() {
+fn an_unreplicated_node_executes_a_waiting_read_once() {
     let setup = Scenario::cluster(1).with(|config| {
         (config.node.mode, config.client.fan_out) = (Mode::Unreplicated, Route::Sticky);
     });

@@ -70,7 +70,7 @@ fn a_follower_catches_up_from_the_journal() {
 }
 
 #[test]
-pub(super) fn a_restart_keeps_no_more_entries_in_memory_than_running() {
+fn a_restart_keeps_no_more_entries_in_memory_than_running() {
     let (mut world, _) = durable();
     add(&mut world, 1000, 0);
     confirm(&mut world);
@@ -88,7 +88,7 @@ pub(super) fn a_restart_keeps_no_more_entries_in_memory_than_running() {
 }
 
 #[test]
-pub(super) fn a_damaged_snapshot_is_found_and_replaced() {
+fn a_damaged_snapshot_is_found_and_replaced() {
     // An idle node takes the same snapshot again, and a busy one a newer one.
     for later in [0, 20] {
         let (mut world, leader) = durable();
@@ -124,7 +124,7 @@ fn a_follower_catches_up_although_the_snapshots_of_all_sources_are_damaged() {
 }
 
 #[test]
-pub(super) fn a_damaged_journal_is_found_and_replaced() {
+fn a_damaged_journal_is_found_and_replaced() {
     let (mut world, leader) = durable();
     add(&mut world, 100, 0);
     assert!(world.host_mut(leader).volume_mut().damage_record(30));
@@ -137,7 +137,7 @@ pub(super) fn a_damaged_journal_is_found_and_replaced() {
 }
 
 #[test]
-pub(super) fn a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_journal() {
+fn a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_journal() {
     let (mut world, leader) = durable();
     let away = leader % 3 + 1;
     add(&mut world, 20, 0);

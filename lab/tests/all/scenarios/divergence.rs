@@ -17,7 +17,7 @@ const DAMAGED: u64 = 9;
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-pub(super) fn a_diverged_follower_fetches_a_fresh_state() {
+fn a_diverged_follower_fetches_a_fresh_state() {
     for (durable, loss) in [(false, 0.0), (true, 0.0), (false, 0.1), (true, 0.1)] {
         let setup = Scenario::cluster(3).with(|config| (config.node.durable, config.network.loss) = (durable, loss));
         let mut s = setup.of(Buggy::default);
@@ -48,7 +48,7 @@ fn a_busy_group_repairs_two_replicas_of_five_and_loses_no_write() {
 }
 
 #[test]
-pub(super) fn a_wrong_reply_is_found_without_a_state_hash() {
+fn a_wrong_reply_is_found_without_a_state_hash() {
     let mut s = Scenario::cluster(3).of(|| Buggy { has_no_hash: true, ..Buggy::default() });
     let [_, bad, _] = s.cast();
     damage(&mut s, &[bad]);
@@ -62,7 +62,7 @@ pub(super) fn a_wrong_reply_is_found_without_a_state_hash() {
 }
 
 #[test]
-pub(super) fn a_diverged_leader_transfers_leadership() {
+fn a_diverged_leader_transfers_leadership() {
     let mut s = Scenario::cluster(3).of(Buggy::default);
     let leader = s.elect();
     damage(&mut s, &[leader]);
@@ -71,7 +71,7 @@ pub(super) fn a_diverged_leader_transfers_leadership() {
 }
 
 #[test]
-pub(super) fn a_diverged_replica_answers_nothing() {
+fn a_diverged_replica_answers_nothing() {
     let mut s = Scenario::cluster(3).of(Buggy::default);
     let [leader, _, _] = s.cast();
     s.client(0).value(Add(1, 1));
@@ -105,7 +105,7 @@ fn a_diverged_replica_still_counts_for_the_quorum() {
 }
 
 #[test]
-pub(super) fn a_diverged_replica_serves_no_snapshot() {
+fn a_diverged_replica_serves_no_snapshot() {
     let mut s = Scenario::cluster(5).with(|config| config.node.durable = true).of(Buggy::default);
     let [_, bad, worse, ..] = s.cast::<5>();
     let hashes = s.lose("state_hash");
@@ -128,7 +128,7 @@ pub(super) fn a_diverged_replica_serves_no_snapshot() {
 }
 
 #[test]
-pub(super) fn without_a_majority_replicas_only_report() {
+fn without_a_majority_replicas_only_report() {
     let mut s = Scenario::cluster(3).of(Buggy::default);
     let all = s.cast::<3>();
     damage(&mut s, &all);
@@ -158,7 +158,7 @@ fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
 }
 
 #[test]
-pub(super) fn the_states_of_other_versions_of_the_service_are_not_compared() {
+fn the_states_of_other_versions_of_the_service_are_not_compared() {
     let setup = Scenario::cluster(3).with(|config| config.node.durable = true);
     let mut s = setup.of_programs(vec![Program::new(Registers::default), Program::new(Buggy::default)]);
     let [_, upgraded, _] = s.cast();

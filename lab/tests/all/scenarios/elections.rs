@@ -21,7 +21,7 @@ fn leader_and_term(s: &Scenario) -> (Option<u16>, u64) {
 /// When a leader dies, the system closes its connections, so the other nodes know at once. They ask
 /// for votes in turn. So one election suffices, whatever the size of the group.
 #[test]
-pub(crate) fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
+fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
     for nodes in [3, 5, 9] {
         let mut s = Scenario::cluster(nodes).patient_clients().registers();
         s.elect();
@@ -43,7 +43,7 @@ pub(crate) fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
 /// The leader dies, and both other nodes ask each other for a pre-vote. One of them must give way,
 /// so that the first election succeeds.
 #[test]
-pub(crate) fn of_two_possible_candidates_one_gives_way() {
+fn of_two_possible_candidates_one_gives_way() {
     // Requests take longer (500 µs) than a node waits for its turn.
     let slow = |config: &mut simulator::WorldConfig| {
         config.network.latency = simulator::Latency::jittered(Duration::from_micros(500), Duration::ZERO);
@@ -66,7 +66,7 @@ pub(crate) fn of_two_possible_candidates_one_gives_way() {
 /// 2. The leader dies, and that follower asks first.
 /// 3. The other follower must stand at once and win.
 #[test]
-pub(crate) fn a_node_with_a_longer_log_stands_at_once() {
+fn a_node_with_a_longer_log_stands_at_once() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     let [old, first, second] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -84,7 +84,7 @@ pub(crate) fn a_node_with_a_longer_log_stands_at_once() {
 /// A connection to the leader breaks although both processes live. One node suspects the leader. No
 /// other node may follow it, and it must give up the suspicion.
 #[test]
-pub(crate) fn a_broken_connection_causes_no_election() {
+fn a_broken_connection_causes_no_election() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
     s.run_for(Duration::from_millis(10));
@@ -101,7 +101,7 @@ pub(crate) fn a_broken_connection_causes_no_election() {
 /// The connection of an earlier process ends, while another process runs under the same node id.
 /// The nodes must not suspect the running process.
 #[test]
-pub(crate) fn the_end_of_an_earlier_process_causes_no_election() {
+fn the_end_of_an_earlier_process_causes_no_election() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, n2, n3] = s.cast();
     s.run_for(Duration::from_millis(10));
@@ -118,7 +118,7 @@ pub(crate) fn the_end_of_an_earlier_process_causes_no_election() {
 /// The last heartbeat of a dead leader arrives after the system has reported its end. It must not
 /// delay the election.
 #[test]
-pub(crate) fn a_late_heartbeat_does_not_delay_the_election() {
+fn a_late_heartbeat_does_not_delay_the_election() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     let [old, _, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -138,7 +138,7 @@ pub(crate) fn a_late_heartbeat_does_not_delay_the_election() {
 /// A replier dies before it answers, and the clients never retransmit. The leader must answer in
 /// its place, both writes and reads.
 #[test]
-pub(crate) fn the_leader_answers_for_a_dead_replier() {
+fn the_leader_answers_for_a_dead_replier() {
     for leader_dies in [false, true] {
         let mut s = Scenario::cluster(3).patient_clients().registers();
         let [leader, follower, _] = s.cast();
@@ -173,7 +173,7 @@ fn a_leader_with_a_short_log_answers_for_its_predecessor() {
 /// No node is told of the leader's end. They must notice its silence, and elect the next leader
 /// within 16 ms.
 #[test]
-pub(crate) fn a_dead_leader_is_replaced_after_silence_alone() {
+fn a_dead_leader_is_replaced_after_silence_alone() {
     let mut s = Scenario::cluster(3).with(|config| config.ends.never = 1.0).patient_clients().registers();
     let [old, _, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);

@@ -32,7 +32,7 @@ const NEW: [NodeId; 3] = [NodeId(4), NodeId(5), NodeId(6)];
 /// All three nodes are replaced, one after the other, under load. No operation may fail, and each
 /// must take effect once.
 #[test]
-pub(crate) fn clients_follow_a_group_whose_nodes_are_all_replaced() {
+fn clients_follow_a_group_whose_nodes_are_all_replaced() {
     for mode in [Mode::Hovercraft, Mode::Raft] {
         for unicast in [true, false] {
             for seed in 0..10 {
@@ -75,7 +75,7 @@ pub(crate) fn clients_follow_a_group_whose_nodes_are_all_replaced() {
 ///    lead. In mode `raft` node 3 even ignores requests.
 /// 3. Node 3 must name the members, and the operation must succeed.
 #[test]
-pub(crate) fn an_idle_client_finds_the_group_through_one_known_node() {
+fn an_idle_client_finds_the_group_through_one_known_node() {
     for mode in [Mode::Hovercraft, Mode::Raft] {
         let mut s = clients(mode, true).registers();
         s.elect();
@@ -108,7 +108,7 @@ pub(crate) fn an_idle_client_finds_the_group_through_one_known_node() {
 /// A client learns of a newer epoch from a node that dies before it can name the members. The
 /// client must ask another node.
 #[test]
-pub(crate) fn a_client_asks_another_node_for_the_members_if_the_first_one_dies() {
+fn a_client_asks_another_node_for_the_members_if_the_first_one_dies() {
     let mut s = clients(Mode::Raft, true).registers();
     s.elect();
     s.client(0).value(Add(1, 1));
@@ -130,7 +130,7 @@ pub(crate) fn a_client_asks_another_node_for_the_members_if_the_first_one_dies()
 /// A node that starts from a snapshot has not executed the entries that changed the membership. Its
 /// answers must name the current epoch all the same, after it joined and after a restart.
 #[test]
-pub(crate) fn a_node_started_from_a_snapshot_names_the_current_epoch() {
+fn a_node_started_from_a_snapshot_names_the_current_epoch() {
     let setup = clients(Mode::Hovercraft, true).with(|config| {
         config.node.durable = true;
         config.node.limits.retention.entries_max = 20;

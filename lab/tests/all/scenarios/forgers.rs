@@ -145,7 +145,7 @@ fn an_agg_commit_that_overtakes_its_append_counts_after_it() {
 /// Two of five nodes have two entries. The aggregator invents the third acknowledgement from all that
 /// it has seen, and changes the Append that it passes on.
 #[test]
-pub(crate) fn a_captured_aggregator_commits_nothing() {
+fn a_captured_aggregator_commits_nothing() {
     let mut s = aggregated(true);
     let [leader, reached, ..] = s.cast::<5>();
     let [commits, appends, acks] = ["agg_commit", "append", "append_ack"].map(|what| listen(&mut s, what));

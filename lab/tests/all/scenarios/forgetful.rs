@@ -22,7 +22,7 @@ use crate::common::{begin_pair, call_pair, read_pairs_at_once};
 /// 3. One of them restarts without its state, or with an old copy of its data.
 /// 4. All that the first leader has ever sent to that node arrives again, also its Welcome.
 #[test]
-pub(crate) fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
+fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
     for is_durable in [false, true] {
         // In this mode the bodies are in the Appends, so these alone are enough.
         let setup =
@@ -66,7 +66,7 @@ pub(crate) fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
 
 /// §8 [an old copy has the boot id that the aggregator expects]
 #[test]
-pub(crate) fn an_old_copy_does_not_count_through_the_aggregator() {
+fn an_old_copy_does_not_count_through_the_aggregator() {
     let setup = Scenario::cluster(3).with(|config| {
         (config.node.mode, config.aggregators) = (Mode::HovercraftPlusPlus, 1);
         config.node.durable = true;
@@ -116,7 +116,7 @@ fn forget_moves(is_durable: bool) -> (Scenario, u16) {
 
 /// §7.5 [the members have moved, so their refusals come from strangers]
 #[test]
-pub(crate) fn a_forgetful_process_learns_from_moved_members_that_it_is_refused() {
+fn a_forgetful_process_learns_from_moved_members_that_it_is_refused() {
     for is_durable in [true, false] {
         let (mut s, forgets) = forget_moves(is_durable);
         s.start(forgets);
@@ -130,7 +130,7 @@ pub(crate) fn a_forgetful_process_learns_from_moved_members_that_it_is_refused()
 
 /// §4 [a question is refused, and the refusal is answered with the same question]
 #[test]
-pub(crate) fn refusals_of_strangers_cause_no_endless_exchange() {
+fn refusals_of_strangers_cause_no_endless_exchange() {
     for is_durable in [true, false] {
         let (mut s, forgets) = forget_moves(is_durable);
         s.lose("located|members").to(forgets);

@@ -103,7 +103,7 @@ fn reason<R: std::fmt::Debug>(outcome: Outcome<R>) -> String {
 }
 
 #[test]
-pub(crate) fn a_client_of_another_service_is_refused_in_every_mode() {
+fn a_client_of_another_service_is_refused_in_every_mode() {
     for (mode, nodes) in [(Mode::Hovercraft, 3), (Mode::Raft, 3), (Mode::Unreplicated, 1)] {
         let mut s = cluster_for(&of_another_service(), nodes).with(|config| config.node.mode = mode).registers();
         if mode != Mode::Unreplicated {
@@ -151,7 +151,7 @@ fn a_client_behind_a_symmetric_nat_opens_one_session() {
 }
 
 #[test]
-pub(crate) fn a_delayed_refusal_stays_the_reply_after_the_version_has_changed() {
+fn a_delayed_refusal_stays_the_reply_after_the_version_has_changed() {
     let mut s = old_cluster_for::<new::Sum>();
     reason(call(&mut s, &new::Request::Preview(1)));
     let refusals = s.hold("response").to(Party::Client(0));
@@ -168,7 +168,7 @@ pub(crate) fn a_delayed_refusal_stays_the_reply_after_the_version_has_changed() 
 /// A follower answers a retransmission to itself alone, and executes it again if its entry is a
 /// read.
 #[test]
-pub(crate) fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
+fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
     let mut s = old_cluster_for::<new::Sum>();
     reason(call(&mut s, &new::Request::Preview(1)));
     s.run_for(Duration::from_millis(10));
@@ -192,7 +192,7 @@ pub(crate) fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
 }
 
 #[test]
-pub(crate) fn an_old_client_is_refused_after_a_migration() {
+fn an_old_client_is_refused_after_a_migration() {
     let mut s = old_cluster_for::<old::Sum>();
     assert_eq!(call(&mut s, &old::Request::Add(1)), Outcome::Ok(1));
     upgrade(&mut s);
@@ -201,7 +201,7 @@ pub(crate) fn an_old_client_is_refused_after_a_migration() {
 }
 
 #[test]
-pub(crate) fn a_direct_read_of_a_client_of_another_service_is_refused_in_the_log() {
+fn a_direct_read_of_a_client_of_another_service_is_refused_in_the_log() {
     let mut s = cluster_for(&of_another_service(), 3).with(|config| config.client.direct_reads = true).registers();
     s.elect();
     reason(s.client(0).call(Get(1)));
@@ -232,7 +232,7 @@ impl StateMachine for Picky {
 }
 
 #[test]
-pub(crate) fn only_an_entry_refuses_a_read() {
+fn only_an_entry_refuses_a_read() {
     let mut s = Scenario::cluster(3).with(|config| config.client.direct_reads = true).of(|| Picky);
     let leader = s.elect();
     s.client(0).begin((Kind::Read, "?"));

@@ -15,7 +15,7 @@ const SOON: Duration = Duration::from_millis(500);
 /// §7.1 [a leader deaf to client multicast]: it learns of the requests from hints of the followers.
 /// It must transfer leadership to a node that receives the requests itself.
 #[test]
-pub(crate) fn a_leader_deaf_to_client_multicast_transfers_leadership() {
+fn a_leader_deaf_to_client_multicast_transfers_leadership() {
     let mut s = Scenario::cluster(3).with(|config| config.client.unicast_after = 1_000_000).registers();
     let [deaf, _, _] = s.cast();
     s.lose("request").to(deaf);
@@ -41,7 +41,7 @@ pub(crate) fn a_leader_deaf_to_client_multicast_transfers_leadership() {
 /// §7.3: the leader dies before it receives a request. The new leader must order the request,
 /// without a retransmission by the client.
 #[test]
-pub(crate) fn a_new_leader_orders_requests_that_the_old_one_never_received() {
+fn a_new_leader_orders_requests_that_the_old_one_never_received() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     let [old, _, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -60,7 +60,7 @@ pub(crate) fn a_new_leader_orders_requests_that_the_old_one_never_received() {
 /// 3. The old leader returns. It has the requests in its log first, and then in its unordered set.
 ///    They must not be executed again.
 #[test]
-pub(crate) fn requests_survive_a_change_of_leader_and_take_effect_once() {
+fn requests_survive_a_change_of_leader_and_take_effect_once() {
     for seed in 0..4 {
         let setup = Scenario::cluster(5).with(|config| config.client.congestion_control = false);
         let mut s = setup.seed(seed).patient_clients().registers();
@@ -90,7 +90,7 @@ pub(crate) fn requests_survive_a_change_of_leader_and_take_effect_once() {
 /// 2. Another process starts under the same node id, without any state.
 /// 3. A candidate that does not know that term asks it for a vote. That vote must not count.
 #[test]
-pub(crate) fn a_restarted_in_memory_node_does_not_vote_again() {
+fn a_restarted_in_memory_node_does_not_vote_again() {
     let mut s = Scenario::cluster(3).registers();
     let [first, _, _] = s.cast();
     // First let all nodes hear each other, so that each knows the process of the others.
@@ -114,7 +114,7 @@ pub(crate) fn a_restarted_in_memory_node_does_not_vote_again() {
 
 /// §7.5 [late votes elect the second process in the term of the first]
 #[test]
-pub(crate) fn a_restarted_in_memory_node_inherits_no_votes() {
+fn a_restarted_in_memory_node_inherits_no_votes() {
     let mut s = Scenario::cluster(3).registers();
     s.lose("vote").not_from(1);
     s.lose("refused");
@@ -133,7 +133,7 @@ pub(crate) fn a_restarted_in_memory_node_inherits_no_votes() {
 /// §7.5 [it acknowledges, forgets, and elects one that has missed it]: the group has had only one
 /// leader. So its followers never had a reason to send each other messages.
 #[test]
-pub(crate) fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
+fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
     for seed in 1..=5 {
         let mut s = Scenario::cluster(3).seed(seed).registers();
         // Hashes introduce followers to each other too, but only after they have executed entries.
@@ -167,7 +167,7 @@ pub(crate) fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
 /// 3. The old leader continues, and does not hear the other nodes yet. The read must return the
 ///    latest write.
 #[test]
-pub(crate) fn a_deposed_leader_serves_no_stale_read_after_a_pause() {
+fn a_deposed_leader_serves_no_stale_read_after_a_pause() {
     let mut s = Scenario::cluster(3).clients(2).registers();
     let [old, n2, n3] = s.cast();
     assert_eq!(s.client(1).value(Set(1, 10)), 0);
@@ -192,7 +192,7 @@ pub(crate) fn a_deposed_leader_serves_no_stale_read_after_a_pause() {
 /// §7.7 [heartbeats that reach some followers but bring back no acknowledgement keep them from
 /// electing a leader that has a quorum]
 #[test]
-pub(crate) fn a_leader_that_receives_no_acknowledgements_is_replaced() {
+fn a_leader_that_receives_no_acknowledgements_is_replaced() {
     let mut s = Scenario::cluster(5).registers();
     let [old, n2, n3, n4, n5] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -206,7 +206,7 @@ pub(crate) fn a_leader_that_receives_no_acknowledgements_is_replaced() {
 /// §7.7: the leader reaches only one node, which belongs to a connected majority. That majority
 /// must elect another leader.
 #[test]
-pub(crate) fn a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes() {
+fn a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes() {
     for seed in 1..=5 {
         let mut s = Scenario::cluster(5).seed(seed).registers();
         let [old, a, b, both, alone] = s.cast();
@@ -225,7 +225,7 @@ pub(crate) fn a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nod
 /// §7.7: two of three nodes do not hear each other. The leader must stay, or change once, and all
 /// operations must succeed.
 #[test]
-pub(crate) fn a_cut_link_causes_one_election_at_most() {
+fn a_cut_link_causes_one_election_at_most() {
     for seed in 1..=5 {
         let mut s = Scenario::cluster(3).seed(seed).registers();
         let [leader, cut, _] = s.cast();

@@ -16,7 +16,7 @@ fn cluster() -> Scenario {
 }
 
 #[test]
-pub(crate) fn an_idle_session_survives_a_deaf_leader() {
+fn an_idle_session_survives_a_deaf_leader() {
     let mut s = cluster();
     let leader = s.elect();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -28,7 +28,7 @@ pub(crate) fn an_idle_session_survives_a_deaf_leader() {
 /// §5.11 [After slow answers the client repeats its keep-alive only when the session has expired.]
 /// The swarm found this with seed 18442243200650684355.
 #[test]
-pub(crate) fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
+fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
     let expiry = Duration::from_millis(120);
     let cluster = Scenario::cluster(5).with(|config| {
         config.client.session_expiry = Some(expiry);
@@ -48,7 +48,7 @@ pub(crate) fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
 
 /// §5.11 [All services pause, and the sessions of living clients expire.]
 #[test]
-pub(crate) fn an_idle_session_survives_a_pause_of_all_services() {
+fn an_idle_session_survives_a_pause_of_all_services() {
     let cluster = Scenario::cluster(3).with(|config| {
         (config.client.session_expiry, config.node.limits.replier_queue_max) = (Some(EXPIRY / 2), 1);
     });
@@ -74,7 +74,7 @@ fn behind_a_gateway() -> Scenario {
 
 /// §5.11: these clients cannot go around the gateway, so no follower gets a copy of its own.
 #[test]
-pub(crate) fn idle_sessions_survive_a_leader_that_does_not_hear_the_gateway() {
+fn idle_sessions_survive_a_leader_that_does_not_hear_the_gateway() {
     let mut s = behind_a_gateway();
     let leader = s.elect();
     s.lose("request").to(leader);
@@ -85,7 +85,7 @@ pub(crate) fn idle_sessions_survive_a_leader_that_does_not_hear_the_gateway() {
 
 /// §9 [under overload all idle sessions expire]
 #[test]
-pub(crate) fn idle_sessions_survive_a_gateway_without_credits() {
+fn idle_sessions_survive_a_gateway_without_credits() {
     let mut s = behind_a_gateway();
     s.run_for(Duration::from_millis(1));
     s.lose("feedback");

@@ -32,7 +32,7 @@ fn sum(experiment: &Experiment, counter: fn(&ClientCounters) -> u64) -> u64 {
 ///
 /// The replies fill most of the link, and another client's short requests stay fast.
 #[test]
-pub(crate) fn a_long_reply_does_not_fill_the_queue_of_a_link() {
+fn a_long_reply_does_not_fill_the_queue_of_a_link() {
     let setup = narrow(2);
     let long = Flow { clients: 0..1, kind: Kind::Read, reply_len: 1_000_000, ..setup.flow(Pace::InFlight(1)) };
     let short = Flow { clients: 1..2, kind: Kind::Read, ..setup.flow(Pace::Rate(200.0)) };
@@ -75,7 +75,7 @@ fn a_client_retransmits_its_request_when_its_pulls_get_no_answer() {
 ///
 /// Each client has measured its round trip with a short request, and so times out early.
 #[test]
-pub(crate) fn long_requests_that_wait_on_a_link_are_not_repeated() {
+fn long_requests_that_wait_on_a_link_are_not_repeated() {
     let mut setup = Setup { len: 8_000, ..narrow(512) };
     setup.world.checks = false;
     let mut experiment = Experiment::new(&setup);

@@ -18,7 +18,7 @@ use super::operator::{Load, admit, durable, group, lead, outstanding, remove, se
 /// §7.4, §7.6: a new node catches up from the log, from the first entry on, while the group works.
 /// Then it becomes a voter.
 #[test]
-pub(crate) fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
+fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
     let mut s = group(3, 1).registers();
     let [leader, n2, n3] = s.cast();
     for round in 1..=300 {
@@ -46,7 +46,7 @@ pub(crate) fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
 /// §7.6: a learner that is not to be promoted gets the whole log, but its acknowledgements do not
 /// count, and it never leads.
 #[test]
-pub(crate) fn learners_neither_vote_nor_lead() {
+fn learners_neither_vote_nor_lead() {
     let mut s = group(2, 2).registers();
     let [leader, other] = s.cast();
     for spare in [3, 4] {
@@ -67,7 +67,7 @@ pub(crate) fn learners_neither_vote_nor_lead() {
 
 /// §7.6: a removed follower is told and stops. The other nodes are not affected.
 #[test]
-pub(crate) fn a_removed_follower_is_told_and_stops() {
+fn a_removed_follower_is_told_and_stops() {
     let mut s = group(3, 0).registers();
     let [leader, leaves, _] = s.cast();
     s.client(0).begin_many(20, Add(1, 1));
@@ -84,7 +84,7 @@ pub(crate) fn a_removed_follower_is_told_and_stops() {
 /// §7.6: a node is removed while it is cut off. When it returns it asks for votes. It must be told
 /// of its removal, and cause no election.
 #[test]
-pub(crate) fn a_node_removed_while_cut_off_causes_no_election() {
+fn a_node_removed_while_cut_off_causes_no_election() {
     for is_durable in [false, true] {
         let mut s = if is_durable { durable(group(3, 0)) } else { group(3, 0) }.registers();
         let [leader, leaves, _] = s.cast();
@@ -114,7 +114,7 @@ pub(crate) fn a_node_removed_while_cut_off_causes_no_election() {
 /// 2. After its restart the leader needs the vote of the removed node.
 /// 3. It must get the vote and complete the removal.
 #[test]
-pub(crate) fn a_leader_that_forgot_a_removal_can_complete_it() {
+fn a_leader_that_forgot_a_removal_can_complete_it() {
     let mut forgotten = 0;
     for seed in 0..10 {
         let mut s = durable(group(2, 1)).seed(seed).registers();
@@ -147,7 +147,7 @@ pub(crate) fn a_leader_that_forgot_a_removal_can_complete_it() {
 /// §7.6: a leader that is to be removed transfers leadership first. The operator repeats the
 /// command until it is done.
 #[test]
-pub(crate) fn a_leader_transfers_leadership_before_it_is_removed() {
+fn a_leader_transfers_leadership_before_it_is_removed() {
     let mut s = group(3, 0).registers();
     let [old, n2, n3] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -163,7 +163,7 @@ pub(crate) fn a_leader_transfers_leadership_before_it_is_removed() {
 
 /// §7.6: one of three nodes is dead. It is removed, and another node takes its place.
 #[test]
-pub(crate) fn a_dead_node_can_be_replaced() {
+fn a_dead_node_can_be_replaced() {
     let mut s = group(3, 1).registers();
     let [_, dead, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -179,7 +179,7 @@ pub(crate) fn a_dead_node_can_be_replaced() {
 /// §7.6: all three nodes are replaced, one after the other, under load. No operation may be lost or
 /// executed twice.
 #[test]
-pub(crate) fn all_nodes_can_be_replaced_under_load() {
+fn all_nodes_can_be_replaced_under_load() {
     for seed in 0..5 {
         for is_durable in [false, true] {
             let setup = group(3, 3).seed(seed).clients(2).with(|config| config.network.loss = 0.01);
@@ -206,7 +206,7 @@ pub(crate) fn all_nodes_can_be_replaced_under_load() {
 /// §7.5: a restarted in-memory node joins as its next incarnation, catches up and votes. The group
 /// does not wait for the promises of the earlier incarnation.
 #[test]
-pub(crate) fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
+fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
     let mut s = group(3, 0).registers();
     let [_, forgets, other] = s.cast();
     for round in 1..=3u32 {
@@ -224,7 +224,7 @@ pub(crate) fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
 
 /// §7.6: at no moment of a replacement do the members count as ready, and no other node may stop.
 #[test]
-pub(crate) fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
+fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
     let mut s = group(3, 0).registers();
     let [leader, forgets, other] = s.cast();
     let overview = |world: &World| {
@@ -256,7 +256,7 @@ pub(crate) fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
 /// §7.6: a new node that has executed everything is not ready while it cannot get its vote. A
 /// permanent learner needs none.
 #[test]
-pub(crate) fn a_node_that_waits_for_its_vote_is_not_ready() {
+fn a_node_that_waits_for_its_vote_is_not_ready() {
     let mut s = group(3, 2).registers();
     let [_, n2, n3] = s.cast();
     s.repeat("the learner is admitted", |world| world.admit(4, false));
@@ -276,7 +276,7 @@ pub(crate) fn a_node_that_waits_for_its_vote_is_not_ready() {
 /// §7.5: a leader restarts without its state, in memory or because its disk was replaced. It must
 /// be able to rejoin, and to lead again.
 #[test]
-pub(crate) fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
+fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
     for is_durable in [false, true] {
         let mut s = if is_durable { durable(group(3, 0)) } else { group(3, 0) }.registers();
         let [old, _, _] = s.cast();
@@ -300,7 +300,7 @@ pub(crate) fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
 /// §7.5: two of three nodes have lost their state. The third one must decide nothing alone, and the
 /// two must decide nothing without it.
 #[test]
-pub(crate) fn a_majority_that_lost_its_state_decides_nothing() {
+fn a_majority_that_lost_its_state_decides_nothing() {
     let mut s = group(3, 0).registers();
     let [remembers, n2, n3] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -326,7 +326,7 @@ pub(crate) fn a_majority_that_lost_its_state_decides_nothing() {
 
 /// §7.6: a group grows from one node to five and shrinks to one again, under load.
 #[test]
-pub(crate) fn a_group_grows_to_five_nodes_and_shrinks_to_one() {
+fn a_group_grows_to_five_nodes_and_shrinks_to_one() {
     let mut s = group(1, 4).clients(2).registers();
     s.elect();
     let mut load = Load::default();
@@ -347,7 +347,7 @@ pub(crate) fn a_group_grows_to_five_nodes_and_shrinks_to_one() {
 
 /// §7.6: impossible changes are refused, and the error names the reason.
 #[test]
-pub(crate) fn impossible_changes_are_refused_with_a_reason() {
+fn impossible_changes_are_refused_with_a_reason() {
     let mut s = group(1, 2).registers();
     s.elect();
     let because = |error: ChangeError| CommandError::Change(error);
@@ -377,7 +377,7 @@ pub(crate) fn impossible_changes_are_refused_with_a_reason() {
 /// §7.6: one of three nodes is dead. Another one cannot be removed, because the remaining node
 /// would not be a majority.
 #[test]
-pub(crate) fn a_removal_that_would_leave_no_majority_is_refused() {
+fn a_removal_that_would_leave_no_majority_is_refused() {
     let mut s = group(3, 0).registers();
     let [leader, dead, other] = s.cast();
     s.kill(dead);
@@ -398,7 +398,7 @@ pub(crate) fn a_removal_that_would_leave_no_majority_is_refused() {
 
 /// §7.10: a backup of a deposed leader would lack the writes of its successor.
 #[test]
-pub(crate) fn a_leader_that_is_cut_off_is_no_source_for_a_backup() {
+fn a_leader_that_is_cut_off_is_no_source_for_a_backup() {
     let mut s = group(3, 0).registers();
     let [old, ..] = s.cast::<3>();
     let seen_at = |s: &Scenario, leader: u16, heard: &[u16]| {

@@ -13,7 +13,7 @@ use simulator::registers::Request::{Add, Set};
 /// 3. F receives the new leader's notices and heartbeats, but none of its Appends.
 /// 4. The commit index of F must not move.
 #[test]
-pub(crate) fn a_commit_notice_commits_nothing_in_a_divergent_log() {
+fn a_commit_notice_commits_nothing_in_a_divergent_log() {
     let mut s = Scenario::cluster(5).clients(2).registers();
     let [old, f, _, _, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -49,7 +49,7 @@ pub(crate) fn a_commit_notice_commits_nothing_in_a_divergent_log() {
 /// Neither a later message nor a retransmission by the client makes up for the loss. The
 /// group must repair it within 100 ms.
 #[test]
-pub(crate) fn the_last_message_of_an_idle_group_is_repeated_if_it_is_lost() {
+fn the_last_message_of_an_idle_group_is_repeated_if_it_is_lost() {
     // Followers in a group of three commit early. In a group of five they wait for a notice.
     for nodes in [3, 5] {
         for what in ["append", "commit_notice", "append_ack"] {
@@ -73,7 +73,7 @@ pub(crate) fn the_last_message_of_an_idle_group_is_repeated_if_it_is_lost() {
 
 /// §5.6: a replier that cannot know that an entry is committed gets a commit notice at once.
 #[test]
-pub(crate) fn an_answer_does_not_wait_for_a_heartbeat() {
+fn an_answer_does_not_wait_for_a_heartbeat() {
     let mut s = Scenario::cluster(5).clients(2).patient_clients().registers();
     s.elect();
     (0..2).for_each(|client| _ = s.client(client).value(Add(1, 1)));
@@ -88,7 +88,7 @@ pub(crate) fn an_answer_does_not_wait_for_a_heartbeat() {
 ///
 /// A follower reports the entries that it has applied and answered with its next acknowledgement.
 #[test]
-pub(crate) fn followers_report_applied_entries_with_their_acknowledgements() {
+fn followers_report_applied_entries_with_their_acknowledgements() {
     let mut s = Scenario::cluster(3).clients(2).registers();
     let [_, f, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);

@@ -2,8 +2,8 @@
 //! operation.
 //!
 //! The list names the test for each schedule in brackets of protocol.md, and for further failures.
-//! Tests outside this folder are named with their file. With the feature `mutations`, `broken.rs`
-//! checks that a scenario fails if the rule that it is about is broken.
+//! Tests outside this folder are named with their file. The scenarios in `random` draw their
+//! parameters from seeds.
 //!
 //! - §1, 3.3, a rid is used again, with another body or with the same one:
 //!   `clients::a_reused_rid_names_a_new_request`
@@ -174,7 +174,6 @@
 mod aggregator;
 mod bodies;
 mod bottlenecks;
-mod broken;
 mod bundles;
 mod callers;
 mod changes;
@@ -202,6 +201,7 @@ mod operator;
 mod overload;
 mod paths;
 mod plain;
+mod random;
 mod reads;
 mod recordings;
 mod repairs;
@@ -216,5 +216,3 @@ mod timers_and_messages;
 mod watchers;
 mod windows;
 mod workers;
-
-pub(crate) use broken::BROKEN;

@@ -15,7 +15,7 @@ use simulator::{Flight, World};
 /// §7.14: each node gets another address in turn, while clients send requests. No request fails,
 /// and the log states the new addresses.
 #[test]
-pub(crate) fn all_nodes_move_one_after_the_other_and_no_request_fails() {
+fn all_nodes_move_one_after_the_other_and_no_request_fails() {
     for is_durable in [false, true] {
         let mut s = Scenario::cluster(3).with(|config| config.node.durable = is_durable).clients(2).registers();
         s.elect();
@@ -39,7 +39,7 @@ pub(crate) fn all_nodes_move_one_after_the_other_and_no_request_fails() {
 /// §7.14: all nodes have other addresses after a restart. Each node knows those of the others from
 /// its configuration alone.
 #[test]
-pub(crate) fn a_restarted_group_finds_itself_at_new_addresses() {
+fn a_restarted_group_finds_itself_at_new_addresses() {
     let mut s = Scenario::cluster(3).with(|config| config.node.durable = true).registers();
     s.elect();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -64,7 +64,7 @@ pub(crate) fn a_restarted_group_finds_itself_at_new_addresses() {
 /// §7.14 [a stranger repeats a member's datagram from its own address, and the group sends
 /// everything for that member to the stranger]
 #[test]
-pub(crate) fn a_repeated_datagram_does_not_move_a_member() {
+fn a_repeated_datagram_does_not_move_a_member() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -90,7 +90,7 @@ pub(crate) fn a_repeated_datagram_does_not_move_a_member() {
 
 /// §7.14 [a NAT gives each answer of a member another port]
 #[test]
-pub(crate) fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
+fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
     let seen = Rc::new(RefCell::new(None));

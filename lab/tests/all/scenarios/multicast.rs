@@ -14,7 +14,7 @@ use crate::common::{call_pair, read_pairs_at_once};
 /// §7.15: multicast reaches no node, from the beginning or from some time on. The leader stays, and
 /// operations take no longer than before, except for the first ones.
 #[test]
-pub(crate) fn a_group_works_without_multicast() {
+fn a_group_works_without_multicast() {
     for is_lost_later in [false, true] {
         let mut s = Scenario::cluster(3).registers();
         if is_lost_later {
@@ -83,7 +83,7 @@ fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
 
 /// §7.15: multicast fails for the aggregator alone, and later works again.
 #[test]
-pub(crate) fn an_aggregator_works_without_multicast() {
+fn an_aggregator_works_without_multicast() {
     let mut s = Scenario::cluster(5)
         .with(|config| {
             (config.node.mode, config.aggregators) = (Mode::HovercraftPlusPlus, 1);

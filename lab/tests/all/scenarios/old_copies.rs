@@ -96,7 +96,7 @@ fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
 
 /// §7.5 [the cluster is idle between the copy and the next start]
 #[test]
-pub(crate) fn an_old_copy_that_lacks_only_a_start_is_noticed() {
+fn an_old_copy_that_lacks_only_a_start_is_noticed() {
     for nodes in [3, 5] {
         for (of_leader, while_running) in [(false, false), (false, true), (true, false), (true, true)] {
             let (mut s, forgets, absent) = lose_a_write_after_a_start(Copying { nodes, of_leader, while_running });
@@ -107,7 +107,7 @@ pub(crate) fn an_old_copy_that_lacks_only_a_start_is_noticed() {
 
 /// §7.5 [the old copy is started several times alone, and so has as many batches as it had lost]
 #[test]
-pub(crate) fn an_old_copy_is_noticed_after_several_starts() {
+fn an_old_copy_is_noticed_after_several_starts() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
     for _ in 0..5 {
         s.start(forgets);
@@ -119,7 +119,7 @@ pub(crate) fn an_old_copy_is_noticed_after_several_starts() {
 
 /// §7.5 [the introduction of an old copy is lost, and its vote arrives]
 #[test]
-pub(crate) fn an_old_copy_is_not_heard_before_its_introduction() {
+fn an_old_copy_is_not_heard_before_its_introduction() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
     s.lose("members_query").from(forgets);
     the_write_survives(&mut s, forgets, &absent);
@@ -127,7 +127,7 @@ pub(crate) fn an_old_copy_is_not_heard_before_its_introduction() {
 
 /// §7.5 [one query is lost, and an old copy votes although its witness runs]
 #[test]
-pub(crate) fn an_old_copy_is_refused_before_it_votes_although_datagrams_are_lost() {
+fn an_old_copy_is_refused_before_it_votes_although_datagrams_are_lost() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
     // Any other message would make the old copy introduce itself at once.
     s.lose("vote|vote_reply|members|state_hash|probe|locate|welcome");
@@ -144,7 +144,7 @@ pub(crate) fn an_old_copy_is_refused_before_it_votes_although_datagrams_are_lost
 
 /// §7.5 [a follower restarts, and a leader that its log does not name yet ignores it for ever]
 #[test]
-pub(crate) fn a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_name() {
+fn a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_name() {
     let mut s = Scenario::cluster(3).with(|config| (config.node.durable, config.spares) = (true, 1)).registers();
     let [_, lags, _] = s.cast();
     let appends = s.lose("append|bodies").to(lags);
@@ -169,7 +169,7 @@ pub(crate) fn a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_na
 
 /// §3.7 [the lost majority has replaced a claim, and has granted the lock to another client]
 #[test]
-pub(crate) fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
+fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
     let mut s = cluster();
     let [leader, first, second] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -186,7 +186,7 @@ pub(crate) fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
 
 /// §3.7 [an entry names a lost node as its replier, and that node joins again]
 #[test]
-pub(crate) fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
+fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
     let mut s = cluster();
     let [leader, first, second] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -211,7 +211,7 @@ pub(crate) fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
 
 /// §7.5 [the copy is older than the leader's process, so the node never hears a leader]
 #[test]
-pub(crate) fn an_old_copy_hears_members_that_have_restarted_since() {
+fn an_old_copy_hears_members_that_have_restarted_since() {
     let mut s = cluster();
     let [first, forgets, second] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -253,7 +253,7 @@ fn many_restarts_of_complete_data_are_no_old_copy() {
 /// Nodes 1 and 2 have a write that node 3 lacks, and node 2 forgets it. Its vote would let node 3
 /// lead.
 #[test]
-pub(crate) fn a_node_with_an_old_copy_elects_no_leader() {
+fn a_node_with_an_old_copy_elects_no_leader() {
     let mut s = cluster();
     let [leader, forgets, absent] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -276,7 +276,7 @@ pub(crate) fn a_node_with_an_old_copy_elects_no_leader() {
 
 /// §7.5 [late votes elect the second process in the term of the first]: both have the same boot id.
 #[test]
-pub(crate) fn a_node_with_an_old_copy_inherits_no_votes() {
+fn a_node_with_an_old_copy_inherits_no_votes() {
     let mut s = cluster();
     let copy = s.host(1).volume().copy();
     s.lose("vote").not_from(1);

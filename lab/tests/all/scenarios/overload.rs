@@ -22,7 +22,7 @@ const MS: Duration = Duration::from_millis(1);
 /// 3. It must send no hints for them. Otherwise the leader would order them again, and take itself
 ///    for deaf.
 #[test]
-pub(crate) fn a_resumed_follower_sends_no_hints_for_old_requests() {
+fn a_resumed_follower_sends_no_hints_for_old_requests() {
     const MANY: u64 = 10_000;
     let mut s = Scenario::cluster(3).registers();
     let [leader, paused, _] = s.cast();
@@ -48,7 +48,7 @@ pub(crate) fn a_resumed_follower_sends_no_hints_for_old_requests() {
 /// §7.7: the followers do not run for longer than an election timeout, but for less time than they
 /// would tolerate from a leader. The leader must stay in office.
 #[test]
-pub(crate) fn a_leader_stays_in_office_while_its_followers_do_not_run() {
+fn a_leader_stays_in_office_while_its_followers_do_not_run() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, a, b] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -95,7 +95,7 @@ fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
 /// §7.3: idle nodes on an overloaded machine must learn how long others can be silent, and stop
 /// electing leaders in place of living ones.
 #[test]
-pub(crate) fn an_overloaded_machine_causes_few_elections() {
+fn an_overloaded_machine_causes_few_elections() {
     for seed in 1..=3 {
         let terms = terms_on_an_overloaded_machine(seed, 300 * MS);
         println!("seed {seed}: {terms} terms in 10 minutes");
@@ -106,7 +106,7 @@ pub(crate) fn an_overloaded_machine_causes_few_elections() {
 /// §8: a leader that does not run for a while must not blame the aggregator for that. The AggCommit
 /// is in its socket.
 #[test]
-pub(crate) fn a_leader_that_did_not_run_keeps_its_aggregator() {
+fn a_leader_that_did_not_run_keeps_its_aggregator() {
     let setup = Scenario::cluster(5).with(|config| {
         config.node.mode = Mode::HovercraftPlusPlus;
         config.aggregators = 1;

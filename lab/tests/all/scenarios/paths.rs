@@ -13,7 +13,7 @@ use simulator::world::Nat;
 /// §7.16: no request of a client behind NAT times out, from the first one on and whichever node
 /// answers.
 #[test]
-pub(crate) fn a_client_behind_nat_never_waits_for_a_timeout() {
+fn a_client_behind_nat_never_waits_for_a_timeout() {
     for (nat, has_gateway) in [(Nat::Cone, false), (Nat::Symmetric, false), (Nat::Cone, true)] {
         let mut s = Scenario::cluster(3)
             .clients(4)
@@ -74,7 +74,7 @@ fn a_client_that_moves_keeps_its_session() {
 /// §7.17 [a tunnel drops long datagrams silently: heartbeats pass, and the follower never catches
 /// up]
 #[test]
-pub(crate) fn datagrams_shrink_and_grow_with_the_path() {
+fn datagrams_shrink_and_grow_with_the_path() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
     s.set_packet_limit(1472);

@@ -43,7 +43,7 @@ fn ask(s: &mut Scenario, from: Address, rid: u16, request: Request) -> usize {
 
 /// §3.3 [A client that counts from 1 is started again, and gets no answer for 6 s.]
 #[test]
-pub(crate) fn a_restarted_client_gets_answers_to_the_same_reads() {
+fn a_restarted_client_gets_answers_to_the_same_reads() {
     let mut s = Scenario::cluster(3).registers();
     let [_, follower, _] = s.cast();
     for rid in [1, 2, 3, 1, 2, 3, 3] {
@@ -58,7 +58,7 @@ pub(crate) fn a_restarted_client_gets_answers_to_the_same_reads() {
 
 /// §3.3 [Multicast is slower than the Append, and each read is answered twice.]
 #[test]
-pub(crate) fn a_read_that_reaches_a_follower_late_is_answered_once() {
+fn a_read_that_reaches_a_follower_late_is_answered_once() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
     for node in [leader, follower] {
@@ -71,7 +71,7 @@ pub(crate) fn a_read_that_reaches_a_follower_late_is_answered_once() {
 
 /// §3.3 [The C client has 128 ports and one counter, which wraps before any port has sent enough.]
 #[test]
-pub(crate) fn a_write_is_new_when_the_ids_of_its_host_have_wrapped() {
+fn a_write_is_new_when_the_ids_of_its_host_have_wrapped() {
     let mut s = Scenario::cluster(3).with(|config| config.node.limits.plain.newer_max = 16).registers();
     let leader = s.elect();
     for round in 1..=3 {
@@ -83,7 +83,7 @@ pub(crate) fn a_write_is_new_when_the_ids_of_its_host_have_wrapped() {
 
 /// §3.2 [A client uses an id again within 20 ms, and waits for its ACK for ever.]
 #[test]
-pub(crate) fn long_requests_with_the_same_ids_are_acknowledged_again() {
+fn long_requests_with_the_same_ids_are_acknowledged_again() {
     let mut s = Scenario::cluster(3).registers();
     let leader = s.elect();
     s.run_for(SOON * 5);
@@ -100,7 +100,7 @@ pub(crate) fn long_requests_with_the_same_ids_are_acknowledged_again() {
 
 /// §9 [A client tries again with the same id, and gets neither an ACK nor a DROP.]
 #[test]
-pub(crate) fn a_gateway_admits_a_request_with_the_id_of_a_refused_one() {
+fn a_gateway_admits_a_request_with_the_id_of_a_refused_one() {
     let gateway = GatewayConfig { in_flight_max: 1, ..GatewayConfig::default() };
     let mut s = Scenario::cluster(3).with(|config| config.gateway = Some(gateway)).registers();
     s.elect();
@@ -116,7 +116,7 @@ pub(crate) fn a_gateway_admits_a_request_with_the_id_of_a_refused_one() {
 
 /// §9 [A restarted client receives the answer to a request of its last process.]
 #[test]
-pub(crate) fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() {
+fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() {
     let mut s = routers::one_worker().registers();
     routers::await_worker(&mut s);
     s.resign(1);
@@ -135,7 +135,7 @@ pub(crate) fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() 
 /// Copies are recognised for 6 s, and count as a new request after that, whichever node receives
 /// them.
 #[test]
-pub(crate) fn the_same_bytes_are_a_new_request_later_at_every_node() {
+fn the_same_bytes_are_a_new_request_later_at_every_node() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
     let client: Address = "10.9.9.9:33000".parse().unwrap();

@@ -60,7 +60,7 @@ fn a_direct_read_waits_until_its_node_has_caught_up() {
 ///    that it leads, and names log positions for the reads of node 2.
 /// 5. All reads must return the latest write.
 #[test]
-pub(crate) fn no_read_uses_a_log_position_from_a_deposed_leader() {
+fn no_read_uses_a_log_position_from_a_deposed_leader() {
     let setup = cluster(5).with(|config| {
         // Nodes that were away catch up one entry at a time, so they pass every log position.
         // Clients do not retransmit before that.
@@ -108,7 +108,7 @@ pub(crate) fn no_read_uses_a_log_position_from_a_deposed_leader() {
 /// 3. The delayed answer arrives. The new reads must wait for a position requested after the
 ///    restart.
 #[test]
-pub(crate) fn a_restarted_node_ignores_positions_requested_before_the_restart() {
+fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     let setup = cluster(3).with(|config| {
         config.node.durable = true;
         config.node.limits.catch_up_entries_max = 1;

@@ -57,7 +57,7 @@ impl Recorder {
 
 /// §3.5 [A recorded answer confirms a write while no node runs. A recorded DROP denies one.]
 #[test]
-pub(crate) fn no_recorded_packet_completes_a_request_behind_a_router() {
+fn no_recorded_packet_completes_a_request_behind_a_router() {
     let mut s = routers::one_worker().with(|config| config.client.nonce_seed = Some(77)).registers();
     routers::await_worker(&mut s);
     let recorder = Recorder::start(&mut s);
@@ -92,7 +92,7 @@ fn no_recorded_packet_completes_a_sessionless_request_behind_a_gateway() {
 
 /// §3.5 [A recorded answer confirms a keep-alive, and the client relies on an expired lease.]
 #[test]
-pub(crate) fn no_recorded_answer_extends_a_lease() {
+fn no_recorded_answer_extends_a_lease() {
     let expiry = Duration::from_millis(400);
     let mut s = Scenario::cluster(3).with(|config| config.client.session_expiry = Some(expiry)).registers();
     s.elect();

@@ -56,7 +56,7 @@ fn append_alone(world: &mut Cluster, leader: u16) -> LogIndex {
 }
 
 #[test]
-pub(super) fn all_nodes_are_damaged_at_different_entries() {
+fn all_nodes_are_damaged_at_different_entries() {
     // A long entry takes several requests.
     for len in [0, 20_000] {
         let (mut world, _) = durable();
@@ -149,7 +149,7 @@ fn a_node_without_its_vote_waits_for_a_leader_and_joins_as_a_new_incarnation() {
 
 /// The other running node lacks the entry, so the two must not elect a leader.
 #[test]
-pub(super) fn a_node_waits_for_the_only_intact_copy() {
+fn a_node_waits_for_the_only_intact_copy() {
     let (mut world, leader) = durable();
     let (damaged, behind) = others(leader);
     write(&mut world, 0);
@@ -206,7 +206,7 @@ fn an_entry_that_a_later_leader_lacks_is_dropped() {
 
 /// The journal still has the record of the old leader's entry.
 #[test]
-pub(super) fn a_replaced_entry_does_not_come_back() {
+fn a_replaced_entry_does_not_come_back() {
     let (mut world, leader) = durable();
     write(&mut world, 0);
     let index = append_alone(&mut world, leader);

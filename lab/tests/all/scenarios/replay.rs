@@ -24,7 +24,7 @@ const PANICKING: u64 = 13;
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-pub(super) fn nodes_that_all_get_a_changed_program_stop_and_can_go_back() {
+fn nodes_that_all_get_a_changed_program_stop_and_can_go_back() {
     for nodes in [1, 3] {
         let mut c = Cluster::new(nodes, |_| {});
         c.write(1);
@@ -94,7 +94,7 @@ fn a_node_that_is_asked_to_stop_stores_the_hash_of_its_last_reply() {
 
 /// The replay is slow, so that clients, operators and the leader have time to use the wrong state.
 #[test]
-pub(super) fn an_unverified_state_causes_no_answer_no_snapshot_and_no_new_version() {
+fn an_unverified_state_causes_no_answer_no_snapshot_and_no_new_version() {
     let mut c = Cluster::new(3, |config| config.node.limits.window_entries_max = 4);
     c.s.client(0).value(Add(1, 1));
     c.s.client(1).value(Add(1, 1));
@@ -130,7 +130,7 @@ pub(super) fn an_unverified_state_causes_no_answer_no_snapshot_and_no_new_versio
 }
 
 #[test]
-pub(super) fn an_accepted_change_is_not_asked_again_and_hides_no_later_one() {
+fn an_accepted_change_is_not_asked_again_and_hides_no_later_one() {
     for nodes in [1, 3] {
         let mut c = Cluster::new(nodes, |_| {});
         c.write(CHANGED);
@@ -148,7 +148,7 @@ pub(super) fn an_accepted_change_is_not_asked_again_and_hides_no_later_one() {
 }
 
 #[test]
-pub(super) fn replicas_that_accept_from_different_snapshots_end_with_the_state_of_the_leader() {
+fn replicas_that_accept_from_different_snapshots_end_with_the_state_of_the_leader() {
     let mut c = Cluster::new(3, |_| {});
     let mut indices = Vec::new();
     for id in c.all() {
@@ -203,7 +203,7 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
 }
 
 #[test]
-pub(super) fn a_later_version_that_breaks_the_old_behaviour_is_blamed_within_a_second() {
+fn a_later_version_that_breaks_the_old_behaviour_is_blamed_within_a_second() {
     let mut c = Cluster::new(3, |_| {});
     let [_, upgraded, _] = c.s.cast();
     let equal_at = c.write(1);
@@ -228,7 +228,7 @@ fn with_changed_node(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> (Clus
 }
 
 #[test]
-pub(super) fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
+fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
     for goes_back in [false, true] {
         let (mut c, upgraded) = with_changed_node(5, |_| {});
         let leader = c.s.leader().unwrap();
@@ -252,7 +252,7 @@ pub(super) fn no_node_can_stop_until_an_operator_decides_between_two_programs() 
 }
 
 #[test]
-pub(super) fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
+fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
     let (mut c, kept) = with_changed_node(3, |config| {
         let limits = &mut config.node.limits;
         (limits.window_entries_max, limits.retention.entries_max) = (4, 4);

@@ -24,7 +24,7 @@ pub(super) fn await_worker(s: &mut Scenario) {
 /// §9 [The router removes the restarted worker, and refuses all requests until its next
 /// announcement.] The swarm found this with seed 382445019005.
 #[test]
-pub(crate) fn a_worker_stays_although_its_last_process_leaves_late() {
+fn a_worker_stays_although_its_last_process_leaves_late() {
     let mut s = one_worker().registers();
     await_worker(&mut s);
     let leaving = s.hold("feedback").first(1);

@@ -53,7 +53,7 @@ fn assert_one_election(s: &Scenario, leader: u16) {
 
 /// §7.3: the leader's machine fails, at any phase of the ticks. No client retransmits.
 #[test]
-pub(crate) fn under_load_a_silent_leader_is_replaced_within_37_ms() {
+fn under_load_a_silent_leader_is_replaced_within_37_ms() {
     for phase in 0..5 {
         let (mut s, [old, ..]) = cluster(|_| {});
         load(&mut s, 20 + phase);
@@ -65,7 +65,7 @@ pub(crate) fn under_load_a_silent_leader_is_replaced_within_37_ms() {
 
 /// §7.3: three times such a stall is below the short limit, although some contain three ticks.
 #[test]
-pub(crate) fn stalls_of_11_ms_do_not_delay_the_failover() {
+fn stalls_of_11_ms_do_not_delay_the_failover() {
     let (mut s, [old, ..]) = cluster(|_| {});
     for _ in 0..5 {
         stall(&mut s, &[old], 11);
@@ -96,7 +96,7 @@ fn a_stall_of_15_ms_delays_the_failover_only_while_it_is_remembered() {
 
 /// §7.3 [each long read on the network thread moves the leader]
 #[test]
-pub(crate) fn long_operations_move_the_leader_only_once() {
+fn long_operations_move_the_leader_only_once() {
     let (mut s, [first, ..]) = cluster(|_| {});
     let term = s.term(first);
     for _ in 0..4 {
@@ -131,7 +131,7 @@ fn requests_that_reach_only_followers_cause_no_suspicion() {
 
 /// §7.3: the leader has a small share of a core, and its debts to the scheduler grow with the load.
 #[test]
-pub(crate) fn a_leader_that_stalls_under_load_gets_more_time() {
+fn a_leader_that_stalls_under_load_gets_more_time() {
     let (mut s, [leader, ..]) = cluster(|_| {});
     for millis in [9, 9, 19, 29, 49, 99] {
         load(&mut s, 1);
@@ -142,7 +142,7 @@ pub(crate) fn a_leader_that_stalls_under_load_gets_more_time() {
 
 /// §7.3 [busy processes appear, and the first long stall of the leader causes an election]
 #[test]
-pub(crate) fn followers_that_stall_themselves_do_not_shorten_their_wait() {
+fn followers_that_stall_themselves_do_not_shorten_their_wait() {
     let (mut s, [leader, a, b]) = cluster(|_| {});
     stall(&mut s, &[a, b], 11);
     load(&mut s, 10);
@@ -190,7 +190,7 @@ fn exchange_hints(s: &mut Scenario, leader: u16) {
 /// §7.3: one follower is cut off from the leader, and asks for pre-votes. The other one receives no
 /// heartbeats, but other packets. It must neither suspect the leader nor vote.
 #[test]
-pub(crate) fn any_packet_of_the_leader_shows_that_it_lives() {
+fn any_packet_of_the_leader_shows_that_it_lives() {
     // The leader repeats its Fetches so often that they leave no silence between them.
     let (mut s, [leader, cut, other]) = cluster(|config| config.node.limits.fetch.retry_max = 10 * MS);
     exchange_hints(&mut s, leader);
@@ -206,7 +206,7 @@ pub(crate) fn any_packet_of_the_leader_shows_that_it_lives() {
 
 /// §7.3 [a node that has stopped leading answers Fetches, and is never replaced]
 #[test]
-pub(crate) fn other_packets_keep_a_leader_in_office_for_400_ms_at_most() {
+fn other_packets_keep_a_leader_in_office_for_400_ms_at_most() {
     let (mut s, [old, ..]) = cluster(|config| config.node.timing.deaf_window = 10_000 * MS);
     exchange_hints(&mut s, old);
     load(&mut s, 50);
@@ -217,7 +217,7 @@ pub(crate) fn other_packets_keep_a_leader_in_office_for_400_ms_at_most() {
 
 /// §7.7: the leader's link drops all acknowledgements for a while, but Hints arrive.
 #[test]
-pub(crate) fn any_packet_of_a_follower_shows_that_it_lives() {
+fn any_packet_of_a_follower_shows_that_it_lives() {
     let (mut s, [leader, ..]) = cluster(|_| {});
     exchange_hints(&mut s, leader);
     s.lose("fetch");
@@ -232,7 +232,7 @@ pub(crate) fn any_packet_of_a_follower_shows_that_it_lives() {
 /// §7.3: a leader has a heartbeat and other datagrams to send at once. The heartbeat leaves
 /// first, so a queue that overflows does not drop it.
 #[test]
-pub(crate) fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
+fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
     let (mut s, [leader, a, _]) = cluster(|_| {});
     let kinds = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
     let seen = kinds.clone();
@@ -258,7 +258,7 @@ pub(crate) fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
 
 /// §7.15 [multicast between the nodes fails under load, and the followers elect another leader]
 #[test]
-pub(crate) fn the_loss_of_multicast_under_load_causes_no_suspicion() {
+fn the_loss_of_multicast_under_load_causes_no_suspicion() {
     let (mut s, [leader, ..]) = cluster(|_| {});
     load(&mut s, 20);
     s.lose("*").from(leader).which(|flight| flight.via == Via::Group);
@@ -270,7 +270,7 @@ pub(crate) fn the_loss_of_multicast_under_load_causes_no_suspicion() {
 
 /// §7.15 [a full link drops heartbeats, and the copies of all Appends fill it further]
 #[test]
-pub(crate) fn dropped_heartbeats_cause_no_copies_of_appends() {
+fn dropped_heartbeats_cause_no_copies_of_appends() {
     let (mut s, [leader, ..]) = cluster(|_| {});
     s.lose("heartbeat");
     let copies = s.watch("append").which(|flight| flight.via == Via::Unicast);
@@ -284,7 +284,7 @@ pub(crate) fn dropped_heartbeats_cause_no_copies_of_appends() {
 /// The leader's link drops every fourth packet of a flood, and so spoils all of its long requests.
 /// Its ACKs are lost too. Followers still hint at such requests when the flood has ended.
 #[test]
-pub(crate) fn a_leader_whose_link_drops_requests_is_not_deaf() {
+fn a_leader_whose_link_drops_requests_is_not_deaf() {
     let (mut s, [leader, ..]) = cluster(|config| config.plain_clients = 0);
     s.lose("request").to(leader).every(4);
     s.lose("ack");
@@ -300,7 +300,7 @@ pub(crate) fn a_leader_whose_link_drops_requests_is_not_deaf() {
 /// §7.7 [each long operation moves the leader]: an entry takes longer than the hang timeout on
 /// every node, and the leader is the last to finish it.
 #[test]
-pub(crate) fn a_leader_whose_service_is_as_busy_as_all_others_stays() {
+fn a_leader_whose_service_is_as_busy_as_all_others_stays() {
     let (mut s, [leader, a, b]) = cluster(|_| {});
     for (id, millis) in [(leader, 1300), (a, 1200), (b, 1200)] {
         s.host_mut(id).settings_mut().service_delay = millis * MS;
@@ -326,7 +326,7 @@ fn flood_the_leader(time: Duration) -> (Experiment, u16) {
 
 /// §7.1 [the leader fetches the requests that it had no time to read]
 #[test]
-pub(crate) fn followers_add_no_hints_to_the_load_of_a_flooded_leader() {
+fn followers_add_no_hints_to_the_load_of_a_flooded_leader() {
     let (experiment, leader) = flood_the_leader(600 * MS);
     let counters = experiment.world().node(leader).expect("the leader runs").counters();
     assert!(counters.requests_marked > 100 && counters.hints_received + counters.hints_ignored <= 6, "{counters:?}");
@@ -336,7 +336,7 @@ pub(crate) fn followers_add_no_hints_to_the_load_of_a_flooded_leader() {
 /// §5.11: keep-alives wait in the leader's socket, or are dropped there. Followers pass their
 /// copies on, to the other socket.
 #[test]
-pub(crate) fn an_idle_session_survives_a_flood_of_the_leader() {
+fn an_idle_session_survives_a_flood_of_the_leader() {
     let (experiment, _) = flood_the_leader(600 * MS);
     assert_eq!((experiment.expired_sessions(), experiment.elections()), (0, 0));
 }

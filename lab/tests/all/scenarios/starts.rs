@@ -54,7 +54,7 @@ fn init(s: &mut Scenario, without: &'static [NodeId]) -> Result<MembersReport, I
 
 /// §7.5 [a cluster has grown, the first members lose their disks, and the others pause]
 #[test]
-pub(crate) fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
+fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
     for (first, all, wiped) in [(3, 3, &[2, 3][..]), (3, 5, &[2, 3]), (1, 3, &[1])] {
         let setup = Scenario::cluster(first)
             .with(|config| (config.node.durable, config.spares, config.operators) = (true, all - first, 1));
@@ -78,7 +78,7 @@ pub(crate) fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
 
 /// §7.5 [only node 1 knows the entry]
 #[test]
-pub(crate) fn init_fails_while_a_node_is_silent() {
+fn init_fails_while_a_node_is_silent() {
     let mut s = Scenario::cluster(3).with(|config| config.operators = 1).registers();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.isolate(1, &[]);
@@ -170,7 +170,7 @@ fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
 
 /// §3.7 [a restore takes a backup from before an earlier restore, because its index is higher]
 #[test]
-pub(crate) fn a_restore_does_not_choose_between_the_backups_of_two_histories() {
+fn a_restore_does_not_choose_between_the_backups_of_two_histories() {
     let backup = |s: &mut Scenario| {
         let leader = s.elect();
         let (node, written_us) = (s.node(leader).unwrap(), Some(s.now().as_nanos() / 1000));

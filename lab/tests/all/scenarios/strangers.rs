@@ -12,7 +12,7 @@ use simulator::world::peer_address;
 
 /// §7.5: messages of a second process with a known node id are refused, and the process is told.
 #[test]
-pub(crate) fn a_second_process_with_a_known_node_id_is_refused() {
+fn a_second_process_with_a_known_node_id_is_refused() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, twin, _] = s.cast();
     // Only the second process acknowledges the new entry. This must not commit it.
@@ -37,7 +37,7 @@ pub(crate) fn a_second_process_with_a_known_node_id_is_refused() {
 /// An acknowledgement beyond the leader's log would commit entries that no node holds. An
 /// acknowledgement from an address or a node id outside the group must be ignored.
 #[test]
-pub(crate) fn spoofed_acknowledgements_are_counted_and_commit_nothing() {
+fn spoofed_acknowledgements_are_counted_and_commit_nothing() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
     s.run_for(Duration::from_millis(10));
@@ -64,7 +64,7 @@ pub(crate) fn spoofed_acknowledgements_are_counted_and_commit_nothing() {
 
 /// §6.12: packets from a member's address may be forged or corrupted.
 #[test]
-pub(crate) fn garbage_from_a_members_address_is_counted_and_harmless() {
+fn garbage_from_a_members_address_is_counted_and_harmless() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
     let not_r2p2 = [&b""[..], b"x", &[0xcc; 8], &[0; 1400]];

@@ -81,7 +81,7 @@ fn recover(world: &mut Office) {
 }
 
 #[test]
-pub(crate) fn idle_time_before_a_restart_counts_for_timers() {
+fn idle_time_before_a_restart_counts_for_timers() {
     let mut world = started(1, 0);
     call(&mut world, 0, &Request::Remind(6 * SECOND));
     world.run_for(4900 * MS);
@@ -110,7 +110,7 @@ fn idle_time_before_a_restart_counts_for_sessions_and_then_the_writes_end() {
 }
 
 #[test]
-pub(crate) fn a_long_jump_of_all_clocks_is_refused_also_by_the_next_leader() {
+fn a_long_jump_of_all_clocks_is_refused_also_by_the_next_leader() {
     for error_s in [YEAR_S, -YEAR_S] {
         let mut world = started(3, 0);
         set_clocks(&mut world, error_s);
@@ -127,7 +127,7 @@ pub(crate) fn a_long_jump_of_all_clocks_is_refused_also_by_the_next_leader() {
 }
 
 #[test]
-pub(crate) fn one_node_that_has_seen_a_jump_outweighs_restarted_ones() {
+fn one_node_that_has_seen_a_jump_outweighs_restarted_ones() {
     for witness in 1..=3 {
         let mut world = started(4, 0);
         set_clocks(&mut world, YEAR_S);
@@ -142,7 +142,7 @@ pub(crate) fn one_node_that_has_seen_a_jump_outweighs_restarted_ones() {
 }
 
 #[test]
-pub(crate) fn a_node_that_has_started_with_a_wrong_clock_accepts_its_repair() {
+fn a_node_that_has_started_with_a_wrong_clock_accepts_its_repair() {
     let mut world = started(5, 0);
     world.host_mut(2).settings_mut().time_of_day_error = YEAR_S * 1_000_000_000;
     restart(&mut world, 2);
@@ -178,7 +178,7 @@ fn time_during_which_the_cluster_was_down_needs_no_confirmation() {
 }
 
 #[test]
-pub(crate) fn a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back() {
+fn a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back() {
     let mut world = started(8, YEAR_S);
     (1..=3).for_each(|id| world.kill(id));
     set_clocks(&mut world, 0);
@@ -195,7 +195,7 @@ pub(crate) fn a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back()
 }
 
 #[test]
-pub(crate) fn a_new_history_has_greater_tokens_than_a_lost_end_can_have() {
+fn a_new_history_has_greater_tokens_than_a_lost_end_can_have() {
     let mut world = started(9, 0);
     let before = token(&mut world, 0).0;
     world.run_for(2 * SECOND);
@@ -207,7 +207,7 @@ pub(crate) fn a_new_history_has_greater_tokens_than_a_lost_end_can_have() {
 }
 
 #[test]
-pub(crate) fn tokens_of_a_wrong_time_still_rise_after_it_was_taken_back() {
+fn tokens_of_a_wrong_time_still_rise_after_it_was_taken_back() {
     let mut world = started(11, YEAR_S);
     set_clocks(&mut world, 0);
     world.run_for(100 * MS);
@@ -221,7 +221,7 @@ pub(crate) fn tokens_of_a_wrong_time_still_rise_after_it_was_taken_back() {
 }
 
 #[test]
-pub(crate) fn tokens_rise_behind_bundles_although_the_clocks_of_a_new_history_are_behind() {
+fn tokens_rise_behind_bundles_although_the_clocks_of_a_new_history_are_behind() {
     let mut world =
         office(13, |config| (config.node.durable, config.clients, config.client.bundle_max) = (true, 2, 32));
     token(&mut world, 0);
@@ -247,7 +247,7 @@ fn one_wrong_clock_does_not_decide_the_first_token() {
 }
 
 #[test]
-pub(crate) fn a_new_history_waits_for_earlier_leases_and_a_restart_does_not() {
+fn a_new_history_waits_for_earlier_leases_and_a_restart_does_not() {
     let mut world = started(13, 0);
     assert!(token(&mut world, 0).1 > 4 * SECOND);
     world.run_for(5 * SECOND);
@@ -261,7 +261,7 @@ pub(crate) fn a_new_history_waits_for_earlier_leases_and_a_restart_does_not() {
 }
 
 #[test]
-pub(crate) fn a_new_history_ends_all_sessions() {
+fn a_new_history_ends_all_sessions() {
     let mut world = started(14, 0);
     submit(&mut world, 1, &Request::Time);
     world.run_for(100 * MS);

@@ -14,7 +14,7 @@ use simulator::{NetworkConfig, Party};
 use super::desk::{Answer, MS, Note, Office, Request, call, desk, last_index, notes, office, submit};
 
 #[test]
-pub(crate) fn a_timer_fires_at_its_time_although_the_cluster_is_idle() {
+fn a_timer_fires_at_its_time_although_the_cluster_is_idle() {
     let mut world = office(1, |_| ());
     world.elect();
     assert_eq!(call(&mut world, 0, &Request::Remind(300 * MS)), Answer::Done);
@@ -33,7 +33,7 @@ pub(crate) fn a_timer_fires_at_its_time_although_the_cluster_is_idle() {
 }
 
 #[test]
-pub(crate) fn no_timer_fires_before_its_time_although_the_cluster_is_busy() {
+fn no_timer_fires_before_its_time_although_the_cluster_is_busy() {
     let mut world = office(2, |config| config.clients = 2);
     world.elect();
     for after in 1..50 {
@@ -62,7 +62,7 @@ fn ten_thousand_timers_that_are_due_together_need_one_entry() {
 }
 
 #[test]
-pub(crate) fn a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time() {
+fn a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time() {
     let mut world = office(4, |_| ());
     let leader = world.elect();
     call(&mut world, 0, &Request::Remind(1000 * MS));
@@ -77,7 +77,7 @@ pub(crate) fn a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time() {
 }
 
 #[test]
-pub(crate) fn a_lost_message_is_repeated_until_the_client_has_it() {
+fn a_lost_message_is_repeated_until_the_client_has_it() {
     let mut world = office(5, |config| config.clients = 2);
     world.elect();
     call(&mut world, 0, &Request::Time);
@@ -96,7 +96,7 @@ pub(crate) fn a_lost_message_is_repeated_until_the_client_has_it() {
 }
 
 #[test]
-pub(crate) fn timers_and_messages_survive_a_restart_from_a_snapshot() {
+fn timers_and_messages_survive_a_restart_from_a_snapshot() {
     let mut world = office(7, |config| (config.clients, config.node.durable) = (2, true));
     world.elect();
     call(&mut world, 0, &Request::Remind(1000 * MS));
@@ -119,7 +119,7 @@ pub(crate) fn timers_and_messages_survive_a_restart_from_a_snapshot() {
 }
 
 #[test]
-pub(crate) fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
+fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
     let mut world = office(8, |config| {
         config.clients = 2;
         config.client.session_expiry = Some(500 * MS);
@@ -176,7 +176,7 @@ fn time_of_day(world: &mut Office) -> (UnixTime, UnixTime) {
 }
 
 #[test]
-pub(crate) fn the_time_of_day_is_that_of_most_clocks() {
+fn the_time_of_day_is_that_of_most_clocks() {
     // The leader itself would refuse a longer jump.
     let error = 20_000_000_000;
     let mut world = office(10, |_| ());
@@ -193,7 +193,7 @@ pub(crate) fn the_time_of_day_is_that_of_most_clocks() {
 }
 
 #[test]
-pub(crate) fn the_time_of_day_never_goes_back() {
+fn the_time_of_day_never_goes_back() {
     let mut world = office(11, |_| ());
     world.elect();
     let (first, _) = time_of_day(&mut world);

@@ -157,7 +157,7 @@ fn a_watcher_without_loss_sends_no_receipt_and_gets_no_probe() {
 }
 
 #[test]
-pub(crate) fn lost_messages_are_repaired_as_fast_as_they_flow() {
+fn lost_messages_are_repaired_as_fast_as_they_flow() {
     for (seed, per_milli, loss) in [(2, 3, 0.01), (3, 3, 0.05), (4, 30, 0.01), (5, 30, 0.05)] {
         let mut watch = Watch::new(seed, |config| config.network.loss = loss);
         watch.publish(400, per_milli, 20);
@@ -170,7 +170,7 @@ pub(crate) fn lost_messages_are_repaired_as_fast_as_they_flow() {
 
 /// More than 1024 messages are on their way at any time.
 #[test]
-pub(crate) fn a_distant_watcher_misses_nothing() {
+fn a_distant_watcher_misses_nothing() {
     let mut watch = Watch::new(6, |_| ());
     watch.world.set_distance(Party::Client(WATCHER), 30 * MS);
     watch.lose(0.05);
@@ -234,7 +234,7 @@ fn long_messages_are_completed_by_packets_of_several_copies() {
 }
 
 #[test]
-pub(crate) fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
+fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
     for len in [1000, LONG] {
         let mut watch = Watch::new(10, |config| {
             (config.network.bandwidth, config.network.queue_max) = (Some(100_000_000), 256 << 10);
@@ -252,7 +252,7 @@ pub(crate) fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
 }
 
 #[test]
-pub(crate) fn a_silent_watcher_gets_small_probes_and_not_its_backlog() {
+fn a_silent_watcher_gets_small_probes_and_not_its_backlog() {
     let mut watch = Watch::new(11, |_| ());
     let outage = watch.lose(1.0);
     watch.publish(100, 2, LONG);
@@ -266,7 +266,7 @@ pub(crate) fn a_silent_watcher_gets_small_probes_and_not_its_backlog() {
 }
 
 #[test]
-pub(crate) fn a_watcher_that_takes_nothing_gets_what_it_has_room_for_and_learns_what_it_has_missed() {
+fn a_watcher_that_takes_nothing_gets_what_it_has_room_for_and_learns_what_it_has_missed() {
     let [held, kept] = [INBOX_BYTES, MESSAGE_BYTES_MAX].map(|bytes| bytes / (LONG + MESSAGE_COST));
     let mut watch = Watch::new(12, |_| ());
     watch.world.ignore_events(WATCHER, true);

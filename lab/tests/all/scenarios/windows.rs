@@ -113,7 +113,7 @@ fn lose_some(s: &mut Scenario, id: u16) {
 
 /// §7.2: a node at a second site was down, and the clients go on writing.
 #[test]
-pub(crate) fn a_distant_node_catches_up_under_load() {
+fn a_distant_node_catches_up_under_load() {
     for (count, len, one_way, round_trips) in [(2000, 500, 30, 13), (2000, 500, 100, 13), (150, 30_000, 30, 15)] {
         let (mut s, [leader, _, far]) = cluster(0, |_| {});
         miss(&mut s, far, count, len, one_way * MS);
@@ -128,7 +128,7 @@ pub(crate) fn a_distant_node_catches_up_under_load() {
 
 /// §7.2: random loss costs the lost Appends, and not the whole window behind each of them.
 #[test]
-pub(crate) fn a_distant_node_catches_up_although_datagrams_are_lost() {
+fn a_distant_node_catches_up_although_datagrams_are_lost() {
     let (mut s, [leader, _, far]) = cluster(0, |_| {});
     miss(&mut s, far, 2000, 1000, 30 * MS);
     lose_some(&mut s, far);
@@ -170,7 +170,7 @@ fn share_a_narrow_link(s: &mut Scenario, leader: u16, id: u16) {
 
 /// §7.2 [a node that catches up fills the leader's link, and every write waits behind it]
 #[test]
-pub(crate) fn a_node_that_catches_up_leaves_room_for_clients() {
+fn a_node_that_catches_up_leaves_room_for_clients() {
     let (mut s, [leader, _, away]) = cluster(0, |_| {});
     miss(&mut s, away, 500, 4000, Duration::ZERO);
     share_a_narrow_link(&mut s, leader, away);
@@ -181,7 +181,7 @@ pub(crate) fn a_node_that_catches_up_leaves_room_for_clients() {
 /// Clients offer twice as much as links of 20 Mbit/s carry, and a follower is down for 3 s. The
 /// clients must keep a part of their rate while it catches up, and get all of it back afterwards.
 #[test]
-pub(crate) fn a_node_catches_up_behind_a_link_that_clients_keep_full() {
+fn a_node_catches_up_behind_a_link_that_clients_keep_full() {
     let mut setup = overload::Setup { len: 4000, ..overload::Setup::new(1, 16, Duration::ZERO) };
     (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
     (setup.world.node.durable, setup.world.client.give_up) = (true, 1000 * MS);
@@ -208,7 +208,7 @@ pub(crate) fn a_node_catches_up_behind_a_link_that_clients_keep_full() {
 /// A follower returns with a long backlog, and loses most Appends at first. Then the load rises to
 /// a quarter of the link.
 #[test]
-pub(crate) fn a_help_that_begins_in_a_lull_leaves_clients_a_share() {
+fn a_help_that_begins_in_a_lull_leaves_clients_a_share() {
     let mut setup = overload::Setup { len: 4000, ..overload::Setup::new(1, 16, Duration::ZERO) };
     (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
     (setup.world.node.durable, setup.world.client.give_up) = (true, 1000 * MS);
@@ -237,7 +237,7 @@ pub(crate) fn a_help_that_begins_in_a_lull_leaves_clients_a_share() {
 
 /// §7.2 [one write of 50 kB stops a follower for ever, whose link queues 30 kB]
 #[test]
-pub(crate) fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
+fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
     for (mode, mbit) in [(Mode::Hovercraft, 5), (Mode::Hovercraft, 100), (Mode::Raft, 20)] {
         let (mut s, [leader, _, away]) = cluster(0, |config| config.node.mode = mode);
         miss(&mut s, away, 20, 50_000, Duration::ZERO);
@@ -266,7 +266,7 @@ fn a_follower_that_was_only_unheard_is_sent_no_long_bodies() {
 
 /// §7.1 [each window of pieces goes round all followers]
 #[test]
-pub(crate) fn bodies_that_only_the_leader_has_are_asked_of_the_leader() {
+fn bodies_that_only_the_leader_has_are_asked_of_the_leader() {
     let mut s =
         Scenario::cluster(9).patient_clients().with(|config| config.node.timing.tick = 5 * MS).of(|| Ballast(0));
     let [leader, followers @ ..] = s.cast::<9>();
@@ -282,7 +282,7 @@ pub(crate) fn bodies_that_only_the_leader_has_are_asked_of_the_leader() {
 
 /// §7.1 [the followers pause for 256 ms after they have asked each other]
 #[test]
-pub(crate) fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers() {
+fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers() {
     let mut s =
         Scenario::cluster(9).patient_clients().with(|config| config.node.timing.tick = 5 * MS).of(|| Ballast(0));
     let [leader, followers @ ..] = s.cast::<9>();
@@ -298,7 +298,7 @@ pub(crate) fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers(
 
 /// §7.4: a snapshot leaves room for clients too.
 #[test]
-pub(crate) fn a_snapshot_leaves_room_for_clients() {
+fn a_snapshot_leaves_room_for_clients() {
     let (mut s, [leader, _, away]) = cluster(2 << 20, |config| config.node.limits.retention.entries_max = 100);
     miss_a_snapshot(&mut s, leader, away, 200, Duration::ZERO);
     share_a_narrow_link(&mut s, leader, away);
@@ -307,7 +307,7 @@ pub(crate) fn a_snapshot_leaves_room_for_clients() {
 
 /// §7.4: a snapshot of 1024 chunks crosses a round trip of 60 ms. Only lost chunks are sent twice.
 #[test]
-pub(crate) fn a_snapshot_fills_a_long_path() {
+fn a_snapshot_fills_a_long_path() {
     for (is_lossy, millis, sent_max) in [(false, 900, 1050), (true, 2200, 1150)] {
         let (mut s, [leader, near, far]) = cluster(8 << 20, |config| config.node.limits.retention.entries_max = 20);
         miss_a_snapshot(&mut s, leader, far, 50, 30 * MS);
@@ -323,7 +323,7 @@ pub(crate) fn a_snapshot_fills_a_long_path() {
 
 /// §7.1: a distant node that hears no client fetches all bodies, and keeps up.
 #[test]
-pub(crate) fn a_distant_node_fetches_bodies_as_fast_as_they_are_written() {
+fn a_distant_node_fetches_bodies_as_fast_as_they_are_written() {
     let (mut s, [leader, near, far]) = cluster(0, |_| {});
     s.set_distance(Party::Node(far), 30 * MS);
     s.lose("request").to(far);
@@ -340,7 +340,7 @@ pub(crate) fn a_distant_node_fetches_bodies_as_fast_as_they_are_written() {
 ///
 /// A distant node gets 300 Appends of one entry each, and no body until it has given all of them up.
 #[test]
-pub(crate) fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
+fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
     let (mut s, [leader, _, far]) = cluster(0, |_| {});
     s.set_distance(Party::Node(far), 5 * MS);
     s.lose("request").to(far);
@@ -359,7 +359,7 @@ pub(crate) fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
 
 /// §5.4: a follower 100 ms away acknowledges every Append, so the leader soon repeats none.
 #[test]
-pub(crate) fn appends_to_a_distant_follower_are_not_repeated() {
+fn appends_to_a_distant_follower_are_not_repeated() {
     let (mut s, [leader, _, far]) = cluster(0, |_| {});
     for step in 1..=10 {
         s.set_distance(Party::Node(far), step * 10 * MS);
@@ -378,7 +378,7 @@ pub(crate) fn appends_to_a_distant_follower_are_not_repeated() {
 
 /// §5.3 [the group orders only 32 entries for each node in one round trip]
 #[test]
-pub(crate) fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
+fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
     for has_slow_disks in [false, true] {
         let (mut s, [_, near, far]) = cluster(0, |config| {
             config.disk.latency = if has_slow_disks { 15 * MS } else { config.disk.latency };
@@ -399,7 +399,7 @@ pub(crate) fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes()
 /// §5.3: requests wait at the leader and not in the queues of slow nodes, so a crash loses few
 /// answers.
 #[test]
-pub(crate) fn the_queues_of_slow_nodes_stay_short() {
+fn the_queues_of_slow_nodes_stay_short() {
     let (mut s, cast @ [leader, ..]) = cluster(0, |_| {});
     cast.into_iter().for_each(|id| s.host_mut(id).settings_mut().service_time = MS);
     s.client(0).begin_many(800, (Kind::Write, body(20)));

@@ -7,13 +7,13 @@ fn compare(seed: u64, flaw: Option<Flaw>) -> Compared {
 }
 
 #[test]
-pub(super) fn workers_change_neither_state_nor_answers() {
+fn workers_change_neither_state_nor_answers() {
     let on_workers: u64 = (0..150).map(|seed| compare(seed, None).on_workers).sum();
     assert!(on_workers > 3000, "only {on_workers} requests have run on workers");
 }
 
 #[test]
-pub(super) fn skipping_a_panic_changes_no_earlier_answer() {
+fn skipping_a_panic_changes_no_earlier_answer() {
     for flaw in Flaw::ALL {
         let halts = (0..60).filter(|seed| compare(*seed, Some(flaw)).has_halted).count();
         assert!(halts > 20, "{flaw:?} has halted only {halts} logs");
@@ -21,6 +21,6 @@ pub(super) fn skipping_a_panic_changes_no_earlier_answer() {
 }
 
 #[test]
-pub(super) fn only_admitted_requests_begin_early() {
+fn only_admitted_requests_begin_early() {
     (0..20).for_each(|seed| _ = compare_eager(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}")));
 }

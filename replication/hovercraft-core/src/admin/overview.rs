@@ -69,10 +69,7 @@ impl Overview {
             let status = self.status(id.node());
             status.is_some_and(|status| (status.incarnation, status.term) == (id.incarnation().0, leader.term))
         };
-        if leader.role == "unreplicated"
-            || self.members.membership.is_quorum(confirms)
-            || mutated!(BackupOfDeposedLeader)
-        {
+        if leader.role == "unreplicated" || self.members.membership.is_quorum(confirms) {
             Ok(leader)
         } else {
             Err(format!("no majority confirms that n{} leads", leader.node))
@@ -98,8 +95,6 @@ impl Overview {
         let is_stranger = |node: &NodeId| membership.of_node(*node).is_none() && !membership.awaited.contains(node);
         reasons.extend(node.filter(is_stranger).map(|node| format!("{node} is not a member")));
         let members = membership.members.keys().filter(|id| is_meant(id.node()));
-        let members =
-            members.filter(|id| !mutated!(WaitForVotersOnly) || membership.voters().any(|voter| voter == **id));
         reasons.extend(members.filter_map(|id| self.unready_member(*id)));
         reasons
     }
@@ -124,7 +119,7 @@ impl Overview {
             .and_then(|(id, _)| membership.promoting(id).ok());
         let future = promoted.as_ref().unwrap_or(membership);
         let objections = match self.leader() {
-            _ if !alarms.is_empty() && !mutated!(StopIgnoresAlarms) => alarms,
+            _ if !alarms.is_empty() => alarms,
             Err(reason) => vec![reason],
             Ok(_) if membership.of_node(node).is_none() && !membership.removed.contains_key(&node) => {
                 vec![format!("the cluster has no node {node}")]
@@ -182,14 +177,12 @@ impl Overview {
             return Some(alarm);
         }
         let reason = match self.status(id.node()) {
-            None if mutated!(SilenceTakenForReady) => None,
             None => Some("it does not answer".to_owned()),
             Some(status) if status.role == "unreplicated" => None,
             Some(status) if status.is_waiting() => status.unready(),
             Some(status) if status.incarnation != id.incarnation().0 => {
                 Some(format!("incarnation {} runs, but {} is the member", status.incarnation, id.incarnation().0))
             }
-            Some(_) if mutated!(AnswerTakenForReady) => None,
             Some(status) => status.unready().or_else(|| self.doubt_of_leader(id, status).map(str::to_owned)),
         };
         // The verdict on a new program comes up to half a second after it has caught up.

@@ -35,7 +35,7 @@ impl StateDigest {
     /// A program of a later version may hash an equal state differently. Its new fields may also
     /// differ between replicas until that version is in force.
     pub(crate) fn comparable(self, program: Program) -> StateHash {
-        let state = self.state.filter(|_| self.version == program.version || mutated!(HashesOfAnyVersion));
+        let state = self.state.filter(|_| self.version == program.version);
         StateHash { index: self.index, replies: self.replies, state, program }
     }
 }

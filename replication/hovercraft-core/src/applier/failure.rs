@@ -77,9 +77,6 @@ impl Halt {
         match self.position {
             0 if self.is_in_timer && has_partitions => Skip::CALLBACKS,
             0 => Skip::FIRST,
-            position if mutated!(BundleSkippedWhole) => {
-                (1..=position).map(Skip::operation).fold(Skip::FIRST, Skip::and)
-            }
             position => Skip::operation(position),
         }
     }

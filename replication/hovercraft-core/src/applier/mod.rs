@@ -34,7 +34,6 @@ mod work;
 
 use std::io::Read;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::Address;
@@ -281,7 +280,7 @@ impl Applier {
         };
         self.table_growth += scope::growth() - growth;
         executed.map_err(|panic| {
-            let is_in_timer = panic.cause == Cause::Timer && !mutated!(AnsweredWriteSkipped);
+            let is_in_timer = panic.cause == Cause::Timer;
             self.health.panicked(Halt { index: committed.index, position: committed.part.position, is_in_timer });
             ApplyPanic::new(committed, panic)
         })
@@ -299,8 +298,7 @@ impl Applier {
         if is_replier {
             self.answering.set_timing(committed.timing());
         }
-        let skew = Duration::from_nanos(if mutated!(ExpiryByLocalClock) { self.me.0.into() } else { 0 });
-        let time = self.replicated.begin_entry(index, entry.time + skew);
+        let time = self.replicated.begin_entry(index, entry.time);
         if entry.is_request() {
             assert_eq!(body.len(), entry.request.body_len as usize, "entry {index} comes without its body");
         }
@@ -350,7 +348,6 @@ impl Applier {
     ) -> Result<Effect, Panic> {
         let admission = match entry.request.session {
             None => Admission::Execute,
-            Some(_) if mutated!(ReadsNotKept) && entry.read_only && entry.replier != self.me => Admission::Execute,
             Some(session) => self.replicated.admit(turn.index, entry, session),
         };
         let (request, is_replier) = (&entry.request, entry.replier == self.me);
@@ -398,9 +395,7 @@ impl Applier {
     fn refuse(&mut self, index: LogIndex, entry: &Entry, reason: &str, send: &mut Transmit<'_>) -> Effect {
         let reply = self.answering.new_reply();
         reply.refuse(reason);
-        if !(entry.read_only && mutated!(RefusedReadForgotten)) {
-            self.replicated.record_reply(index, entry.request.session, reply);
-        }
+        self.replicated.record_reply(index, entry.request.session, reply);
         if entry.replier == self.me {
             self.answering.send_reply(&entry.request, index, &mut self.counters, send);
         }
@@ -421,11 +416,8 @@ impl Applier {
         if entry.read_only && !is_replier {
             return Ok(Effect::ReadElsewhere);
         }
-        let mut context =
+        let context =
             self.replicated.context(self.replicated.number() + 1, time, self.sessions().caller(&entry.request));
-        if mutated!(VersionOfProgram) && self.me.0.is_multiple_of(2) {
-            context.version = self.service().version();
-        }
         // A job has answered its client when it was complete.
         let answers = is_replier && started.is_none();
         let mut effect = if entry.read_only { Effect::Queried } else { Effect::Wrote };
@@ -449,9 +441,6 @@ impl Applier {
             None => self.replicated.write(context, body, reply)?,
         }
         answering::finish_reply(reply, &mut self.counters);
-        if mutated!(MarkHashed) && is_replier && entry.mark != r2p2::wire::Mark::NONE {
-            reply.write(&[entry.mark.to_bits()]);
-        }
         if !entry.read_only || mutated!(ReadChangesState) {
             self.replicated.record_reply(index, entry.request.session, reply);
         }
@@ -533,7 +522,7 @@ impl Applier {
         let context = self.replicated.context(self.replicated.number(), sessions.time(), sessions.caller(request));
         let reply = self.answering.new_reply();
         query(self.replicated.service(), (index, &context), body, reply, &mut self.counters);
-        if !reply.needs_entry() || mutated!(DirectReadRefused) {
+        if !reply.needs_entry() {
             answering::finish_reply(reply, &mut self.counters);
             self.answering.send_reply(request, index, &mut self.counters, send);
         }

@@ -48,7 +48,7 @@ impl Numbering {
             let (index, token) = next.beginning();
             let number = index + (self.last - applied);
             let reached = if self.history == former && number == index { 0 } else { self.history.token(number) };
-            next.with_beginning((number, token.max(if mutated!(TokensForgetBundles) { 0 } else { reached })))
+            next.with_beginning((number, token.max(reached)))
         };
     }
 

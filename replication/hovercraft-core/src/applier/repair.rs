@@ -239,10 +239,7 @@ impl Repair {
             let cost = cost_of(number);
             // The client always accepts the message for which its application waits.
             let has_room = (bytes + cost) as u64 <= receipt.room || number == receipt.taken + 1;
-            if !(has_room || mutated!(RoomIgnored))
-                || !(self.window.admits(now, bytes, cost) || mutated!(RepairUnlimited))
-                || !self.budget.spend(cost)
-            {
+            if !has_room || !self.window.admits(now, bytes, cost) || !self.budget.spend(cost) {
                 break;
             }
             chosen.push((number, cost));

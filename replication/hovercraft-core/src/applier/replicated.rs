@@ -1,7 +1,6 @@
 //! The state that all replicas of a group have in common: [`Replicated`].
 
 use std::io::Read;
-use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::wire::{Receipt, Session, SessionTerms};
@@ -21,7 +20,7 @@ use crate::log::settings::Settings;
 use crate::log::upkeep::SessionUpdate;
 use crate::service::{
     AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions, QueryContext, Reply,
-    SessionEnd, Timers, UnixTime,
+    Timers, UnixTime,
 };
 use crate::session::{Admission, SessionTable, Standing, mix, mix_bytes};
 use crate::table::ByteTable;
@@ -198,7 +197,7 @@ impl Replicated {
     pub(super) fn context(&self, number: u64, now: Instant, caller: Caller) -> QueryContext {
         // Without a log (mode `unreplicated`) the version of the program is in force.
         let version = if self.has_log() { self.settings.service_version() } else { self.program };
-        let seed = mix(&[self.settings.seed, if mutated!(BundleSharesSeed) { self.applied + 1 } else { number }]);
+        let seed = mix(&[self.settings.seed, number]);
         QueryContext { index: number, now, version, seed, caller, clock: self.clock, history: self.numbering.history() }
     }
 
@@ -230,21 +229,19 @@ impl Replicated {
     /// due. All this precedes the entry itself (protocol.md §5.9, §5.11).
     #[inline]
     pub(super) fn call_back(&mut self, turn: Turn, counters: &mut ApplierCounters) -> Result<(), Panic> {
-        let until = if mutated!(TimerTooEarly) { turn.time + Duration::from_millis(5) } else { turn.time };
         if self.sessions.has_ended() {
             self.close_sessions(turn, counters)?;
         }
-        if self.effects.timers.next().is_some_and(|at| at <= until) {
-            self.fire_timers(turn, until, counters)?;
+        if self.effects.timers.next().is_some_and(|at| at <= turn.time) {
+            self.fire_timers(turn, counters)?;
         }
         Ok(())
     }
 
-    fn fire_timers(&mut self, turn: Turn, until: Instant, counters: &mut ApplierCounters) -> Result<(), Panic> {
-        while let Some(id) = self.effects.timers.take_due(until) {
+    fn fire_timers(&mut self, turn: Turn, counters: &mut ApplierCounters) -> Result<(), Panic> {
+        while let Some(id) = self.effects.timers.take_due(turn.time) {
             counters.timers_fired += 1;
             if turn.is_skipped
-                && !mutated!(SkippedTimersStay)
                 && let Some(partitions) = self.service.partitions()
             {
                 partitions.drop_timer(id, &mut self.effects.timers);
@@ -259,9 +256,6 @@ impl Replicated {
         while let Some((client, reason)) = self.sessions.take_ended() {
             self.unacknowledged.forget(client);
             counters.sessions_ended += 1;
-            if reason == SessionEnd::Evicted && mutated!(EvictionUntold) {
-                continue;
-            }
             self.run(turn, Cause::SessionEnd, |service, context| {
                 service.session_closed(ClientId(client), reason, context)
             })?;
@@ -289,7 +283,7 @@ impl Replicated {
     /// Judges the clients of all sessions again, if the present entry has replaced the version
     /// `former`. Tells the service about the sessions that fit for the first time.
     pub(super) fn judge_sessions(&mut self, turn: Turn, former: &Descriptor) -> Result<(), Panic> {
-        if *former == *self.settings.service || mutated!(SessionsNotJudgedAgain) {
+        if *former == *self.settings.service {
             return Ok(());
         }
         let fit_at_last = self.sessions.change_version(former, &self.settings.service);
@@ -318,7 +312,7 @@ impl Replicated {
         }
         self.unacknowledged.acknowledge(update.client, update.acknowledged);
         if let Some(end) = update.end {
-            self.sessions.close(update.client, if mutated!(AbandonedClosed) { SessionEnd::Closed } else { end });
+            self.sessions.close(update.client, end);
         }
         true
     }
@@ -394,7 +388,7 @@ impl Replicated {
     /// Takes the timers and messages of a write that a worker has executed on these partitions.
     /// `effects` has one timer for each partition: the next one of that partition.
     pub(super) fn take_effects(&mut self, partitions: impl Iterator<Item = u64>, effects: &mut Effects) {
-        for partition in partitions.filter(|_| !mutated!(TimersOfJobsLost)) {
+        for partition in partitions {
             self.effects.timers.follow(partition, effects.timers.get(partition));
         }
         self.effects.messages.append(&mut effects.messages);
@@ -494,15 +488,20 @@ impl Replicated {
     fn hash_without_service(&self) -> u64 {
         let clock = [self.clock.zero, self.clock.floor].map(UnixTime::as_nanos);
         let pending = mix(&[self.effects.timers.hash(), self.unacknowledged.hash(), clock[0], clock[1]]);
-        let replies = if mutated!(RepliesNotCompared) { 0 } else { self.replies_hash };
         let surplus = self.numbering.token_surplus(self.applied, self.settings.history);
-        mix(&[self.sessions.hash(), self.number(), self.settings_hash.wrapping_add(surplus), pending, replies])
+        mix(&[
+            self.sessions.hash(),
+            self.number(),
+            self.settings_hash.wrapping_add(surplus),
+            pending,
+            self.replies_hash,
+        ])
     }
 
     /// Returns a copy of the whole state, which another thread can write as a snapshot. The copy
     /// keeps `origin` for its checkpoint.
     pub(super) fn freeze(&self, origin: (u64, u64)) -> Frozen {
-        let mut sections = Sections {
+        let sections = Sections {
             applied: self.applied,
             numbering: self.numbering,
             settings: self.settings.clone(),
@@ -512,18 +511,6 @@ impl Replicated {
             unacknowledged: self.unacknowledged.clone(),
             replies_hash: self.replies_hash,
         };
-        if mutated!(SnapshotWithoutSessions) {
-            sections.sessions = SessionTable::new(*self.sessions.limits());
-        }
-        if mutated!(SnapshotWithoutTimers) {
-            (sections.clock, sections.timers, sections.unacknowledged) = Default::default();
-        }
-        if mutated!(SnapshotWithoutNumbers) {
-            sections.numbering = Numbering::plain(self.applied, self.settings.history);
-        }
-        if mutated!(SnapshotWithoutMessages) {
-            sections.unacknowledged = Unacknowledged::default();
-        }
         Frozen::new(Head { sections, hash: self.state_hash(), program: self.program }, &*self.service, origin)
     }
 
@@ -579,6 +566,7 @@ impl Replicated {
 mod tests {
     use super::*;
     use crate::log::entry::EntryKind;
+    use crate::service::SessionEnd;
     use crate::service::{IntoStateMachine, Service, SnapshotView};
 
     /// Greets each new session with a message and a timer. The timer panics.

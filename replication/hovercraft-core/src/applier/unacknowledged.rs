@@ -152,7 +152,7 @@ impl Unacknowledged {
         (self.bytes, queue.bytes) = (self.bytes + message.cost(), queue.bytes + message.cost());
         queue.kept.push_back(self.messages.push_back(message));
         let mut dropped = 0;
-        while (self.bytes > MESSAGE_BYTES_MAX || mutated!(MessagesCounted) && self.messages.len() > 1024)
+        while self.bytes > MESSAGE_BYTES_MAX
             && let Some(oldest) = self.messages.front()
         {
             let client = self.messages.get(oldest).client;
@@ -170,8 +170,7 @@ impl Unacknowledged {
         let queue = self.queues.get(&client)?;
         // Dropped messages are missing from `bytes`, but may still fill the client's room.
         let is_counted = queue.first() == queue.acknowledged + 1;
-        let has_room =
-            is_counted && (queue.bytes <= INBOX_BYTES || queue.kept.len() == 1) || mutated!(SilentClientsFlooded);
+        let has_room = is_counted && (queue.bytes <= INBOX_BYTES || queue.kept.len() == 1);
         queue.kept.back().filter(|_| has_room).map(|newest| self.messages.get(*newest).outgoing(queue.first(), 0))
     }
 
@@ -274,9 +273,6 @@ impl Unacknowledged {
             self.probes.due.insert((queue.probe.0, client));
             let label = queue.repair.as_mut().map_or(0, |repair| repair.begin_round(now));
             queue.send_probe(client, label, send);
-            if mutated!(BacklogRepeated) {
-                queue.kept.iter().take(16).for_each(|kept| send(&self.messages.get(*kept).outgoing(queue.first(), 0)));
-            }
             sent += 1;
         }
     }

@@ -40,8 +40,6 @@ impl KeyChange {
         if keeps_session && is_alive && !self.has_begun() {
             return false;
         }
-        client.begin_key_change()
-            || mutated!(KeyChangedInFlight)
-            || now >= *self.drained_at.get_or_insert(now + DRAIN_MAX)
+        client.begin_key_change() || now >= *self.drained_at.get_or_insert(now + DRAIN_MAX)
     }
 }

@@ -92,7 +92,7 @@ impl<T> FairQueue<T> {
     #[inline]
     pub(crate) fn push_sized(&mut self, key: u32, Size { len, operations }: Size, item: T) {
         let item = (operations, item);
-        if self.sole == Some(key) && len <= PAYLOAD_MAX || self.is_empty() || mutated!(FirstComeFirstServed) {
+        if self.sole == Some(key) && len <= PAYLOAD_MAX || self.is_empty() {
             self.sole = Some(key);
             self.front.push_back(item);
         } else {

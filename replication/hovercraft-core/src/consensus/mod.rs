@@ -180,9 +180,6 @@ impl Consensus {
 
     /// Highest index that this node may execute.
     pub fn applicable(&self) -> LogIndex {
-        if mutated!(AppliedBeforeCommit) {
-            return self.persisted();
-        }
         self.commit().min(self.persisted())
     }
 
@@ -254,7 +251,6 @@ impl Consensus {
 
     /// Reports that this node has executed everything up to `index`.
     pub fn applied(&mut self, index: LogIndex) {
-        let index = if mutated!(AppliedBeforeCommit) { index.min(self.commit()).min(self.persisted()) } else { index };
         assert!(index <= self.applicable(), "a node applies only entries that were handed out");
         if index > self.raft.raft_log.applied {
             self.raft.commit_apply(index);
@@ -365,12 +361,6 @@ impl Consensus {
             message.log_term = if reject.hint <= self.log().last() { reject.hint_term } else { 0 };
         }
         self.step(message);
-        if mutated!(QuorumOffByOne) && self.is_leader() {
-            let mut matched: Vec<LogIndex> = self.raft.prs().iter().map(|(_, progress)| progress.matched).collect();
-            matched.sort_unstable_by(|a, b| b.cmp(a));
-            let short = (matched.len() / 2).saturating_sub(1);
-            self.commit_to(matched[short], Some(self.term()));
-        }
     }
 
     /// Handles a probed peer's answer to a heartbeat: the crate may repeat the probe.
@@ -442,8 +432,7 @@ impl Consensus {
     /// It commits at most the part of the log that is verified to match the leader's (protocol.md
     /// §6.6). Returns whether the commit index rose.
     pub fn commit_by_notice(&mut self, commit: LogIndex) -> bool {
-        let verified = if mutated!(NoticeBeyondVerified) { self.log().last() } else { self.verified() };
-        self.commit_to(commit.min(verified), None)
+        self.commit_to(commit.min(self.verified()), None)
     }
 
     /// Commits the entries that this node and the leader have both persisted. Only valid with
@@ -454,19 +443,6 @@ impl Consensus {
     pub fn commit_with_leader(&mut self, leader_persisted: LogIndex) -> bool {
         let index = leader_persisted.min(self.verified()).min(self.persisted());
         self.commit_to(index, Some(self.term()))
-    }
-
-    /// Commits after a notice without verification.
-    #[cfg(feature = "mutations")]
-    pub(crate) fn commit_unverified(&mut self, commit: LogIndex) {
-        self.commit_to(commit.min(self.log().last()), None);
-    }
-
-    /// Passes a commit index to the `raft` crate without limiting it; see
-    /// [`Consensus::step_heartbeat`].
-    #[cfg(feature = "mutations")]
-    pub(crate) fn commit_unclamped(&mut self, commit: LogIndex) {
-        self.raft.raft_log.commit_to(commit);
     }
 
     /// Raises the commit index to `index`, if the log has that entry, with `only_in_term` only one
@@ -557,15 +533,6 @@ impl Consensus {
     /// Handles a vote request. `term` is the term for which the vote is requested.
     pub fn step_vote(&mut self, from: MemberId, term: Term, vote: &Vote) {
         let msg_type = if vote.pre { MessageType::MsgRequestPreVote } else { MessageType::MsgRequestVote };
-        let mut vote = *vote;
-        if mutated!(VoteForgotten) && !self.is_leader() {
-            self.raft.vote = INVALID_ID;
-            self.raft.leader_id = INVALID_ID;
-        }
-        if mutated!(VoteForShorterLog) {
-            vote.last = vote.last.max(self.log().last());
-            vote.last_term = vote.last_term.max(self.log().term_at(self.log().last()).unwrap_or(0));
-        }
         let context = if vote.transfer { CAMPAIGN_TRANSFER } else { b"" };
         self.step(Message {
             msg_type,
@@ -597,13 +564,6 @@ impl Consensus {
             commit_term: reply.commit_term,
             ..Message::default()
         });
-        if mutated!(ElectionOneVoteShort) && self.raft.state == StateRole::Candidate {
-            let granted = self.raft.prs().tally_votes().0;
-            if granted + 1 > self.raft.prs().iter().count() / 2 {
-                self.raft.become_leader();
-                self.after_step();
-            }
-        }
     }
 
     /// Whether this node obeys a TimeoutNow message.
@@ -692,11 +652,7 @@ impl Consensus {
     /// been taken back, or several may have arrived at once. Nothing is lost, because a follower
     /// has no knowledge of other nodes.
     pub fn follow_membership(&mut self) -> bool {
-        let next = if mutated!(MembershipWhenCommitted) {
-            self.log().membership_at(self.commit())
-        } else {
-            self.log().membership()
-        };
+        let next = self.log().membership();
         if *next == self.membership {
             return false;
         }
@@ -708,7 +664,7 @@ impl Consensus {
             // one.
             let concerns_votes = before.is_joint() || !change.changes.is_empty();
             // Without the second half the joint membership stays in force.
-            if concerns_votes && !(mutated!(JointHalfIgnored) && before.is_joint()) {
+            if concerns_votes {
                 self.raft
                     .apply_conf_change(&change)
                     .expect("a leader proposes only valid changes of its current membership");
@@ -811,9 +767,6 @@ fn change(before: &Membership, after: &Membership) -> ConfChangeV2 {
         match member.role {
             MemberRole::Joining => add(ConfChangeType::AddNode, *id),
             MemberRole::Leaving => add(ConfChangeType::RemoveNode, *id),
-            MemberRole::Learner { .. } if !is_learner(before, *id) && mutated!(LearnerCounted) => {
-                add(ConfChangeType::AddNode, *id);
-            }
             MemberRole::Learner { .. } if !is_learner(before, *id) => add(ConfChangeType::AddLearnerNode, *id),
             MemberRole::Learner { .. } | MemberRole::Voter => {}
         }
@@ -821,7 +774,7 @@ fn change(before: &Membership, after: &Membership) -> ConfChangeV2 {
     for id in before.members.keys().filter(|id| after.get(**id).is_none()) {
         add(ConfChangeType::RemoveNode, *id);
     }
-    if after.is_joint() && !mutated!(JointHalfIgnored) {
+    if after.is_joint() {
         change.transition = ConfChangeTransition::Explicit;
     }
     change

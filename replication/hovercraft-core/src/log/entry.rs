@@ -161,8 +161,8 @@ impl RequestHead {
     pub fn for_each_operation(&self, body: Bytes, mut each: impl FnMut(Self, Bytes)) {
         let Some(items) = self.items(&body) else { return each(*self, body) };
         for item in items {
-            let offset = if mutated!(BundleSharesSeq) { 0 } else { item.offset.into() };
-            let session = self.session.map(|first| Session { seq: first.seq.wrapping_add(offset), ..first });
+            let session =
+                self.session.map(|first| Session { seq: first.seq.wrapping_add(item.offset.into()), ..first });
             let (rid, body_len) = (item.rid, item.body.len() as u32);
             each(Self { rid, session, body_len, bundling: Bundling::Member, ..*self }, body.slice(item.body));
         }
@@ -293,7 +293,7 @@ impl Entry {
     /// Whether every replica refuses the operation because of what the entry states.
     #[inline]
     pub fn is_refused(&self) -> bool {
-        self.is_forbidden() || self.request.is_refused && !mutated!(MarkedExecuted)
+        self.is_forbidden() || self.request.is_refused
     }
 
     /// Encodes the entry for the network and for the disk.

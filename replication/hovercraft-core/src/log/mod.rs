@@ -302,9 +302,7 @@ impl Log {
         while self.last() >= from {
             let index = self.last();
             let Some(record) = self.records.pop_back() else { break };
-            if !mutated!(ReplacedMembershipStays) {
-                self.memberships.take_back(index);
-            }
+            self.memberships.take_back(index);
             self.settings.take_back(index);
             self.bytes -= record.bytes();
             removed.push(record);
@@ -432,11 +430,7 @@ impl LogRecord {
 fn conf_state(membership: &Membership) -> ConfState {
     let raft = |members: &mut dyn Iterator<Item = MemberId>| members.map(MemberId::raft).collect::<Vec<u64>>();
     let mut state = ConfState::from((raft(&mut membership.incoming()), raft(&mut membership.learners())));
-    if mutated!(LearnerCounted) {
-        let learners = std::mem::take(&mut state.learners);
-        state.voters.extend(learners);
-    }
-    if membership.is_joint() && !mutated!(JointHalfIgnored) {
+    if membership.is_joint() {
         state.voters_outgoing = raft(&mut membership.outgoing());
     }
     state

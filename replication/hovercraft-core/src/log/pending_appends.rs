@@ -52,7 +52,7 @@ impl PendingAppends {
     /// Adds an Append of `term`, and drops those of an earlier term. Returns false if an Append was
     /// dropped for lack of room.
     pub fn hold(&mut self, now: Instant, term: Term, append: Append) -> bool {
-        if self.term != term && !mutated!(HeldOutliveTerm) {
+        if self.term != term {
             self.clear();
             self.term = term;
         }
@@ -143,7 +143,7 @@ impl PendingAppends {
 
     /// Takes the first Append of `term` if it starts at or before `last`, the end of the log.
     pub fn take_ready(&mut self, term: Term, last: LogIndex) -> Option<Append> {
-        if self.term != term && !mutated!(HeldOutliveTerm) {
+        if self.term != term {
             self.clear();
             return None;
         }
@@ -157,7 +157,7 @@ impl PendingAppends {
     /// Takes the first Append of `term` if it starts beyond `last` and the gap has been open for
     /// too long.
     pub fn take_overdue(&mut self, now: Instant, term: Term, last: LogIndex) -> Option<Append> {
-        if self.term != term && !mutated!(HeldOutliveTerm) {
+        if self.term != term {
             self.clear();
             return None;
         }
@@ -166,12 +166,6 @@ impl PendingAppends {
             return None;
         }
         self.take(prev)
-    }
-
-    /// Index of the last entry in the buffer.
-    #[cfg(feature = "mutations")]
-    pub(crate) fn end(&self) -> LogIndex {
-        self.held.last_key_value().map_or(0, |(prev, (_, append))| prev + append.entries.0.len() as u64)
     }
 
     /// Whether the buffer is empty.

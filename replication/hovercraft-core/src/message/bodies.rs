@@ -139,7 +139,7 @@ impl Bodies {
             let has_session = from.bool()?;
             let bytes = from.array()?;
             let head = parse_head(&bytes, has_session);
-            if from.u64()? != mix_bytes(&bytes) && !mutated!(FetchedHeadUnchecked) {
+            if from.u64()? != mix_bytes(&bytes) {
                 return Err(MessageError::BadValue("checksum of a request"));
             }
             let number = from.u32()?;

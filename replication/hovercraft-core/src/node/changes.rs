@@ -335,13 +335,13 @@ impl Changes<'_> {
     pub(super) fn next_step(&self) -> Option<Change> {
         let membership = self.raft().membership();
         let is_idle = !membership.is_joint() && !membership.members.values().any(|member| member.role == WANTS_VOTE);
-        if is_idle || self.may_change().is_err() || mutated!(ChangeNotCompleted) {
+        if is_idle || self.may_change().is_err() {
             return None;
         }
         if let Some(next) = membership.settled() {
             // The leader would otherwise lead a group to which it does not belong, and the `raft`
             // crate would panic.
-            let is_leaving = next.get(self.config.me).is_none() && !mutated!(LeaderRemovesItself);
+            let is_leaving = next.get(self.config.me).is_none();
             return if is_leaving { self.successor().map(Change::Transfer) } else { self.membership(&next).ok() };
         }
         let (replicator, last) = (self.leader?.replicator(), self.raft().log().last());
@@ -356,7 +356,7 @@ impl Changes<'_> {
         let (now, leader) = (self.now, self.must_lead()?);
         let heard: BTreeSet<MemberId> =
             leader.replicator().acknowledging(now, within).chain([self.config.me]).collect();
-        if !next.is_quorum(|id| heard.contains(&id)) && !mutated!(ChangeWithoutQuorum) {
+        if !next.is_quorum(|id| heard.contains(&id)) {
             let removed = self.raft().membership().members.iter().find(|(id, member)| {
                 next.get(**id).is_none_or(|then| then.role == MemberRole::Leaving && then.role != member.role)
             });
@@ -480,20 +480,20 @@ impl Changes<'_> {
         }
         let refused = |reason: String| Err(CommandError::CannotSkip { index, reason });
         let record = self.raft().log().recall(index).filter(|_| index <= self.raft().commit());
-        if index > 0 && self.raft().log().settings_at(index).version_since == index && !mutated!(ChangeSkipped) {
+        if index > 0 && self.raft().log().settings_at(index).version_since == index {
             let why = "it changes the version of the service; restart the nodes one by one with a corrected program";
             return refused(why.to_owned());
         }
-        if self.execution.applied() >= index && !mutated!(ExecutedSkipped) {
+        if self.execution.applied() >= index {
             return refused(format!("{} has executed it", self.config.me.node()));
         }
-        if self.execution.was_executed_before(index) && !mutated!(ExecutedSkipped) {
+        if self.execution.was_executed_before(index) {
             return refused(format!(
                 "a majority executed it before the nodes were restarted, so its client may have got a reply. Start the \
                  previous program, or to lose that write, start all nodes with `--accept-changed-replies {index}` first"
             ));
         }
-        if self.execution.halted().is_none_or(|at| at > index) && !mutated!(ExecutedSkipped) {
+        if self.execution.halted().is_none_or(|at| at > index) {
             return refused("the service has not panicked on it, or before it".to_owned());
         }
         if let Some(at) = self.execution.halted().filter(|at| *at < index && self.config.has_partitions) {
@@ -523,7 +523,7 @@ impl Changes<'_> {
                         "{peer} may have executed it, and does not answer; start or remove {peer}"
                     ));
                 }
-                Some(applied) if applied >= index && !mutated!(ExecutedSkipped) => {
+                Some(applied) if applied >= index => {
                     return refused(format!("{} has executed it", peer.node()));
                 }
                 Some(_) => {}
@@ -570,8 +570,7 @@ impl Changes<'_> {
     fn first_settings(&self) -> Settings {
         let limits = &self.config.limits;
         let own = self.config.service.own();
-        let format = if mutated!(FoundedInOwnFormat) { own.format() } else { crate::Format::OLDEST };
-        let service = Arc::new(own.with_format(format));
+        let service = Arc::new(own.with_format(crate::Format::OLDEST));
         Settings {
             service,
             reply_max: limits.reply_max,

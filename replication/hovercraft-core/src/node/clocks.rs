@@ -39,8 +39,8 @@ impl OwnClock {
     /// from before runs on instead. A jump to the `agreed` time repairs a clock, and is accepted.
     pub(super) fn read(&mut self, now: Instant, uptime: Duration, shown: UnixTime, agreed: Option<UnixTime>) {
         let expected = self.last.map_or(shown, |last| last.trusted + uptime.saturating_sub(last.uptime));
-        let is_repair = agreed.is_some_and(|agreed| !is_far(agreed, shown)) && !mutated!(RepairedClockRefused);
-        let is_refused = is_far(expected, shown) && !is_repair && !mutated!(ClockJumpsFollowed);
+        let is_repair = agreed.is_some_and(|agreed| !is_far(agreed, shown));
+        let is_refused = is_far(expected, shown) && !is_repair;
         self.keep(Sample { now, uptime, shown, trusted: if is_refused { expected } else { shown } });
     }
 
@@ -163,9 +163,8 @@ impl Readings {
         // Log time does not count the time during which the cluster was down, so clocks far ahead
         // are normal. But a member that has seen the jump proves that the cluster was running.
         let objects = |reading: &Reading| reading.refuses && !is_far(self.date(*reading), present);
-        let is_disputed =
-            is_far(self.date(median), present) && self.all.iter().any(objects) && !mutated!(WitnessOfJumpIgnored);
-        if is_far_behind(median) && !mutated!(TimeOfDayFreezes) {
+        let is_disputed = is_far(self.date(median), present) && self.all.iter().any(objects);
+        if is_far_behind(median) {
             if is_confirmed { Verdict::GoBack(median.zero) } else { refusal }
         } else if is_disputed && !is_confirmed {
             refusal

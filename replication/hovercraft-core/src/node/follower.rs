@@ -214,7 +214,7 @@ impl Follower {
             term.searched_lens.pop_front();
             term.searched_len -= len;
         }
-        while let Some(append) = self.pending.following(searched).filter(|_| !mutated!(FetchesOneAppend)) {
+        while let Some(append) = self.pending.following(searched) {
             if bodies.missing() + append.entries.0.len() > limits.fetch.wanted_max
                 || term.searched_len >= limits.unordered.bytes_max / 4
             {
@@ -280,7 +280,6 @@ impl Follower {
         let has_body = |item: &AppendEntry, index: LogIndex| {
             let request = &item.entry.request;
             index <= commit
-                || mutated!(AcknowledgeWithoutBody)
                 || !item.entry.needs_body()
                 || bodies.len_of(&request.identity, raft.log()) == Some(request.body_len as usize)
         };
@@ -296,7 +295,7 @@ impl Follower {
             // Since the search, bodies have expired here or were given up, and probably not only
             // this one. [After an overload the follower fetches one body in each round trip.]
             let is_unforeseen = missing.first().is_some_and(|first| !bodies.is_fetching(&first.identity()));
-            if is_unforeseen && append.prev + (taken as u64) < self.term.searched && !mutated!(BodiesSearchedOnce) {
+            if is_unforeseen && append.prev + (taken as u64) < self.term.searched {
                 self.forget_search();
             }
             missing.into_iter().for_each(|missing| bodies.note_missing(now, missing, out));
@@ -317,7 +316,7 @@ impl Follower {
             self.term.appended_at = Some(now);
             // Under an overloaded leader, a request that waits is queued there or was dropped for
             // lack of room. A Hint would only add to the load.
-            if last.entry.mark != Mark::NONE && !mutated!(OverloadHinted) {
+            if last.entry.mark != Mark::NONE {
                 self.term.marked_at = Some(now);
             }
         }
@@ -356,9 +355,7 @@ impl Follower {
             item.entry.kind == EntryKind::Membership
                 && item.body.as_deref().and_then(Membership::parse).is_some_and(|next| next.was_removed(self.config.me))
         };
-        if let Some(at) = append.entries.0.iter().position(removes)
-            && !mutated!(OwnRemovalTaken)
-        {
+        if let Some(at) = append.entries.0.iter().position(removes) {
             append.entries.0.truncate(at);
         }
         append
@@ -385,7 +382,7 @@ impl Follower {
     /// The leader sends old entries again with their bodies. So old Appends without bodies leave,
     /// or this node would fetch each of these bodies too.
     fn hold(&mut self, now: Instant, term: Term, append: Append, out: &mut Outbox) {
-        if now >= self.term.sweep_at && !mutated!(OldBodiesFetched) {
+        if now >= self.term.sweep_at {
             self.term.sweep_at = now + SWEEP_EVERY;
             self.pending.drop_without_bodies(now - self.config.bodies_kept_for());
         }
@@ -422,10 +419,6 @@ impl Follower {
     /// Follows a heartbeat of the current leader, which Raft has been given.
     pub(super) fn handle_heartbeat(&mut self, now: Instant, heartbeat: &Heartbeat, replica: &mut Replica) {
         self.term.heard_group |= !heartbeat.is_copy;
-        #[cfg(feature = "mutations")]
-        if mutated!(HeartbeatCommitUnclamped) {
-            replica.step(|raft| raft.commit_unclamped(heartbeat.commit));
-        }
         self.take_notice(heartbeat.commit, replica);
         let raft = replica.raft();
         self.note_lag(now, heartbeat.last, raft);
@@ -468,7 +461,7 @@ impl Follower {
         if raft.is_leader() {
             return;
         }
-        if !peers.is_welcome_at_leader(raft) && !mutated!(EarlyCommitUnwelcome) {
+        if !peers.is_welcome_at_leader(raft) {
             return;
         }
         let is_one_of_three =
@@ -490,19 +483,15 @@ impl Follower {
         out: &mut Outbox,
     ) {
         let membership = replica.raft().membership();
-        if term != replica.raft().term() && !mutated!(AggCommitOfAnyTerm) {
+        if term != replica.raft().term() {
             out.counters_mut().agg_commits_ignored_other_term += 1;
             return;
         }
-        if membership.is_joint() || membership.epoch != commit.epoch && !mutated!(AggCommitOfAnyTerm) {
+        if membership.is_joint() || membership.epoch != commit.epoch {
             out.counters_mut().agg_commits_ignored_other_epoch += 1;
             return;
         }
         out.counters_mut().agg_commits_received += 1;
-        #[cfg(feature = "mutations")]
-        if mutated!(AggCommitUnverified) {
-            replica.step(|consensus| consensus.commit_unverified(commit.commit));
-        }
         if self.is_proved(commit, replica.raft(), peers) {
             self.take_notice(commit.commit, replica);
         } else {
@@ -650,9 +639,6 @@ impl Follower {
         // Until the term is persisted, a restart could take this node back to an earlier term,
         // whose leader could then replace entries that were acknowledged.
         let matched = if replica.is_term_safe() { raft.verified().min(raft.persisted()) } else { 0 };
-        #[cfg(feature = "mutations")]
-        let matched = if mutated!(AcknowledgeHeld) { matched.max(self.pending.end()) } else { matched };
-        let matched = if mutated!(AcknowledgeBeforeDisk) { raft.verified() } else { matched };
         AppendAck {
             matched,
             applied: execution.applied(),
@@ -682,7 +668,7 @@ impl Follower {
             return false;
         }
         // The aggregator checks only the boot id, which an old copy of this node's data has too.
-        if !peers.is_welcome_at_leader(raft) && !mutated!(AggregatedUnwelcome) {
+        if !peers.is_welcome_at_leader(raft) {
             return false;
         }
         let epoch = membership.epoch;
@@ -733,9 +719,6 @@ impl Follower {
             out.counters_mut().peer_messages_ignored_unexpected += 1;
             return false;
         }
-        if mutated!(BehindIgnored) {
-            return false;
-        }
         if raft.commit() >= min {
             if let Some((leader, installed)) = Self::installed(raft).filter(|_| replica.is_term_safe()) {
                 out.send(leader, term, &installed);
@@ -743,9 +726,7 @@ impl Follower {
             return false;
         }
         // The leader no longer recognises the requests of entries that this node has missed.
-        if !mutated!(HintsBehindLog) {
-            self.note_behind(now);
-        }
+        self.note_behind(now);
         true
     }
 
@@ -774,7 +755,6 @@ impl Follower {
         let is_after_marks = |at| self.term.marked_at.is_none_or(|marked| at > marked + after);
         let Some(leader) = raft.leader() else { return };
         if !self.config.mode.is_spread()
-            || mutated!(HintsNotSent)
             || !is_after_marks(now)
             || self.term.hinted.is_some_and(|at| now.since(at) < after)
         {
@@ -787,9 +767,9 @@ impl Follower {
             .in_arrival_order()
             .take_while(|waiting| now.since(waiting.at) >= after)
             .filter(|waiting| !waiting.is_ordered && now.since(waiting.at) >= wait(waiting.body.len()))
-            .filter(|waiting| now < waiting.arrival.deadline || mutated!(GivenUpHinted))
-            .filter(|waiting| !waiting.is_delivered(raft.term()) || mutated!(HintsNeverEnd))
-            .filter(|waiting| behind.is_none_or(|behind| waiting.at > behind + after) || mutated!(HintsOfOld))
+            .filter(|waiting| now < waiting.arrival.deadline)
+            .filter(|waiting| !waiting.is_delivered(raft.term()))
+            .filter(|waiting| behind.is_none_or(|behind| waiting.at > behind + after))
             .filter(|waiting| waiting.is_repeated || is_after_marks(waiting.at))
             .take(crate::message::ITEMS_MAX)
             .map(|waiting| waiting.head.identity)

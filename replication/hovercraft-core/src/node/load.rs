@@ -262,7 +262,7 @@ impl Load {
     pub(super) fn note_waits(&mut self, follower: MemberId, ack: &AppendAck) {
         let [socket, disk] = [ack.socket_wait_us, ack.disk_wait_us].map(|micros| Duration::from_micros(micros.into()));
         self.followers.retain(|(member, _)| *member != follower);
-        self.followers.extend((!mutated!(FollowersWaitsIgnored)).then_some((follower, Waits { socket, disk })));
+        self.followers.push((follower, Waits { socket, disk }));
     }
 
     /// Follows the entries through their stages, and judges a period that has ended. The node calls

@@ -130,14 +130,14 @@ use self::peers::{Peers, Received};
 use self::reads::{PlaceNeed, Reads};
 use self::recall::Recall;
 use self::repair::{Repair, RepairSource};
-use self::replica::{Duty, Needed, Replica, Restoration, Restored};
+use self::replica::{Duty, Replica, Restoration, Restored};
 use self::report::Report;
 use self::scrubber::Scrubber;
 use self::snapshots::{Meta, Snapshots, Transfer};
 use self::time::Timekeeper;
 use crate::admin::{AdminCommand, Applicant, MembersReport, SnapshotsReport};
 use crate::applier::digests::StateDigest;
-use crate::applier::{Agenda, Halt, Work};
+use crate::applier::{Agenda, Halt};
 use crate::config::{Mode, NodeConfig, OldCopy};
 use crate::consensus::{Consensus, Role};
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId, Term};
@@ -230,7 +230,6 @@ impl Node {
         let mut restoration = Restoration::new(now, config, stored.clone())?;
         restoration.read(now, journal)?;
         let (Restored { log, sessionless, written }, repair) = match restoration.needed() {
-            Some(Needed::Entry(..)) if mutated!(DamageTruncates) => (restoration.finish().0, None),
             Some(_) => (restoration.interim(), Some(Box::new(Repair::new(config, restoration, &mut out)?))),
             None => (restoration.finish().0, None),
         };
@@ -339,8 +338,11 @@ impl Node {
         if self.snapshots.permits_execution(&self.execution, &mut self.out) {
             self.execution.dispatch(raft, self.snapshots.restorable(), &mut self.bodies, &mut self.out);
         }
-        let may_read = self.execution.is_verified() || mutated!(UnverifiedAnswers);
-        let reads = if may_read { self.reads.dispatch(self.execution.dispatched(), raft, &mut self.out) } else { 0 };
+        let reads = if self.execution.is_verified() {
+            self.reads.dispatch(self.execution.dispatched(), raft, &mut self.out)
+        } else {
+            0
+        };
         self.execution.end_round(now, reads);
         self.snapshots.take_if_due(now, raft, &self.execution, &self.bodies, &mut self.out);
         self.replica.persist(&mut self.snapshots, &self.execution, &mut self.out);
@@ -507,9 +509,6 @@ impl Node {
         if let Some(before) = self.replica.take_role_change(&mut self.out) {
             self.follow_role(now, before);
         }
-        if mutated!(MembershipWhenCommitted) {
-            self.replica.follow_membership();
-        }
         if self.replica.take_membership_change() || self.peers.is_outdated(self.replica.raft()) {
             self.follow_membership(now);
         }
@@ -620,15 +619,7 @@ impl Node {
     /// has applied the request.
     fn handle_request(&mut self, now: Instant, via: Via, arrival: Arrival, head: &RequestHead, body: Bytes) {
         let (raft, applied) = (self.replica.raft(), self.execution.applied());
-        if mutated!(LeaderReadsLocally)
-            && raft.is_leader()
-            && head.session.is_some()
-            && self.intake.is_read(head, &body)
-        {
-            head.for_each_operation(body, |request, body| {
-                self.out.apply(Work::Query { request, body, received: now, mark: Mark::NONE });
-            });
-        } else if via == Via::Unicast
+        if via == Via::Unicast
             && let Some(index) = Intake::applied_as_follower(head, raft, applied)
         {
             self.out.counters_mut().requests_duplicate += 1;
@@ -683,7 +674,7 @@ impl Node {
     /// Executes a request in mode `unreplicated`, unless it is a copy of a waiting read, or the
     /// applier has too much work.
     fn execute_alone(&mut self, now: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) {
-        if now >= arrival.deadline && !mutated!(GivenUpOrdered) {
+        if now >= arrival.deadline {
             self.out.counters_mut().requests_refused_given_up += 1;
             return self.intake.forwarders_mut().finished(head);
         }
@@ -704,7 +695,7 @@ impl Node {
     /// Exactly one node of a group must do so: a leader that has lately heard a quorum (§3.2).
     fn acknowledges_handshakes(&self, now: Instant) -> bool {
         let is_unrivalled = |leader: &Leader| leader.is_unrivalled(now, self.replica.raft());
-        self.is_unreplicated() || self.leader.as_ref().is_some_and(is_unrivalled) || mutated!(EveryNodeAcknowledges)
+        self.is_unreplicated() || self.leader.as_ref().is_some_and(is_unrivalled)
     }
 }
 
@@ -833,12 +824,9 @@ impl Node {
 
     /// Takes the bodies in the answer to a Fetch, or a session update that a follower passes on.
     fn handle_bodies(&mut self, now: Instant, from: MemberId, bodies: message::Bodies) {
-        self.bodies.note_unavailable(now, from, &bodies.missing);
+        self.bodies.note_unavailable(now, from, &bodies.missing, &mut self.out);
         let mut is_any_new = false;
-        for mut piece in bodies.found {
-            if let Some(session) = piece.head.session.as_mut().filter(|_| mutated!(FetchedFenceLost)) {
-                session.first_unacked = 0;
-            }
+        for piece in bodies.found {
             let head = piece.head;
             if !head.updates_session() {
                 if let Some(body) = self.bodies.take_piece(now, from, piece, &mut self.out) {
@@ -1443,7 +1431,7 @@ impl Node {
     /// Continues from a received snapshot, if it goes beyond the commit index of this node.
     fn continue_from(&mut self, now: Instant, info: SnapshotInfo, meta: &Meta) {
         let (SnapshotInfo { index, term, .. }, raft, out) = (info, self.replica.raft(), &mut self.out);
-        let is_held = self.execution.divergence().is_repair_held() && !mutated!(CatchUpEndsHold);
+        let is_held = self.execution.divergence().is_repair_held();
         if raft.is_leader() || index <= raft.commit() || is_held {
             return out.counters_mut().snapshots_outdated += 1;
         }

@@ -184,7 +184,7 @@ impl Reads {
     pub(super) fn need(&self, before: LogIndex, raft: &Consensus) -> PlaceNeed {
         if self.fresh.is_empty() && self.questions.is_empty() {
             PlaceNeed::Wait
-        } else if raft.log().last() != before || mutated!(ReadPlaceOfThePast) {
+        } else if raft.log().last() != before {
             PlaceNeed::Ready
         } else if self.proposed > raft.commit() {
             PlaceNeed::Wait
@@ -203,7 +203,7 @@ impl Reads {
     /// and to its own reads.
     pub(super) fn assign_places(&mut self, raft: &Consensus, out: &mut Outbox) {
         let log = raft.log();
-        let index = if mutated!(ReadPlaceOfThePast) { raft.commit() } else { log.last() };
+        let index = log.last();
         let Some(term) = log.term_at(index) else { return };
         let fresh = std::mem::take(&mut self.fresh);
         self.place((index, term), fresh);
@@ -218,7 +218,7 @@ impl Reads {
     pub(super) fn handle_place(&mut self, place: &ReadPlace, out: &mut Outbox) {
         // The answer to a question of an earlier process of this node would be too old for the
         // reads of this process.
-        if place.process != self.config.feedback_epoch && !mutated!(ReadPlaceOfAnyProcess) {
+        if place.process != self.config.feedback_epoch {
             out.counters_mut().peer_messages_ignored_process_ended += 1;
             return;
         }
@@ -244,7 +244,7 @@ impl Reads {
             }
             // If another leader's entry is at that index, writes may have been acknowledged that
             // the leader asked did not know of. The reads need another place.
-            if raft.log().term_at(placed.index) != Some(placed.term) && !mutated!(ReadPlaceOfAnyTerm) {
+            if raft.log().term_at(placed.index) != Some(placed.term) {
                 out.counters_mut().direct_reads_displaced += placed.reads.len() as u64;
                 self.fresh.extend(placed.reads);
                 continue;

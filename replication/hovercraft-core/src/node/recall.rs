@@ -75,9 +75,7 @@ impl Recall {
             out.stop(error.into());
             return Ok(());
         }
-        if !mutated!(DamagedJournalOffered) {
-            log.forget_journal_up_to(execution.applied().min(log.first() - 1));
-        }
+        log.forget_journal_up_to(execution.applied().min(log.first() - 1));
         Err(error)
     }
 

@@ -38,7 +38,7 @@ enum Step {
 impl Scrubber {
     /// Creates the part. The first pass begins after a pause, because a start reads everything.
     pub(super) fn new(now: Instant, config: &Arc<NodeConfig>) -> Self {
-        let due = (config.durable && !mutated!(NeverScrubbed)).then(|| now + config.timing.scrub_pause);
+        let due = config.durable.then(|| now + config.timing.scrub_pause);
         Self { config: Arc::clone(config), due, pass: None }
     }
 

@@ -415,7 +415,6 @@ impl Obstacle {
         match membership.get(me).map(|member| member.role) {
             Some(MemberRole::Voter | MemberRole::Learner { promote: false }) => None,
             Some(MemberRole::Leaving) => Some(Self::Leaving),
-            _ if mutated!(ReadyWithoutVote) => None,
             None | Some(MemberRole::Joining | MemberRole::Learner { promote: true }) => Some(Self::NoVote),
         }
     }

@@ -203,7 +203,7 @@ impl Timekeeper {
         let is_upkeep = |index: &LogIndex| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Upkeep);
         self.agreed_from = (log.first().max(applied + 1)..last).rfind(is_upkeep).unwrap_or(log.first() - 1);
         // A later leader may have continued from an earlier time than that of the heartbeat.
-        let heard = self.heard.filter(|(term, ..)| Some(*term) >= log.term_at(last - 1) && !mutated!(LogTimeStops));
+        let heard = self.heard.filter(|(term, ..)| Some(*term) >= log.term_at(last - 1));
         heard.map_or(Instant::ZERO, |(_, time, at)| time + now.since(at).min(LEADERLESS_MAX)).max(log.time_at(last))
     }
 
@@ -344,7 +344,7 @@ impl Timekeeper {
         let verdict = readings.judge(agreed, is_confirmed);
         // An entry that is not executed yet may have changed the agreed time.
         let is_current = applied >= self.agreed_from;
-        if verdict != Verdict::Keep && !is_current && !mutated!(StaleTimeCorrected) {
+        if verdict != Verdict::Keep && !is_current {
             return None;
         }
         if let Some(seconds) = self.obey(now, verdict) {
@@ -377,7 +377,7 @@ impl Timekeeper {
 
     /// As the leader, returns the clock of a member, if it is known.
     fn reading(&self, now: Instant, id: MemberId, leader: &Leader) -> Option<Reading> {
-        if id == self.config.me || mutated!(TimeOfLeader) {
+        if id == self.config.me {
             return Some(Reading::new(self.own.stated(now), leader.time(now)));
         }
         let follower = leader.replicator().follower(id)?;
@@ -451,9 +451,9 @@ impl Timekeeper {
     ) {
         let Some((name, request)) = Self::parse(now, &head, &body, out) else { return };
         if !raft.is_leader() {
-            let is_repeated = self.is_repeated(name) && !mutated!(RepeatedUpdatesNotPassed);
+            let is_repeated = self.is_repeated(name);
             let is_overdue = via == Via::Unicast || is_repeated;
-            match raft.leader().filter(|_| is_overdue && !mutated!(UpdatesNotPassed)) {
+            match raft.leader().filter(|_| is_overdue) {
                 Some(leader) => {
                     let bodies = Bodies { found: vec![Piece::of(head, &body, 0)], missing: Vec::new() };
                     out.send(leader.node(), raft.term(), &Message::Bodies(bodies));
@@ -503,7 +503,6 @@ impl Timekeeper {
         let log = raft.log();
         // No upkeep entry is needed if the last entry is late enough to fire the timer.
         let fires = due <= time && log.get(log.last()).is_none_or(|record| record.entry.time < due);
-        let fires = fires && !mutated!(TimersWaitForRequests);
         let records = self.config.durable
             && execution.halted().is_none()
             && self.must_record(time.since(log.time_at(log.last())));
@@ -533,8 +532,7 @@ impl Timekeeper {
         let replier = if is_answered { leader.announce_replier(now, raft, applied) } else { Some(me) };
         // Log time runs on while the service pauses, so a keep-alive cannot wait for the end of the
         // pause.
-        let is_overdue =
-            self.waiting.since.is_some_and(|at| now.since(at) >= OVERDUE_AFTER) && !mutated!(UpdatesWaitForReplier);
+        let is_overdue = self.waiting.since.is_some_and(|at| now.since(at) >= OVERDUE_AFTER);
         let (replier, time) = (replier.or(is_overdue.then_some(me))?, leader.time(now));
         let body = self.take(now, time).emit();
         Some(AppendEntry { entry: Entry::upkeep(replier, body.len(), time), body: Some(body) })
@@ -555,7 +553,7 @@ impl Timekeeper {
     /// Whether a durable cluster, whose last entry is `age` old, has to record log time.
     fn must_record(&self, age: Duration) -> bool {
         let age_max = if self.agenda.has_timers { UNRECORDED_WITH_TIMERS } else { UNRECORDED_WITH_SESSIONS };
-        self.agenda.due != Instant::FAR_FUTURE && age >= age_max && !mutated!(IdleTimeForgotten)
+        self.agenda.due != Instant::FAR_FUTURE && age >= age_max
     }
 }
 

@@ -332,7 +332,7 @@ impl<T: Transport> Operator<T> {
                 let (now, reason) = (self.now(), refusal.reason);
                 let error = OperatorError::Refused { command, refusal };
                 match reason {
-                    RefusalReason::NotLeader | RefusalReason::Busy if !mutated!(BusyLeaderEndsCommand) => error,
+                    RefusalReason::NotLeader | RefusalReason::Busy => error,
                     RefusalReason::NoQuorum | RefusalReason::Conflict => {
                         let (_, since) = *attempts.refused_since.insert(refused_since.unwrap_or((to, now)));
                         if now.since(since) >= REFUSAL_LASTS {
@@ -591,15 +591,10 @@ impl<T: Transport> Operator<T> {
                     return Ok(report);
                 }
                 let now = self.now();
-                let is_due = accepted.is_none_or(|(at, term)| {
-                    (term != report.term || now.since(at) >= REPEAT_AFTER) && !mutated!(AcceptedCommandNotRepeated)
-                });
+                let is_due = accepted.is_none_or(|(at, term)| term != report.term || now.since(at) >= REPEAT_AFTER);
                 if is_due
                     && let Some(Accepted { epoch, .. }) = self.attempt(command, &report, &mut attempts, end).await?
                 {
-                    if mutated!(AcceptedTakenForDone) {
-                        return Ok(report);
-                    }
                     if matches!(command, AdminCommand::Add(_) | AdminCommand::Remove { .. }) {
                         epoch_min = epoch;
                     }
@@ -870,9 +865,6 @@ impl<T: Transport> Operator<T> {
         }
         // If the cluster has run, a node that has joined it may have its data.
         silent.retain(|node| has_run || boot_ids.contains_key(node));
-        if mutated!(InitWithSilentNode) && 2 * silent.len() < boot_ids.len() {
-            silent.clear();
-        }
         match hearing {
             _ if !silent.is_empty() => Err(InitError::Silent(silent)),
             Some(node) => Err(InitError::HearsData(node)),
@@ -1086,7 +1078,6 @@ impl<T: Transport> Operator<T> {
     ) -> Result<Copied, BackupError> {
         // A follower may answer a client before the leader has executed the entry, or even knows
         // that it is committed. But the leader has every such entry in its log.
-        let wants_all = wants_all && !mutated!(BackupOfAppliedOnly);
         let wanted = if wants_all && status.halted.is_none() { status.last } else { status.applied };
         let kept = self.snapshots(address).await?;
         let info = match archive.receiving().filter(|begun| kept.contains(begun)) {

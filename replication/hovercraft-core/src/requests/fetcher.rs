@@ -278,6 +278,20 @@ impl Fetcher {
         let queue =
             if was_repeated { Queueing::Begun } else { Queueing::observe(&mut source.delay, now, now.since(sent)) };
         self.flow.arrived(now, sent, question.len, queue);
+        // A node answers in order. So earlier pieces that are still missing after a quarter of the
+        // round trip are lost, as in RACK (RFC 8985). Their timeout may be 16 times that of a short body.
+        let due = now + now.since(sent) / 4;
+        for (id, earlier) in self.questions.range_mut((piece.0, 0)..piece) {
+            let is_overtaken = earlier.asked.last().is_some_and(|(peer, at)| *peer == from && *at <= sent);
+            if is_overtaken && due < earlier.due.0 {
+                self.again.remove(&earlier.due);
+                self.ticket += 1;
+                // The node has answered, so its timeout need not grow.
+                (earlier.due, earlier.timeout) = ((due, self.ticket), None);
+                self.again.insert(earlier.due, *id);
+                self.flow.lost(now, sent, earlier.len);
+            }
+        }
         true
     }
 
@@ -285,18 +299,17 @@ impl Fetcher {
     /// waiting for the timeout.
     ///
     /// If the Hint came from that node, the body is given up. A follower that still has the request
-    /// sends another Hint.
-    pub fn not_there(&mut self, now: Instant, from: MemberId, identity: &Digest) {
-        let Some(wanted) = self.wanted.get_mut(identity) else { return };
+    /// sends another Hint. Returns whether the body is given up.
+    pub fn not_there(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
+        let Some(wanted) = self.wanted.get_mut(identity) else { return false };
         if wanted.ask_first == Some(from) {
-            self.done(identity);
-            return;
+            return self.done(identity);
         }
         wanted.holder.take_if(|(holder, _)| *holder == from);
-        if let Some(source) = self.sources.get_mut(&from).filter(|_| !mutated!(LackingPeerAsked)) {
+        if let Some(source) = self.sources.get_mut(&from) {
             source.passed_over_until = now + PASSED_OVER_FOR;
         }
-        let is_long = wanted.slowness() > 1 && !mutated!(AbsentBodyAwaited);
+        let is_long = wanted.slowness() > 1;
         for (piece, question) in self.questions.range_mut((*identity, 0)..=(*identity, u32::MAX)) {
             if question.asked.last().is_none_or(|(peer, _)| *peer != from) || question.timeout.take().is_none() {
                 continue;
@@ -313,6 +326,7 @@ impl Fetcher {
             question.due = (due, self.ticket);
             self.again.insert(question.due, *piece);
         }
+        false
     }
 
     /// Whether this body is being fetched.
@@ -564,6 +578,22 @@ mod tests {
     }
 
     #[test]
+    fn an_overtaken_piece_is_asked_for_again_without_its_timeout() {
+        let (mut fetcher, peer) = (Fetcher::new(FetchLimits::default(), 1), &peers()[..1]);
+        let body = Bytes::from(vec![0; 16 * PIECE_LEN]);
+        let head = RequestHead { identity: Digest(1), body_len: body.len() as u32, ..RequestHead::NONE };
+        fetcher.want(Instant::ZERO, Missing::of_entry(&head, 1));
+        let (asked, round_trip) = (fetcher.next_due().unwrap(), Duration::from_millis(8));
+        assert!(fetcher.ask(asked, peer)[0].1.items.len() > 1);
+        fetcher.received(asked + round_trip, peer[0], Piece::of(head, &body, 1));
+        let mut asks_for_first = |at| {
+            let mut items = fetcher.ask(at, peer).into_iter().flat_map(|(_, fetch)| fetch.items);
+            items.any(|item| item.piece == 0)
+        };
+        assert_eq!([round_trip, round_trip * 5 / 4].map(|time| asks_for_first(asked + time)), [false, true]);
+    }
+
+    #[test]
     fn a_long_body_that_one_of_many_peers_has_arrives_although_each_piece_is_lost_once() {
         for holder in 2..10 {
             let mut is_lost: Vec<bool> = (0..64).map(|number| number > 0).collect();
@@ -700,7 +730,7 @@ mod tests {
                             Fetched::Whole(whole) => return whole == body,
                             Fetched::Part | Fetched::Unwanted => {}
                         },
-                        Some(false) => fetcher.not_there(now, peer, &item.identity),
+                        Some(false) => _ = fetcher.not_there(now, peer, &item.identity),
                         None => {}
                     }
                 }

@@ -96,13 +96,12 @@ struct Timed {
 impl Queue {
     fn new(node: NodeId, queue_max: usize) -> Self {
         let min = QUEUE_MIN.min(queue_max);
-        let max = if mutated!(QueueNeverGrows) { min } else { queue_max };
         Self {
             node,
             owed: VecDeque::new(),
             applied: 0,
             last_chosen: 0,
-            window: Window::new(WindowLimits { unit: min, initial: min, min, max }),
+            window: Window::new(WindowLimits { unit: min, initial: min, min, max: queue_max }),
             bound: min,
             timed: None,
             reported: 0,
@@ -134,7 +133,6 @@ impl Queue {
         let to_commit = to_commit.saturating_sub(base).max(to_commit.min(base));
         let queue = Queueing::observe(&mut self.commit_delay, now, to_commit);
         let queue = queue.max(Queueing::observe(&mut self.report_delay, now, now.since(committed)));
-        let queue = if mutated!(QueueGrowsWhenSlow) { Queueing::None } else { queue };
         let cost = std::mem::take(&mut self.reported).min(self.bound);
         queue.adapt(&mut self.window, now, InFlight { sent, cost, total: self.bound });
         (self.bound, self.timed) = (self.window.size(), None);
@@ -237,7 +235,7 @@ impl Repliers {
         if let Some(queue) = self.queue(replier)
             && index > queue.applied
         {
-            (0..if mutated!(BundleOwedOnce) { 1 } else { operations }).for_each(|_| queue.owed.push_back(index));
+            (0..operations).for_each(|_| queue.owed.push_back(index));
             queue.timed.get_or_insert(Timed { index, ordered: None, committed: None });
         }
     }

@@ -49,17 +49,10 @@ pub struct SessionlessDedup {
     known: DigestMap<u64>,
     oldest_first: VecDeque<(Instant, Address, Digest, u64)>,
     /// The hosts of which a write is remembered.
-    hosts: BTreeMap<HostKey, Host>,
+    hosts: BTreeMap<IpAddr, Host>,
     /// Reads whose entries have arrived before the client's copy, with the time of the entry.
     overtaken: DigestMap<Instant>,
     overtaken_oldest_first: VecDeque<(Instant, Digest)>,
-}
-
-/// An IP address, and a port that is 0 except for a deliberate mistake.
-type HostKey = (IpAddr, u16);
-
-fn host_of(client: Address) -> HostKey {
-    (client.ip(), if mutated!(PlainCountedByPort) { client.port() } else { 0 })
 }
 
 #[derive(Debug, Default)]
@@ -83,16 +76,16 @@ impl SessionlessDedup {
 
     /// Notes the entry of a sessionless request.
     pub fn ordered(&mut self, now: Instant, entry: &Entry) {
-        if !entry.read_only || mutated!(PlainReadsRemembered) {
+        if !entry.read_only {
             self.remember(now, entry.request.client, entry.request.identity);
-        } else if let Some(host) = self.hosts.get_mut(&host_of(entry.request.client)) {
-            host.requests += u64::from(!mutated!(PlainReadsUncounted));
+        } else if let Some(host) = self.hosts.get_mut(&entry.request.client.ip()) {
+            host.requests += 1;
         }
     }
 
     /// Remembers that this write has been ordered.
     pub fn remember(&mut self, now: Instant, client: Address, identity: Digest) {
-        let host = self.hosts.entry(host_of(client)).or_default();
+        let host = self.hosts.entry(client.ip()).or_default();
         host.requests += 1;
         host.remembered += 1;
         let number = host.requests;
@@ -123,7 +116,6 @@ impl SessionlessDedup {
     /// Whether this request is the copy that [`Self::expect_copy`] has announced. Only one is.
     pub fn take_expected(&mut self, now: Instant, identity: &Digest) -> bool {
         self.overtaken.remove(identity).is_some_and(|at| now.since(at) < OVERTAKEN_FOR)
-            && !mutated!(OvertakenReadHinted)
     }
 
     /// Forgets a request, because another leader has replaced its entry. It counts as not ordered.
@@ -154,7 +146,7 @@ impl SessionlessDedup {
     /// Whether so few requests have followed the one with this number that its id cannot be in use
     /// again.
     fn is_recent(&self, client: Address, number: u64) -> bool {
-        self.hosts.get(&host_of(client)).is_some_and(|host| host.requests - number < self.limits.newer_max)
+        self.hosts.get(&client.ip()).is_some_and(|host| host.requests - number < self.limits.newer_max)
     }
 
     fn forget(&mut self, now: Instant) {
@@ -166,10 +158,10 @@ impl SessionlessDedup {
             if self.known.get(&identity) == Some(&number) {
                 self.known.remove(&identity);
             }
-            if let Some(host) = self.hosts.get_mut(&host_of(client)) {
+            if let Some(host) = self.hosts.get_mut(&client.ip()) {
                 host.remembered -= 1;
                 if host.remembered == 0 {
-                    self.hosts.remove(&host_of(client));
+                    self.hosts.remove(&client.ip());
                 }
             }
         }

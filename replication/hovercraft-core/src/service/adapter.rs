@@ -122,9 +122,6 @@ impl<S: Service> Typed<S> {
         let versions = previous.versions(name)?;
         // The previous service may itself extend the version that was in force.
         previous.upgrade(versions.own())?;
-        if mutated!(MigrationSkipped) {
-            return Ok(());
-        }
         (self.0, self.1) = migration.run(previous);
         let (old, new) = (versions.own().schemas().expect("the previous service is typed"), Schemas::of::<S>()?);
         let is_extended = |old, new| compare(old, new, Rules::Message).is_ok_and(|mapping| mapping.removed().is_none());
@@ -145,15 +142,14 @@ impl<S: Service> Typed<S> {
     /// Writes the idempotency keys, and the state in the layout of the version in force.
     fn write_state(&self) -> Result<Vec<u8>, String> {
         match &self.2 {
-            InForce::Older(older) if !mutated!(SnapshotOfProgram) => {
-                encode_older(&self.0, &older.state, NewVariants::Refused, encode(&self.1).into()).map_err(|why| {
+            InForce::Older(older) => encode_older(&self.0, &older.state, NewVariants::Refused, encode(&self.1).into())
+                .map_err(|why| {
                     format!(
                         "the previous program could not read this state: {why}. The service must store new variants \
                          only when `Context::version` is its own"
                     )
-                })
-            }
-            InForce::Own | InForce::Older(_) => Ok(encode(&(&self.1, &self.0)).into()),
+                }),
+            InForce::Own => Ok(encode(&(&self.1, &self.0)).into()),
             InForce::Previous(previous) => {
                 let mut to = Vec::new();
                 previous.view().write(&mut to).map(|()| to).map_err(|error| error.to_string())
@@ -178,8 +174,7 @@ impl<S: Service> StateMachine for Typed<S> {
     /// A request that cannot be decoded counts as a write. So every replica refuses it, and its
     /// session keeps that refusal: a later copy is not executed, even if a later version knows it.
     fn classify(request: &[u8]) -> Class {
-        let unknown = if mutated!(UndecodableIsRead) { Class::Read } else { Class::Write };
-        decode_request(request).map_or(unknown, |(request, _)| S::classify(&request))
+        decode_request(request).map_or(Class::Write, |(request, _)| S::classify(&request))
     }
 
     fn classify_in(version: u32, request: &[u8]) -> Class {
@@ -273,7 +268,7 @@ impl<S: Service> StateMachine for Typed<S> {
         }
         let (keys, state) = decode_first(snapshot)?;
         self.0 = if let InForce::Older(older) = &self.2 { decode_older(state, &older.state)? } else { decode(state)? };
-        self.1 = if mutated!(SnapshotWithoutKeys) { IdempotencyTable::default() } else { keys };
+        self.1 = keys;
         self.restrict_workers();
         Ok(())
     }

@@ -43,7 +43,7 @@ impl History {
     #[must_use]
     #[doc(hidden)]
     pub fn next(self, index: u64, now: Instant, date: UnixTime) -> Self {
-        let by_clock = if mutated!(TokensIgnoreClock) { 0 } else { micros(date).saturating_add(self.lead) };
+        let by_clock = micros(date).saturating_add(self.lead);
         Self { first_index: index, first_token: by_clock.max(self.token(index)), began: now, ..self }
     }
 
@@ -101,8 +101,7 @@ impl History {
     /// history begins above the tokens of this one. Returns `None` if the recorded lead suffices.
     pub(crate) fn ahead_of(self, index: u64, date: UnixTime) -> Option<Self> {
         let lead = self.token(index).saturating_sub(micros(date));
-        (lead > self.lead && !mutated!(TokensFollowClockBack))
-            .then_some(Self { lead: lead.saturating_add(LEAD_MARGIN), ..self })
+        (lead > self.lead).then_some(Self { lead: lead.saturating_add(LEAD_MARGIN), ..self })
     }
 
     /// The fields as numbers, in the order in which the settings of a cluster store them.

@@ -179,7 +179,7 @@ impl IdempotencyTable {
 /// The owner of a request's idempotency key. It lacks the epoch of the client key, so that users of
 /// the cluster's key file keep their idempotency keys when its secrets are replaced.
 fn owner(at: &QueryContext) -> u32 {
-    if mutated!(IdempotencyKeysShared) { 0 } else { ClientKey::number(0, at.caller.key) }
+    ClientKey::number(0, at.caller.key)
 }
 
 /// Returns a key without its prefix, and the digest that a repetition of its request must have.

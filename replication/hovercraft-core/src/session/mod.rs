@@ -191,13 +191,13 @@ impl SessionTable {
         // except for those with an expiry time of their own.
         while let Some(handle) = self.sessions.front() {
             let is_in_use = self.time.since(self.sessions.get(handle).used_time) < self.limits.session_expiry;
-            if is_in_use || mutated!(SessionsNeverExpire) {
+            if is_in_use {
                 break;
             }
             self.end(handle, SessionEnd::Expired);
             self.counters.expired += 1;
         }
-        if self.own_expiries.may_be_due(self.time) && !mutated!(SessionsNeverExpire) {
+        if self.own_expiries.may_be_due(self.time) {
             for client in
                 self.own_expiries.take_expired(self.time, |client| own_end(&self.by_client, &self.sessions, client))
             {
@@ -217,8 +217,7 @@ impl SessionTable {
         let newest = self.by_client.last_key_value().map_or(0, |(&client, _)| client);
         assert!(index > newest, "session {index} opened after session {newest}");
         while self.sessions.len() >= self.limits.sessions_max {
-            let newest = if mutated!(NewestSessionEvicted) { self.sessions.back() } else { None };
-            let Some(victim) = newest.or(self.victim(owner)) else { break };
+            let Some(victim) = self.victim(owner) else { break };
             self.end(victim, SessionEnd::Evicted);
             self.counters.evicted += 1;
         }
@@ -328,7 +327,7 @@ impl SessionTable {
     ) -> Admission {
         self.advance(time);
         let Some(handle) = self.find(request.client, owner) else {
-            return if mutated!(ExpiredExecuted) { Admission::Execute } else { Admission::Expired };
+            return Admission::Expired;
         };
         // This comes first, because a request may be below the first unacknowledged seq that it
         // carries itself.
@@ -336,22 +335,14 @@ impl SessionTable {
         let session = self.sessions.get_mut(handle);
         match session.window.place(request.seq) {
             Place::Below => Admission::BelowWindow,
-            Place::Inside
-                if mutated!(WindowOneShort) && request.seq + 1 - session.window.first() == self.limits.seq_window =>
-            {
-                Admission::AboveWindow
-            }
             Place::Above => Admission::AboveWindow,
             Place::Inside if session.window.contains(request.seq) => {
-                if mutated!(DuplicatesExecuted) {
-                    return Admission::Execute;
-                }
                 Admission::Duplicate(self.remembered(handle, request.seq))
             }
             Place::Inside => {
                 // The bytes of a client that does not fit may be a write in its own version.
                 let fits = session.standing.fits();
-                if !read_only || !fits && !mutated!(RefusedReadForgotten) || mutated!(ReadChangesState) {
+                if !read_only || !fits || mutated!(ReadChangesState) {
                     session.window.insert(request.seq);
                     self.sum = self.sum.wrapping_add(executed_hash(request.client, request.seq));
                 }
@@ -376,18 +367,10 @@ impl SessionTable {
         status: Option<ReplyStatus>,
         body: &[u8],
     ) -> Option<u64> {
-        if mutated!(ExpiredExecuted) && !self.by_client.contains_key(&client) {
-            return None;
-        }
         // `admit` has moved the session of the write to the end.
         let handle = self.sessions.back().expect("a reply is recorded right after the write was admitted");
         let session = self.sessions.get(handle);
         assert!(session.client == client && session.window.contains(seq), "({client}, {seq}) has not been admitted");
-        if mutated!(DuplicatesExecuted)
-            && (session.place_of_reply(seq).is_ok() || session.refused().any(|of| of == seq))
-        {
-            return None;
-        }
         let owner = session.owner;
         if status == Some(ReplyStatus::Refused) {
             self.sessions.get_mut(handle).note_refused(seq, self.limits.seq_window);
@@ -436,7 +419,6 @@ impl SessionTable {
             let is_refused = session.refused.as_ref().is_some_and(|refused| refused.contains(seq));
             return if is_refused { Remembered::Refused } else { Remembered::Gone };
         };
-        let place = if mutated!(ReplyOfAnotherSeq) { place.saturating_sub(1) } else { place };
         Remembered::Reply(self.cache.get(session.replies[place].1))
     }
 
@@ -536,10 +518,9 @@ impl SessionTable {
     /// not fit. That refusal stays the reply.
     pub(crate) fn may_read_directly(&self, request: &RequestHead) -> bool {
         let Some(Session { client, seq, .. }) = request.session else { return true };
-        self.find(client, request.key).map(|handle| self.sessions.get(handle)).is_some_and(|session| {
-            (session.standing.fits() || mutated!(DirectReadTrusted))
-                && (!session.window.contains(seq) || mutated!(RefusedReadRepeated))
-        })
+        self.find(client, request.key)
+            .map(|handle| self.sessions.get(handle))
+            .is_some_and(|session| session.standing.fits() && !session.window.contains(seq))
     }
 
     /// Whether this session is open, and its client has asked to hide it from the service.
@@ -639,7 +620,6 @@ impl SessionTable {
 
     /// Marks a session as used by the entry at `index`, and drops everything below `first_unacked`.
     fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, address: Address) {
-        let first_unacked = if mutated!(FenceIgnored) { 0 } else { first_unacked };
         let session = self.sessions.get_mut(handle);
         debug_assert!(session.used_index <= index, "entry {index} came after entry {}", session.used_index);
         // The operations of a bundle all state the same.

@@ -182,18 +182,14 @@ impl<'a, H: Host> Listener<'a, H> {
     /// # Errors
     /// Why the command is not for this process.
     fn init(&mut self, boot_ids: &BTreeMap<NodeId, u64>) -> Result<(), String> {
-        let StartConfig { node, boot_id, ref first, .. } = *self.config;
+        let StartConfig { node, ref first, .. } = *self.config;
         if let Some(state) = &self.unusable_data {
             return Err(format!("no cluster begins with {node}, because {state}"));
         }
         if self.hears_data {
             return Err(format!("no cluster begins with {node}, because it hears a node with data"));
         }
-        let mut boot_ids = boot_ids.clone();
-        if mutated!(InitForAnyProcess) {
-            boot_ids.insert(node, boot_id);
-        }
-        let Some(membership) = first.of_processes(&boot_ids) else {
+        let Some(membership) = first.of_processes(boot_ids) else {
             let nodes: Vec<String> = first.voters().map(|id| id.node().to_string()).collect();
             return Err(format!(
                 "by the configuration and the options of {node}, a cluster begins with {}; use the same \
@@ -201,7 +197,7 @@ impl<'a, H: Host> Listener<'a, H> {
                 nodes.join(", ")
             ));
         };
-        let identity = self.config.identity_in(cluster_of(&boot_ids), &membership);
+        let identity = self.config.identity_in(cluster_of(boot_ids), &membership);
         let identity =
             identity.ok_or_else(|| format!("{node} has restarted during the command; repeat the command"))?;
         if *self.initial_identity.get_or_insert_with(|| identity.clone()) != identity {

@@ -310,8 +310,7 @@ impl<'a, H: Host> Start<'a, H> {
             Err(Setback::Misfit(misfit)) => Err(Refusal::Misfit(misfit)),
             Err(Setback::Wait(wait)) => {
                 tracing::warn!(node = %self.config.node, "the node runs with its old copy and without a vote: {wait}");
-                let old_copy = (!mutated!(WaitingCopyVotes)).then_some(proof);
-                Ok(Startup { old_copy, ..self.config.startup(copy, true) })
+                Ok(Startup { old_copy: Some(proof), ..self.config.startup(copy, true) })
             }
         }
     }
@@ -330,9 +329,7 @@ impl<'a, H: Host> Start<'a, H> {
             "a new incarnation replaces the damaged data of this node. Check the disk"
         );
         let old = Incarnation(identity.member.incarnation().0 - 1);
-        if !mutated!(DamageUnmarked) {
-            self.write(Write::Mark(old)).await?;
-        }
+        self.write(Write::Mark(old)).await?;
         self.replace_marked(old, identity).await
     }
 
@@ -340,9 +337,6 @@ impl<'a, H: Host> Start<'a, H> {
     async fn replace_marked(&mut self, old: Incarnation, identity: Identity) -> Decision<H> {
         // The mark goes last. Without it, the next process would take the remaining files for
         // complete data.
-        if mutated!(MarkRemovedFirst) {
-            self.write(Write::RemoveMark).await?;
-        }
         self.write(Write::SetAside(old)).await?;
         self.write(Write::Store(identity.clone())).await?;
         self.write(Write::RemoveMark).await?;
@@ -360,9 +354,6 @@ impl<'a, H: Host> Start<'a, H> {
                 Ok(identity) => return Ok(identity),
                 Err(Setback::Misfit(misfit)) => return Err(Refusal::Misfit(misfit)),
                 Err(_) if self.listener().host().is_stopping() => return Err(Refusal::Stopped),
-                Err(Setback::Wait(Wait::NoNode)) if mutated!(SilenceBeginsCluster) && !self.config.join => {
-                    return Ok(self.config.first_identity());
-                }
                 Err(Setback::Wait(wait)) => self.listener().set_wait(&wait),
             }
             // The next attempt ends at once for whatever has interrupted the pause.

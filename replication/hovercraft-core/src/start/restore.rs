@@ -62,7 +62,6 @@ pub fn choose<T>(all: &[T], takes_last: bool, place: impl Fn(&T) -> BackupPlace)
     let has_times = candidates.iter().all(|backup| place(backup).written_us.is_some());
     match candidates[..] {
         [only] => Ok(only),
-        [first, ..] if takes_last && mutated!(FirstHistoryRestored) => Ok(first),
         [.., last] if takes_last && has_times => Ok(last),
         _ => Err(candidates),
     }

@@ -58,9 +58,6 @@ impl Starts {
     /// writer is no longer known.
     pub fn has_batch(&self, process: u32, number: u64) -> bool {
         let loaded = self.0.back().map_or(0, |newest| newest.loaded);
-        if mutated!(StartUncounted) && number == loaded + 1 || mutated!(WritersNotCompared) && number <= loaded {
-            return true;
-        }
         let writer = self.0.iter().rev().find(|start| start.loaded < number);
         number <= loaded && writer.is_none_or(|writer| writer.process == process)
     }

@@ -88,7 +88,7 @@ impl Base {
 
     /// The table `id` in a `version` of `file`.
     pub(super) fn pinned(file: &Arc<TableFile>, id: TableId, version: &Arc<dyn Version>) -> Self {
-        Self { pinned: Some(Arc::clone(version)).filter(|_| !mutated!(CopyReadsLaterTables)), ..Self::new(file, id) }
+        Self { pinned: Some(Arc::clone(version)), ..Self::new(file, id) }
     }
 
     /// Returns the present contents, which later checkpoints do not change.
@@ -122,11 +122,8 @@ impl Base {
 
     /// A service that saw the error could answer differently from the other replicas. The unwinding
     /// bypasses the panic hook, because the service has no bug.
-    fn or_unwind<T: Default>(&self, read: Result<T, StorageError>) -> T {
+    fn or_unwind<T>(&self, read: Result<T, StorageError>) -> T {
         read.unwrap_or_else(|error| {
-            if mutated!(FailedReadIsMissing) {
-                return T::default();
-            }
             self.file.fail(&error);
             resume_unwind(Box::new(UNREADABLE))
         })

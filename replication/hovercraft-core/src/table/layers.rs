@@ -102,8 +102,7 @@ impl Layers {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<Bytes> {
-        let skipped = if mutated!(FrozenChangesSkipped) { self.layers.len().saturating_sub(1) } else { 0 };
-        find(&self.layers[skipped..], self.base.as_ref(), &Key::new(key), key)
+        find(&self.layers, self.base.as_ref(), &Key::new(key), key)
     }
 
     pub(super) fn prefetch(&self, bytes: &[u8]) {
@@ -180,9 +179,7 @@ impl Layers {
         for layer in &self.layers {
             let changes = layer.range((scan.keys.0.map(Key::new), scan.keys.1.map(Key::new)));
             for (taken, (key, value)) in (1..=count).zip(scan.direct(changes)) {
-                if value.is_some() || !mutated!(DeletedKeyInRange) {
-                    merged.insert(key.clone(), value.clone());
-                }
+                merged.insert(key.clone(), value.clone());
                 cuts.extend((taken == count).then(|| key.clone()));
             }
         }

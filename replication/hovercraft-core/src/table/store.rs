@@ -169,27 +169,13 @@ impl Store {
         drop(state);
 
         let totals: Vec<_> = places.iter().map(|(image, id, _)| (*id, image.copy.read().totals())).collect();
-        let write_tables = |batch: &mut dyn Batch| {
-            unused.iter().try_for_each(|id| batch.clear(*id))?;
-            places.iter().try_for_each(|(image, id, is_new)| self.write_table(batch, &image.copy, *id, *is_new))
-        };
         let mut record = None;
-        let is_apart = mutated!(TablesCommittedApart);
-        let committed = if is_apart { file.engine().commit(&mut &write_tables) } else { Ok(()) };
-        let committed = committed.and_then(|()| {
-            file.engine().commit(&mut |batch| {
-                if !is_apart {
-                    write_tables(batch)?;
-                }
-                record = Some(Record::write(
-                    batch,
-                    previous.as_ref().map(|saved| &saved.record),
-                    (self.owner, wanted),
-                    totals.clone(),
-                    rest,
-                )?);
-                Ok(())
-            })
+        let committed = file.engine().commit(&mut |batch| {
+            unused.iter().try_for_each(|id| batch.clear(*id))?;
+            places.iter().try_for_each(|(image, id, is_new)| self.write_table(batch, &image.copy, *id, *is_new))?;
+            let previous = previous.as_ref().map(|saved| &saved.record);
+            record = Some(Record::write(batch, previous, (self.owner, wanted), totals.clone(), rest)?);
+            Ok(())
         });
         committed.map_err(|error| if matches!(error, StorageError::Damaged(_)) { file.fail(&error) } else { error })?;
         let record = record.expect("a commit has run its function");

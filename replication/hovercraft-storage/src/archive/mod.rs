@@ -90,9 +90,7 @@ impl FileArchive {
         let archive = Self { damaged, ..Self::new(files, path, safety, kept) };
         // A killed process may have renamed a snapshot without syncing the directory. From now on
         // the node relies on that snapshot, and removes the entries in it from its journal.
-        if !mutated!(LoadedSnapshotUnsynced) {
-            archive.sync_directory()?;
-        }
+        archive.sync_directory()?;
         Ok(archive)
     }
 
@@ -188,8 +186,7 @@ impl FileArchive {
             self.close(&info);
             return self.sync_directory();
         }
-        let synced = if mutated!(SnapshotNameUnsynced) { Ok(()) } else { self.sync_directory() };
-        synced.inspect_err(|_| {
+        self.sync_directory().inspect_err(|_| {
             _ = self.discard(&file_name(&info));
         })?;
         for name in std::mem::take(&mut self.damaged).into_iter().filter(|name| *name != file_name(&info)) {

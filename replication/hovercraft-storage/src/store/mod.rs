@@ -235,7 +235,7 @@ impl DiskStorage {
         if !names_in(files, &snapshots)?.is_empty() {
             // Only a restore writes a snapshot before the store. A new store would lack its term.
             Err(StorageError::NotAStore(path.to_owned()))
-        } else if has(SNAPSHOTS) && !mutated!(EmptiedStoreTakenForNew) {
+        } else if has(SNAPSHOTS) {
             // A node creates this directory after it has loaded its store, so the store was
             // complete.
             Err(lost())
@@ -308,7 +308,7 @@ impl DiskStorage {
         // A segment becomes part of the journal only with its first batch.
         let (mut known_safe, mut written) = (safe.max(header.first + 1), 0);
         while let Some(record) = cursor.find(header.salt)? {
-            known_safe = known_safe.max(if mutated!(DamageTakenForTear) { 0 } else { record.safe });
+            known_safe = known_safe.max(record.safe);
             written = written.max(record.number.wrapping_add(1));
         }
         if at <= SEGMENT_HEADER_LEN as u64 && written == 0 && header.first == 0 {
@@ -343,7 +343,7 @@ impl DiskStorage {
             // The batches of a killed process may be only in the memory of the operating
             // system, but from now on the node relies on them.
             cursor.file().sync_all().map_err(|error| io_error(&error))?;
-            if is_last && !mutated!(FailedSyncLoaded) {
+            if is_last {
                 // After a failed sync the system may still show batches that it will never
                 // write. Only the disk shows what is safe.
                 cursor.file().bypass_cache(0..cursor.file().size().map_err(|error| io_error(&error))?);
@@ -559,7 +559,7 @@ impl DiskStorage {
 
     /// Writes a safety marker if all batches are safe, unless the journal already states that.
     fn write_marker(&mut self) -> Result<(), StorageError> {
-        if self.safe != self.next || self.known_safe == self.safe || mutated!(LastGroupUnmarked) {
+        if self.safe != self.next || self.known_safe == self.safe {
             return Ok(());
         }
         let (safe, marker) = (self.safe, self.mark_after(&Persist::default()));
@@ -606,15 +606,8 @@ impl DiskStorage {
 
     /// Makes the current segment safe and continues with the next one.
     fn begin_next(&mut self) -> Result<(), StorageError> {
-        if mutated!(SealedSegmentUnsynced) {
-            self.current_mut().write()?
-        } else {
-            self.current_mut().make_safe()?
-        }
+        self.current_mut().make_safe()?;
         self.publish();
-        if mutated!(SegmentRegisteredEarly) {
-            self.registers.put(Register::Last, self.number + 1)?;
-        }
         let (header, segment) = self.new_segment(self.number + 1)?;
         // From here on, the segment is part of the journal.
         self.registers.put(Register::Last, self.number + 1)?;
@@ -636,7 +629,7 @@ impl DiskStorage {
         if self.removing.as_ref().is_some_and(Task::is_finished) {
             await_removal(self.removing.take())?;
         }
-        let base = self.log().base().0 + u64::from(mutated!(LiveSegmentDeleted));
+        let base = self.log().base().0;
         let count = self.sealed.iter().take_while(|sealed| sealed.highest <= base).count();
         if count == 0 {
             return Ok(());
@@ -675,7 +668,7 @@ impl DiskStorage {
         }
         let (payload, number, safe, at) =
             (self.contents.payload(batch), self.next, self.safe, self.current_mut().len());
-        self.current_mut().put(number, if mutated!(GroupStatedSafe) { number } else { safe }, &payload)?;
+        self.current_mut().put(number, safe, &payload)?;
         self.known_safe = safe;
         self.next += 1;
         self.apply(batch, at);
@@ -734,11 +727,7 @@ impl DiskStorage {
     }
 
     fn sync_all(&mut self) -> Result<(), StorageError> {
-        if mutated!(JournalUnsynced) {
-            self.current_mut().write()?
-        } else {
-            self.current_mut().make_safe()?
-        }
+        self.current_mut().make_safe()?;
         self.safe = self.next;
         self.publish();
         self.remove_compacted()

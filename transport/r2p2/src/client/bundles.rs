@@ -70,7 +70,7 @@ impl Bundles {
     #[inline]
     pub(super) fn gather(&mut self, ticket: Ticket, kind: Kind, len: usize) {
         self.len += ITEM_LEN + len;
-        self.gathered[if mutated!(ReadsTravelWithWrites) { 0 } else { kind as usize }].push_back(ticket);
+        self.gathered[kind as usize].push_back(ticket);
     }
 
     /// Returns whether an operation of `len` bytes may leave with those that the windows have just
@@ -114,7 +114,7 @@ impl Bundles {
         let mut adds = |operation: &Operation| match carrier.map(|first| (first, first.role(), operation.role())) {
             Some((first, Role::Session { client: own, .. }, Role::Session { client, seq })) => {
                 client == own
-                    && (operation.deadline() >= first.deadline() || mutated!(RidersOutliveDeadline))
+                    && operation.deadline() >= first.deadline()
                     && self.writer.push((operation.rid(), seq), None, operation.body(), room)
             }
             _ => false,

@@ -233,11 +233,10 @@ impl Congestion {
     pub(super) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
         let Sample { from, sent, arrived, timing, operations, len, was_repeated } = sample;
         let of_all = |one: InFlight| InFlight { cost: one.cost * operations, ..one };
-        let in_nodes = timing.and_then(|timing| timing.mark.excess()).filter(|_| !mutated!(MarksIgnored));
+        let in_nodes = timing.and_then(|timing| timing.mark.excess());
         let bytes = claim.map_or(0, |claim| claim.bytes);
         let in_network = timing
-            .and_then(|timing| self.observe(now, from, arrived.since(sent).saturating_sub(timing.duration()), bytes))
-            .filter(|_| !mutated!(NetworkDelayIgnored));
+            .and_then(|timing| self.observe(now, from, arrived.since(sent).saturating_sub(timing.duration()), bytes));
         if in_network.is_some() {
             self.link_queue = Some(now);
         }

@@ -42,7 +42,7 @@ impl Contact {
     pub(super) fn report(&mut self, now: Instant, used: Instant, expiry: Duration) -> bool {
         let is_due = self.report_at(used, expiry).is_some_and(|at| at <= now);
         if is_due {
-            (self.reported, self.report) = (Some(now), (!mutated!(LostContactUntold)).then(|| now.since(used)));
+            (self.reported, self.report) = (Some(now), Some(now.since(used)));
         }
         is_due
     }

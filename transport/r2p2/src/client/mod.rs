@@ -686,7 +686,7 @@ impl Client {
                 }
                 // Leases may depend on the session, and only the servers know whether it has ended.
                 // [Keep-alives take effect and their answers are lost, and the client drops its locks.]
-                if self.config.session_expiry.is_some() && !mutated!(SilentSessionDropped) {
+                if self.config.session_expiry.is_some() {
                     if !self.is_updating() {
                         self.send_update(now, client, Fate::Lives);
                     }
@@ -954,12 +954,12 @@ impl Client {
             return self.wake_after(now, ticket, self.rtt.timeout());
         }
         // The servers may be unable to take the bundle, for example because it exceeds their limit.
-        if operation.operations() > 1 && operation.timeouts() >= BUNDLE_REPEATS && !mutated!(BundlesNeverDissolve) {
+        if operation.operations() > 1 && operation.timeouts() >= BUNDLE_REPEATS {
             self.bundles.unanswered(operation.operations());
             self.operations.dissolve(ticket);
         }
         let Some(operation) = self.operations.find_mut(ticket) else { return };
-        let part = match operation.upload().filter(|_| !mutated!(LongRequestsRepeated)) {
+        let part = match operation.upload() {
             Some(upload) if upload.is_round_due() => Part::Round(self.congestion.room_for_round(now)),
             Some(_) => Part::Inquiry,
             None => Part::Whole,
@@ -987,7 +987,7 @@ impl Client {
     fn shed(&mut self, now: Instant, ticket: Ticket) {
         let Some(operation) = self.operations.find(ticket) else { return };
         let (since, deadline) = (operation.submitted() - self.config.give_up, operation.deadline());
-        let reason = match self.congestion.is_enabled() && !mutated!(OldOperationsSent) {
+        let reason = match self.congestion.is_enabled() {
             true if self.is_overloaded(now, since) => NotExecuted::Overloaded,
             true if self.congestion.has_given_up(since) => NotExecuted::NeverSent,
             _ => return self.operations.arm(ticket, deadline),
@@ -1013,7 +1013,7 @@ impl Client {
         if let Some(at) = self.updates.contact_lost_at(&self.sessions).filter(|at| *at < next.0) {
             next = (at, "report lost contact");
         }
-        let keep_alive = self.updates.keep_alive_at(&self.sessions).map(|at| at.max(self.updates_resume()));
+        let keep_alive = self.updates.keep_alive_at(&self.sessions);
         if let Some(at) = keep_alive.filter(|at| *at < next.0) {
             next = (at, "keep the session alive");
         }
@@ -1032,12 +1032,6 @@ impl Client {
             }
         }
         next
-    }
-
-    /// Returns the earliest time for a session update, which no pause delays. [A lock holder pauses
-    /// for a second, and its lease expires.]
-    fn updates_resume(&self) -> Instant {
-        if mutated!(UpdatesWait) { self.congestion.resume(Length::Short) } else { Instant::ZERO }
     }
 
     /// Returns whether any operation or session request is in flight. Admin requests do not count.
@@ -1399,9 +1393,7 @@ impl Client {
     /// Removes a request from all parts. Unless it is a session request, the caller gets `outcome`.
     fn end(&mut self, ticket: Ticket, outcome: Outcome, entry_index: Option<u64>, from: Option<Address>) {
         // No further copy may have an operation that was given up.
-        if !(mutated!(GivenUpRides) && self.operations.find(ticket).is_some_and(Operation::is_rider)) {
-            self.operations.dissolve(ticket);
-        }
+        self.operations.dissolve(ticket);
         let Some(operation) = self.operations.remove(ticket) else { return };
         self.downloads.remove(ticket);
         match operation.role() {
@@ -1450,10 +1442,10 @@ impl Client {
         self.end(ticket, Outcome::Unknown, None, None);
     }
 
-    /// Sends a keep-alive or an acknowledgement if the open session needs one.
+    /// Sends a keep-alive or an acknowledgement if the open session needs one. No pause delays that, or
+    /// the lease of a lock holder would expire.
     fn send_due_update(&mut self, now: Instant) {
         if let Some(client) = self.session()
-            && now >= self.updates_resume()
             && self.updates.is_due(now, &self.sessions)
         {
             self.send_update(now, client, Fate::Lives);

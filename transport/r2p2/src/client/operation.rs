@@ -64,7 +64,6 @@ impl Role {
         let Some(session) = answer.session else {
             return match self {
                 Self::Plain { nonce: None, .. } => true,
-                Self::Plain { .. } if mutated!(NoncesIgnored) => true,
                 _ => self.nonce().is_some_and(|nonce| answer.entry_index == Some(nonce)),
             };
         };
@@ -72,8 +71,7 @@ impl Role {
             Self::Open { nonce } => session.seq == nonce,
             Self::Session { client, seq } => (session.client, session.seq) == (client, seq),
             Self::Update { client, number, .. } => {
-                (session.client, session.seq) == (client, 0)
-                    && (session.first_unacked == u64::from(number) || mutated!(UpdateNumbersIgnored))
+                (session.client, session.seq) == (client, 0) && session.first_unacked == u64::from(number)
             }
             Self::Held | Self::Plain { .. } | Self::Admin { .. } => false,
         }

@@ -49,7 +49,7 @@ impl Receipts {
     /// Plans a receipt if `inbox` has a new gap, or if the leader needs one (`is_news`).
     pub(super) fn plan(&mut self, now: Instant, is_news: bool, inbox: &Inbox) {
         self.has_news |= is_news;
-        let has_new_gap = inbox.lacks_any(self.covered + 1, inbox.newest()) && !mutated!(GapsUntold);
+        let has_new_gap = inbox.lacks_any(self.covered + 1, inbox.newest());
         if self.planned.is_none() && (self.has_news || has_new_gap) {
             self.planned = Some((now + REORDERING, inbox.newest()));
         }

@@ -150,8 +150,7 @@ impl SessionUpdates {
     /// of the session. One lost keep-alive would then end the session, and so would a deaf leader,
     /// to which followers pass only retransmissions.
     pub(super) fn wait_max(&self) -> Duration {
-        let expiry = self.expiry.filter(|_| !mutated!(KeepAliveBacksOff));
-        expiry.map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
+        self.expiry.map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
     }
 
     /// Returns the role and the body of the next update of the session `client`.

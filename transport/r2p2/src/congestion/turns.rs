@@ -12,7 +12,7 @@ impl Turns {
     /// Returns whether a short message may pass the next long one, which has `packets` packets.
     #[inline]
     pub fn is_short_next(&self, packets: usize) -> bool {
-        self.passed < packets || mutated!(ShortAlwaysFirst)
+        self.passed < packets
     }
 
     /// Records that a short message has passed a long one.

@@ -107,7 +107,7 @@ impl Window {
             return self.shrink(now, message, 1.0 - share.min(0.5) * weight);
         }
         let cost = message.cost as f64;
-        if self.filled < Some(message.sent) && self.size >= cost.max(self.unit) && !mutated!(UnusedWindowGrows) {
+        if self.filled < Some(message.sent) && self.size >= cost.max(self.unit) {
             return;
         }
         let is_calm = |last| now.since(last) >= CALM && self.size >= self.unit;
@@ -126,10 +126,6 @@ impl Window {
 
     /// Records that a message got no acknowledgement in time.
     pub fn lost(&mut self, now: Instant, message: InFlight) {
-        if mutated!(TimeoutsPause) {
-            (self.size, self.shrunk) = (self.min, Some(now));
-            return;
-        }
         let cost = message.cost as f64;
         let begun = self.loss.filter(|(at, _)| message.sent < *at);
         let (_, half) = *self.loss.insert(begun.unwrap_or((now, self.size / 2.0)));
@@ -164,8 +160,7 @@ impl Window {
     fn shrink(&mut self, now: Instant, message: InFlight, factor: f64) {
         if self.shrunk <= Some(message.sent) {
             let used = self.size.min((message.total as f64).max(self.unit));
-            let min = if mutated!(WindowNeverPauses) { self.min.max(self.unit) } else { self.min };
-            (self.size, self.shrunk) = ((used * factor).max(min), Some(now));
+            (self.size, self.shrunk) = ((used * factor).max(self.min), Some(now));
         }
     }
 }

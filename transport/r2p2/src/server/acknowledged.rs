@@ -43,7 +43,7 @@ impl Acknowledged {
     /// Notes that the request with this id is complete, whether it needed an ACK or not.
     #[inline]
     pub(super) fn complete(&mut self, id: RpcId) {
-        if self.at.is_empty() || mutated!(AcknowledgedIdsKept) {
+        if self.at.is_empty() {
             return;
         }
         if let Some(earlier) = self.completed.remove(&id.0.ip()).filter(|earlier| *earlier != id) {

@@ -87,7 +87,7 @@ impl Responses {
         emit: &mut dyn FnMut(Bytes),
     ) -> Result<(), TooLong> {
         let (head, name) = (response_head(rid, extensions).with_digest(body, self.packet_max), Name::of(&extensions));
-        let unasked = if name.is_some() && !mutated!(RepliesUnpaced) { UNASKED_PACKETS } else { u16::MAX };
+        let unasked = if name.is_some() { UNASKED_PACKETS } else { u16::MAX };
         let packets = write_chosen_packets(&head, body, self.packet_max, 0..unasked, emit)?;
         if let Some(name) = name.filter(|_| packets > 1) {
             self.keep(name, head, body);

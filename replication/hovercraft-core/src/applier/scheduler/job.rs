@@ -140,7 +140,7 @@ impl Job {
         service.take_back(loan);
         // A write that has panicked will be skipped, so the timers that it has cancelled still
         // count.
-        if !self.has_panicked() || mutated!(PanicCancelsTimers) {
+        if !self.has_panicked() {
             self.task.partitions.iter().for_each(|number| service.follow_timers(number, &mut self.effects.timers));
         }
         true

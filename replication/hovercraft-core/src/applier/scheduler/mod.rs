@@ -298,7 +298,7 @@ impl Scheduler {
                 (EntryKind::Upkeep, _) => {
                     let updates = Upkeep::parse(body).into_iter().flat_map(|upkeep| upkeep.updates);
                     // The end of a session excludes every seq.
-                    for update in updates.filter(|update| update.end.is_some() && !mutated!(SessionEndOvertaken)) {
+                    for update in updates.filter(|update| update.end.is_some()) {
                         self.fences.push(
                             self.number,
                             Session { client: update.client, seq: u64::MAX, first_unacked: u64::MAX },
@@ -334,7 +334,6 @@ impl Scheduler {
             Work::Apply(committed) => committed,
             Work::Query { .. } => return self.plan_request(lender.service, work),
             Work::Answer { .. } | Work::Probe { .. } | Work::Repair { .. } => return Some(Plan::default()),
-            Work::Digest if mutated!(HashOvertaken) => return Some(Plan::default()),
             _ => return None,
         };
         let expiry = lender.sessions.next_expiry().unwrap_or(Instant::FAR_FUTURE).min(self.expiry_of_new);
@@ -345,27 +344,22 @@ impl Scheduler {
         let mut plan = Plan::default();
         let mut call_back = |client, end| {
             let set = catch(|| lender.service.of_session(ClientId(client), end)).ok()?;
-            if !mutated!(CallbacksOvertaken) {
-                plan.claim.add(Claim::new(Class::Write, set));
-            }
+            plan.claim.add(Claim::new(Class::Write, set));
             Some(())
         };
         match committed.entry.kind {
             EntryKind::Request => return self.plan_request(lender.service, work),
             EntryKind::TermStart => {}
-            EntryKind::Settings if mutated!(SettingsOvertaken) => {}
             EntryKind::Membership | EntryKind::Settings => return None,
             // The new session might evict any other.
             EntryKind::SessionOpen
-                if lender.sessions.len() + self.window.len() >= lender.sessions.limits().sessions_max
-                    && !mutated!(EvictionOvertaken) =>
+                if lender.sessions.len() + self.window.len() >= lender.sessions.limits().sessions_max =>
             {
                 return None;
             }
             EntryKind::SessionOpen => call_back(committed.index, None)?,
             EntryKind::Upkeep => {
-                let upkeep = Upkeep::parse(&committed.body)
-                    .filter(|upkeep| upkeep.clock.is_none() || mutated!(CorrectionOvertaken))?;
+                let upkeep = Upkeep::parse(&committed.body).filter(|upkeep| upkeep.clock.is_none())?;
                 for update in upkeep.updates.iter().filter(|update| update.end.is_some()) {
                     call_back(update.client, update.end)?;
                 }
@@ -440,10 +434,7 @@ impl Scheduler {
             if found {
                 break;
             }
-            let is_write = slot.claim.is_write();
-            if !(waits && if is_write { mutated!(WaitingWritesOvertaken) } else { mutated!(WaitingReadsOvertaken) }) {
-                earlier.add(slot.claim);
-            }
+            earlier.add(slot.claim);
             position += 1;
         }
         self.searched = (position, earlier);
@@ -478,7 +469,7 @@ impl Scheduler {
             self.searched = Default::default();
         }
         let slot = &mut self.window[position];
-        if !job.has_panicked() || mutated!(PanicFreesPartitions) {
+        if !job.has_panicked() {
             slot.claim = Claim::default();
         }
         slot.state = if job.return_partitions(service) { State::Written(job) } else { State::Read };
@@ -509,9 +500,7 @@ impl Scheduler {
         };
         let is_due = |timer: Option<Instant>| timer.is_some_and(|at| at <= slot.at.1);
         let has_own_timer = || slot.claim.partitions().iter().any(|number| is_due(lender.service.next_timer(number)));
-        is_admitted
-            && (!has_own_timer() || mutated!(TimersOvertaken))
-            && (!is_due(lender.service.next_timer_across()) || mutated!(TimersAcrossOvertaken))
+        is_admitted && (!has_own_timer() || mutated!(TimersOvertaken)) && !is_due(lender.service.next_timer_across())
     }
 
     /// Whether all requests in the window wait for the first one, so that a hand-over only loses

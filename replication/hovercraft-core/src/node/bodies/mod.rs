@@ -101,9 +101,7 @@ impl Bodies {
         if let Some(waiting) = self.unordered.get(&head.identity) {
             if now.since(waiting.at) < self.config.timing.order_age_max {
                 out.counters_mut().requests_duplicate += 1;
-                if !mutated!(CopyIgnored) {
-                    self.unordered.note_copy(head);
-                }
+                self.unordered.note_copy(head);
                 return Known::Copy;
             }
             // The old copy can no longer be ordered, but the client still wants the operation. The
@@ -207,11 +205,7 @@ impl Bodies {
             }
         }
         self.fetcher.done(&identity);
-        let waiting = if mutated!(OrderedStaysUnordered) {
-            self.unordered.get(&identity).cloned()
-        } else {
-            self.unordered.take(&identity)
-        };
+        let waiting = self.unordered.take(&identity);
         // Behind a NAT this node's copy of a request for a session has another identity. The node
         // has then fetched the leader's copy too, unless the body is empty.
         let own = if entry.request.opens_session() && waiting.as_ref().is_none_or(|waiting| waiting.is_ordered) {
@@ -223,7 +217,6 @@ impl Bodies {
         if entry.replier == self.config.me.node()
             && let Some(seen) = own.as_ref().map(client).or(waiting.as_ref().map(client))
             && seen != entry.request.client
-            && !mutated!(AnswerAtLoggedAddress)
         {
             self.return_paths.insert(log.last() + 1, &entry.request, seen);
         }
@@ -236,8 +229,7 @@ impl Bodies {
             Some(found) if entry.needs_body() => found,
             Some((_, at)) => (Bytes::new(), at),
             None => {
-                let excused = mutated!(AcknowledgeWithoutBody);
-                assert!(!entry.needs_body() || excused, "Raft gets an entry only when this node has its body");
+                assert!(!entry.needs_body(), "Raft gets an entry only when this node has its body");
                 (Bytes::new(), now)
             }
         };
@@ -403,9 +395,9 @@ impl Bodies {
     }
 
     /// Notes the bodies that the member `from` does not have, so that another one is asked.
-    pub(super) fn note_unavailable(&mut self, now: Instant, from: MemberId, identities: &[Digest]) {
+    pub(super) fn note_unavailable(&mut self, now: Instant, from: MemberId, identities: &[Digest], out: &mut Outbox) {
         for identity in identities {
-            self.fetcher.not_there(now, from, identity);
+            out.counters_mut().hinted_bodies_given_up += u64::from(self.fetcher.not_there(now, from, identity));
         }
     }
 
@@ -417,10 +409,7 @@ impl Bodies {
 
     /// Looks for a piece that another member asks for, in the log and in the unordered set.
     fn find(&self, item: &FetchItem, log: &Log) -> Option<Piece> {
-        let in_log = |index| {
-            log.recall(index)
-                .filter(|record| record.entry.request.identity == item.identity && !mutated!(LogNotSearched))
-        };
+        let in_log = |index| log.recall(index).filter(|record| record.entry.request.identity == item.identity);
         if let Some(record) = in_log(item.index).or_else(|| in_log(log.find(&item.identity)?)) {
             return Some(Piece::of(record.entry.request, &record.body, item.piece));
         }

@@ -134,10 +134,7 @@ impl Election {
         let has_just_ended = |(at, reason): (Instant, SuspicionReason)| {
             reason == SuspicionReason::ConnectionEnded && now.since(at) < self.config.timing.tick
         };
-        let is_dead = *is_suspected
-            && *leader == Some((term, from))
-            && suspected.is_some_and(has_just_ended)
-            && !mutated!(DeadLeaderBelieved);
+        let is_dead = *is_suspected && *leader == Some((term, from)) && suspected.is_some_and(has_just_ended);
         out.counters_mut().peer_messages_ignored_process_ended += u64::from(is_dead);
         !is_dead
     }
@@ -163,8 +160,8 @@ impl Election {
     /// delay all heartbeats, or all acknowledgements, while such packets arrive.
     pub(super) fn note_packet(&mut self, now: Instant, from: MemberId, replica: &mut Replica) {
         if replica.raft().is_leader() {
-            self.alive.extend((!mutated!(OnlyAcknowledgementsHeard)).then_some(from));
-        } else if replica.raft().leader() == Some(from) && !mutated!(OnlyHeartbeatsHeard) {
+            self.alive.insert(from);
+        } else if replica.raft().leader() == Some(from) {
             self.patience.heard(now.since(self.heard_at));
             (self.heard_at, self.overdue_at) = (now, None);
             replica.excuse_leader();
@@ -189,9 +186,9 @@ impl Election {
     /// Counts the silence of the leader, at every tick of a follower. Returns whether it has
     /// reached the usual limit.
     pub(super) fn is_leader_silent(&mut self, raft: &Consensus) -> bool {
-        let is_too_long = self.patience.tick() && !mutated!(SilenceTolerated);
+        let is_too_long = self.patience.tick();
         let may_suspect = raft.leader().is_some() && raft.is_voter();
-        let short_limit = self.patience.reached_short_limit().filter(|_| may_suspect && !mutated!(SilenceTolerated));
+        let short_limit = self.patience.reached_short_limit().filter(|_| may_suspect);
         self.overdue_at = short_limit.map(|limit| self.heard_at + limit);
         is_too_long && may_suspect
     }
@@ -226,7 +223,7 @@ impl Election {
         // The `raft` crate deposes a leader that has not heard a quorum in an election timeout. But
         // followers that do not run cannot elect another leader, and will answer the heartbeats
         // that wait in their sockets.
-        if !patience.is_exhausted() && !mutated!(FollowersNotExcused) {
+        if !patience.is_exhausted() {
             replica.excuse_followers();
         }
         is_too_long
@@ -287,7 +284,7 @@ impl Election {
 impl Election {
     /// Decides between this node and `from`, if both collect pre-votes for the same term.
     pub(super) fn rivalry(&self, now: Instant, from: MemberId, term: Term, vote: &Vote, raft: &Consensus) -> Rivalry {
-        if !is_question(term, vote, raft) || !raft.is_asking() || mutated!(TurnsIgnored) {
+        if !is_question(term, vote, raft) || !raft.is_asking() {
             Rivalry::Answer
         } else if (raft.last(), Reverse(self.config.me)) < ((vote.last_term, vote.last), Reverse(from)) {
             Rivalry::GiveWay
@@ -325,8 +322,7 @@ impl Election {
     /// Whether a vote is for this very process. Any other vote is counted and must be ignored: an
     /// earlier process with this identity may have led the same term with it (§7.5).
     pub(super) fn accepts_vote(&self, reply: &VoteReply, out: &mut Outbox) -> bool {
-        let is_mine =
-            (reply.boot_id, reply.process) == (self.config.boot_id, self.config.process()) || mutated!(VotesInherited);
+        let is_mine = (reply.boot_id, reply.process) == (self.config.boot_id, self.config.process());
         out.counters_mut().peer_messages_ignored_process_ended += u64::from(!is_mine);
         is_mine
     }

@@ -96,7 +96,7 @@ impl Patience {
             let Longest { silence, stall } = &mut self.longest[0];
             *silence = self.silent.max(*silence);
             let counted = self.tick * awaited.max(self.silent.saturating_sub(HEARTBEAT_GAP));
-            *stall = if mutated!(StallsRoundedUp) { counted } else { counted.min(lasted) }.max(*stall);
+            *stall = counted.min(lasted).max(*stall);
             self.silent = 0;
         }
     }
@@ -105,7 +105,7 @@ impl Patience {
     /// If it was replaced meanwhile, its successor may stall as long, and no other node has learnt
     /// that. A stall that no limit would tolerate is a failure, and teaches nothing.
     pub(super) fn stalled_as_leader(&mut self, stalled: Duration) {
-        if stalled < self.tick * TICKS_MAX && !mutated!(DeposedLeaderForgets) {
+        if stalled < self.tick * TICKS_MAX {
             let Longest { silence, stall } = &mut self.longest[0];
             (*silence, *stall) = ((*silence).max(stalled.div_duration_f64(self.tick) as u32), stalled.max(*stall));
         }
@@ -128,7 +128,7 @@ impl Patience {
 
     /// Whether other packets can no longer make up for the missing heartbeats and Appends.
     pub(super) fn is_exhausted(&self) -> bool {
-        self.unconfirmed >= TICKS_MAX && !mutated!(AnyPacketLeads) || self.silent >= TICKS_MAX
+        self.unconfirmed >= TICKS_MAX || self.silent >= TICKS_MAX
     }
 
     /// Counts a tick. Returns whether the silence has reached the usual limit.
@@ -147,11 +147,10 @@ impl Patience {
 
     /// Returns the short limit, if it applies and the silence has as many whole ticks.
     pub(super) fn reached_short_limit(&self) -> Option<Duration> {
-        let longest =
-            if mutated!(StallsForgotten) { Duration::ZERO } else { self.longest[0].stall.max(self.longest[1].stall) };
+        let longest = self.longest[0].stall.max(self.longest[1].stall);
         let limit = longest.saturating_mul(SHORT_FACTOR).max(self.tick * SHORT_TICKS_MIN);
-        let is_owed = self.awaited.is_some_and(|ticks| ticks >= HEARTBEAT_GAP) && !mutated!(WaitingRequestsIgnored);
-        let is_steady = self.shaky == 0 || mutated!(OwnStallsIgnored);
+        let is_owed = self.awaited.is_some_and(|ticks| ticks >= HEARTBEAT_GAP);
+        let is_steady = self.shaky == 0;
         (is_owed && is_steady && self.tick * self.silent.saturating_add(1) > limit).then_some(limit)
     }
 }

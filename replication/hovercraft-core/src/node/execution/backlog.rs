@@ -121,7 +121,7 @@ impl Backlog {
     /// Number of requests that the applier executes in this time, and at least a few.
     #[inline]
     pub(crate) fn capacity(&self, time: Duration) -> usize {
-        let time = if mutated!(BacklogUnlimited) { u64::MAX } else { time.as_nanos() as u64 };
+        let time = time.as_nanos() as u64;
         usize::try_from((time / self.pace.max(1)).max(self.capacity_min)).unwrap_or(usize::MAX)
     }
 
@@ -129,7 +129,7 @@ impl Backlog {
     /// duration, because the pace varies. A few requests are no queue, and need no time.
     #[inline]
     pub(crate) fn time_needed(&self, requests: u64) -> Duration {
-        if requests < self.capacity_min || mutated!(LateRequestsExecuted) {
+        if requests < self.capacity_min {
             return Duration::ZERO;
         }
         Duration::from_nanos(self.pace.saturating_mul(2 * requests))
@@ -138,7 +138,7 @@ impl Backlog {
     /// Time for which the oldest unanswered request has waited for the applier.
     #[inline]
     pub(crate) fn wait(&self, now: Instant) -> Duration {
-        let is_queue = |round: &&Round| self.requests - round.before >= self.busy && !mutated!(CommittedQueueIgnored);
+        let is_queue = |round: &&Round| self.requests - round.before >= self.busy;
         self.rounds.front().filter(is_queue).map_or(Duration::ZERO, |round| now.since(round.at))
     }
 

@@ -178,8 +178,7 @@ impl Divergence {
 
     /// Notes the hash of another member. Returns false if the member has none yet.
     pub(super) fn add_other(&mut self, from: MemberId, hash: StateHash) -> bool {
-        let is_ignored = mutated!(OtherVersionsIgnored) && hash.program.version != self.config.program().version;
-        let counts = hash.index > 0 && !is_ignored;
+        let counts = hash.index > 0;
         if counts {
             self.digests.add(from, hash);
         }
@@ -258,7 +257,7 @@ impl Divergence {
             (index, Verdict::Diverged) => {
                 let other = self.digests.other_program(me, index, members);
                 let difference = self.explain(other);
-                self.is_repair_held = other.is_some() && !self.defers && !mutated!(OtherProgramOverwrites);
+                self.is_repair_held = other.is_some() && !self.defers;
                 let until = if self.is_repair_held {
                     "and keeps its state, which may be the right one"
                 } else {
@@ -271,8 +270,7 @@ impl Divergence {
                 );
                 self.difference = Some(difference);
                 self.quarantine(index, untouched, out);
-                let is_stored = self.is_repair_held && !mutated!(RestartEndsHold);
-                return self.digests.at(me, index).filter(|_| is_stored).map(|own| (*own, Outcome::Held));
+                return self.digests.at(me, index).filter(|_| self.is_repair_held).map(|own| (*own, Outcome::Held));
             }
             (newest, Verdict::Disputed) => {
                 let (since, index) = *self.dispute.get_or_insert((now, newest));
@@ -309,7 +307,7 @@ impl Divergence {
 
     /// Lets the leader's state count as right in a dispute, because an operator has decided so.
     pub(super) fn defer(&mut self) {
-        self.defers = !mutated!(DisputeEndless);
+        self.defers = true;
     }
 
     /// Lets the repair begin, because an operator has decided against the state of this replica.
@@ -379,12 +377,12 @@ impl Divergence {
         out.counters_mut().states_diverged += 1;
         (self.diverged_at, self.dispute, self.disputed_at) = (Some(index), None, None);
         self.trusted_from = untouched;
-        out.withhold_work(!mutated!(DivergedAnswers));
+        out.withhold_work(true);
     }
 
     /// Whether the pause after the last repair has ended.
     pub(super) fn may_repair(&self, now: Instant) -> bool {
-        now >= self.repair_at && !self.is_repair_held && !mutated!(DivergedStays)
+        now >= self.repair_at && !self.is_repair_held
     }
 
     /// Notes that a repair installs a snapshot now.

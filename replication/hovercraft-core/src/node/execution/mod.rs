@@ -187,7 +187,7 @@ impl Execution {
     /// previous program.
     pub(super) fn agrees_to_upgrade(&self) -> bool {
         let is_sound = self.halt.is_none() && self.divergence.diverged_at().is_none();
-        is_sound && self.is_verified() || mutated!(UnverifiedUpgrades)
+        is_sound && self.is_verified()
     }
 
     /// Notes that the applier has executed the entries up to `index`. Returns how many of their
@@ -305,8 +305,7 @@ impl Execution {
             // A recovery has kept this entry, but the lost majority may have replaced it, and granted
             // the same lock to another client. So no node answers it, also none that joins later.
             let is_inherited = !log.settings_at(index).cluster.agrees_with(out.cluster());
-            let replayed = index <= self.restored && !mutated!(ReplaysAnswered)
-                || is_inherited && !mutated!(RecoveredTailAnswered);
+            let replayed = index <= self.restored || is_inherited && !mutated!(RecoveredTailAnswered);
             if record.entry.kind == EntryKind::Settings
                 && !(self.can_change_at(index, log, out) && self.agrees_with_skips(index, log, out))
             {
@@ -329,8 +328,6 @@ impl Execution {
             }
             let committed =
                 Committed { index, entry: record.entry, body, received: record.at, replayed, part: Part::WHOLE };
-            #[cfg(feature = "mutations")]
-            let committed = mutate_dispatch(committed, applicable, self.config.me, raft);
             self.dispatched = index;
             let is_new = index > self.reached;
             self.reached = self.reached.max(index);
@@ -463,7 +460,7 @@ impl Execution {
     /// Whether this program fits all versions of the service in a restored `log`, committed or not.
     /// If not, the node stops.
     pub(super) fn can_execute_all(&self, log: &Log, out: &mut Outbox) -> bool {
-        mutated!(StoredVersionsUnchecked) || stop_unless(self.config.service.check_log(&log.services()), out)
+        stop_unless(self.config.service.check_log(&log.services()), out)
     }
 
     /// Notes that a received snapshot of `index` replaces the log. Returns the highest index that
@@ -510,7 +507,7 @@ impl Execution {
             Comparison::Accepted(last) => {
                 // The nodes replay from different snapshots, so all their states may differ now.
                 self.divergence.defer();
-                return Some(last).filter(|_| !mutated!(AcceptanceForgotten));
+                return Some(last);
             }
             // A fresh state would only hide that this program executes requests differently.
             Comparison::Changed(changed) if changed.is_by_upgrade() => out.stop(StopReason::ChangedReplies(changed)),
@@ -611,7 +608,7 @@ impl Execution {
         if self.divergence.is_repair_held() {
             return None;
         }
-        let trusted_from = if mutated!(RepairedFromOwnState) { 0 } else { self.divergence.trusted_from() };
+        let trusted_from = self.divergence.trusted_from();
         let Some(info) = kept.filter(|info| info.index >= trusted_from).last() else {
             return self.divergence.may_repair(now).then_some(trusted_from);
         };
@@ -639,37 +636,6 @@ impl Execution {
 /// [`Execution::revived`] stores this pair.
 fn skip_decision(at: LogIndex, raft: &Consensus) -> (LogIndex, Skip) {
     (at, raft.committed_settings().skip(at))
-}
-
-/// Deliberate mistakes on the way to the applier.
-#[cfg(feature = "mutations")]
-fn mutate_dispatch(mut committed: Committed, applicable: LogIndex, me: MemberId, raft: &Consensus) -> Committed {
-    let replier = raft.membership().of_node(committed.entry.replier).and_then(|(id, _)| raft.peer(id));
-    if mutated!(ReplierRechosen) && raft.is_leader() && replier.is_some_and(|(matched, _)| matched < committed.index) {
-        committed.entry.replier = me.node();
-    }
-    if mutated!(ReadBeforeItsPlace) {
-        let log = raft.log();
-        let swaps = |index: LogIndex| {
-            let (Some(one), Some(two)) = (log.get(index), log.get(index + 1)) else { return false };
-            index < applicable
-                && one.entry.kind == EntryKind::Request
-                && !one.entry.read_only
-                && two.entry.read_only
-                && two.entry.replier == me.node()
-        };
-        let place = match committed.index {
-            index if swaps(index) => index + 1,
-            index if swaps(index - 1) => index - 1,
-            index => index,
-        };
-        if let Some(record) = log.get(place) {
-            let time = committed.entry.time;
-            committed.entry = Entry { time, ..record.entry };
-            committed.body = record.body.clone();
-        }
-    }
-    committed
 }
 
 /// Stops the node if its program does not fit, and returns whether it does.
@@ -769,6 +735,16 @@ mod tests {
         assert!(parts.commit().is_empty());
         parts.extend(vec![settings_entry(&settings().skipping(1, Skip::FIRST).unwrap())]);
         assert!(matches!(parts.commit()[..], [Work::Reset, Work::Skip(1, Skip::FIRST), ..]));
+    }
+
+    #[test]
+    fn a_node_that_has_executed_a_skipped_entry_stops() {
+        let mut parts = Parts::following(|_| {});
+        parts.log_request(1, 2);
+        parts.commit();
+        parts.execution.handle_applied(START, 1);
+        parts.extend(vec![settings_entry(&settings().skipping(1, Skip::FIRST).unwrap())]);
+        assert!(parts.commit().is_empty() && parts.out.is_stopped());
     }
 
     #[test]

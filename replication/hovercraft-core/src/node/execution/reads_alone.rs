@@ -22,7 +22,7 @@ impl ReadsAlone {
     /// Notes a request that the applier was given, if it is the read of a session.
     #[inline]
     pub(super) fn add(&mut self, index: LogIndex, entry: &Entry) {
-        if entry.read_only && entry.request.session.is_some() && !mutated!(WaitingReadRepeated) {
+        if entry.read_only && entry.request.session.is_some() {
             self.by_index.push_back((index, entry.request.identity));
             self.identities.insert(entry.request.identity, ());
         }

@@ -48,9 +48,7 @@ impl Replay {
 
     /// Begins the comparison with the hashes from the storage.
     pub(super) fn expect(&mut self, stored: ConfirmedHashes, out: &mut Outbox) {
-        if !mutated!(ReplayUnchecked) {
-            self.expected = stored;
-        }
+        self.expected = stored;
         self.withhold(out);
     }
 
@@ -87,7 +85,7 @@ impl Replay {
         } else {
             let (equal_at, index) = (self.equal_at, own.index);
             // An option that stays in a unit file must not hide the next difference.
-            let is_meant = |at| (equal_at + 1..=index).contains(&at) || mutated!(AnyChangeAccepted);
+            let is_meant = |at| (equal_at + 1..=index).contains(&at);
             if !self.config.accept_changed_replies.is_some_and(is_meant) {
                 return Comparison::Changed(ChangedReplies::new(equal_at, index, stored.program, own.program));
             }
@@ -116,7 +114,7 @@ impl Replay {
     }
 
     fn withhold(&self, out: &mut Outbox) {
-        out.withhold_answers(!self.expected.is_empty() && !mutated!(UnverifiedAnswers));
+        out.withhold_answers(!self.expected.is_empty());
     }
 }
 

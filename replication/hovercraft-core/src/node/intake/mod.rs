@@ -192,7 +192,7 @@ impl Intake {
         out.counters_mut().requests_held_by_client += u64::from(pressure.in_client);
         // A copy for this node alone passes the queue in the shared socket. Its short wait must not
         // suggest that this queue has drained.
-        let queued = if mutated!(SocketTimeIgnored) { self.shared.0 } else { self.arrived.min(self.shared.1) };
+        let queued = self.arrived.min(self.shared.1);
         let deadline = timing.map_or(Instant::FAR_FUTURE, |timing| self.arrived + timing.duration());
         let arrival = Arrival { began, queued, deadline, is_link_full: pressure.in_network };
         if !head.updates_session() && self.is_direct_read(&head, &message) {
@@ -239,10 +239,6 @@ impl Intake {
             Err(_) => (0, 1 << position),
         };
         match head.items(body) {
-            Some(mut items) if mutated!(BundleClassedByFirst) => {
-                let all = u32::MAX >> (32 - head.operations());
-                (items.next().map_or(0, |first| bits(&body[first.body], 0).0 * all), 0)
-            }
             Some(items) => {
                 let each = items.zip(0..).map(|(item, position)| bits(&body[item.body], position));
                 each.fold((0, 0), |all, one| (all.0 | one.0, all.1 | one.1))
@@ -272,10 +268,10 @@ impl Intake {
             // Of all nodes that have received the request only the leader answers. But it may be
             // deaf to clients, so the receiver of a copy for a single node answers too.
             let is_for_me = request.via == Via::Unicast && request.head.extensions.session.is_some();
-            let answers_alone = is_for_me && !mutated!(DeafLeaderAnswersAlone);
             // The operations of a bundle may each fit. Their client sends them alone after two timeouts.
-            let is_one = request.head.extensions.bundle.is_none() || mutated!(BundleTooLarge);
-            if is_one && (raft.is_leader() || self.config.mode == Mode::Unreplicated || answers_alone) {
+            if request.head.extensions.bundle.is_none()
+                && (raft.is_leader() || self.config.mode == Mode::Unreplicated || is_for_me)
+            {
                 let head = RequestHead::new(request.from, request.head.rid, &request.head.extensions);
                 self.refuse_too_long(&head, raft, out);
             }
@@ -395,7 +391,7 @@ impl Intake {
     /// A client sends copies to single nodes only after two timeouts. The leader may be deaf to
     /// clients, so that it would never react. So the follower answers such a copy itself.
     pub(super) fn applied_as_follower(head: &RequestHead, raft: &Consensus, applied: LogIndex) -> Option<LogIndex> {
-        let may_answer = head.session.is_some() && !raft.is_leader() && !mutated!(DeafLeaderAnswersAlone);
+        let may_answer = head.session.is_some() && !raft.is_leader();
         may_answer.then(|| raft.log().find(&head.identity))?.filter(|index| *index <= applied)
     }
 
@@ -412,7 +408,6 @@ impl Intake {
         let Some(record) = raft.log().get(index) else { return false };
         let entry = record.entry;
         match (entry.kind, head.session) {
-            (EntryKind::SessionOpen | EntryKind::Request, Some(_)) if mutated!(RetransmissionsIgnored) => false,
             (EntryKind::SessionOpen, Some(nonce)) => {
                 out.counters_mut().requests_answered_from_cache += 1;
                 let session = Session { client: index, seq: nonce.seq, first_unacked: nonce.first_unacked };
@@ -460,7 +455,7 @@ impl Intake {
     /// a client gets no answer, and waits for its timeout.
     pub(super) fn refuse(&mut self, head: &RequestHead, out: &mut Outbox) {
         self.forwarders.finished(head);
-        if head.session.is_some() || self.config.mode == Mode::Unreplicated || mutated!(PlainRefused) {
+        if head.session.is_some() || self.config.mode == Mode::Unreplicated {
             out.send_to_client(head.client, write_drop_for(head.rid, &head.name()));
         }
     }

@@ -324,15 +324,13 @@ impl Aggregation {
         out: &mut Outbox,
     ) -> bool {
         let counters = out.counters_mut();
-        if !mutated!(AggCommitUnchecked) {
-            if term != raft.term() {
-                counters.agg_commits_ignored_other_term += 1;
-                return false;
-            }
-            if self.arm() != Some(commit.arm) || raft.membership().epoch != commit.epoch {
-                counters.agg_commits_ignored_other_arm += 1;
-                return false;
-            }
+        if term != raft.term() {
+            counters.agg_commits_ignored_other_term += 1;
+            return false;
+        }
+        if self.arm() != Some(commit.arm) || raft.membership().epoch != commit.epoch {
+            counters.agg_commits_ignored_other_arm += 1;
+            return false;
         }
         counters.agg_commits_received += 1;
         if !self.config.has_keys() {
@@ -351,8 +349,8 @@ impl Aggregation {
         peers: &Peers,
         out: &mut Outbox,
     ) -> bool {
-        let (last, is_unchecked) = (raft.log().last(), mutated!(AggCommitUnchecked));
-        if member.matched > last && !is_unchecked || member.applied > last {
+        let last = raft.log().last();
+        if member.matched > last || member.applied > last {
             out.counters_mut().agg_commit_indexes_ignored_beyond_log += 1;
             return false;
         }
@@ -361,7 +359,7 @@ impl Aggregation {
             out.counters_mut().agg_commit_indexes_ignored_unproved += 1;
             return false;
         }
-        self.raise_figures(member.id, member.matched, member.applied) || is_unchecked
+        self.raise_figures(member.id, member.matched, member.applied)
     }
 
     /// Notes the commit index of an AggCommit after Raft has counted its figures. With keys, an
@@ -384,8 +382,7 @@ impl Aggregation {
 
     /// When the awaited AggCommit is overdue.
     fn deadline(&self) -> Option<Instant> {
-        let awaited = self.awaited.filter(|_| !mutated!(AggregatorWaitedFor));
-        awaited.map(|(_, since)| since + self.patience())
+        self.awaited.map(|(_, since)| since + self.patience())
     }
 
     /// Time for which the leader waits for an AggCommit.
@@ -397,7 +394,7 @@ impl Aggregation {
     fn missed(&mut self, now: Instant, timing: &Timing) -> Duration {
         let patience = self.patience();
         self.rtt.timed_out(patience);
-        if !self.unicast && self.announced == 0 && !mutated!(AggregatorNeedsMulticast) {
+        if !self.unicast && self.announced == 0 {
             self.fruitless = self.fruitless.saturating_add(1);
             if self.fruitless == FRUITLESS_MAX {
                 tracing::warn!("the aggregator answers, but commits nothing by multicast; asking it to send copies");
@@ -415,7 +412,7 @@ impl Aggregation {
     fn announce(&mut self, now: Instant, commit: LogIndex) {
         self.announced = self.announced.max(commit);
         let Some((index, since)) = self.awaited.filter(|(index, _)| *index <= commit) else { return };
-        debug_assert!(index <= self.sent || mutated!(AggCommitUnchecked));
+        debug_assert!(index <= self.sent);
         self.rtt.sample(now.since(since));
         if !self.unicast {
             self.fruitless = 0;

@@ -129,16 +129,15 @@ impl Health {
         out: &mut Outbox,
     ) -> Option<MemberId> {
         let window = config.timing.deaf_window;
-        let has_keys = config.has_keys() && !mutated!(OneClientBelieved);
+        let has_keys = config.has_keys();
         if now.since(*self.since.get_or_insert(now)) < window {
             return None;
         }
         let packets = out.counters().client_packets_for_all;
         let is_overloaded = self.losses.end_window(now, packets, config.limits.unordered.age_max);
-        let is_excused = is_overloaded && !mutated!(OverloadTakenForDeafness);
-        let hinter = self.deaf(now, has_keys, is_excused).filter(|_| !mutated!(DeafLeaderStays))?;
+        let hinter = self.deaf(now, has_keys, is_overloaded)?;
         let pause = election.transfer_pause().remaining(now, window);
-        if !pause.is_zero() && !mutated!(DeafTransfersNeverPause) {
+        if !pause.is_zero() {
             out.counters_mut().leadership_transfers_postponed += 1;
             if self.postponed.occurs(now) {
                 tracing::warn!(
@@ -159,7 +158,7 @@ impl Health {
         out.counters_mut().leadership_transferred_multicast_lost += 1;
         // Any member may be a later leader, and multicast may be what has failed.
         let deaf = Message::Deaf(election.transfer_pause().begin(now, window));
-        for peer in raft.membership().members.keys().filter(|id| **id != config.me && !mutated!(DeafTransfersUntold)) {
+        for peer in raft.membership().members.keys().filter(|id| **id != config.me) {
             out.send(peer.node(), raft.term(), &deaf);
         }
         Some(hinter)
@@ -195,7 +194,7 @@ impl Health {
         successor: Option<MemberId>,
     ) -> Option<Standstill> {
         let stated = self.disk_waits.iter().filter_map(|waits| waits.get(&successor?)).max();
-        let usual = stated.filter(|_| !mutated!(SlowDisksTakenForHang)).map_or(Duration::ZERO, |wait| *wait * 2);
+        let usual = stated.map_or(Duration::ZERO, |wait| *wait * 2);
         let (commit, patience) = (raft.commit(), timing.stuck_after);
         if self.committed.0 != commit {
             self.committed = (commit, time.since(raft.log().time_at(commit)));
@@ -204,11 +203,11 @@ impl Health {
         // times.
         let long = timing.election_min().max(self.committed.1 * 2).max(usual);
         let lag = self.lag(now, raft.persisted(), commit, long);
-        let is_slow = lag >= patience && !mutated!(SlowLeaderStays);
-        let due = if mutated!(BusyTakenForStuck) { commit } else { commit.min(ahead) };
+        let is_slow = lag >= patience;
+        let due = commit.min(ahead);
         let is_stuck = self.is_stuck(now, applied, due, patience.max(usual));
         let found = if is_stuck { Some(Standstill::Hang) } else { is_slow.then_some(Standstill::SlowDisk) };
-        found.filter(|_| !raft.is_transferring() && !mutated!(StuckLeaderStays))
+        found.filter(|_| !raft.is_transferring())
     }
 
     /// Begins anew to count the waits for the disk, because a transfer has begun. Returns whether

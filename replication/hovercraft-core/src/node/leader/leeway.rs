@@ -103,7 +103,7 @@ impl Leeway {
         let mut stuck = self.lagging.iter().filter(gains_little).filter_map(|before| find(before.member));
         if let Some(help) = &mut self.help {
             let before = self.lagging.iter().find(|before| before.member == help.member);
-            if let Some((before, after)) = before.zip(find(help.member)).filter(|_| !mutated!(HelpNeverWidens)) {
+            if let Some((before, after)) = before.zip(find(help.member)) {
                 let entry_len = self.bytes as f64 / (last - last_before).max(1) as f64;
                 let gained = after.received.saturating_sub(before.received) as f64 * entry_len;
                 let least = gained / (now.since(began) * LEAD_MAX).as_secs_f64();
@@ -116,7 +116,6 @@ impl Leeway {
             }
         } else if let Some(follower) = stuck.find(|follower| follower.congested_at >= Some(began))
             && now >= self.rest.0
-            && !mutated!(LaggingFollowerIgnored)
         {
             let rate = self.bytes as f64 / (now.since(began) * SLOWDOWN).as_secs_f64();
             let help = Help { member: follower.member, bytes_per_second: rate as u64, free_at: now, failures: 0 };

@@ -107,8 +107,7 @@ impl Leader {
 
     /// Log time now. It never follows the wall clock and never goes back (§3.3).
     pub(super) fn time(&self, now: Instant) -> Instant {
-        let start = if mutated!(LogTimeRestarts) { Instant::ZERO } else { self.log_time };
-        start + now.since(self.elected)
+        self.log_time + now.since(self.elected)
     }
 
     /// The followers and their progress.
@@ -311,12 +310,12 @@ impl Leader {
             // When no node remembers a sessionless request any more, the same bytes are a new one.
             // No node remembers a read, but the Hint may be older than the follower's entry.
             let is_copy = bodies.was_ordered(now, &record.entry.request);
-            return !is_copy && (has_applied || !record.entry.read_only) && !mutated!(PlainHintIgnored);
+            return !is_copy && (has_applied || !record.entry.read_only);
         }
         // The entry has left the follower's log, and its client still retransmits. A Hint about a
         // young entry does not show that: the follower may have sent it just before the Append
         // arrived.
-        has_applied && now.since(record.at) >= self.config.timing.order_age_max && !mutated!(DeafLeaderAnswersAlone)
+        has_applied && now.since(record.at) >= self.config.timing.order_age_max
     }
 
     /// Notes the entries whose answers a failed member may have owed. A replier never owes more
@@ -324,7 +323,7 @@ impl Leader {
     /// answers that a later request of it acknowledges. Entries from before a recovery are not of
     /// this node's `cluster`, and get no answer (protocol.md §3.7).
     pub(super) fn inherit_from(&mut self, gone: MemberId, log: &Log, cluster: ClusterId) {
-        if !self.config.mode.is_spread() || mutated!(NobodyInherits) {
+        if !self.config.mode.is_spread() {
             return;
         }
         let window = self.config.limits.window_entries_max as u64;
@@ -495,7 +494,7 @@ impl Leader {
         let settings = Some(raft.settings()).filter(|settings| settings.service_version() > 0)?;
         let fingerprint = if agrees { self.program.fingerprint } else { 0 };
         let own = (self.config.me.node(), Some(Offer { fingerprint, ..self.program }));
-        let awaited = raft.membership().awaited.iter().filter(|_| !mutated!(AwaitedNodeLeftBehind));
+        let awaited = raft.membership().awaited.iter();
         let members = [own].into_iter().chain(self.replicator.programs(now)).chain(awaited.map(|node| (*node, None)));
         Upgrade::find(&settings.service, settings.is_upgrade_held, members)
     }
@@ -504,7 +503,7 @@ impl Leader {
     /// that is news. The node calls this at every tick.
     pub(super) fn watch_upgrade(&mut self, now: Instant, agrees: bool, raft: &Consensus) -> bool {
         let Some(upgrade) = self.upgrade(now, agrees, raft) else { return false };
-        if upgrade.is_ready() || mutated!(VersionBeforeAllCan) && upgrade.version() == self.config.service.version() {
+        if upgrade.is_ready() {
             return true;
         }
         let (logged, at) = &self.logged_upgrade;
@@ -565,7 +564,7 @@ impl Leader {
     /// diverged nodes execute nothing, so they are chosen last.
     pub(super) fn abdicate(&self, now: Instant, raft: &Consensus) -> Option<MemberId> {
         let (to, _) = self.replicator.most_applied(now, raft)?;
-        (!raft.is_transferring() && !mutated!(DivergedLeads)).then_some(to)
+        (!raft.is_transferring()).then_some(to)
     }
 }
 

@@ -96,7 +96,7 @@ impl Orderer {
             }
         }
         let mut pending = FairQueue::default();
-        for waiting in bodies.unordered().in_arrival_order().filter(|_| !mutated!(WaitingForgotten)) {
+        for waiting in bodies.unordered().in_arrival_order() {
             let size = Size { len: waiting.body.len(), operations: waiting.head.operations() };
             pending.push_sized(waiting.head.key, size, (waiting.head.identity, waiting.stay));
         }
@@ -246,7 +246,7 @@ impl Orderer {
     fn unorderable(&self, now: Instant, waiting: &Waiting, raft: &Consensus) -> Option<Unorderable> {
         let waited = now.since(waiting.at);
         let needed = if self.time_needed.is_zero() { Duration::ZERO } else { self.time_needed.min(waited * 4) };
-        if now + needed >= waiting.arrival.deadline && !mutated!(GivenUpOrdered) {
+        if now + needed >= waiting.arrival.deadline {
             Some(Unorderable::Late)
         } else if raft.settings().revokes(waiting.head.key) {
             Some(Unorderable::Revoked)

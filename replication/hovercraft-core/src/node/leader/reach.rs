@@ -39,13 +39,13 @@ impl Reach {
     pub(super) fn heartbeat(&mut self) -> bool {
         self.since_group = self.since_group.saturating_add(1);
         self.since_any = self.since_any.saturating_add(1);
-        self.since_group > if mutated!(HeartbeatCopiesLate) { LOST } else { DOUBTED }
+        self.since_group > DOUBTED
     }
 
     /// Whether the follower gets copies of all other messages to the group: it answers copies, but
     /// not the heartbeats to the group.
     pub(super) fn needs_copies(&self) -> bool {
-        let is_proved = self.copies_answered >= PROVED || !self.has_worked || mutated!(DropsTakenForLostMulticast);
+        let is_proved = self.copies_answered >= PROVED || !self.has_worked;
         self.since_group > LOST && self.since_any <= LOST && is_proved
     }
 

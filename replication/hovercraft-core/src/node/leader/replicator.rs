@@ -100,7 +100,7 @@ impl Replicator {
     pub(super) fn programs(&self, now: Instant) -> impl Iterator<Item = (NodeId, Option<Offer>)> + Clone {
         let within = self.config.timing.election_min();
         self.followers.iter().map(move |follower| {
-            let is_fresh = follower.is_fresh(now, within) || mutated!(SilentProgramBelieved);
+            let is_fresh = follower.is_fresh(now, within);
             (follower.member.node(), follower.program.filter(|_| is_fresh))
         })
     }
@@ -394,9 +394,7 @@ impl Replicator {
     /// and is not halted: after a failed migration or a panic no node can take such a snapshot.
     fn snapshot_min(&self, raft: &Consensus, held: Option<LogIndex>) -> LogIndex {
         let log = raft.log();
-        let executed = if mutated!(FailedChangeCounts) { raft.commit() } else { self.applied };
-        let is_ignored = self.is_halted && !mutated!(FailedChangeCounts) || mutated!(OldVersionReplayed);
-        let changed = if is_ignored { 0 } else { log.settings_at(executed).version_since };
+        let changed = if self.is_halted { 0 } else { log.settings_at(self.applied).version_since };
         changed.max(held.unwrap_or(LogIndex::MAX).min(log.first() - 1))
     }
 
@@ -503,7 +501,7 @@ impl Replicator {
         if is_known || is_awaited {
             self.commit_told = commit;
         }
-        if is_awaited && !mutated!(NoticesOmitted) {
+        if is_awaited {
             out.counters_mut().commit_notices_sent += 1;
             self.send_to_group(&Message::CommitNotice(CommitNotice { commit }), raft, out);
         }
@@ -526,7 +524,7 @@ impl Replicator {
         out.counters_mut().heartbeats_sent += 1;
         let heartbeat = Heartbeat { is_copy: false, last: raft.log().last(), commit: raft.commit(), time };
         out.send_to(Destination::Group, raft.term(), &Message::Heartbeat(heartbeat));
-        if self.config.unicast || mutated!(MulticastTrusted) {
+        if self.config.unicast {
             return;
         }
         // Each follower that may not receive the heartbeats to the group gets a copy.
@@ -626,7 +624,7 @@ impl Replicator {
         if !follower.in_step {
             appends.iter().for_each(|append| follower.catch_up.lost(now, append));
         }
-        if prev + 1 < log.oldest() || appends.last().map(Append::last) != Some(end) || mutated!(GapRepeatsAll) {
+        if prev + 1 < log.oldest() || appends.last().map(Append::last) != Some(end) {
             follower.catch_up.note_restart(now);
             return follower.fall_out_of_step();
         }
@@ -647,9 +645,6 @@ impl Replicator {
     ) {
         let (first, count_max) = (raft.log().oldest(), self.config.limits.catch_up_entries_max);
         let fresh = self.config.timing.fresh;
-        if mutated!(AppendNotRepeated) {
-            self.followers.iter_mut().for_each(|follower| follower.repeat_at = None);
-        }
         let mut due = Vec::new();
         for (position, follower) in self.followers.iter_mut().enumerate() {
             if follower.repeat_at.is_none_or(|at| now < at) {
@@ -678,8 +673,7 @@ impl Replicator {
         let nodes: Vec<NodeId> = shared.iter().map(|(at, _)| self.followers[*at].member.node()).collect();
         if let Some(entries) = shared.into_iter().map(|(_, entries)| entries).reduce(Entries::merge) {
             // Repetitions carry no arm id, so that they never depend on the aggregator.
-            let arm = aggregation.arm().filter(|_| mutated!(AggregatorWaitedFor)).unwrap_or(0);
-            self.send_entries(&nodes, entries, arm, aggregation, raft, out);
+            self.send_entries(&nodes, entries, 0, aggregation, raft, out);
         }
     }
 
@@ -745,7 +739,7 @@ impl Replicator {
         let brings_body = |index, record: &LogRecord| {
             let is_old = raft.log().is_only_in_journal(index);
             let is_missed = is_old || record.at < follower.present_since || now.since(record.at) >= kept_for;
-            if record.body.len() > PIECE_LEN && !mutated!(LongBodiesPushed) {
+            if record.body.len() > PIECE_LEN {
                 fetched = if is_missed { fetched.max(index) } else { fetched };
                 return false;
             }
@@ -754,9 +748,7 @@ impl Replicator {
             let is_short = !follower.in_step && record.body.len() <= SHORT_BODY_MAX;
             // Other nodes may have dropped the entries that are kept only for a follower with a
             // snapshot, so the follower would ask them in vain.
-            self.is_repeated_with(record)
-                || follower.hold.is_some()
-                || (is_missed || is_waiting || is_short) && !mutated!(BodiesStayBehind)
+            self.is_repeated_with(record) || follower.hold.is_some() || is_missed || is_waiting || is_short
         };
         let appends = self.appends(range, bytes_max, brings_body, raft, out);
         self.followers[at].fetched = fetched;
@@ -765,7 +757,7 @@ impl Replicator {
 
     /// Whether every Append with this entry has its body, and not only the first one.
     fn is_repeated_with(&self, record: &LogRecord) -> bool {
-        self.config.mode == Mode::Raft && (record.body.len() <= PIECE_LEN || mutated!(LongBodiesPushed))
+        self.config.mode == Mode::Raft && record.body.len() <= PIECE_LEN
     }
 
     /// Cuts a range of the log into Appends that fit one datagram each, until they have `bytes_max`

@@ -48,14 +48,13 @@ impl Upgrade {
         members: impl Iterator<Item = (NodeId, Option<Offer>)> + Clone,
     ) -> Option<Self> {
         let newer = members.clone().filter_map(|(node, program)| Some((node, program?)));
-        let newer = newer.filter(|(_, program)| {
-            program.version > in_force.version() || program.format > in_force.format() && !mutated!(FormatAloneIgnored)
-        });
+        let newer =
+            newer.filter(|(_, program)| program.version > in_force.version() || program.format > in_force.format());
         let newest = newer.min_by_key(|(_, program)| {
             std::cmp::Reverse((program.version, program.format, program.fingerprint != 0))
         })?;
         let is_same = |program: Offer| {
-            let has_schemas = program.fingerprint == newest.1.fingerprint || mutated!(SchemasNotCompared);
+            let has_schemas = program.fingerprint == newest.1.fingerprint;
             (program.version, program.format) == (newest.1.version, newest.1.format)
                 && program.fingerprint != 0
                 && has_schemas
@@ -76,7 +75,7 @@ impl Upgrade {
 
     /// Whether the leader may propose the change. It has the newest program itself then.
     pub(crate) fn is_ready(&self) -> bool {
-        self.lacking.is_empty() && (!self.is_held || mutated!(HoldIgnored))
+        self.lacking.is_empty() && !self.is_held
     }
 
     /// Whether a member lacks the newest program, or is silent.

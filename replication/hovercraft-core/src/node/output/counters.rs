@@ -150,6 +150,8 @@ r2p2::counters! {
     bodies_sent,
     /// Bodies that other nodes asked for and this node did not have.
     bodies_unavailable,
+    /// Bodies that a Hint named, and that its sender no longer had.
+    hinted_bodies_given_up,
     /// Bodies received that this node had not asked for, or that did not match their identity.
     bodies_unexpected,
     /// Missing bodies that were not asked for, because too many were missing.

@@ -59,7 +59,7 @@ impl Output {
     /// §7.3).
     #[inline]
     pub fn is_urgent(&self) -> bool {
-        matches!(self, Self::Peers { packet, .. } if crate::message::is_urgent(packet)) && !mutated!(HeartbeatsQueued)
+        matches!(self, Self::Peers { packet, .. } if crate::message::is_urgent(packet))
     }
 }
 

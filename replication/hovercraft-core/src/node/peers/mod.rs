@@ -155,7 +155,7 @@ impl Peers {
     /// Whether the reported end of a process concerns the one that this node has heard as `member`.
     /// A report about any other process is counted.
     pub(super) fn accepts_exit(&self, member: MemberId, boot_id: u64, out: &mut Outbox) -> bool {
-        let is_known = self.boot_id(member) == Some(boot_id) || mutated!(OldProcessAccused);
+        let is_known = self.boot_id(member) == Some(boot_id);
         out.counters_mut().process_exits_outdated += u64::from(!is_known);
         is_known
     }
@@ -183,9 +183,6 @@ impl Peers {
     /// The membership that other nodes may be told: the latest that this node knows to be
     /// committed.
     pub(super) fn shareable_membership<'a>(&'a self, raft: &'a Consensus) -> &'a Membership {
-        if mutated!(ToldBeforeCommitted) {
-            return raft.membership();
-        }
         self.roster.latest_committed(raft.committed_membership())
     }
 
@@ -244,7 +241,7 @@ impl Peers {
     /// will ask later, but by then all members that it knows may have left the group.
     fn notify_removed(&self, removed: MemberId, to: Destination, raft: &Consensus, out: &mut Outbox) {
         let committed = self.shareable_membership(raft);
-        if committed.was_removed(removed) && !mutated!(RemovedNotTold) {
+        if committed.was_removed(removed) {
             let told = Message::Members(committed.as_sent_to(removed.node()));
             out.send_to(to, 0, &told);
         }
@@ -479,14 +476,13 @@ impl Peers {
                 self.introductions.hurry_for(sender);
                 return true;
             }
-            Process::Other if mutated!(ForgetfulListened) => return true,
             Process::Other => {
                 out.counters_mut().peer_messages_ignored_other_process += 1;
                 (Refusal::OtherProcess, 0)
             }
             // An old copy may not know this process either. It must be able to ask for an
             // introduction, or it never hears a leader and never joins again.
-            _ if matches!(message, Message::Refused(_)) && !mutated!(RefusedCannotRefuse) => return true,
+            _ if matches!(message, Message::Refused(_)) => return true,
             Process::Unintroduced => {
                 out.counters_mut().peer_messages_ignored_unintroduced += 1;
                 (Refusal::Unintroduced, 0)
@@ -532,7 +528,6 @@ impl Peers {
             // A refusal is never answered, or two nodes could refuse each other forever.
             Message::Refused(_) => return,
             _ if node == self.config.me.node() => return,
-            _ if mutated!(RefusedLeftLost) => {}
             Message::Locate(proof) => self.moves.answer_locate(node, from, *proof, raft, out),
             Message::MembersQuery(_) => self.tell_members(node, raft, out),
             _ => {}
@@ -553,7 +548,7 @@ impl Peers {
         out.counters_mut().peer_messages_ignored_unknown_sender += 1;
         if let Message::Members(membership) = message {
             // A stranger that has not had a leader yet may be of another cluster from the same backup.
-            if envelope.cluster.is_complete() || mutated!(NamelessStrangerBelieved) {
+            if envelope.cluster.is_complete() {
                 self.handle_members(envelope.from.node(), membership, raft, out);
             }
             return;
@@ -562,7 +557,7 @@ impl Peers {
             // A node refuses this process, but is none of the members that this process knows. All
             // of them may have moved, or may have been replaced. The refusal alone proves nothing,
             // but a later membership would. An immediate question could be refused again, for ever.
-            Message::Refused(refused) if !mutated!(RefusalAnswered) => {
+            Message::Refused(refused) => {
                 if refused.boot_id == self.config.boot_id {
                     self.inquiries.refused_by(envelope.from.node(), from);
                 }
@@ -589,14 +584,12 @@ impl Peers {
         let committed = self.shareable_membership(raft);
         let answer = match message {
             Message::MembersQuery(_) => Message::Members(committed.as_sent_to(envelope.from.node())),
-            _ if committed.was_removed(envelope.from) && mutated!(RemovedNotTold) => return,
             _ if committed.was_removed(envelope.from) => {
                 let is_replaced = committed.of_node(envelope.from.node()).is_some();
                 let reason = if is_replaced { Refusal::OtherIncarnation } else { Refusal::Removed };
                 let Envelope { boot_id, process, .. } = *envelope;
                 Message::Refused(Refused { reason, boot_id, process, stored: 0 })
             }
-            _ if mutated!(StrangersNotAsked) => return,
             _ => self.members_query(),
         };
         out.send_to(Destination::Peer { node: envelope.from.node(), at: from }, 0, &answer);
@@ -633,9 +626,7 @@ impl Peers {
         let me = self.config.me;
         // An old membership proves nothing, not even that this node was removed. It may be from
         // before this node was a member, or from another group in which this node id was used.
-        if told.epoch + u64::from(mutated!(KnownMembersBelieved))
-            <= self.roster.latest_committed(raft.committed_membership()).epoch
-        {
+        if told.epoch <= self.roster.latest_committed(raft.committed_membership()).epoch {
             return;
         }
         if told.was_removed(me) {
@@ -718,7 +709,7 @@ impl Peers {
         // An old copy votes when its wait ends, so a few lost datagrams must not hide it until
         // then.
         let timing = self.config.timing;
-        let is_urgent = !self.has_confirmed_data(now) && !mutated!(IntroducedOnce);
+        let is_urgent = !self.has_confirmed_data(now);
         if !self.introductions.is_due(now, if is_urgent { timing.tick } else { timing.election_min() }) {
             return;
         }
@@ -728,11 +719,9 @@ impl Peers {
             .listened(raft)
             .flat_map(|membership| membership.members.keys().copied())
             .filter(|member| member.node() != self.config.me.node())
-            .filter(|member| !mutated!(ToldMembersUnasked) || self.roster.peers().contains(member))
             .collect();
         for member in members {
-            let is_skipped = mutated!(FollowersUnheard) && raft.leader() != Some(member);
-            if !self.introductions.is_welcomed_by(member) && !is_skipped {
+            if !self.introductions.is_welcomed_by(member) {
                 out.send(member.node(), 0, &self.members_query());
             }
         }
@@ -754,7 +743,7 @@ impl Peers {
     /// process.
     fn handle_welcome(&mut self, from: MemberId, welcome: Welcome, out: &mut Outbox) -> Received {
         let is_mine = (welcome.boot_id, welcome.process) == (self.config.boot_id, self.config.process());
-        if !is_mine && !mutated!(WelcomeInherited) {
+        if !is_mine {
             out.counters_mut().peer_messages_ignored_process_ended += 1;
             return Received::Nothing;
         }
@@ -855,7 +844,7 @@ impl Peers {
 
     /// Whether the aggregator is believed without tags, because the cluster has no keys.
     pub(super) fn trusts_aggregator(&self) -> bool {
-        !self.config.has_keys() || mutated!(AggregatorTrusted)
+        !self.config.has_keys()
     }
 
     /// Whether the tag in `figures` proves that the member has acknowledged them. Without keys all

@@ -135,11 +135,6 @@ impl Moves {
         if !roster.listens_to(sender, raft) || !is_member && roster.hints(sender).all(|at| at != from) {
             return false;
         }
-        if mutated!(MoveUnproved) {
-            let addresses = Addresses { peers: from, requests: from, group_requests: None };
-            roster.relocate(sender, from, addresses);
-            return true;
-        }
         self.send_locate(sender, from, mark, roster, out);
         true
     }
@@ -193,7 +188,7 @@ impl Moves {
         if located.proof & !SECOND_ATTEMPT != self.proof(member, from, roster) {
             // The member may answer from another address than the one at which it was asked. If it
             // does that every time, Locate and Located must not follow each other for ever.
-            if located.proof & SECOND_ATTEMPT == 0 || mutated!(LocateEndless) {
+            if located.proof & SECOND_ATTEMPT == 0 {
                 self.locate_with(sender, SECOND_ATTEMPT, roster, raft, out);
             }
             return;
@@ -229,7 +224,7 @@ impl Moves {
         raft: &Consensus,
     ) -> Option<Membership> {
         let told = std::mem::take(&mut self.told_names);
-        if mutated!(MovesNotRecorded) || !may_change {
+        if !may_change {
             return None;
         }
         let own = self.own_addresses.map(|addresses| (self.config.me, addresses));

@@ -71,7 +71,7 @@ impl PathMtu {
             rounds.rotate_right(1);
             rounds[0] = 0;
         }
-        if let Some(len) = common.filter(|_| !mutated!(ProbesIgnored)) {
+        if let Some(len) = common {
             self.adopt(len, out);
         }
         true

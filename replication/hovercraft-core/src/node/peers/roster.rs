@@ -256,7 +256,6 @@ impl Roster {
         if let Some(before) = heard.process.filter(|before| *before != process && heard.stored > 0) {
             // A process whose start is not stored yet has no batch that this node could remember.
             match starts.filter(|_| stored > 0) {
-                None if mutated!(UnintroducedHeard) && stored >= heard.stored => {}
                 None => return Process::Unintroduced,
                 Some(starts) if starts.has_batch(before, heard.stored) || mutated!(OldCopyAccepted) => {}
                 Some(_) => return Process::Outdated { stored: heard.stored },

@@ -259,8 +259,7 @@ impl Repair {
     /// leader's term. This node has acknowledged nothing to a later leader.
     fn is_outdated_by(&self, holding: &Holding) -> bool {
         let Holding::Absent { last_term, .. } = *holding else { return false };
-        let is_later = last_term > self.stored().log.last_term() && last_term >= self.stored().hard_state.term;
-        is_later || mutated!(AbsentEntryDropped)
+        last_term > self.stored().log.last_term() && last_term >= self.stored().hard_state.term
     }
 
     fn may_drop(&self) -> bool {

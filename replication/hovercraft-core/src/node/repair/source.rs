@@ -43,7 +43,6 @@ impl RepairSource {
         out: &mut Outbox,
     ) {
         let (log, index) = (raft.log(), fetch.index);
-        let damaged = damaged.filter(|_| !mutated!(DamagedEntryDenied));
         let (snapshot, term, last_term) = match damaged {
             Some(stored) => (stored.snapshot_index(), stored.log.term_at(index), stored.log.last_term()),
             None => (log.oldest() - 1, log.term_at(index), log.last_term()),

@@ -284,7 +284,7 @@ impl Persistence {
             records.push(record.into());
         }
         debug_assert!(
-            records.is_empty() || compacted.is_none_or(|(index, _)| index < first || mutated!(CompactedBeforeSafe)),
+            records.is_empty() || compacted.is_none_or(|(index, _)| index < first),
             "a batch never compacts its own records"
         );
         debug_assert_eq!(records.len() as u64, last + 1 - first, "the log keeps records until they are persisted");

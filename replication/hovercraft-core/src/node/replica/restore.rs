@@ -126,7 +126,7 @@ impl Restoration {
         for record in records {
             let Some(Needed::Entry(index, term)) = self.needed() else { break };
             // A record of another term was replaced by one that is lost.
-            if record.term != term && !mutated!(ReplacedRecordRestored) {
+            if record.term != term {
                 break;
             }
             let (before, current) = (self.log().last_term(), self.stored.hard_state.term);

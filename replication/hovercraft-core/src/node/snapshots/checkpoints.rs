@@ -126,7 +126,7 @@ impl Checkpoints {
 
     /// Notes that the applier has halted at this index, and ignores later requests for checkpoints.
     pub(super) fn forget_from(&mut self, halted: LogIndex) {
-        self.saving.take_if(|info| info.index >= halted || mutated!(CheckpointOvertaken));
+        self.saving.take_if(|info| info.index >= halted);
     }
 
     pub(super) fn handle_saved(&mut self, info: SnapshotInfo, growth: u64) {
@@ -162,14 +162,14 @@ impl Checkpoints {
     /// behind `limit`.
     #[inline]
     pub(super) fn compaction(&mut self, limit: LogIndex) -> Option<SnapshotInfo> {
-        let mut last = self.saving.filter(|info| mutated!(CheckpointUnsynced) && info.index <= limit);
+        let mut last = None;
         while let Some(&(info, written)) = self.covered.front().filter(|(info, _)| info.index <= limit) {
             let is_held = self.held.is_some_and(|held| held < info.index);
             let is_kept = written.is_some_and(|written| is_held || !self.has_grown(written, JOURNAL_KEPT));
             if is_kept && self.covered.len() <= COVERED_MAX {
                 break;
             }
-            last = last.filter(|last| last.index > info.index).or(Some(info));
+            last = Some(info);
             self.covered.pop_front();
         }
         last

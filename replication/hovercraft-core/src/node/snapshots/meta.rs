@@ -174,8 +174,7 @@ pub fn for_new_group(meta: &[u8], membership: &dyn Fn(&Membership) -> Membership
     let membership = membership(&meta.membership);
     let known_in = meta.known_in;
     let hash = mix(&[mix_bytes(&meta.emit()), mix_bytes(&membership.emit())]);
-    let cluster =
-        if mutated!(RestoreKeepsCluster) { meta.settings.cluster } else { ClusterId::of_origin((hash >> 32) as u32) };
+    let cluster = ClusterId::of_origin((hash >> 32) as u32);
     let settings = Settings { cluster, ..meta.settings };
     let founded = Meta { membership: membership.clone(), settings, sessionless: Vec::new(), ..meta };
     Some((founded.emit(), membership, known_in))

@@ -230,11 +230,6 @@ impl Snapshots {
     /// before. It drops no entry behind `limit`, which must be persisted: a batch must not bring
     /// entries that it drops.
     pub(super) fn compaction(&mut self, limit: LogIndex) -> Option<(LogIndex, Term)> {
-        if mutated!(CompactedBeforeSafe)
-            && let Some(taking) = self.taking
-        {
-            return Some(taking);
-        }
         let needed = self.kept.iter().rev().filter(|kept| !kept.is_export).map(|kept| kept.info);
         let candidates = needed.filter(|info| info.index <= limit).take(1).chain(self.checkpoints.compaction(limit));
         let info = candidates.max_by_key(|info| info.index)?;
@@ -356,7 +351,7 @@ impl Snapshots {
         let times = if self.is_read(now, limits) { GROWTH_WHILE_READ } else { 1 };
         let has_changed =
             || (newest + 1..=index).contains(&log.settings().version_since) && !mutated!(NoSnapshotAtChange);
-        let replaces_journal = (newest + 1..=index).contains(&self.journal_damaged) && !mutated!(DamagedJournalStays);
+        let replaces_journal = (newest + 1..=index).contains(&self.journal_damaged);
         let is_due = self.config.durable && (self.written.reaches(limits, times) || has_changed() || replaces_journal);
         if !(is_wanted || is_due) || !(index > newest && self.has_room(now) && may_freeze(log, execution)) {
             return;
@@ -462,10 +457,10 @@ impl Snapshots {
         let (log, index) = (raft.log(), execution.dispatched());
         let unsaved = self.checkpoints.index() + 1..=index;
         let changed = log.settings().version_since * u64::from(!mutated!(NoSnapshotAtChange));
-        let damaged = self.journal_damaged * u64::from(!mutated!(DamagedJournalStays));
         // A start would otherwise read all pairs of a received snapshot again.
-        let is_needed =
-            [self.wanted.unwrap_or(0), self.newest(), changed, damaged].iter().any(|at| unsaved.contains(at));
+        let is_needed = [self.wanted.unwrap_or(0), self.newest(), changed, self.journal_damaged]
+            .iter()
+            .any(|at| unsaved.contains(at));
         if self.journal_damaged > self.compacted && self.journal_damaged <= self.checkpoints.index() {
             self.checkpoints.release_journal();
         }
@@ -545,9 +540,7 @@ impl Snapshots {
     pub(super) fn replace(&mut self, info: SnapshotInfo, out: &mut Outbox) {
         out.counters_mut().snapshots_damaged += 1;
         self.damaged.push(info);
-        if !mutated!(DamagedSnapshotStays) {
-            self.want(info.index);
-        }
+        self.want(info.index);
     }
 
     /// Takes a snapshot in place of a damaged journal, whose log ends at `last`. Returns whether
@@ -572,7 +565,7 @@ impl Snapshots {
     /// Position of the newest snapshot that answers a request: the one with its id, or with id 0
     /// any that is new enough.
     fn find(&self, fetch: &SnapshotFetch, execution: &Execution) -> Option<usize> {
-        let trusted_from = if mutated!(DivergedServes) { 0 } else { execution.divergence().trusted_from() };
+        let trusted_from = execution.divergence().trusted_from();
         self.kept.iter().rposition(|kept| kept.info.index >= trusted_from && answers(&kept.info, fetch))
     }
 
@@ -662,7 +655,7 @@ impl Snapshots {
         execution: &Execution,
         out: &mut Outbox,
     ) {
-        if info.index < execution.divergence().trusted_from() && !mutated!(DivergedServes) {
+        if info.index < execution.divergence().trusted_from() {
             return self.refuse_chunk(to, info.id, raft, out);
         }
         self.reads = self.reads.saturating_sub(1);
@@ -713,10 +706,9 @@ fn may_freeze(log: &Log, execution: &Execution) -> bool {
     // A node that has not seen the decision to skip an entry may have executed the entry.
     let knows_skips = log.settings().skipped.is_empty() || log.settings_since() <= index;
     // A snapshot removes the entries from which the previous program could restore the state.
-    let is_verified = execution.is_verified() || mutated!(UnverifiedSnapshot);
     // The metadata needs the entries around the index, which a replay may not have in memory.
     let is_in_memory = index + 1 >= log.first();
-    is_in_memory && is_sound && is_verified && knows_skips && !log.precedes_version(index)
+    is_in_memory && is_sound && execution.is_verified() && knows_skips && !log.precedes_version(index)
 }
 
 /// Whether a snapshot is the one that a request names, or new enough for a request with id 0.
@@ -734,20 +726,15 @@ fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodi
         .filter(|record| record.entry.is_request() && record.entry.request.session.is_none())
         .map(|record| record.entry.request.identity)
         .collect();
-    let count = if mutated!(SnapshotForgetsSessionless) { 0 } else { SESSIONLESS_MAX };
-    let ordered = bodies.sessionless().newest(now, count);
+    let ordered = bodies.sessionless().newest(now, SESSIONLESS_MAX);
     let is_later = |identity: &_| later.contains(identity) && !mutated!(SnapshotRemembersLater);
     Meta {
         index,
         term,
         known_in: raft.term(),
-        log_time: log.time_at(if mutated!(SnapshotOfLatestTime) { log.last() } else { index }),
-        membership: log.membership_at(if mutated!(SnapshotOfLatestMembership) { log.last() } else { index }).clone(),
-        settings: if mutated!(SnapshotWithoutVersion) {
-            log.settings_at(index).with_service_version(0)
-        } else {
-            log.settings_at(if mutated!(SnapshotOfLatestSettings) { log.last() } else { index }).clone()
-        },
+        log_time: log.time_at(index),
+        membership: log.membership_at(index).clone(),
+        settings: log.settings_at(index).clone(),
         sessionless: ordered.filter(|(_, identity, _)| !is_later(identity)).collect(),
     }
 }

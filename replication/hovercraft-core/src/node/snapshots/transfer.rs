@@ -76,7 +76,7 @@ impl Transfer {
         execution: &Execution,
         out: &mut Outbox,
     ) {
-        if execution.keeps_state() && !mutated!(CatchUpEndsHold) {
+        if execution.keeps_state() {
             return;
         }
         // The next transfer waits until the last snapshot is installed. Otherwise the applier would
@@ -340,7 +340,7 @@ impl Transfer {
         let Some(receiver) = &self.receiver else { return false };
         let index = receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index);
         let is_sealing = receiver.chunks.as_ref().is_some_and(|chunks| chunks.is_sealing);
-        let is_held = execution.divergence().is_repair_held() && !mutated!(CatchUpEndsHold);
+        let is_held = execution.divergence().is_repair_held();
         let is_needless = raft.is_leader() || index < useful_from(raft, execution) || is_held;
         is_needless && !is_sealing
     }

@@ -130,9 +130,7 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
 
     fn follow_timers(&mut self, partition: u64, of_job: &mut Timers) {
         of_job.follow(partition, self.next_timer(partition));
-        if !mutated!(TimersAcrossOfJobsLost) {
-            self.follow_across(partition);
-        }
+        self.follow_across(partition);
     }
 
     fn next_timer(&self, partition: u64) -> Option<Instant> {

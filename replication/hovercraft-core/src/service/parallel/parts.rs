@@ -75,7 +75,7 @@ impl<S> Parts<S> {
     }
 
     pub(super) fn declare(&mut self, set: PartitionSet) -> &mut Self {
-        self.declared = if mutated!(UndeclaredPartitionsGiven) { self.held } else { set };
+        self.declared = set;
         self
     }
 

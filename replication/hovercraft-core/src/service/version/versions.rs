@@ -200,7 +200,7 @@ impl Versions {
         if version == 0 {
             return Ok(());
         }
-        if in_force.format() > self.own().format() && !mutated!(LaterFormatAccepted) {
+        if in_force.format() > self.own().format() {
             return Err(Misfit::UnknownFormat { has: self.own().format(), needed: in_force.format() });
         }
         if in_force.name() != self.own().name() {

@@ -53,11 +53,7 @@ struct Ended {
 impl Mutants {
     pub(super) fn run(&self) -> Result<ExitCode, Failure> {
         let target = self.target.target()?;
-        let mutations = if self.only.is_empty() {
-            Mutation::ALL.iter().copied().filter(|mutation| mutation.shows_in_swarm()).collect()
-        } else {
-            self.only.clone()
-        };
+        let mutations = if self.only.is_empty() { Mutation::ALL.to_vec() } else { self.only.clone() };
         let ended = self.hunt(target.simulation, &mutations);
         let missed = ended.iter().filter(|ended| ended.hunt.found.is_none()).count();
         if self.json {

@@ -1,4 +1,4 @@
-//! The service of the exercises: registers, of which a few have side effects or bugs.
+//! The service of the scenarios: registers, of which a few have side effects or bugs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -81,7 +81,7 @@ fn stop(c: &mut Cluster) -> Result<Vec<LogIndex>> {
     }
     let named = |id| match c.host(id).stopped() {
         Some(StopReason::ChangedReplies(changed)) if changed.is_by_upgrade() => Ok(changed.index()),
-        other => Err(Broken::Liveness(format!("n{id} has stopped for {other:?}"))),
+        other => Err(Broken(format!("n{id} has stopped for {other:?}"))),
     };
     c.all().into_iter().map(named).collect()
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use rand::Rng;
 
 use super::cluster::{CALLER, Cluster, MS, PROMPT, Result, Site, TICK, forbid};
-use crate::scenario::Rule;
+use lab::scenario::Rule;
 use simulator::registers::Request::{Add, Get};
 use simulator::streams::stream;
 use simulator::swarm::forger::Forger;

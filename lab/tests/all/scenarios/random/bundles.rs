@@ -16,7 +16,7 @@ use simulator::registers::decode_reply;
 /// Maximum number of operations in a turn.
 const BURST_MAX: u64 = 12;
 
-/// A limit of requests that no bundle of the exercise reaches, in bytes.
+/// A limit of requests that no bundle of the scenario reaches, in bytes.
 const PACKET: usize = 1_000;
 
 /// Time after which clients give up, if the nodes ignore their bundles.

@@ -1,4 +1,4 @@
-//! The cluster of an exercise, its load, and the promises that many exercises share.
+//! The cluster of a scenario, its load, and the promises that many scenarios share.
 
 use std::ops::{Deref, DerefMut, RangeInclusive};
 use std::time::Duration;
@@ -11,10 +11,9 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 
 use super::service::Bugs;
-use crate::Scenario;
-use crate::scenario::{Operation, Rule};
+use lab::Scenario;
+use lab::scenario::{Operation, Rule};
 use simulator::checkers::Violation;
-use simulator::recording::RecordingConfig;
 use simulator::registers::Request::{self, Add};
 use simulator::registers::decode_reply;
 use simulator::streams::stream;
@@ -23,7 +22,7 @@ use simulator::{Latency, Party, World, WorldConfig};
 
 pub(super) const MS: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
-/// The default tick, which clusters have unless their exercise is long.
+/// The default tick, which clusters have unless their scenario is long.
 pub(super) const TICK: Duration = Duration::from_millis(5);
 /// Time within which an undisturbed cluster answers. An operation needs a few hops of 20 µs and two
 /// syncs of 200 µs. One that waits for a heartbeat needs up to 10 ms.
@@ -34,23 +33,16 @@ pub(super) const BUSY: Duration = Duration::from_micros(2_500);
 pub(super) const LOADER: usize = 0;
 /// The client for single operations.
 pub(super) const CALLER: usize = 1;
-/// Time for a step whose duration the exercise does not judge.
+/// Time for a step whose duration the scenario does not judge.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A promise that a cluster has broken.
 #[derive(Debug)]
-pub(super) enum Broken {
-    /// A checker has found a violation.
-    Invariant(Violation),
-    /// The cluster has done something that it must never do.
-    Safety(String),
-    /// The cluster is too slow, or wastes work.
-    Liveness(String),
-}
+pub(super) struct Broken(pub(super) String);
 
 impl From<Violation> for Broken {
     fn from(violation: Violation) -> Self {
-        Self::Invariant(violation)
+        Self(violation.to_string())
     }
 }
 
@@ -58,12 +50,12 @@ pub(super) type Result<T = ()> = std::result::Result<T, Broken>;
 
 /// Checks a promise about progress or cost.
 pub(super) fn require(holds: bool, otherwise: impl FnOnce() -> String) -> Result {
-    if holds { Ok(()) } else { Err(Broken::Liveness(otherwise())) }
+    if holds { Ok(()) } else { Err(Broken(otherwise())) }
 }
 
 /// Checks a promise about safety.
 pub(super) fn forbid(has_happened: bool, what: impl FnOnce() -> String) -> Result {
-    if has_happened { Err(Broken::Safety(what())) } else { Ok(()) }
+    if has_happened { Err(Broken(what())) } else { Ok(()) }
 }
 
 /// Draws a duration from a range.
@@ -71,17 +63,16 @@ fn between(rng: &mut SmallRng, range: RangeInclusive<Duration>) -> Duration {
     Duration::from_micros(rng.random_range(range.start().as_micros() as u64..=range.end().as_micros() as u64))
 }
 
-/// The place of an exercise. It draws the configuration, and keeps the cluster also after a panic.
+/// The place of a scenario. It draws the configuration, and keeps the cluster also after a panic.
 pub(super) struct Site {
     seed: u64,
     rng: SmallRng,
-    recording: Option<RecordingConfig>,
     cluster: Option<Cluster>,
 }
 
 impl Site {
-    pub(super) fn new(seed: u64, recording: Option<RecordingConfig>) -> Self {
-        Self { seed, rng: stream(seed, "exercise", 1), recording, cluster: None }
+    pub(super) fn new(seed: u64) -> Self {
+        Self { seed, rng: stream(seed, "scenario", 1), cluster: None }
     }
 
     pub(super) fn cluster(&mut self) -> Option<&mut Cluster> {
@@ -101,10 +92,10 @@ impl Site {
     }
 
     /// Draws a cluster of one of these sizes, on a fast network without faults. No checker runs,
-    /// because the other phases check Raft.
+    /// because the swarm checks Raft.
     pub(super) fn config(&mut self, sizes: &[u16]) -> WorldConfig {
         let mut config = WorldConfig::new(self.rng.random(), self.pick(sizes));
-        (config.collect, config.checks, config.recording) = (true, false, self.recording);
+        (config.collect, config.checks) = (true, false);
         (config.clients, config.loopback, config.network.in_order) = (2, false, true);
         (config.node.durable, config.client.give_up) = (self.rng.random_bool(0.2), 100 * SECOND);
         config
@@ -132,7 +123,7 @@ impl Site {
 
     /// Starts the nodes of a cluster, with or without a state hash.
     pub(super) fn launch(&mut self, config: WorldConfig, has_hash: bool) -> &mut Cluster {
-        let (bugs, rng) = (Bugs::default(), stream(self.seed, "exercise", 2));
+        let (bugs, rng) = (Bugs::default(), stream(self.seed, "scenario", 2));
         let steps =
             vec![format!("{} nodes {}", config.nodes, if config.node.durable { "with disks" } else { "in memory" })];
         let scenario = Scenario::cluster(config.nodes).with(|all| *all = config).of_programs(bugs.programs(has_hash));
@@ -164,7 +155,7 @@ impl Site {
     }
 }
 
-/// A running cluster, with the random numbers and the story of its exercise.
+/// A running cluster, with the random numbers and the story of its scenario.
 pub(super) struct Cluster {
     scenario: Scenario,
     rng: SmallRng,
@@ -275,7 +266,7 @@ impl Cluster {
         self.within(limit, "an operation is answered", |world| world.has_completions_of(client))?;
         let outcome = self.completions(client).pop().map(|(_, completion)| completion.outcome);
         let value = if let Some(Outcome::Ok(reply)) = &outcome { decode_reply(reply) } else { None };
-        value.ok_or_else(|| Broken::Liveness(format!("an operation ends as {outcome:?}")))
+        value.ok_or_else(|| Broken(format!("an operation ends as {outcome:?}")))
     }
 
     /// Submits so many writes of the [`LOADER`] at once.
