@@ -100,13 +100,15 @@ fn a_panic_is_reported_and_the_files_are_kept() {
     assert_eq!(processes(&directory), 0);
 }
 
-/// Nodes wrongly lose their data at every start, and all of them are killed at once.
+/// A script wrongly empties the nodes at every start and begins a new cluster, and all of them are killed at once.
 #[test]
 #[ignore = "second tier"]
 fn lost_writes_are_reported() {
     let scratch = Scratch::new();
     let directory = scratch.path("run");
-    let wrapper = wrapper(&scratch, "[ \"$1\" != node ] || rm -rf \"$(dirname \"$5\")/data/node-$3\"");
+    let init = format!("{} cluster init --config \"$5\" --timeout 30 >/dev/null 2>&1", program().display());
+    let data = "\"$(dirname \"$5\")/data/node-$3\"";
+    let wrapper = wrapper(&scratch, &format!("if [ \"$1\" = node ] && rm -r {data} 2>/dev/null; then ({init} &); fi"));
     let mut chaos = start(&directory, &["--only", "kill-all", "--seed", "3", "--nodes", "3", "--durability", "os"]);
     chaos.args(["--mode", "hovercraft", "--minutes", "0.01", "--round", "13", "--json", "--program", &wrapper]);
     let Some(output) = finish(chaos.spawn().expect("chaos can be started")) else { return };

@@ -213,6 +213,7 @@ fn up_works_without_any_multicast_route() {
 struct Site {
     lab: Lab,
     processes: Vec<Process>,
+    has_begun: bool,
 }
 
 impl Site {
@@ -225,7 +226,7 @@ impl Site {
             let hosts: Vec<Host> = NODES.into_iter().chain(roles).chain([Host::Clients]).collect();
             let lab = Lab::new(&hosts, network).unwrap();
             create_cluster(Path::new("/run/key")).unwrap();
-            return Some(Self { lab, processes: Vec::new() });
+            return Some(Self { lab, processes: Vec::new(), has_begun: false });
         }
         let words = prerequisites::check("namespaces", namespace_command())?;
         let mut again = Command::new(&words[0]);
@@ -240,11 +241,15 @@ impl Site {
         None
     }
 
-    /// Writes the configuration, starts processes, and begins the cluster.
+    /// Writes the configuration, starts processes, and begins the cluster with those that run.
     fn start(&mut self, keys: &str, hosts: &[Host]) {
         configure(keys);
         hosts.iter().for_each(|host| self.run(*host));
-        on_clients(|| run(["cluster", "init", "--timeout", "60", "--config", CONFIG])).good();
+        if !std::mem::replace(&mut self.has_begun, true) {
+            let has_third = self.processes.iter().any(|process| process.host == NODES[2]);
+            let without: &[&str] = if has_third { &[] } else { &["--without", "3"] };
+            on_clients(|| run([&["cluster", "init", "--timeout", "60", "--config", CONFIG], without].concat())).good();
+        }
         until("a node leads", || status()["leader"].is_u64());
     }
 

@@ -201,6 +201,7 @@ fn a_local_failure_ends_the_node_and_only_a_crash_blames_the_entry() {
     fs::remove_dir_all(cluster.file("data")).unwrap();
     cluster.wrap(&intruder);
     cluster.start(1);
+    cluster.nodes.init(&["--timeout", "55"]).good();
     let mut client = cluster.connect();
     client.send("INCRBYFLOAT number 6.6");
     until("the node blames the entry", || cluster.nodes.log(1).contains("cluster skip"));
