@@ -218,6 +218,8 @@ impl Node {
     /// # Errors
     /// [`StorageError::Damaged`] if no node can have written this storage, or if a part is lost and
     /// there is no other member.
+    ///
+    /// [`Work::Install`]: crate::applier::Work::Install
     pub fn restart(
         now: Instant,
         config: NodeConfig,
@@ -1368,6 +1370,9 @@ impl Node {
 
     /// Handles a report of the archive about work of [`Output::Archive`], or of the applier about
     /// [`Work::Snapshot`] and [`Work::Install`].
+    ///
+    /// [`Work::Snapshot`]: crate::applier::Work::Snapshot
+    /// [`Work::Install`]: crate::applier::Work::Install
     pub fn handle_archive(&mut self, now: Instant, event: ArchiveEvent) {
         if !self.takes_input() {
             return;
