@@ -438,7 +438,7 @@ mod tests {
 
     /// Keeps its last request within one more level, and returns and sends that.
     #[derive(Default, Serialize, Deserialize)]
-    struct Nest(Option<Box<Nest>>);
+    struct Nest(Option<Box<Self>>);
 
     impl Service for Nest {
         type Request = Self;

@@ -348,12 +348,12 @@ mod tests {
     #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
     enum Tree {
         Leaf,
-        Newtype(Box<Tree>),
-        Tuple(u8, Box<Tree>),
-        Struct { name: String, inner: Box<(Tree,)> },
-        Option(Option<Box<Tree>>),
-        Seq(Vec<Tree>),
-        Map(BTreeMap<i32, Tree>),
+        Newtype(Box<Self>),
+        Tuple(u8, Box<Self>),
+        Struct { name: String, inner: Box<(Self,)> },
+        Option(Option<Box<Self>>),
+        Seq(Vec<Self>),
+        Map(BTreeMap<i32, Self>),
     }
 
     /// Wraps a leaf in these variants. Returns the number of levels too.
