@@ -175,7 +175,7 @@ fn for_node(
         }
         4 if is_node && !matches!(message, Message::Members(_)) => {
             // The very next incarnation may have become a member while this message was under way.
-            envelope.from = MemberId::new(sender.node(), Incarnation(sender.incarnation().0 + 1000));
+            envelope.from = MemberId::new(sender.node(), Incarnation(sender.incarnation().0.saturating_add(1000)));
             "a later incarnation"
         }
         5 => {
