@@ -272,6 +272,9 @@ impl Node {
 
     /// Lets all parts begin with the restored log. Execution begins only if that is complete.
     fn begin(&mut self, now: Instant, stored: Stored) {
+        if stored.snapshot.as_ref().is_some_and(|(info, _)| stored.log.is_replaced_by((info.index, info.term))) {
+            self.replica.await_snapshot_in_journal();
+        }
         let log = self.replica.raft().log();
         let fits = self.execution.can_execute_all(log, &mut self.out);
         if self.repair.is_some() {

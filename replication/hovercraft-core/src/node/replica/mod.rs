@@ -338,6 +338,12 @@ impl Replica {
         self.persistence.persist(&self.raft, compacted, snapshots, out);
     }
 
+    /// Holds acknowledgements back until the next batch is persisted, because the restored log
+    /// continues from a snapshot of which the journal does not know yet.
+    pub(super) fn await_snapshot_in_journal(&mut self) {
+        self.persistence.await_new_base();
+    }
+
     /// Like [`Self::persist`], for a node that repairs its storage. The journal must stay as it is.
     pub(super) fn persist_without_compaction(&mut self, snapshots: &mut Snapshots, out: &mut Outbox) {
         self.persistence.persist(&self.raft, None, snapshots, out);

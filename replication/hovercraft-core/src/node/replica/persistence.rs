@@ -212,8 +212,12 @@ impl Persistence {
     pub(super) fn log_replaced(&mut self) {
         self.changed = None;
         self.in_flight.clear();
-        // The next batch records where the log now begins. Acknowledgements wait for it as for a new
-        // term, because otherwise a start would not miss a damaged snapshot.
+        self.await_new_base();
+    }
+
+    /// Notes that the next batch records where the log now begins. Acknowledgements wait for it as
+    /// for a new term, because otherwise a start would not miss a damaged snapshot.
+    pub(super) fn await_new_base(&mut self) {
         if self.durable {
             self.hard_state_in = self.number + 1;
         }
