@@ -11,7 +11,7 @@
 
 #![forbid(unsafe_code)]
 
-#[macro_use(invariant)]
+#[macro_use(invariant, verify)]
 extern crate r2p2;
 
 /// Whether the deliberate mistake of this name is active; see `mutation`. Only test builds have

@@ -196,6 +196,9 @@ impl World {
     /// If there is no program.
     pub fn with_programs(config: WorldConfig, programs: Vec<Program>) -> Self {
         assert!(!programs.is_empty(), "a world needs a program");
+        if config.checks {
+            r2p2::verify::switch_on();
+        }
         let mut config = config.completed();
         let seals = config.seals.then(|| Seals::new(&config));
         config.node.digest_key = seals.as_ref().map_or(config.node.digest_key, |seals| seals.secrets().digest_key());

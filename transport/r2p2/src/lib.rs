@@ -38,6 +38,18 @@ macro_rules! invariant {
     };
 }
 
+/// Panics with the formatted message unless the condition holds, if assertions are on; see the
+/// module `verify`. The message states the rule.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! verify {
+    ($holds:expr, $($message:tt)+) => {
+        if $crate::verify::is_on() {
+            assert!($holds, $($message)+);
+        }
+    };
+}
+
 mod address;
 pub mod client;
 pub mod congestion;
@@ -56,6 +68,8 @@ pub mod server;
 mod shares;
 mod short;
 pub mod time;
+#[doc(hidden)]
+pub mod verify;
 pub mod wire;
 
 pub use address::Address;

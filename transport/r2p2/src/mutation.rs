@@ -22,3 +22,9 @@ pub fn set(name: Option<&'static str>) {
 pub fn is_active(name: &str) -> bool {
     ACTIVE.get() == Some(name)
 }
+
+/// Returns whether any bug is active in this thread.
+#[inline]
+pub(crate) fn is_any_active() -> bool {
+    ACTIVE.get().is_some()
+}
