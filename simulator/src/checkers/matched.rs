@@ -28,13 +28,33 @@ impl Matched {
     /// # Errors
     /// The leader has another entry there.
     pub fn acknowledges(&self, node: NodeId, term: Term, index: LogIndex, found: Option<Term>) -> Result {
-        let start = self.0.get(&term).and_then(|starts| starts.iter().rfind(|(first, _)| *first <= index));
-        match (start, found) {
-            (Some(&(_, known)), Some(found)) if known != found => {
+        match (self.term_at(term, index), found) {
+            (Some(known), Some(found)) if known != found => {
                 Err(Violation::OtherEntryAcknowledged { node, term, index, found, known })
             }
             _ => Ok(()),
         }
+    }
+
+    /// Checks that a node in `term` may remove its entry at `index`, which is of the term `removed`.
+    ///
+    /// # Errors
+    /// The leader has that entry, and may have counted this node for it.
+    pub fn removes(&self, node: NodeId, term: Term, (index, removed): (LogIndex, Term)) -> Result {
+        if self.term_at(term, index) != Some(removed) {
+            return Ok(());
+        }
+        let rule = "a follower keeps the entries that its leader has (protocol.md §6.2, §7.4)";
+        Err(Violation::RuleBroken {
+            rule,
+            node,
+            what: format!("removes entry {index} of term {removed} in term {term}"),
+        })
+    }
+
+    /// Returns the term of the entry that the leader of `term` has or will have at `index`.
+    pub fn term_at(&self, term: Term, index: LogIndex) -> Option<Term> {
+        self.0.get(&term)?.iter().rfind(|(first, _)| *first <= index).map(|(_, term)| *term)
     }
 }
 

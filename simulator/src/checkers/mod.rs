@@ -18,6 +18,8 @@
 //! | 2 | an entry enters the log with its body; only persisted entries are acknowledged | [`bodies`] |
 //! | 2 | a commit needs a majority that has persisted the entry | [`verified`] |
 //! | 2 | a follower acknowledges only entries of its leader's log | [`matched`] |
+//! | 2 | a follower keeps the entries that its leader has | [`matched`] |
+//! | 2 | a leader counts a follower only for entries that this follower has persisted | [`verified`] |
 //! | 3 | the service decides what is a read; a read runs on its replier only | [`read_only`] |
 //! | 4 | an entry's replier is the same in every log | [`log_matching`] |
 //! | 4 | an entry's replier is the same in every execution | [`same_log`] |
@@ -60,6 +62,17 @@
 //! | 9 | a gateway keeps its limit and refuses nothing that it has admitted | [`admission`] |
 //! | 9 | a router uses live workers within their bound, and never idles with work | [`routing`] |
 //!
+//! The checkers in [`process`] follow one process, by the messages that it receives and sends:
+//!
+//! | § | invariant | checker |
+//! |---|---|---|
+//! | 4 | a message states only what its sender has, and may say | [`process::statements`] |
+//! | 3.3 | a leader continues log time from the last heartbeat | [`process::leader_time`] |
+//! | 5.8 | a direct read runs behind a read index from after its arrival | [`process::direct_reads`] |
+//! | 7.5, 7.13 | a new process waits for Welcomes, and for its replay | [`process::restart`] |
+//! | 7.5 | a witness stores what it hears, and accepts no old copy | [`process::witness`] |
+//! | 7.6 to 7.11 | a leader proposes only what its acknowledgements permit | [`process::proposals`] |
+//!
 //! A checker of executed entries gets each operation of a bundle as an entry of its own.
 //!
 //! [`self_check`] lets each core check the invariants of its own data.
@@ -97,6 +110,7 @@ pub mod own_fate;
 pub mod persisted;
 pub mod plain_once;
 pub mod pre_vote;
+pub mod process;
 pub mod read_only;
 pub mod read_places;
 pub mod recent;
@@ -662,6 +676,9 @@ impl Checkers {
         let (me, consensus) = (node.me(), node.consensus());
         let id = me.node();
         node.diverged_at().map_or(Ok(()), |index| self.same_state.distrusts(id, index))?;
+        if consensus.is_leader() {
+            self.check_followers(node)?;
+        }
         let summary = summary(node);
         if self.seen.entry(id).or_default().summary.replace(summary) == Some(summary) {
             return Ok(());
@@ -705,12 +722,28 @@ impl Checkers {
         if self.mode == Mode::Unreplicated { Ok(()) } else { self.check_memory(node) }
     }
 
+    /// Checks the entries for which a leader counts its followers.
+    fn check_followers(&self, node: &Node) -> Result {
+        let consensus = node.consensus();
+        for &follower in consensus.membership().members.keys().filter(|id| **id != node.me()) {
+            if let Some((index, _)) = consensus.peer(follower).filter(|(index, _)| *index > consensus.commit())
+                && let Some(term) = self.matched.term_at(consensus.term(), index)
+            {
+                self.verified.counts(node.me().node(), follower, (index, term))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Checks the new part of a node's log.
     fn scan_log(&mut self, node: &Node) -> Result {
         let (id, consensus) = (node.me().node(), node.consensus());
         let (log, persisted) = (consensus.log(), consensus.persisted());
         let seen = self.seen.entry(id).or_default();
         let unchanged = log.last() >= seen.last && log.term_at(seen.last).is_none_or(|term| term == seen.last_term);
+        if !unchanged {
+            self.matched.removes(id, consensus.term(), (seen.last, seen.last_term))?;
+        }
         let after = |index: LogIndex| if unchanged { (index + 1).max(log.first()) } else { log.first() };
         let (from, persisted_from) = (after(seen.last), after(seen.persisted));
         *seen = Seen { last: log.last(), last_term: log.term_at(log.last()).unwrap_or(0), persisted, ..*seen };

@@ -45,6 +45,19 @@ impl Verified {
         self.holders.entry((index, term)).or_default().insert(node);
     }
 
+    /// Checks that a leader may count `follower` for its entry of this index and term.
+    ///
+    /// # Errors
+    /// The follower has never persisted that entry, which is not committed yet.
+    pub fn counts(&self, leader: NodeId, follower: MemberId, (index, term): (LogIndex, Term)) -> Result {
+        if index <= self.last || self.holders.get(&(index, term)).is_some_and(|held| held.contains(&follower)) {
+            return Ok(());
+        }
+        let rule = "a leader counts only what a follower has persisted (protocol.md §6.2)";
+        let what = format!("counts {follower:?} for entry {index} of term {term}");
+        Err(Violation::RuleBroken { rule, node: leader, what })
+    }
+
     /// Checks a node in term `current` with commit index `index`. `term_at` returns the terms of
     /// its log, and `memberships` are those that its log has from `index` on.
     ///

@@ -21,6 +21,9 @@ pub enum Violation {
     /// See [`super::self_check`].
     #[error("the state of {party} is inconsistent: {what}")]
     InconsistentState { party: Party, what: String },
+    /// See [`super::process`]. `rule` names its section of protocol.md.
+    #[error("{rule}: {node} {what}")]
+    RuleBroken { rule: &'static str, node: NodeId, what: String },
     /// See [`super::exchanges`].
     #[error(
         "no processes answer each other for ever: {from} sends a datagram of the kind {what} after {len} datagrams \

@@ -33,6 +33,7 @@ use super::timer::Timer;
 use super::traces::Traces;
 use super::transit::Datagram;
 use super::volume::Volume;
+use crate::checkers::process::ProcessCheckers;
 use crate::checkers::restored::Restored;
 use crate::checkers::{self, Checkers};
 use crate::event::EventKind;
@@ -483,6 +484,7 @@ impl Host {
             cluster_seed: scramble(drawn),
             ..world.node.clone()
         };
+        let checkers = world.checks.then(|| ProcessCheckers::new(&config, &stored));
         let clock = Clock::start(now, world.clocks, &mut stream(world.seed, "clock", number));
         let node = self
             .volume
@@ -502,7 +504,7 @@ impl Host {
         if let Some(store) = self.volume.archive().store() {
             applier = applier.with_store(Arc::clone(store));
         }
-        self.process = Some(Process::new(node, applier, copies, self.settings.may_halt));
+        self.process = Some(Process::new(node, applier, copies, checkers, self.settings.may_halt));
 
         self.is_gone &= self.member() == Some(me);
         self.identity = Some((me, first));
@@ -545,24 +547,24 @@ impl Host {
     /// schedules the end of the next one. Returns whether the node has learnt of it, which it does not
     /// if it is paused or if that process has ended.
     pub(super) fn end_storage_work(&mut self, notice: Notice, started: u64, timeline: &mut Timeline) -> bool {
-        let Some(node) = self.process.as_mut().map(Process::node_mut) else { return false };
+        let Some(process) = &mut self.process else { return false };
         if started != self.starts || self.backlog.defer(notice) {
             return false;
         }
         let now = self.timer.local(timeline.now());
         let next = match notice {
             Notice::Synced => self.volume.end_sync().map(|(number, next)| {
-                node.handle_persisted(now, number);
+                process.handle_persisted(now, number);
                 next
             }),
             Notice::Archived => self.volume.end_job().map(|(event, next)| {
-                event.into_iter().for_each(|event| node.handle_archive(now, event));
+                event.into_iter().for_each(|event| process.node_mut().handle_archive(now, event));
                 next
             }),
         };
         match next {
             Ok(next) => self.schedule_storage_work(notice, next, timeline),
-            Err(error) => node.handle_storage_error(error),
+            Err(error) => process.node_mut().handle_storage_error(error),
         }
         true
     }
@@ -619,6 +621,7 @@ impl Host {
         if self.volume.has_crashed() {
             return End::Crashed;
         }
+        drained.judge(process.observe(now));
         rested.unwrap_or_else(|error| process.node_mut().handle_storage_error(error));
         // A busy processor acts only at the end of its batch. Otherwise each request that the service
         // finishes would cause an Append at no cost.
@@ -629,7 +632,7 @@ impl Host {
         }
         process.node_mut().set_time_of_day(now, uptime, time_of_day);
         loop {
-            let output = process.node_mut().poll_output(now);
+            let output = process.poll_output(now, self.volume.stored(), drained);
             if !matches!(output, Output::Timeout(..))
                 && let Some(left) = &mut self.crash_after
             {

@@ -835,7 +835,10 @@ impl World {
         &mut self,
         command: impl FnOnce(&mut Node, Instant) -> Result<T, CommandError>,
     ) -> Result<T, CommandError> {
-        let done = self.leader().and_then(|leader| self.call_node(leader, command));
+        let done = self.leader().and_then(|leader| {
+            self.host_mut(leader).process_mut()?.note_command();
+            self.call_node(leader, command)
+        });
         done.unwrap_or(Err(CommandError::NotLeader { leader: None }))
     }
 

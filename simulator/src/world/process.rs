@@ -7,7 +7,7 @@ use hovercraft_core::applier::{Applier, RestoreError, StateDigest, Work};
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::{ArchiveEvent, SnapshotInfo};
-use hovercraft_core::storage::StorageError;
+use hovercraft_core::storage::{StorageError, Stored};
 use hovercraft_core::{Node, Output};
 use r2p2::{Address, Instant};
 
@@ -19,10 +19,11 @@ use super::transit::Datagram;
 use crate::bundles;
 use crate::check::observed::Observed;
 use crate::checkers::notices::{self, Knowledge};
+use crate::checkers::process::ProcessCheckers;
 use crate::checkers::restored::Restored;
 use crate::checkers::self_check::SelfCheck;
 use crate::checkers::{self, Checkers};
-use crate::flight::Party;
+use crate::flight::{Party, message};
 use crate::twin::Twin;
 
 /// Time after which a busy service sends the answers that wait for others of their bundle, as in the
@@ -92,6 +93,8 @@ pub(super) struct Process {
     /// A further applier that continues from snapshots, and must agree too.
     restored: Option<Restored>,
     self_check: SelfCheck,
+    /// `None` in a world without checks.
+    checkers: Option<ProcessCheckers>,
     /// See [`HostSettings::may_halt`](super::HostSettings::may_halt).
     may_halt: bool,
     /// Whether a damaged snapshot has left the applier without a state, so that the node stops.
@@ -103,6 +106,7 @@ impl Process {
         node: Node,
         applier: Applier,
         (twin, restored): (Option<Twin>, Option<Restored>),
+        checkers: Option<ProcessCheckers>,
         may_halt: bool,
     ) -> Self {
         let self_check = SelfCheck::new(Party::Node(node.me().node().0));
@@ -116,6 +120,7 @@ impl Process {
             twin,
             restored,
             self_check,
+            checkers,
             may_halt,
             has_lost_state: false,
         }
@@ -141,13 +146,44 @@ impl Process {
             return Ok(());
         }
         let before = Knowledge::at(what, self.node.consensus());
-        self.node.handle_peer_packet(now, from, packet);
+        let deliver = |node: &mut Node| node.handle_peer_packet(now, from, packet);
+        let checkers = self.checkers.as_mut().filter(|_| ProcessCheckers::inspects(what));
+        match checkers.and_then(|checkers| Some((checkers, message(packet)?))) {
+            Some((checkers, message)) => checkers.receive(now, &mut self.node, &message, deliver)?,
+            None => deliver(&mut self.node),
+        }
+        self.observe(now)?;
         if let Some(before) = before
             && let Some(after) = Knowledge::at(what, self.node.consensus())
         {
             notices::check(self.node.me().node(), before, after)?;
         }
         Ok(())
+    }
+
+    /// Tells the node that its batches up to `number` are safe.
+    pub(super) fn handle_persisted(&mut self, now: Instant, number: u64) {
+        self.checkers.iter_mut().for_each(|checkers| checkers.persisted(now, number));
+        self.node.handle_persisted(now, number);
+    }
+
+    /// Notes that the next step of the node carries out a command of an operator.
+    pub(super) fn note_command(&mut self) {
+        self.checkers.iter_mut().for_each(ProcessCheckers::commanded);
+    }
+
+    /// Checks the steps that the node has just taken.
+    pub(super) fn observe(&mut self, now: Instant) -> checkers::Result {
+        self.checkers.as_mut().map_or(Ok(()), |checkers| checkers.observe(now, &self.node))
+    }
+
+    /// Takes the next output of the node, and checks it. The disk of the node has `stored`.
+    pub(super) fn poll_output(&mut self, now: Instant, stored: Option<&Stored>, drained: &mut Drained) -> Output {
+        let output = self.node.poll_output(now);
+        if let Some(checkers) = &mut self.checkers {
+            drained.judge(checkers.output(now, &self.node, (self.applier.applied(), stored), &output));
+        }
+        output
     }
 
     /// Hands work to a service that needs `service_time` for each request. Returns the work if it

@@ -441,6 +441,10 @@ impl Consensus {
     /// Two of three voters then hold the entries, so an entry of *this term* among them is
     /// committed (§5.6). Returns whether the commit index rose.
     pub fn commit_with_leader(&mut self, leader_persisted: LogIndex) -> bool {
+        verify!(
+            !self.is_leader() && self.is_voter() && self.membership.has_three_voters(),
+            "two are a majority of three"
+        );
         let index = leader_persisted.min(self.verified()).min(self.persisted());
         self.commit_to(index, Some(self.term()))
     }

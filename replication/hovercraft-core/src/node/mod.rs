@@ -480,6 +480,7 @@ impl Node {
 impl Node {
     /// Lets Raft take a step, and carries out its results.
     fn step(&mut self, now: Instant, step: impl FnOnce(&mut Consensus)) {
+        verify!(self.repair.is_none(), "Raft takes no step with an incomplete log");
         self.replica.step(step);
         self.advance(now);
     }
@@ -487,6 +488,7 @@ impl Node {
     /// Proposes entries. Returns whether Raft has taken them; it does not during a leader transfer.
     fn propose(&mut self, now: Instant, entries: Vec<AppendEntry>) -> bool {
         let is_taken = self.replica.propose(entries);
+        assert!(!is_taken || self.replica.is_term_safe(), "a leader proposes only in a persisted term");
         if is_taken {
             self.advance(now);
         }

@@ -131,7 +131,7 @@ impl UnorderedSet {
         }
         let waiting = self.begin_stay(now, arrival, head, body);
         let replaced = self.by_identity.insert(head.identity, self.waiting.push_back(waiting));
-        debug_assert!(replaced.is_none(), "the caller has checked that the request is not in the set");
+        verify!(replaced.is_none(), "the caller has checked that the request is not in the set");
         Ok(self.stays)
     }
 

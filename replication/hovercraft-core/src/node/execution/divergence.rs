@@ -374,6 +374,7 @@ impl Divergence {
 
     /// Stops all use of the state, which is wrong at `index`.
     fn quarantine(&mut self, index: LogIndex, untouched: LogIndex, out: &mut Outbox) {
+        verify!(untouched >= index, "a snapshot from before the difference repairs nothing");
         out.counters_mut().states_diverged += 1;
         (self.diverged_at, self.dispute, self.disputed_at) = (Some(index), None, None);
         self.trusted_from = untouched;
@@ -382,7 +383,7 @@ impl Divergence {
 
     /// Whether the pause after the last repair has ended.
     pub(super) fn may_repair(&self, now: Instant) -> bool {
-        now >= self.repair_at && !self.is_repair_held
+        now >= self.repair_at
     }
 
     /// Notes that a repair installs a snapshot now.

@@ -321,6 +321,8 @@ impl Execution {
                     out.apply(Work::Skip(index, parts));
                 }
             }
+            verify!(index <= raft.commit().min(raft.persisted()), "only committed and persisted entries are executed");
+            verify!(self.replay.next().is_none_or(|next| index <= next), "a replay waits at each stored hash");
             let body = record.body.clone();
             if index < log.first() {
                 self.recalled.0.push_back((index, body.len()));
@@ -447,6 +449,9 @@ impl Execution {
 
     /// Lets the applier continue from a snapshot.
     pub(super) fn install(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
+        verify!(info.index >= self.divergence.trusted_from(), "no snapshot of a diverged state is installed");
+        verify!(!self.divergence.is_repair_held(), "no snapshot replaces a state whose repair is held");
+        verify!(log.term_at(info.index).is_none_or(|term| term == info.term), "the log continues the snapshot");
         self.divergence.note_state_replaced(info.index, out);
         self.replay.pass(info.index, out);
         self.dispatched = info.index;

@@ -412,7 +412,7 @@ impl Aggregation {
     fn announce(&mut self, now: Instant, commit: LogIndex) {
         self.announced = self.announced.max(commit);
         let Some((index, since)) = self.awaited.filter(|(index, _)| *index <= commit) else { return };
-        debug_assert!(index <= self.sent);
+        verify!(index <= self.sent, "only an entry that was sent is awaited");
         self.rtt.sample(now.since(since));
         if !self.unicast {
             self.fruitless = 0;

@@ -413,6 +413,9 @@ impl Replicator {
         invariant!(self.commit_told <= raft.commit(), "the followers were told that {} is committed", self.commit_told);
         let beyond = self.followers.iter().find(|follower| follower.matched.max(follower.sent) > last);
         invariant!(beyond.is_none(), "the log ends at {last}, but a follower has more: {beyond:?}");
+        let mut in_step = self.followers.iter().filter(|follower| follower.in_step);
+        let forgotten = in_step.find(|follower| follower.sent > follower.matched && follower.repeat_at.is_none());
+        invariant!(forgotten.is_none(), "no timer watches the entries in flight to {forgotten:?}");
         Ok(())
     }
 }

@@ -55,6 +55,6 @@ impl AdminRequest {
         let (epoch, entry_index) = (Some(epoch), self.nonce);
         let extensions = Extensions { admin: true, epoch, key, entry_index, ..Extensions::default() };
         let written = write_response(self.rid, extensions, body, packet_max, &mut |packet| send(packet));
-        debug_assert!(written.is_ok(), "a node writes only short replies to operators");
+        verify!(written.is_ok(), "a node writes only short replies to operators");
     }
 }

@@ -225,7 +225,7 @@ impl Outbox {
         let written = write_packets(&head, &body, packet_max, &mut |packet| {
             outputs.push_back(Output::Peers { to, packet });
         });
-        debug_assert!(written.is_ok(), "limits keep internal messages below the maximum R2P2 message");
+        verify!(written.is_ok(), "limits keep internal messages below the maximum R2P2 message");
     }
 
     /// Sends a datagram to a client, gateway or router.
@@ -240,7 +240,7 @@ impl Outbox {
         let written = write_response(rid, extensions, body, BASE_PACKET_MAX, &mut |packet| {
             self.outputs.push_back(Output::Client { to, packet });
         });
-        debug_assert!(written.is_ok(), "the node itself writes only short answers");
+        verify!(written.is_ok(), "the node itself writes only short answers");
     }
 
     /// Answers a request about the node or its group.

@@ -222,6 +222,7 @@ impl Repair {
     /// Drops the needed entry and all later ones.
     fn drop_rest(&mut self, replica: &mut Replica, out: &mut Outbox) {
         let (node, first, last) = (self.config.me.node(), self.position(), self.stored().log.last());
+        verify!(first > self.stored().snapshot_index(), "the entries of a snapshot are never dropped");
         tracing::warn!(%node, first, last, "dropping the entries from a damaged one on");
         out.counters_mut().entries_replaced += last + 1 - first;
         self.restoration.truncate();
@@ -286,6 +287,7 @@ impl Repair {
 
     /// Returns the complete log, and the contents of the storage.
     pub(super) fn finish(self) -> (Restored, Stored) {
+        assert!(self.restoration.needed().is_none(), "a repair ends only with a complete log");
         tracing::info!(node = %self.config.me.node(), last = self.restoration.log().last(), "the log is complete again");
         self.restoration.finish()
     }

@@ -144,6 +144,8 @@ impl Replica {
         execution: &mut Execution,
         out: &mut Outbox,
     ) {
+        verify!(first <= self.raft.log().last() + 1, "a log has no gaps");
+        verify!(self.raft.log().term_at(first) != Some(term), "only a conflicting entry is replaced");
         if first <= self.raft.log().last() && !mutated!(TruncationSkipped) {
             execution.replace_from(first);
             for record in self.raft.log_mut().truncate(first) {
@@ -246,7 +248,8 @@ impl Replica {
     /// Replaces the log by the empty `log` after a received snapshot, which is a step. Returns the
     /// uncommitted records of the old log, the last one first.
     pub(super) fn restore(&mut self, log: Log, known_in: Term) -> Vec<LogRecord> {
-        let commit = self.raft.commit();
+        let (commit, base) = (self.raft.commit(), log.last());
+        assert!(self.raft.log().term_at(base) != log.term_at(base), "a log that continues a snapshot is kept");
         let replaced = self.raft.log_mut().truncate(commit + 1);
         self.raft.restore(log.with_journal(self.config.durable), known_in);
         self.persistence.log_replaced();

@@ -180,7 +180,7 @@ impl Persistence {
 
     /// Lets the next batch store records that the storage has lost. Returns the number of that batch.
     pub(super) fn repair(&mut self, first: LogIndex, records: Vec<StoredRecord>) -> u64 {
-        debug_assert!(self.repaired.is_none() && self.changed.is_none(), "a batch has one run of records");
+        verify!(self.repaired.is_none() && self.changed.is_none(), "a batch has one run of records");
         self.repaired = Some((first, records));
         self.number + 1
     }
@@ -202,6 +202,9 @@ impl Persistence {
     /// Notes the current term and vote.
     pub(super) fn hard_state_is(&mut self, hard_state: HardState) {
         if self.hard_state != hard_state {
+            let HardState { term, vote } = self.hard_state;
+            let is_later = hard_state.term > term || hard_state.term == term && vote.is_none();
+            assert!(is_later, "a node keeps its term and its vote: {hard_state:?} follows {:?}", self.hard_state);
             self.hard_state = hard_state;
             self.hard_state_in = self.number + 1;
         }
@@ -287,11 +290,17 @@ impl Persistence {
             snapshots.written(record);
             records.push(record.into());
         }
-        debug_assert!(
+        verify!(
             records.is_empty() || compacted.is_none_or(|(index, _)| index < first),
             "a batch never compacts its own records"
         );
-        debug_assert_eq!(records.len() as u64, last + 1 - first, "the log keeps records until they are persisted");
+        assert_eq!(records.len() as u64, last + 1 - first, "the log keeps records until they are persisted");
+        verify!(log.last_term() <= self.hard_state.term, "no entry is stored before its term");
+        verify!(
+            compacted
+                .is_none_or(|(index, _)| index <= raft.commit() && snapshots.restorable().any(|it| it.index >= index)),
+            "the journal drops only entries that a snapshot has"
+        );
         if let Some(term) = log.term_at(last).filter(|_| first <= last) {
             self.in_flight.push_back(Written { number, first, last, term });
         }

@@ -263,8 +263,16 @@ impl Snapshots {
         }
         if let Some(before) = self.removable(now, execution.installing().is_some()) {
             self.kept.retain(|kept| kept.info.index >= before);
+            verify!(self.covers_compacted(), "the snapshot before the journal is never removed");
             out.archive(ArchiveWork::RemoveBefore(before));
         }
+    }
+
+    /// Whether a restart would find the entries that the journal has dropped, unless the disk has
+    /// damaged them.
+    fn covers_compacted(&self) -> bool {
+        let is_damaged = !self.damaged.is_empty() || self.retry_at == Some(Instant::FAR_FUTURE);
+        is_damaged || self.compacted <= self.restorable().last().map_or(0, |info| info.index)
     }
 
     /// The index below which snapshots can be removed; `None` if there are none.
@@ -310,6 +318,7 @@ impl Snapshots {
             taking <= raft.commit() || self.progress.0,
             "a snapshot is taken at entry {taking}, which is not committed"
         );
+        invariant!(self.covers_compacted(), "no snapshot has the entries up to {}", self.compacted);
         invariant!(self.config.durable || self.compacted == 0, "a node without a disk has compacted its journal");
         Ok(())
     }
@@ -719,6 +728,8 @@ fn answers(info: &SnapshotInfo, fetch: &SnapshotFetch) -> bool {
 /// Makes the metadata with which a node core can continue from a snapshot of this index.
 fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodies: &Bodies) -> Meta {
     let log = raft.log();
+    assert!(index <= raft.applicable(), "a snapshot has only committed and persisted entries");
+    verify!(!log.precedes_version(index), "no snapshot is taken before the first settings");
     // Later entries may still be replaced. Their requests would then count as ordered although
     // they are not.
     let later: BTreeSet<_> = (index + 1..=log.last())

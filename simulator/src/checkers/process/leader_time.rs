@@ -1,0 +1,88 @@
+//! A leader continues log time from the last heartbeat, by its own monotonic clock (protocol.md
+//! §3.3). A time that is too late ends sessions and leases early. One that is too early extends
+//! them.
+
+use std::time::Duration;
+
+use hovercraft_core::log::entry::{Entry, EntryKind};
+use hovercraft_core::message::{Envelope, Message};
+use hovercraft_core::{LogIndex, Node, Term};
+use r2p2::Instant;
+
+use super::require;
+use crate::checkers::Result;
+
+/// Maximum time without a leader that counts as log time.
+const LEADERLESS_MAX: Duration = Duration::from_secs(1);
+
+/// The account of one process.
+#[derive(Debug, Default)]
+pub struct LeaderTime {
+    /// Log time in the last heartbeat, or when the process has last stepped down.
+    heard: Option<Reading>,
+    /// Log time at the election, while the process leads.
+    elected: Option<Reading>,
+}
+
+/// Log time in a term, at the moment `at` of the process's clock.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    term: Term,
+    time: Instant,
+    at: Instant,
+}
+
+impl LeaderTime {
+    /// Records a message of the present term that the node has accepted.
+    pub fn accepted(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) {
+        if let Message::Heartbeat(heartbeat) = message
+            && node.consensus().other_leader() == Some(envelope.from)
+        {
+            self.heard = Some(Reading { term: envelope.term, time: heartbeat.time, at: now });
+        }
+    }
+
+    /// Records an election. `before` is the last entry of earlier terms.
+    pub fn leads(&mut self, now: Instant, node: &Node, before: LogIndex) {
+        let log = node.consensus().log();
+        let heard = self.heard.filter(|heard| Some(heard.term) >= log.term_at(before));
+        let continued = heard.map_or(Instant::ZERO, |heard| heard.time + now.since(heard.at).min(LEADERLESS_MAX));
+        self.elected =
+            Some(Reading { term: node.consensus().term(), time: continued.max(log.time_at(before)), at: now });
+    }
+
+    /// Records that the process no longer leads the term that it may have led.
+    pub fn steps_down(&mut self, now: Instant) {
+        if let Some(Reading { term, time, at }) = self.elected.take() {
+            self.heard = Some(Reading { term, time: time + now.since(at), at: now });
+        }
+    }
+
+    /// Checks a new entry of the leader.
+    ///
+    /// # Errors
+    /// The entry has another time than the rule gives.
+    pub fn proposes(&self, now: Instant, node: &Node, entry: &Entry) -> Result {
+        let has_no_time = entry.kind == EntryKind::TermStart && entry.time == Instant::ZERO;
+        if has_no_time { Ok(()) } else { self.states(now, node, entry.time) }
+    }
+
+    /// Checks a message that the node sends.
+    ///
+    /// # Errors
+    /// A heartbeat has another time than the rule gives.
+    pub fn sends(&self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) -> Result {
+        match message {
+            Message::Heartbeat(heartbeat) if envelope.term == node.consensus().term() => {
+                self.states(now, node, heartbeat.time)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn states(&self, now: Instant, node: &Node, time: Instant) -> Result {
+        let expected = self.elected.map_or(time, |elected| elected.time + now.since(elected.at));
+        let rule = "log time continues from the last heartbeat, after at most 1 s without a leader (protocol.md §3.3)";
+        require(time == expected, node, rule, || format!("states {time:?} in place of {expected:?}"))
+    }
+}

@@ -1,0 +1,155 @@
+//! A new process is careful until the members have checked its data, and until its replay has given
+//! the stored hashes (protocol.md §7.5, §7.13).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use hovercraft_core::applier::Work;
+use hovercraft_core::message::{Envelope, Message, Welcome};
+use hovercraft_core::storage::Stored;
+use hovercraft_core::{LogIndex, MemberId, Node, NodeConfig, Term};
+use r2p2::Instant;
+
+use super::require;
+use crate::checkers::Result;
+
+const FIRST_VOTE: &str = "a restarted node votes after all Welcomes, or an election timeout later (protocol.md §7.5)";
+const WELCOME: &str = "a follower counts without its leader only after that leader's Welcome (protocol.md §7.5)";
+const SILENCE: &str =
+    "a node is silent about its state until its replay has given the stored hashes (protocol.md §7.13)";
+
+/// The account of one process.
+#[derive(Debug)]
+pub struct Restart {
+    election_timeout: Duration,
+    /// The Welcome that names this process.
+    welcome: Welcome,
+    welcomed_by: BTreeSet<MemberId>,
+    /// When the first batch of the process was safe, so that it could introduce itself.
+    introduced: Option<Instant>,
+    may_vote: bool,
+    /// Number of entries that the follower has committed without a notice.
+    committed_early: u64,
+    /// Index and term of the last entry on the disk at the start, until another leader replaces it.
+    loaded: Option<(LogIndex, Term)>,
+    /// Index of the last stored hash, until the applier has reached it.
+    unverified_until: Option<LogIndex>,
+}
+
+impl Restart {
+    /// Creates the account of a process that starts with the data `stored`.
+    pub fn new(config: &NodeConfig, stored: &Stored) -> Self {
+        let last = stored.log.last();
+        Self {
+            election_timeout: config.timing.election_min(),
+            welcome: Welcome { boot_id: config.boot_id, process: config.process() },
+            welcomed_by: BTreeSet::new(),
+            introduced: None,
+            may_vote: stored.number == 0,
+            committed_early: 0,
+            loaded: Some((last, stored.log.last_term())),
+            unverified_until: stored.hashes.iter().map(|(hash, _)| hash.index).rfind(|index| *index <= last),
+        }
+    }
+
+    /// Records that a batch is safe.
+    pub fn persisted(&mut self, now: Instant) {
+        self.introduced.get_or_insert(now);
+    }
+
+    /// Records a message before the node handles it.
+    pub fn receives(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) {
+        match message {
+            Message::Welcome(welcome) if *welcome == self.welcome => _ = self.welcomed_by.insert(envelope.from),
+            Message::Vote(_) | Message::VoteReply(_) => {
+                let is_welcome = |id: &MemberId| *id == node.me() || self.welcomed_by.contains(id);
+                self.may_vote |= node.membership().members.keys().all(is_welcome)
+                    || self.introduced.is_some_and(|at| now.since(at) >= self.election_timeout);
+            }
+            _ => {}
+        }
+    }
+
+    /// Records that the applier has executed the log up to `applied`.
+    pub fn executed(&mut self, applied: LogIndex) {
+        self.unverified_until.take_if(|until| applied >= *until);
+    }
+
+    /// Checks the state of the node after a step.
+    ///
+    /// # Errors
+    /// A follower has committed early without a Welcome.
+    pub fn observe(&mut self, node: &Node) -> Result {
+        let (log, counters) = (node.consensus().log(), node.counters());
+        if node.damaged_at().is_none() {
+            self.loaded.take_if(|(last, term)| log.term_at(*last) != Some(*term));
+            // An operator may give up damaged entries, or accept a diverged state.
+            self.unverified_until.take_if(|until| *until > log.last() || counters.recoveries > 0);
+        }
+        let before = std::mem::replace(&mut self.committed_early, counters.entries_committed_without_notice);
+        require(before == self.committed_early || self.is_welcome(node), node, WELCOME, || "commits early".to_owned())
+    }
+
+    /// Checks a node that was elected.
+    ///
+    /// # Errors
+    /// It has counted votes too early.
+    pub fn leads(&self, node: &Node) -> Result {
+        let is_alone = node.membership().is_quorum(|id| id == node.me());
+        require(self.may_vote || is_alone, node, FIRST_VOTE, || "counts votes".to_owned())
+    }
+
+    /// Checks a message that the node sends.
+    ///
+    /// # Errors
+    /// The node may not send it yet.
+    pub fn sends(&self, node: &Node, envelope: &Envelope, message: &Message) -> Result {
+        let (sends, is_verified) = (|| format!("sends {message:?}"), self.unverified_until.is_none());
+        match message {
+            Message::VoteReply(reply) => require(self.may_vote || reply.reject, node, FIRST_VOTE, sends),
+            Message::StateHash(hash) => require(is_verified || hash.index == 0, node, SILENCE, sends),
+            Message::AppendAck(ack) => {
+                let is_to_aggregator = ack.arm != 0 && envelope.term == node.consensus().term();
+                require(!is_to_aggregator || self.is_welcome(node), node, WELCOME, sends)?;
+                require(is_verified || ack.fingerprint == 0, node, SILENCE, sends)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks work for the applier.
+    ///
+    /// # Errors
+    /// The work answers a request from before the restart, or uses an unverified state.
+    pub fn gives_work(&mut self, node: &Node, work: &Work) -> Result {
+        let uses_state = match work {
+            Work::Apply(committed) => {
+                let is_old = self.loaded.is_some_and(|(last, _)| committed.index <= last);
+                let rule = "a node answers no request from before its restart (protocol.md §7.5)";
+                return require(!is_old || committed.replayed, node, rule, || format!("answers {committed:?}"));
+            }
+            Work::Install(info) => {
+                self.executed(info.index);
+                false
+            }
+            Work::Snapshot(_) | Work::Checkpoint(_) => true,
+            work => work.is_optional(),
+        };
+        require(!uses_state || self.unverified_until.is_none(), node, SILENCE, || format!("asks for {work:?}"))
+    }
+
+    /// Checks a node that has no more outputs.
+    ///
+    /// # Errors
+    /// The node is ready too early.
+    pub fn settled(&self, node: &Node) -> Result {
+        require(self.unverified_until.is_none() || node.ready_until().is_none(), node, SILENCE, || {
+            "is ready".to_owned()
+        })
+    }
+
+    /// Returns whether the leader of the node, if it knows one, has welcomed this process.
+    fn is_welcome(&self, node: &Node) -> bool {
+        node.consensus().other_leader().is_none_or(|leader| self.welcomed_by.contains(&leader))
+    }
+}

@@ -1,0 +1,196 @@
+//! A message states only what its sender has, and only a node that may say so sends it (protocol.md
+//! §4, §5, §7.5). The receiver cannot check either.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use hovercraft_core::membership::MemberRole::{Learner, Voter};
+use hovercraft_core::message::{Append, Envelope, Holding, Message};
+use hovercraft_core::storage::{Persist, Stored};
+use hovercraft_core::{Destination, Membership, Node, NodeId, Term};
+
+use super::require;
+use crate::checkers::Result;
+use crate::checkers::recent::Recent;
+
+const TRUE: &str = "a message states only what its sender has (protocol.md §4)";
+const PASSIVE: &str = "a node with damaged or old data promises nothing (protocol.md §7.5)";
+const STORED: &str = "a message names the last batch with a promise that is safe (protocol.md §7.5)";
+
+/// Number of requests for votes that are remembered. A vote waits for at most 256 others.
+const CANDIDATES_MAX: usize = 4096;
+
+/// The account of one process.
+#[derive(Debug, Default)]
+pub struct Statements {
+    /// The terms that the process has led.
+    led: BTreeSet<Term>,
+    /// Term and candidate of the requests for votes whose log was at least as new as the node's.
+    candidates: Recent<(Term, NodeId), (), CANDIDATES_MAX>,
+    /// Numbers of the batches with a vote or with entries that are not safe yet.
+    promising: VecDeque<u64>,
+    /// Numbers of the last safe batch, and of the last safe one with a vote or with entries.
+    safe: (u64, u64),
+    /// The latter number when the node last had no output, so before all waiting messages.
+    promised: u64,
+    /// Whether the node was damaged or an old copy at that moment.
+    was_passive: bool,
+}
+
+impl Statements {
+    /// Records that the process leads a term.
+    pub fn leads(&mut self, term: Term) {
+        self.led.insert(term);
+    }
+
+    /// Records a message before the node handles it.
+    pub fn receives(&mut self, node: &Node, envelope: &Envelope, message: &Message) {
+        if let Message::Vote(vote) = message
+            && !vote.pre
+            && (vote.last_term, vote.last) >= node.consensus().last()
+        {
+            self.candidates.get_or_insert_with((envelope.term, envelope.from.node()), || ());
+        }
+    }
+
+    /// Records a batch for the disk.
+    pub fn persists(&mut self, batch: &Persist) {
+        if !batch.is_repair && (batch.hard_state.is_some() || !batch.records.is_empty()) {
+            self.promising.push_back(batch.number);
+        }
+    }
+
+    /// Records that the batches up to `number` are safe.
+    pub fn persisted(&mut self, number: u64) {
+        self.safe.0 = number;
+        while let Some(promised) = self.promising.front().copied().filter(|promised| *promised <= number) {
+            self.promising.pop_front();
+            self.safe.1 = promised;
+        }
+    }
+
+    /// Returns the number of the last safe batch with a vote or with entries.
+    pub fn promised(&self) -> u64 {
+        self.safe.1
+    }
+
+    /// Checks a node that has no more outputs.
+    ///
+    /// # Errors
+    /// The node states that it is ready, although it cannot serve.
+    pub fn settled(&mut self, node: &Node) -> Result {
+        (self.promised, self.was_passive) = (self.safe.1, is_passive(node));
+        let has_role = |members: &Membership| {
+            members.get(node.me()).is_some_and(|me| matches!(me.role, Voter | Learner { promote: false }))
+        };
+        let serves = !self.was_passive
+            && node.diverged_at().is_none()
+            && node.consensus().leader().is_some()
+            && has_role(node.membership())
+            && has_role(node.committed_membership());
+        let rule = "only a sound member with a leader is ready (protocol.md §7.6)";
+        require(serves || node.ready_until().is_none(), node, rule, || "is ready".to_owned())
+    }
+
+    /// Checks a message that the node sends.
+    ///
+    /// # Errors
+    /// The message states something false, or the node may not send it.
+    pub fn sends(&self, node: &Node, to: Destination, envelope: &Envelope, message: &Message) -> Result {
+        let (raft, term, stored) = (node.consensus(), envelope.term, envelope.stored);
+        let sends = || format!("sends {message:?} in term {term}");
+        require((self.promised..=self.safe.0).contains(&stored), node, STORED, || {
+            format!("names batch {stored}; batch {} has a promise, and {} is safe", self.promised, self.safe.0)
+        })?;
+        let is_of_leader = matches!(
+            message,
+            Message::Append(_)
+                | Message::Heartbeat(_)
+                | Message::CommitNotice(_)
+                | Message::TimeoutNow
+                | Message::ReadPlace(_)
+                | Message::Behind(_)
+                | Message::Arm(_)
+        );
+        let rule = "only the leader of a term sends its entries and notices (protocol.md §4)";
+        require(!is_of_leader || self.led.contains(&term), node, rule, sends)?;
+        let is_promise = match message {
+            Message::Vote(vote) => !vote.pre,
+            Message::VoteReply(reply) => !reply.reject,
+            Message::AppendAck(ack) => ack.matched > 0,
+            _ => is_of_leader,
+        };
+        require(!(is_promise && self.was_passive && is_passive(node)), node, PASSIVE, sends)?;
+        if let (Message::VoteReply(reply), Destination::Peer { node: candidate, .. }) = (message, to)
+            && !reply.pre
+            && !reply.reject
+        {
+            let rule = "a node votes only for a log that is at least as new as its own (protocol.md §6.1)";
+            require(self.candidates.contains(&(term, candidate)), node, rule, || format!("votes for {candidate}"))?;
+        }
+        let (log, is_present) = (raft.log(), term == raft.term());
+        if matches!(message, Message::Append(append) if append.arm != 0) && is_present {
+            let is_changing = raft.membership().is_joint() || log.membership_since() > raft.commit();
+            require(!is_changing, node, "no Append is armed during a membership change (protocol.md §6.7)", sends)?;
+        }
+        let is_committed = |index, term| index <= raft.commit() && log.term_at(index).is_none_or(|own| own == term);
+        let is_true = match message {
+            Message::Append(append) => !is_present || is_from_log(node, append),
+            Message::Heartbeat(heartbeat) => {
+                heartbeat.commit <= raft.commit() && (!is_present || heartbeat.last <= log.last())
+            }
+            Message::CommitNotice(notice) => notice.commit <= raft.commit(),
+            Message::AppendAck(ack) => {
+                let has_epoch = ack.arm == 0 || !is_present || ack.epoch == raft.membership().epoch;
+                ack.commit <= raft.commit() && ack.applied <= node.applied() && has_epoch
+            }
+            Message::Vote(vote) => {
+                let is_candidate = is_present && !vote.pre && raft.leader().is_none() && raft.commit() <= vote.last;
+                is_committed(vote.commit, vote.commit_term)
+                    && (!is_candidate || (vote.last_term, vote.last) == raft.last())
+            }
+            Message::VoteReply(reply) => reply.commit == 0 || is_committed(reply.commit, reply.commit_term),
+            Message::Installed(installed) => is_committed(installed.index, installed.term),
+            Message::ReadPlace(place) => place.term == term,
+            Message::StateHash(hash) => hash.index <= raft.commit(),
+            _ => true,
+        };
+        require(is_true, node, TRUE, || format!("{}, but has {raft:?}", sends()))
+    }
+}
+
+/// Checks a message against the safe contents of the sender's disk.
+///
+/// # Errors
+/// A Welcome names a process that a restart would forget, or the node denies an entry that it has.
+pub fn of_disk(node: &Node, stored: &Stored, to: Destination, message: &Message) -> Result {
+    match (message, to) {
+        (Message::Welcome(welcome), Destination::Peer { node: to, .. }) => {
+            let is_stored = stored.peers.iter().any(|peer| peer.member.node() == to && peer.process == welcome.process);
+            let rule = "a node stores the start of a process before it welcomes it (protocol.md §7.5)";
+            require(is_stored, node, rule, || format!("sends {to} {welcome:?}, and has stored {:?}", stored.peers))
+        }
+        (Message::RepairReply(reply), _) if matches!(reply.holding, Holding::Absent { .. }) => {
+            let (index, term) = (reply.fetch.index, Some(reply.fetch.term));
+            let is_kept = node.damaged_at().is_some() || node.consensus().log().term_at(index) == term;
+            require(!is_kept || stored.log.term_at(index) != term, node, TRUE, || format!("denies entry {index}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn is_passive(node: &Node) -> bool {
+    node.damaged_at().is_some() || node.old_copy().is_some()
+}
+
+/// Returns whether an Append agrees with the log of its leader, as far as that is in memory.
+fn is_from_log(node: &Node, append: &Append) -> bool {
+    let (raft, log) = (node.consensus(), node.consensus().log());
+    let mut entries = append.entries.0.iter().zip(append.prev + 1..);
+    append.last() <= log.last()
+        && append.commit <= raft.commit()
+        && append.persisted <= raft.persisted()
+        && log.term_at(append.prev).is_none_or(|term| term == append.prev_term)
+        && entries.all(|(item, index)| {
+            log.get(index).is_none_or(|record| (record.term, &record.entry) == (append.entries_term, &item.entry))
+        })
+}
