@@ -5,7 +5,7 @@ use std::time::Duration;
 use hovercraft_core::{Incarnation, LogIndex};
 use r2p2::client::Kind;
 use simulator::registers::Request;
-use simulator::world::StoreDamage;
+use simulator::world::{DiskConfig, StoreDamage};
 use simulator::{Registers, World};
 
 use super::disks::{add, confirm, counters, durable, take_snapshot};
@@ -305,5 +305,23 @@ fn a_compacted_entry_is_replaced_by_a_snapshot() {
     world.kill(leader);
     start_damaged(&mut world, damaged, index);
     assert_eq!(call(&mut world, 0, Request::Get(1)), 101);
+    converge(&mut world);
+}
+
+/// The checkers fail if the node reports the snapshot before its journal has recorded it.
+#[test]
+fn a_repaired_node_reports_its_snapshot_only_when_its_journal_has_it() {
+    let (mut world, leader) = durable();
+    let (damaged, other) = others(leader);
+    let index = write(&mut world, 0);
+    damage(&mut world, damaged, index);
+    add(&mut world, 100, 0);
+    [leader, other].into_iter().for_each(|id| take_snapshot(&mut world, id));
+    world.run_for(Duration::from_millis(30));
+    // Several heartbeats arrive during each sync, and the leader then says that the node is behind.
+    let slow = DiskConfig { latency: Duration::from_millis(40), jitter: Duration::ZERO };
+    world.host_mut(damaged).volume_mut().set_speed(slow);
+    start_damaged(&mut world, damaged, index);
+    assert!(world.run_until(SECOND * 5, |world| last(world, damaged) == last(world, leader)));
     converge(&mut world);
 }
