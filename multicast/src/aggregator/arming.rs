@@ -211,6 +211,18 @@ impl Arming {
         }
     }
 
+    /// Checks that no member is ahead of the leader's log, and that the commit index is the highest
+    /// one of the term that a majority of the voters has.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let ahead = self.members.iter().find(|member| member.matched.max(member.applied) > self.last);
+        invariant!(ahead.is_none(), "{ahead:?} is beyond the leader's last index {}", self.last);
+        let voters = || self.members.iter().filter(|member| member.voter).map(|member| member.matched);
+        let has_majority = |index: &LogIndex| 2 * voters().filter(|has| has >= index).count() > voters().count();
+        let commit = voters().filter(|index| *index >= self.first && has_majority(index)).max().unwrap_or(0);
+        invariant!(commit == self.commit, "the commit index is {}, but a majority has {commit}", self.commit);
+        Ok(())
+    }
+
     fn take_early(&mut self, now: Instant, config: &AggregatorConfig) {
         let last = self.last;
         for member in &mut self.members {

@@ -161,6 +161,14 @@ impl Aggregator {
         self.armed[at].as_ref().map(|arming| arming.id)
     }
 
+    /// Checks the invariants of the aggregator, for tests and simulations.
+    ///
+    /// # Errors
+    /// A description of the first invariant that does not hold, which is a bug in the aggregator.
+    pub fn check(&self) -> Result<(), String> {
+        self.armed.iter().flatten().try_for_each(Arming::check)
+    }
+
     fn place(&self, group: GroupId) -> Option<usize> {
         self.config.groups.iter().position(|config| config.group == group)
     }
@@ -315,7 +323,7 @@ impl Aggregator {
         };
         let mut only = Bytes::new();
         let written = write_packets(&head, &message.finish(), HEADER_LEN + PAYLOAD_MAX, &mut |packet| only = packet);
-        debug_assert!(written.is_ok(), "a message with 16 members fits into one packet");
+        verify!(written.is_ok(), "a message with 16 members fits into one packet");
         only
     }
 }

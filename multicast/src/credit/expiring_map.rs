@@ -82,6 +82,11 @@ impl<K: Copy + Eq + Hash, V> ExpiringMap<K, V> {
         Some(self.entries.remove(self.handles.remove(key)?).value)
     }
 
+    /// Returns key, value and end of each entry, oldest first.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V, Instant)> {
+        self.entries.iter().map(|entry| (&entry.key, &entry.value, entry.end))
+    }
+
     /// Returns the oldest entry.
     pub(crate) fn oldest(&self) -> Option<(K, &V)> {
         let entry = self.entries.get(self.entries.front()?);

@@ -73,6 +73,11 @@ impl<O: Copy> Credits<O> {
         self.held.get(rpc)
     }
 
+    /// Returns the credits in use, oldest first.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&RpcId, &Held<O>)> {
+        self.held.iter().map(|(rpc, held, _)| (rpc, held))
+    }
+
     /// Gives a credit to a request, and returns whether one was available. If the request holds a
     /// credit already, the new one replaces it and the old one counts as returned.
     pub fn charge(&mut self, now: Instant, rpc: RpcId, owner: O) -> bool {

@@ -123,6 +123,17 @@ impl Directory {
         self.reach.iter().filter(|(_, reach)| reach.needs_copies).map(|(at, _)| *at)
     }
 
+    /// Checks that each member may send FEEDBACK, and that requests are sent to it.
+    pub(super) fn check(&self) -> Result<(), String> {
+        for NodeAddresses { requests, group_requests } in &self.members {
+            invariant!(self.is_node(*requests), "the member at {requests} is no known node");
+            let needs_copies = self.reach.get(requests).is_some_and(|reach| reach.needs_copies);
+            let receiver = self.multicast.map_or(*group_requests, |group| if needs_copies { *requests } else { group });
+            invariant!(self.receivers.contains(&receiver), "the member at {requests} gets no requests");
+        }
+        Ok(())
+    }
+
     fn choose_receivers(&mut self) {
         self.receivers = match self.multicast {
             Some(group) => std::iter::once(group).chain(self.unreached()).collect(),

@@ -174,6 +174,29 @@ impl Gateway {
     pub const fn credits(&self) -> &crate::credit::CreditsCounters {
         self.credits.counters()
     }
+
+    /// Returns whether this request holds a credit.
+    pub fn has_credit(&self, rpc: &RpcId) -> bool {
+        self.credits.get(rpc).is_some()
+    }
+
+    /// Checks the invariants of the gateway, for tests and simulations.
+    ///
+    /// # Errors
+    /// A description of the first invariant that does not hold, which is a bug in the gateway.
+    pub fn check(&self) -> Result<(), String> {
+        let (credits, timeout) = (|| self.credits.iter().map(|(_, held)| held), self.next_timeout());
+        invariant!(self.shares.are(credits().map(|held| (held.owner.0, 1))), "the shares differ from the credits");
+        let deadlines = credits().map(|held| held.since + self.config.credit_deadline);
+        let mut ends = deadlines.chain(self.refused.iter().map(|(.., end)| end));
+        invariant!(ends.all(|end| timeout <= end + SLACK), "a credit or a refusal ends before {timeout:?}");
+        self.directory.check()
+    }
+
+    fn next_timeout(&self) -> Instant {
+        let ends = [self.credits.next_expiry(), self.admitted.next_end(), self.refused.next_end()];
+        ends.into_iter().flatten().min().map_or(Instant::FAR_FUTURE, |end| end + SLACK)
+    }
 }
 
 impl Role for Gateway {
@@ -204,14 +227,11 @@ impl Role for Gateway {
     fn handle_timeout(&mut self, now: Instant) {
         self.expire(now);
         while self.refused.pop_ended(now).is_some() {}
+        verify!(self.next_timeout() > now, "a timeout handles all that is due");
     }
 
     fn poll_output(&mut self, _: Instant) -> Output {
-        if let Some(output) = self.outputs.pop_front() {
-            return output;
-        }
-        let ends = [self.credits.next_expiry(), self.admitted.next_end(), self.refused.next_end()];
-        Output::Timeout(ends.into_iter().flatten().min().map_or(Instant::FAR_FUTURE, |end| end + SLACK))
+        self.outputs.pop_front().unwrap_or_else(|| Output::Timeout(self.next_timeout()))
     }
 
     fn counters(&self) -> Vec<(String, u64)> {

@@ -135,6 +135,22 @@ impl Router {
     pub fn workers(&self) -> impl Iterator<Item = (Address, usize)> {
         self.workers.iter()
     }
+
+    /// Checks the invariants of the router, for tests and simulations.
+    ///
+    /// # Errors
+    /// A description of the first invariant that does not hold, which is a bug in the router.
+    pub fn check(&self) -> Result<(), String> {
+        let timeout = self.next_timeout().unwrap_or(Instant::FAR_FUTURE);
+        for (rpc, held) in self.credits.iter() {
+            invariant!(timeout <= held.since + self.config.credit_deadline, "the credit of {rpc:?} has no timer");
+            let is_at_worker = self.workers.address(held.owner).is_some();
+            invariant!(!is_at_worker || !self.waiting.contains(rpc), "{rpc:?} waits, although a worker has it");
+        }
+        let credits_of = |worker| self.credits.iter().filter(|(_, held)| held.owner == worker).count();
+        self.workers.check(timeout, self.config.silence, credits_of)?;
+        self.waiting.check(timeout)
+    }
 }
 
 impl Role for Router {
@@ -179,6 +195,7 @@ impl Role for Router {
             self.counters.requests_refused_waited_too_long += 1;
             self.refuse(rpc, &extensions);
         }
+        verify!(self.next_timeout().is_none_or(|at| at > now), "a timeout handles all that is due");
     }
 
     fn poll_output(&mut self, _: Instant) -> Output {
@@ -265,6 +282,15 @@ impl Router {
             self.counters.credits_exhausted += 1;
             return false;
         }
+        verify!(
+            !matches!(self.config.choice, Choice::Jbsq | Choice::ShortestQueue)
+                || self
+                    .workers()
+                    .map(|(at, unanswered)| (unanswered, at != address))
+                    .min()
+                    .is_some_and(|least| !least.1),
+            "the chosen worker has the fewest unanswered requests"
+        );
         self.workers.burden(worker);
         for packet in packets {
             self.pass_on(rpc, address, packet.clone());

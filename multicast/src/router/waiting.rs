@@ -101,6 +101,14 @@ impl Waiting {
         Some((rpc, extensions.unwrap_or_default()))
     }
 
+    /// Checks the sum of the bytes, and that no request becomes too old before the next `timeout`.
+    pub(super) fn check(&self, timeout: Instant) -> Result<(), String> {
+        let bytes: usize = self.requests.iter().flat_map(|(_, request, _)| &request.packets).map(Bytes::len).sum();
+        invariant!(bytes == self.bytes, "the queue counts {} of {bytes} bytes", self.bytes);
+        invariant!(self.requests.iter().all(|(.., end)| timeout <= end), "a waiting request has no timer");
+        Ok(())
+    }
+
     pub(super) fn next_old(&self) -> Option<Instant> {
         self.requests.next_end()
     }

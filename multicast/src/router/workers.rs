@@ -163,6 +163,22 @@ impl Workers {
         free.min_by_key(|(_, worker)| key(worker)).map(|(index, _)| index)
     }
 
+    /// Checks that each worker has an address of its own, counts its credits, and cannot become
+    /// silent before the router's next `timeout`.
+    pub(super) fn check(
+        &self,
+        timeout: Instant,
+        silence: Duration,
+        credits_of: impl Fn(WorkerRef) -> usize,
+    ) -> Result<(), String> {
+        for (at, Worker { me, unanswered, heard, .. }) in self.all.iter().enumerate() {
+            invariant!(self.all[..at].iter().all(|other| other.me.address != me.address), "{me:?} shares its address");
+            invariant!(*unanswered == credits_of(*me), "{me:?} counts {unanswered} of {} requests", credits_of(*me));
+            invariant!(timeout <= *heard + silence, "the silence of {me:?} has no timer");
+        }
+        Ok(())
+    }
+
     /// Adds an unanswered request to a worker.
     pub(super) fn burden(&mut self, worker: WorkerRef) {
         if let Some(known) = self.all.iter_mut().find(|known| known.me == worker) {
@@ -174,7 +190,7 @@ impl Workers {
     /// again.
     pub(super) fn relieve(&mut self, worker: WorkerRef) {
         if let Some(known) = self.all.iter_mut().find(|known| known.me == worker) {
-            debug_assert!(known.unanswered > 0, "each credit returns once");
+            verify!(known.unanswered > 0, "each credit returns once");
             known.unanswered = known.unanswered.saturating_sub(1);
         }
     }

@@ -1,5 +1,7 @@
 //! The numbers that a sender has used under one salt.
 
+use r2p2::verify;
+
 /// Remembers which of the latest numbers were seen. Older numbers count as seen.
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
@@ -12,7 +14,7 @@ pub(crate) struct Window {
 impl Window {
     /// Creates a window of `len` numbers, a power of two from 64 on. No number was seen.
     pub(crate) fn new(len: u64) -> Self {
-        debug_assert!(len.is_power_of_two() && len >= 64);
+        verify!(len.is_power_of_two() && len >= 64, "a window consists of whole words");
         Self { bits: vec![0; (len / 64) as usize].into(), next: 0 }
     }
 
@@ -37,7 +39,7 @@ impl Window {
 
     /// Counts a new number as seen.
     pub(crate) fn insert(&mut self, number: u64) {
-        let len = self.len();
+        let (len, skipped) = (self.len(), self.next..number);
         if number >= self.next {
             // The positions of the numbers in between had other numbers before.
             if number - self.next >= len {
@@ -56,6 +58,7 @@ impl Window {
         }
         let bit = number & (len - 1);
         self.bits[(bit / 64) as usize] |= 1 << (bit % 64);
+        verify!(skipped.rev().take(63).all(|late| self.is_new(late)), "an overtaken packet is no copy");
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 
 use ahash::RandomState;
-use r2p2::{Address, mutated};
+use r2p2::{Address, mutated, verify};
 
 use crate::key::{GateKey, Purpose};
 use crate::packet::{SaltId, Sealed, Traffic};
@@ -125,7 +125,12 @@ impl Windows {
         let proved_at = if all_before { seal.number() } else { 0 };
         self.known.insert(seal.salt_id(), Known { gate, traffic, window, proved_at, source: None });
         self.by_age.push_back((now, seal.salt_id(), seal.salt(), owner));
+        verify!(self.is_consistent(), "each salt has one window, and is counted once");
         true
+    }
+
+    fn is_consistent(&self) -> bool {
+        [self.by_age.len(), self.counts.values().sum()] == [self.known.len(); 2]
     }
 
     /// Removes the salts that their senders have replaced by now.
@@ -142,6 +147,11 @@ impl Windows {
                 Some(count) if *count > 1 => *count -= 1,
                 _ => _ = self.counts.remove(&owner),
             }
+            verify!(self.is_consistent(), "a forgotten salt is no longer counted");
+            verify!(
+                salt.is_from_the_future(since) || !self.is_fresh(since, salt),
+                "a forgotten salt needs a proof, also if the clock is set back"
+            );
         }
     }
 }

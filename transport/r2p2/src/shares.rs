@@ -48,6 +48,13 @@ impl Shares {
         }
     }
 
+    /// Returns whether each key holds the sum of its `amounts`, and no other key holds anything.
+    pub fn are(&self, amounts: impl Iterator<Item = (u32, usize)>) -> bool {
+        let mut sums = BTreeMap::<u32, usize>::new();
+        amounts.for_each(|(key, amount)| *sums.entry(key).or_default() += amount);
+        sums.values().sum::<usize>() == self.total() && sums.iter().all(|(key, sum)| self.held(*key) == *sum)
+    }
+
     fn set_other(&mut self, key: u32, held: usize) {
         let before = if held == 0 { self.others.remove(&key) } else { self.others.insert(key, held) };
         self.of_others = self.of_others + held - before.unwrap_or(0);

@@ -290,7 +290,7 @@ impl Answering {
         invariant!(self.origin.cluster == settings.cluster, "answers name the cluster of the settings in force");
         let reply_max = self.reply.as_bytes().len() + self.reply.remaining();
         invariant!(reply_max == settings.reply_max, "replies have the maximum length of the settings in force");
-        Ok(())
+        self.responses.alone.check()
     }
 }
 

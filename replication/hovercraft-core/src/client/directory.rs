@@ -142,6 +142,11 @@ impl Directory {
         self.learnt.iter().rev().chain(&self.seeds).nth(turn).copied()
     }
 
+    /// Returns whether [`known`](Self::known) visits this address.
+    pub(super) fn knows(&self, address: Address) -> bool {
+        self.learnt.contains(&address) || self.seeds.contains(&address)
+    }
+
     pub(super) fn known_len(&self) -> usize {
         self.learnt.len() + self.seeds.len()
     }

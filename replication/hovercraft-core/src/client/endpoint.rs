@@ -281,6 +281,19 @@ impl Endpoint {
         self.core.outstanding() - self.search.outstanding()
     }
 
+    /// Checks the invariants of the endpoint and of its core, for tests and simulations.
+    ///
+    /// # Errors
+    /// A description of the first invariant that does not hold, which is a bug in the client.
+    pub fn check(&self) -> Result<(), String> {
+        let nodes = &self.core.config().nodes;
+        invariant!(*nodes == self.directory.addresses(), "the core sends to {nodes:?}, not to the members");
+        let unknown = nodes.iter().find(|node| !self.directory.knows(**node));
+        invariant!(unknown.is_none(), "the search would not ask the member at {unknown:?}");
+        invariant!(self.search.outstanding() <= self.core.outstanding(), "the search awaits an ended question");
+        self.core.check()
+    }
+
     /// The client core, for inspection.
     pub fn core(&self) -> &Client {
         &self.core

@@ -194,14 +194,19 @@ impl Search {
             self.counters.other_cluster += 1;
             return None;
         }
-        let is_first = directory.epoch() == 0;
+        let before = directory.epoch();
         if !directory.learn(&report.membership) {
             self.counters.nothing_new += 1;
             return None;
         }
+        verify!(directory.epoch() > before, "a client adopts only a newer membership");
+        verify!(
+            !core.config().needs_cluster || report.cluster.0 == core.cluster(),
+            "a client adopts only the members of its own cluster"
+        );
         self.counters.found += 1;
         // Every new client learns the members once, and a front end has one for each session.
-        if !is_first {
+        if before != 0 {
             tracing::info!(epoch = directory.epoch(), nodes = ?directory.nodes(), "the membership has changed");
         }
         core.set_nodes(now, &directory.addresses());

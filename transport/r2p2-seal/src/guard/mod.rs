@@ -9,7 +9,7 @@ use std::ops::Range;
 use ahash::RandomState;
 use bytes::{Buf, Bytes};
 use r2p2::wire::{Answered, HEADER_LEN, HEADER_LEN_MAX, Header, KEY_LEN, MAGIC, MessageType, Packet, SEAL_LEN};
-use r2p2::{Address, mutated};
+use r2p2::{Address, mutated, verify};
 
 use crate::attempts::Attempts;
 use crate::key::{GateKey, Key, KeyName, Purpose, Secret};
@@ -443,6 +443,7 @@ impl Guard {
         };
         let Some(range) = opened else { return refuse(&mut self.counters.packets_refused_forged) };
         known.window.insert(seal.number().into());
+        verify!(!known.window.is_new(seal.number().into()), "an accepted number is used up");
         Some(range)
     }
 

@@ -643,6 +643,7 @@ impl Client {
         self.downloads.check(|ticket| operations.find(ticket).is_some())?;
         self.routing.check(config)?;
         self.paths.check(config)?;
+        self.reassembler.check()?;
         invariant!(operations.held() <= config.held_max, "{} operations are held", operations.held());
         invariant!(operations.in_flight() <= config.outstanding_max, "{} are in flight", operations.in_flight());
         invariant!(operations.admin_in_flight() <= config.admin_max, "{} admin requests", operations.admin_in_flight());

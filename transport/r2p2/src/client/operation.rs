@@ -381,7 +381,8 @@ impl Operation {
         if let Bundling::Carrier(bundle) = &self.bundling {
             head.extensions.bundle = Some(self.operations() as u8);
             let written = write_chosen_packets(&head, &bundle.body, config.packet_max, 0..1, emit);
-            return debug_assert!(written == Ok(1), "a bundle fits one packet: {written:?}");
+            verify!(written == Ok(1), "a bundle fits one packet: {written:?}");
+            return;
         }
         let has_several_packets = head.extensions.header_len() + self.body.len() > config.packet_max;
         let written = match &mut self.role {
@@ -414,7 +415,7 @@ impl Operation {
                 }
             }
         };
-        debug_assert!(written.is_ok(), "a body within request_max fits into the packets: {written:?}");
+        verify!(written.is_ok(), "a body within request_max fits into the packets: {written:?}");
     }
 
     /// Emits all packets but the first, after a server has acknowledged the first. Returns `false`
@@ -425,7 +426,7 @@ impl Operation {
         let extensions = Extensions { entry_index: nonce, ..Extensions::default() };
         let head = MessageHead { kind: MessageType::Request, policy: self.policy(config), rid: self.rid, extensions };
         let written = write_later_packets(&head, &self.body, config.packet_max, emit);
-        debug_assert!(written.is_ok(), "the first packet was written with the same limits: {written:?}");
+        verify!(written.is_ok(), "the first packet was written with the same limits: {written:?}");
         true
     }
 

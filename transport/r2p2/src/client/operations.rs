@@ -98,7 +98,7 @@ impl Operations {
     pub(super) fn insert(&mut self, operation: Operation) -> Ticket {
         self.serial += 1;
         let slot = self.vacant.pop().unwrap_or(self.slots.len() as u32);
-        debug_assert!((slot as usize) < SLOTS_MAX);
+        verify!((slot as usize) < SLOTS_MAX, "the limits of the configuration bound the slots");
         let ticket = Ticket(self.serial << SLOT_BITS | u64::from(slot));
         let filled = Slot { ticket, wake: None, operation: Some(operation) };
         match self.slots.get_mut(slot as usize) {
@@ -134,7 +134,7 @@ impl Operations {
     /// `wait` is its first retransmission timeout.
     pub(super) fn start(&mut self, now: Instant, ticket: Ticket, role: Role, wait: Duration) {
         let (Some(rid), Some(operation)) = (self.rids.allocate(ticket), self.find_mut(ticket)) else {
-            debug_assert!(false, "at most half of all rids are in flight");
+            verify!(false, "at most half of all rids are in flight");
             return;
         };
         operation.start(now, role, rid, wait);

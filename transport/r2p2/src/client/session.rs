@@ -85,10 +85,10 @@ impl Session {
             .and_then(|offset| usize::try_from(offset).ok())
             .and_then(|offset| self.ended.get_mut(offset));
         let Some(flag) = flag else {
-            debug_assert!(false, "seq {seq} ended without being outstanding");
+            verify!(false, "seq {seq} ended without being outstanding");
             return;
         };
-        debug_assert!(!*flag, "seq {seq} ended twice");
+        verify!(!*flag, "seq {seq} ended twice");
         *flag = true;
         self.outstanding -= 1;
         while self.ended.front() == Some(&true) {

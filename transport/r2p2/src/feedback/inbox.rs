@@ -85,6 +85,7 @@ impl Inbox {
         for (number, item) in (first..).zip(items) {
             let Ok(item) = Feedback::parse(item) else { continue };
             if stream.is_new(number, &mut counters.feedback_lost) {
+                verify!(stream.has(number), "a number that has counted is remembered");
                 counters.feedback_accepted += 1;
                 take(item);
             } else {
@@ -124,6 +125,12 @@ impl Inbox {
 }
 
 impl Stream {
+    /// Returns whether a number within the window was received.
+    fn has(&self, number: u64) -> bool {
+        let (word, bit) = place(number);
+        number <= self.highest && self.seen[word] & bit != 0
+    }
+
     /// Records a number and returns whether it is new.
     fn is_new(&mut self, number: u64, lost: &mut u64) -> bool {
         if number + WINDOW <= self.highest {

@@ -166,6 +166,29 @@ impl Reassembler {
     pub const fn counters(&self) -> &ReassemblyCounters {
         &self.counters
     }
+
+    /// Checks that the indexes and the sums describe exactly the incomplete messages, for tests and
+    /// simulations.
+    ///
+    /// # Errors
+    ///
+    /// A description of the first invariant that does not hold, which is a bug in the reassembler.
+    pub fn check(&self) -> Result<(), String> {
+        let (slots, limits) = (&self.slots, &self.limits);
+        for (serial, slot) in slots {
+            let has_peer = self.by_peer.get(&slot.key.from).is_some_and(|peer| peer.contains(serial));
+            invariant!(has_peer && self.by_key.get(&slot.key) == Some(serial), "{:?} is not indexed", slot.key);
+            invariant!(slot.is_consistent(), "the packets of {:?} are miscounted", slot.key);
+        }
+        let indexed = [self.by_key.len(), self.by_peer.values().map(BTreeSet::len).sum()];
+        invariant!(indexed == [slots.len(); 2], "{indexed:?} of {} incomplete messages are indexed", slots.len());
+        let is_bounded = self.by_peer.values().all(|peer| (1..=limits.slots_per_peer).contains(&peer.len()));
+        invariant!(is_bounded && slots.len() <= limits.slots_max, "too many messages are incomplete");
+        invariant!(self.shares.are(slots.values().map(|slot| (slot.key.client_key, 1))), "slots are miscounted");
+        let is_summed = self.bytes.are(slots.values().map(|slot| (slot.key.client_key, slot.charge())));
+        invariant!(is_summed && self.held_bytes() <= limits.bytes_max, "slots count as {} bytes", self.held_bytes());
+        Ok(())
+    }
 }
 
 /// Assembly of packets.
@@ -269,7 +292,7 @@ impl Reassembler {
     fn add(&mut self, serial: Serial, piece: Piece<'_>) -> Result<Progress, Reject> {
         let limit = self.limits.len_max(piece.header);
         let Some(slot) = self.slots.get_mut(&serial) else {
-            debug_assert!(false, "every serial in by_key has a slot");
+            verify!(false, "every serial in by_key has a slot");
             return Ok(Progress::Partial);
         };
         if slot.too_long {
@@ -300,7 +323,7 @@ impl Reassembler {
         self.make_room(serial, before, needed);
         let Some(slot) = self.slots.get_mut(&serial) else { return Ok(Progress::Partial) };
         slot.insert(piece, limit);
-        debug_assert!(slot.charge() <= needed, "charge_with is an upper bound on the charge after insert");
+        verify!(slot.charge() <= needed, "charge_with is an upper bound on the charge after insert");
         let (complete, started) = (slot.complete(), slot.started);
         self.bytes.change(slot.key.client_key, before, slot.charge());
 
@@ -309,6 +332,7 @@ impl Reassembler {
         };
         self.remove(serial);
         self.check_digest(&head.extensions, &body)?;
+        verify!(body.len() == len, "a complete message has the bytes of each packet once");
         let MessageHead { kind, policy, rid, extensions } = head;
         Ok(Progress::Complete(Message { kind, policy, rid, extensions, body: body.into() }, started))
     }
@@ -318,7 +342,7 @@ impl Reassembler {
     fn make_room(&mut self, serial: Serial, before: usize, needed: usize) {
         while self.bytes.total() - before + needed > self.limits.bytes_max {
             let Some(oldest) = self.dispensable(serial, &self.bytes) else {
-                debug_assert!(needed > self.limits.bytes_max, "all held bytes belong to slots");
+                verify!(needed > self.limits.bytes_max, "all held bytes belong to slots");
                 break;
             };
             self.remove(oldest);
@@ -336,7 +360,7 @@ impl Reassembler {
 
     fn remove(&mut self, serial: Serial) {
         let Some(slot) = self.slots.remove(&serial) else {
-            debug_assert!(false, "callers pass serials of existing slots");
+            verify!(false, "callers pass serials of existing slots");
             return;
         };
         self.bytes.remove(slot.key.client_key, slot.charge());

@@ -289,6 +289,12 @@ impl Slot {
         self.waiting_bytes = 0;
     }
 
+    /// Returns whether the stored packets follow a gap, and have the counted bytes.
+    pub(super) fn is_consistent(&self) -> bool {
+        self.waiting.first_key_value().is_none_or(|(index, _)| *index > self.next)
+            && self.waiting.values().map(|body| body.len()).sum::<usize>() == self.waiting_bytes
+    }
+
     /// Returns head and body once all packets have arrived.
     pub(super) fn complete(&mut self) -> Option<(MessageHead, Vec<u8>)> {
         if self.total != Some(self.next) {

@@ -68,6 +68,14 @@ impl Acknowledged {
         }
     }
 
+    /// Checks that each id will be forgotten, and that each completed one is known.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let queued: BTreeMap<RpcId, Instant> = self.oldest_first.iter().map(|(at, id)| (*id, *at)).collect();
+        invariant!(self.at.iter().all(|(id, at)| queued.get(id) == Some(at)), "an acknowledged id never expires");
+        invariant!(self.completed.values().all(|id| self.at.contains_key(id)), "a completed id is not acknowledged");
+        Ok(())
+    }
+
     fn forget_completion(&mut self, id: RpcId) {
         if self.completed.get(&id.0.ip()) == Some(&id) {
             self.completed.remove(&id.0.ip());

@@ -284,6 +284,18 @@ impl Server {
     pub const fn reassembler(&self) -> &Reassembler {
         &self.reassembler
     }
+
+    /// Checks the invariants of the server, for tests and simulations.
+    ///
+    /// # Errors
+    ///
+    /// A description of the first invariant that does not hold, which is a bug in the server.
+    pub fn check(&self) -> Result<(), String> {
+        let bytes: usize = self.events.iter().map(ServerEvent::bytes).sum();
+        invariant!(bytes == self.events_bytes, "the server counts {} of {bytes} bytes of events", self.events_bytes);
+        self.acknowledged.check()?;
+        self.reassembler.check()
+    }
 }
 
 /// Returns the head of an answer. As in the C implementation it has the request's rid and always

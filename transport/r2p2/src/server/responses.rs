@@ -117,6 +117,20 @@ impl Responses {
         self.evicted
     }
 
+    /// Checks that the order of use and the bytes describe exactly the kept responses, for tests and
+    /// simulations.
+    ///
+    /// # Errors
+    ///
+    /// A description of the first invariant that does not hold.
+    pub fn check(&self) -> Result<(), String> {
+        let is_ordered = self.kept.iter().all(|(name, kept)| self.by_use.get(&kept.used) == Some(name));
+        invariant!(is_ordered && self.by_use.len() == self.kept.len(), "the order of use has other responses");
+        let costs = self.kept.iter().map(|(name, kept)| (name.key, kept.body.len() + RESPONSE_COST));
+        invariant!(self.bytes.are(costs), "the kept responses do not have {} bytes", self.held_bytes());
+        Ok(())
+    }
+
     fn keep(&mut self, name: Name, mut head: MessageHead, body: &[u8]) {
         let first_unacked = head.extensions.session.map_or(0, |session| session.first_unacked);
         let acknowledged = Name { seq: 0, index: 0, ..name }..Name { seq: first_unacked, index: 0, ..name };

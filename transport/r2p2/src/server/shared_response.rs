@@ -74,7 +74,7 @@ impl SharedResponse {
         };
         let head = response_head(rid, extensions);
         let written = write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet));
-        debug_assert!(written.is_ok(), "the items leave room for any header: {written:?}");
+        verify!(written.is_ok(), "the items leave room for any header: {written:?}");
         self.items.clear();
     }
 }

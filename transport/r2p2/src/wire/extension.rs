@@ -414,7 +414,7 @@ impl Extensions {
             value[..4].copy_from_slice(&number.to_be_bytes());
             value[4] = rights;
         }
-        debug_assert!(rest.is_empty(), "header_len equals the number of bytes written");
+        verify!(rest.is_empty(), "header_len equals the number of bytes written");
     }
 }
 

@@ -331,7 +331,7 @@ impl Intake {
         invariant!(!cluster.is_complete() || self.serves == cluster, "a node of {cluster} serves {}", self.serves);
         let (ours, agreed) = (self.server.reassembler().limits().message_max, settings.request_max);
         invariant!(!settings.is_complete() || ours == agreed, "requests may have {ours} bytes instead of {agreed}");
-        Ok(())
+        self.server.check()
     }
 }
 

@@ -289,7 +289,7 @@ impl Peers {
         let lacks_address = |member: &&MemberId| self.roster.address(member.node()).is_none();
         let lost = self.members().iter().chain(self.sources()).find(lacks_address);
         invariant!(lost.is_none(), "{lost:?} has no address");
-        Ok(())
+        self.packets.check()
     }
 }
 
