@@ -6,6 +6,7 @@
 //!   these.
 //! - It forwards all packets of a message or none.
 //! - It refuses requests only at its limit, and ignores only those that no node would serve.
+//! - It takes a credit back when new FEEDBACK names its request, and otherwise only at the deadline.
 //!
 //! A gateway cannot open a sealed request. So any field of its header may have been altered on the
 //! way, and may name another cluster, or the session of another client key.
@@ -19,9 +20,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_multicast::credit::RpcId;
-use hovercraft_multicast::gateway::GatewayConfig;
+use hovercraft_multicast::gateway::{Gateway, GatewayConfig};
 use r2p2::reassembly::COPY_AGE_MAX;
-use r2p2::wire::{Feedback, Header, MessageType, Nodes, Packet, Policy, Receipt, SEAL_TAG_LEN};
+use r2p2::wire::{Answered, Feedback, Header, MessageType, Nodes, Packet, Policy, Receipt, SEAL_TAG_LEN};
 use r2p2::{Address, Instant};
 
 use super::{Result, Violation};
@@ -42,6 +43,10 @@ pub struct Admission {
     refused: BTreeMap<Operation, Instant>,
     /// Ids of the clusters that nodes have announced.
     clusters: BTreeSet<u64>,
+    /// Addresses from which the gateway always accepts FEEDBACK.
+    configured: BTreeSet<Address>,
+    /// Highest number in the FEEDBACK of each sender and epoch.
+    counts: BTreeMap<(Address, u64), u64>,
 }
 
 /// Name of an operation: client and seq, or the RPC id.
@@ -64,7 +69,8 @@ struct Passed {
 impl Admission {
     /// Creates the records for a new process, which has admitted nothing.
     pub fn new(config: &GatewayConfig) -> Self {
-        Self { deadline: config.credit_deadline, remember: config.remember, ..Self::default() }
+        let configured = config.nodes.clone();
+        Self { deadline: config.credit_deadline, remember: config.remember, configured, ..Self::default() }
     }
 
     /// Checks how a gateway with a limit of `limit` requests in flight reacts to a packet from
@@ -120,6 +126,43 @@ impl Admission {
             Ok(())
         } else {
             Err(Violation::RequestIgnored { operation })
+        }
+    }
+
+    /// Checks the credits of a gateway after [`check`](Self::check) of a packet from `from`. The
+    /// gateway had `before` requests in flight.
+    ///
+    /// # Errors
+    /// A credit has returned without a reason, or has not returned although new FEEDBACK names it.
+    pub fn check_credits(
+        &mut self,
+        now: Instant,
+        from: Address,
+        packet: &[u8],
+        core: &Gateway,
+        before: usize,
+    ) -> Result {
+        let miscounted = |what| Err(Violation::CreditMiscounted { what });
+        if core.in_flight() < before && core.in_flight() < self.in_flight(now) {
+            return miscounted(format!("counts {} of {} requests in flight", core.in_flight(), self.in_flight(now)));
+        }
+        let Ok(packet) = Packet::new_checked(packet) else { return Ok(()) };
+        if packet.kind() != MessageType::Feedback || !self.configured.contains(&from) {
+            return Ok(());
+        }
+        let (Ok(Some(answered)), Ok(None)) = (Answered::of(&packet), Nodes::of(&packet)) else { return Ok(()) };
+        let (items, known) =
+            (packet.payload().chunks_exact(Feedback::LEN), self.counts.entry((from, answered.epoch)).or_default());
+        let new = answered.count.saturating_sub(*known);
+        *known += new;
+        // Flipped bits may have made the FEEDBACK unreadable.
+        if !items.remainder().is_empty() || !(items.len() as u64..1 << 32).contains(&answered.count) {
+            return Ok(());
+        }
+        let named = items.rev().take(new as usize).filter_map(|item| Feedback::parse(item).ok());
+        match named.map(|Feedback { rid, client }| RpcId { client, rid }).find(|rpc| core.has_credit(rpc)) {
+            Some(rpc) => miscounted(format!("keeps the credit of {rpc:?} after the FEEDBACK of {from}")),
+            None => Ok(()),
         }
     }
 

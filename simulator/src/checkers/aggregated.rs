@@ -1,11 +1,12 @@
 //! An aggregator reports only what it received under its arm id (protocol.md §6.7).
 //!
 //! - For a follower, it reports at most what that member acknowledged under this id, in this term
-//!   and with this epoch.
+//!   and with this epoch. Only the process that the leader has named counts.
 //! - For the leader, it reports at most what the leader says that it has persisted.
 //! - It announces only what a majority of the voters holds, and no index before the first of the
 //!   term.
 //! - No arm id names two armings, even of different processes.
+//! - It states the term and epoch of the arming, and passes on only Appends that have its id.
 //!
 //! A leader does not arm the aggregator for a joint membership, or for one that may still be
 //! replaced.
@@ -16,7 +17,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use hovercraft_core::message::{Arm, Message};
+use hovercraft_core::message::{Arm, Envelope, Message};
 use hovercraft_core::{LogIndex, MemberId, Membership, NodeId, Term};
 
 use super::recent::Recent;
@@ -30,8 +31,8 @@ pub struct Aggregated {
     asked: BTreeMap<(Term, MemberId, u64), Arm>,
     /// Term and members of each arming, by aggregator and arm id.
     armed: BTreeMap<(u16, u64), (Term, Arm)>,
-    /// Highest index that each member has acknowledged, by aggregator, arm id and member.
-    said: BTreeMap<(u16, u64, MemberId), LogIndex>,
+    /// Highest index that each member has acknowledged and applied, by aggregator, arm id and member.
+    said: BTreeMap<(u16, u64, MemberId), (LogIndex, LogIndex)>,
     /// Term and request number for which any process has given out each arm id.
     given: Recent<u64, (Term, u64), HISTORY_MAX>,
 }
@@ -63,12 +64,12 @@ impl Aggregated {
                 bound(&mut self.asked);
             }
             Message::Append(append) if self.is_armed(number, append.arm, envelope.term) => {
-                self.acknowledge(number, append.arm, from, append.persisted);
+                self.acknowledge(number, append.arm, &envelope, (append.persisted, 0));
             }
             Message::AppendAck(ack) if self.is_armed(number, ack.arm, envelope.term) => {
                 let fits = self.armed.get(&(number, ack.arm)).is_some_and(|(_, arm)| arm.epoch == ack.epoch);
                 if fits {
-                    self.acknowledge(number, ack.arm, from, ack.matched);
+                    self.acknowledge(number, ack.arm, &envelope, (ack.matched, ack.applied));
                 }
             }
             _ => {}
@@ -81,7 +82,11 @@ impl Aggregated {
     /// The aggregator reports more than it received, or announces what no majority holds.
     pub fn sends(&mut self, number: u16, packet: &Bytes) -> Result {
         let Some((envelope, message)) = message(packet) else { return Ok(()) };
+        let invents = |what| Err(Violation::AggregatorInvents { number, what });
         match message {
+            Message::Append(append) if !self.is_armed(number, append.arm, envelope.term) => {
+                invents("passes on an Append of another arming")
+            }
             Message::Armed(armed) => {
                 let arming = (envelope.term, armed.request);
                 if armed.arm != 0 && *self.given.get_or_insert_with(armed.arm, || arming) != arming {
@@ -98,10 +103,17 @@ impl Aggregated {
                 Ok(())
             }
             Message::AggCommit(said) => {
-                let Some((_, arm)) = self.armed.get(&(number, said.arm)) else {
+                let Some((term, arm)) = self.armed.get(&(number, said.arm)) else {
                     return Err(Violation::AggregatorNotArmed { number, arm: said.arm });
                 };
-                let told = |id| self.said.get(&(number, said.arm, id)).copied().unwrap_or(0);
+                if (envelope.term, said.epoch) != (*term, arm.epoch) {
+                    return invents("states another term or epoch than its arming");
+                }
+                let figures = |id| self.said.get(&(number, said.arm, id)).copied().unwrap_or_default();
+                if said.members.iter().any(|of| of.applied > figures(of.id).1) {
+                    return invents("overstates what a member has applied");
+                }
+                let told = |id| figures(id).0;
                 for of in &said.members {
                     if of.matched > told(of.id) {
                         let (member, told) = (of.id, told(of.id));
@@ -126,16 +138,20 @@ impl Aggregated {
         self.armed.get(&(number, arm)).is_some_and(|(of, _)| *of == term)
     }
 
-    fn acknowledge(&mut self, number: u16, arm: u64, member: MemberId, index: LogIndex) {
-        let known = self.said.entry((number, arm, member)).or_default();
-        *known = index.max(*known);
+    fn acknowledge(&mut self, number: u16, arm: u64, envelope: &Envelope, (matched, applied): (LogIndex, LogIndex)) {
+        let mut members = self.armed.get(&(number, arm)).into_iter().flat_map(|(_, arm)| &arm.members);
+        if !members.any(|member| (member.id, member.boot_id) == (envelope.from, envelope.boot_id)) {
+            return;
+        }
+        let known = self.said.entry((number, arm, envelope.from)).or_default();
+        *known = (matched.max(known.0), applied.max(known.1));
         bound(&mut self.said);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::message::{AggCommit, AppendAck, ArmMember, Armed, Envelope, Figures, Message};
+    use hovercraft_core::message::{AggCommit, AppendAck, ArmMember, Armed, Figures, Message};
     use hovercraft_core::{GroupId, Incarnation};
     use r2p2::message::{MessageHead, write_packets};
     use r2p2::wire::{Extensions, MessageType, Policy};

@@ -43,6 +43,8 @@
 //!
 //! | § | invariant | checker |
 //! |---|---|---|
+//! | 3.3 | a client reports only the outcomes that its packets justify | [`outcomes`] |
+//! | 3.3, 5.11 | a client's seqs, fences and leases fit its packets | [`session_use`] |
 //! | 3.5 | guards pass on no copy and no altered packet, and repeat no nonce | [`sealed`] |
 //! | 3.8 | a node executes the operations that a bundle holds, each with its own number | [`bundled`] |
 //! | 3.8 | a client keeps the deadline, the kind and the end of each operation | [`own_fate`] |
@@ -93,6 +95,7 @@ pub mod matched;
 pub mod memory;
 pub mod notices;
 pub mod one_leader;
+pub mod outcomes;
 pub mod own_fate;
 pub mod persisted;
 pub mod plain_once;
@@ -109,6 +112,7 @@ pub mod same_state;
 pub mod sealed;
 pub mod self_check;
 pub mod session_model;
+pub mod session_use;
 pub mod snapshots;
 pub mod stated;
 pub mod verified;

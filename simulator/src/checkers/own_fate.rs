@@ -43,6 +43,11 @@ impl OwnFate {
         }
     }
 
+    /// Returns whether the application has submitted this operation, and has no completion for it.
+    pub fn is_open(&self, ticket: Ticket) -> bool {
+        self.open.contains_key(&ticket)
+    }
+
     /// Returns session id and seq of an operation, if it was sent in a session.
     pub fn name(&self, ticket: Ticket) -> Option<(u64, u64)> {
         self.names.get(&ticket).copied()

@@ -5,12 +5,13 @@
 //! - With `jbsq` no worker has more unanswered requests than the bound.
 //! - It does not refuse a request that it has forwarded, and no request waits while a worker is
 //!   free.
+//! - It removes a worker only if that process leaves or is silent.
 //!
 //! The checker keeps its own records, which know less than the router. A request counts as answered
 //! as soon as any FEEDBACK of its worker names it, whatever number the FEEDBACK has. So the records
 //! never show more unanswered requests than the router knows of.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +32,8 @@ const MARGIN: Duration = Duration::from_secs(1);
 pub struct Routing {
     config: RouterConfig,
     workers: BTreeMap<Address, Worker>,
+    /// Address and epoch of each process that a successor has replaced.
+    replaced: BTreeSet<(Address, u64)>,
     /// Worker of each unanswered request, and the time of forwarding.
     passed: BTreeMap<RpcId, (Address, Instant)>,
 }
@@ -44,7 +47,7 @@ struct Worker {
 impl Routing {
     /// Creates the records for a new process, which knows no worker.
     pub fn new(config: &RouterConfig) -> Self {
-        Self { config: config.clone(), workers: BTreeMap::new(), passed: BTreeMap::new() }
+        Self { config: config.clone(), workers: BTreeMap::new(), replaced: BTreeSet::new(), passed: BTreeMap::new() }
     }
 
     /// Records FEEDBACK that a worker sends to the router.
@@ -53,6 +56,11 @@ impl Routing {
         let answered = Answered::of(&packet);
         let (MessageType::Feedback, Ok(answered)) = (packet.kind(), answered) else { return };
         if let Some(answered) = answered.filter(|answered| answered.registers) {
+            let other = self.workers.get(&from).map(|known| known.epoch).filter(|epoch| *epoch != answered.epoch);
+            if other.is_some() && self.replaced.contains(&(from, answered.epoch)) {
+                return;
+            }
+            self.replaced.extend(other.map(|epoch| (from, epoch)));
             let known = self.workers.insert(from, Worker { epoch: answered.epoch, heard: now });
             if known.is_none_or(|known| known.epoch != answered.epoch) {
                 self.forget(from);
@@ -108,6 +116,23 @@ impl Routing {
             Some((worker, _)) => Err(Violation::WaitsDespiteFreeWorker { worker, waiting: router.waiting() }),
             None => Ok(()),
         }
+    }
+
+    /// Checks the workers that the router knows after a step.
+    ///
+    /// # Errors
+    /// The router lacks a worker that has registered, and that has neither left nor been silent.
+    pub fn check_workers(&mut self, now: Instant, router: &Router) -> Result {
+        let is_known = |at: &Address| router.workers().any(|(worker, _)| worker == *at);
+        let is_permitted = |at: &Address| self.config.permitted.as_ref().is_none_or(|all| all.contains(at));
+        let mut live = self.workers.iter().filter(|(_, worker)| now < worker.heard + self.config.silence);
+        if let Some((&worker, _)) =
+            live.find(|&(at, _)| is_permitted(at) && !is_known(at) && self.config.servers.is_empty())
+        {
+            return Err(Violation::WorkerForgotten { worker });
+        }
+        self.workers.retain(|at, _| is_known(at));
+        Ok(())
     }
 
     fn passes(&mut self, now: Instant, to: Address, rpc: RpcId) -> Result {

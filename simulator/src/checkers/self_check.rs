@@ -19,7 +19,7 @@ pub fn applier(node: NodeId, applier: &Applier) -> Result {
     judge(Party::Node(node.0), || applier.check().map_err(explain))
 }
 
-/// Decides when one node or client checks itself.
+/// Decides when one node, client or network role checks itself.
 #[derive(Debug)]
 pub struct SelfCheck {
     party: Party,
@@ -45,7 +45,11 @@ impl SelfCheck {
     }
 }
 
-fn judge(party: Party, check: impl FnOnce() -> std::result::Result<(), String>) -> Result {
+/// Lets a core of `party` check itself now.
+///
+/// # Errors
+/// `check` has found an invariant that does not hold.
+pub fn judge(party: Party, check: impl FnOnce() -> std::result::Result<(), String>) -> Result {
     // A deliberate mistake must be found by its effect, not by a core that notices it.
     #[cfg(feature = "mutations")]
     if hovercraft_core::mutation::active().is_some() {

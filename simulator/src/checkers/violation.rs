@@ -49,6 +49,9 @@ pub enum Violation {
     )]
     AggregatorNotArmed { number: u16, arm: u64 },
     /// See [`super::aggregated`].
+    #[error("the aggregator repeats only what it has received (protocol.md §8): aggregator {number} {what}")]
+    AggregatorInvents { number: u16, what: &'static str },
+    /// See [`super::aggregated`].
     #[error(
         "the aggregator repeats only what members acknowledged (protocol.md §6.7): aggregator {number} reports match \
          index {said} for {member:?}, which acknowledged {told} under that arm id"
@@ -90,6 +93,12 @@ pub enum Violation {
          worker {worker} is free"
     )]
     WaitsDespiteFreeWorker { worker: Address, waiting: usize },
+    /// See [`super::routing`].
+    #[error("a router keeps a worker until it leaves or is silent (protocol.md §9): the router lacks worker {worker}")]
+    WorkerForgotten { worker: Address },
+    /// See [`super::admission`].
+    #[error("a credit returns by FEEDBACK or at its deadline (protocol.md §9): the gateway {what}")]
+    CreditMiscounted { what: String },
     /// See [`super::admission`].
     #[error(
         "a gateway limits the requests in flight (protocol.md §9): the gateway admits {operation:?} while at least \
@@ -353,6 +362,14 @@ pub enum Violation {
     /// See [`super::own_fate`].
     #[error("a client treats each operation by itself (protocol.md §3.8): client {client} {what}")]
     FateShared { client: usize, what: String },
+    /// See [`super::outcomes`].
+    #[error("the packets of an operation justify its outcome (protocol.md §3.3): client {client} {what}")]
+    OutcomeUnfounded { client: usize, what: String },
+    /// See [`super::session_use`].
+    #[error(
+        "a client follows the rules of sessions (protocol.md §3.3, §5.11): client {client} {what} (session {session})"
+    )]
+    SessionMisused { client: usize, session: u64, what: &'static str },
     /// Two operations have got the same index or the same seed.
     #[error("each write has an index and a seed of its own (protocol.md §3.8): not so at index {index}")]
     ContextShared { index: u64 },

@@ -37,11 +37,14 @@ impl fmt::Display for Options {
         )?;
         let faults =
             format!("crashes {}, pauses {}, cuts {}", self.gateway_crashes, self.gateway_pauses, self.gateway_cuts);
-        if let Some(RouterConfig { choice, bound, credit_deadline, .. }) = self.router() {
+        if let Some(RouterConfig {
+            choice, bound, credit_deadline, in_flight_max, waiting_max, waiting_age_max, ..
+        }) = self.router()
+        {
             writeln!(
                 f,
-                "router     {choice:?}, at most {bound} requests per worker, credit deadline {credit_deadline:?}; \
-                 {faults}"
+                "router     {choice:?}, at most {bound} requests per worker and {in_flight_max} in all, \
+                 {waiting_max} wait for {waiting_age_max:?}, credit deadline {credit_deadline:?}; {faults}"
             )?;
         } else if let Some(GatewayConfig { in_flight_max, credit_deadline, delay_target, .. }) = self.gateway {
             writeln!(

@@ -556,6 +556,9 @@ impl Options {
                 choice: *draw.pick("router choice", &CHOICES),
                 bound: draw.range("router bound", 1..=3),
                 credit_deadline: Duration::from_millis(*draw.pick("router credit", &[20, 100, 1_000])),
+                in_flight_max: *draw.pick("router in flight", &[2, 65_536, 65_536]),
+                waiting_max: *draw.pick("router waiting", &[2, 16_384, 16_384]),
+                waiting_age_max: Duration::from_millis(*draw.pick("router age", &[5, 100])),
                 ..RouterConfig::default()
             }),
             moves: draw.chance("moves", 0.2),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_core::client::{Completion, Contacts, Endpoint, EndpointOutput, Event, Receivers};
 use hovercraft_core::operator::CHUNKS_IN_FLIGHT_MAX;
@@ -14,11 +15,13 @@ use super::clock::Clock;
 use super::config::WorldConfig;
 use super::nat::Translation;
 use super::timer::Timer;
-use crate::checkers;
+use crate::checkers::outcomes::Outcomes;
 use crate::checkers::own_fate::OwnFate;
 use crate::checkers::self_check::SelfCheck;
+use crate::checkers::session_use::SessionUse;
 use crate::flight::Party;
 use crate::streams::{scramble, stream};
+use crate::{bundles, checkers};
 
 /// A host with one client, which runs as long as the world.
 pub(super) struct ClientHost {
@@ -32,6 +35,8 @@ pub(super) struct ClientHost {
     ignores_events: bool,
     self_check: SelfCheck,
     own_fate: OwnFate,
+    outcomes: Outcomes,
+    session_use: SessionUse,
 }
 
 impl ClientHost {
@@ -56,6 +61,8 @@ impl ClientHost {
             ignores_events: false,
             self_check: SelfCheck::new(Party::Client(number)),
             own_fate: OwnFate::new(number),
+            outcomes: Outcomes::new(number),
+            session_use: SessionUse::new(number),
         }
     }
 
@@ -111,6 +118,7 @@ impl ClientHost {
             let output = self.endpoint.poll_output(local);
             let takes_event = matches!(output, EndpointOutput::Timeout(..)) && !self.ignores_events;
             let Some(event) = takes_event.then(|| self.endpoint.poll_event()).flatten() else { return output };
+            self.session_use.took(&event);
             self.events.push((now, self.endpoint.core().session(), event));
         }
     }
@@ -147,15 +155,46 @@ impl ClientHost {
         &mut self.own_fate
     }
 
-    /// Checks a packet that the client sends.
-    pub(super) fn check_packet(&mut self, packet: &[u8]) -> checkers::Result {
-        self.own_fate.sends(packet, |rid| self.endpoint.core().ticket_of(rid))
+    /// Hands a datagram to the client, whose clock shows `local`, and checks its immediate effect.
+    pub(super) fn receive_checked(&mut self, local: Instant, from: Address, packet: &Bytes) -> checkers::Result {
+        let core = self.endpoint.core();
+        self.outcomes.receives(from, packet, core.config().reply_max, |rid| core.ticket_of(rid));
+        self.endpoint.handle_datagram(local, from, packet);
+        self.session_use.received(packet, self.endpoint.core())
     }
 
-    /// Checks a client that waits until `at`, and lets it check its own invariants if that is due.
-    pub(super) fn check(&mut self, at: Instant) -> checkers::Result {
+    /// Checks a packet that the client sends when its clock shows `local`.
+    pub(super) fn check_packet(&mut self, local: Instant, packet: &[u8]) -> checkers::Result {
+        let core = self.endpoint.core();
+        self.own_fate.sends(packet, |rid| core.ticket_of(rid))?;
+        for (header, body) in bundles::operations(packet) {
+            // Pulls and inquiries have a session and an entry index.
+            if !header.first || header.extensions.session.is_some() && header.extensions.entry_index.is_some() {
+                continue;
+            }
+            let ticket = core.ticket_of(header.rid).filter(|ticket| self.own_fate.is_open(*ticket));
+            let is_new = ticket.is_some_and(|ticket| self.outcomes.first_packet(ticket).is_none());
+            ticket.map_or(Ok(()), |ticket| self.outcomes.sends(local, ticket, &header))?;
+            self.session_use.sends(local, &header, body, is_new, core.config())?;
+        }
+        Ok(())
+    }
+
+    /// Checks a completion before it is [kept](Self::complete).
+    pub(super) fn check_completion(&mut self, completion: &Completion) -> checkers::Result {
+        if let Some(first) = self.outcomes.first_packet(completion.ticket) {
+            self.session_use.ended(first, &completion.outcome, self.endpoint.core().config());
+        }
+        if self.own_fate.is_open(completion.ticket) { self.outcomes.ended(completion) } else { Ok(()) }
+    }
+
+    /// Checks a client that waits from `local` until `at`, and lets it check its own invariants if
+    /// that is due.
+    pub(super) fn check(&mut self, local: Instant, at: Instant) -> checkers::Result {
         self.own_fate.waits(at)?;
-        self.self_check.run(|| self.endpoint.core().check())
+        self.outcomes.waits(self.endpoint.core().cluster())?;
+        self.session_use.waits(local, at, self.endpoint.core())?;
+        self.self_check.run(|| self.endpoint.check())
     }
 }
 

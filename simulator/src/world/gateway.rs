@@ -13,12 +13,14 @@ use super::config::WorldConfig;
 use crate::checkers;
 use crate::checkers::admission::Admission;
 use crate::checkers::routing::Routing;
+use crate::checkers::self_check::SelfCheck;
+use crate::flight::Party;
 
-/// The core of the gateway or of the router, with the checker of its behaviour.
+/// The core of the gateway or of the router, with the checkers of its behaviour.
 #[derive(Debug)]
 pub(super) enum Forwarder {
-    Gateway(Box<Gateway>, Admission),
-    Router(Box<Router>, Routing),
+    Gateway(Box<Gateway>, Admission, SelfCheck),
+    Router(Box<Router>, Routing, SelfCheck),
 }
 
 /// A packet that a [`Forwarder`] has handled, for the check of its reaction.
@@ -40,7 +42,11 @@ impl Forwarder {
             let permitted = Some((1..=world.hosts()).map(request_address).collect());
             let config = RouterConfig { permitted, ..config };
             let records = Routing::new(&config);
-            return Some(Self::Router(Box::new(Router::new(config, rng.random())), records));
+            return Some(Self::Router(
+                Box::new(Router::new(config, rng.random())),
+                records,
+                SelfCheck::new(Party::Gateway),
+            ));
         }
         let config = GatewayConfig {
             receivers: if world.unicast { nodes.iter().copied().collect() } else { [GROUP].into() },
@@ -48,19 +54,19 @@ impl Forwarder {
             ..world.gateway.clone()?
         };
         let records = Admission::new(&config);
-        Some(Self::Gateway(Box::new(Gateway::new(config, rng.random())), records))
+        Some(Self::Gateway(Box::new(Gateway::new(config, rng.random())), records, SelfCheck::new(Party::Gateway)))
     }
 
     pub(super) fn gateway(&self) -> Option<&Gateway> {
         match self {
-            Self::Gateway(core, _) => Some(core),
+            Self::Gateway(core, ..) => Some(core),
             Self::Router(..) => None,
         }
     }
 
     pub(super) fn router(&self) -> Option<&Router> {
         match self {
-            Self::Router(core, _) => Some(core),
+            Self::Router(core, ..) => Some(core),
             Self::Gateway(..) => None,
         }
     }
@@ -68,23 +74,23 @@ impl Forwarder {
     pub(super) fn handle_packet(&mut self, now: Instant, from: Address, is_from_node: bool, packet: Bytes) -> Handled {
         let (in_flight, limit) = self.gateway().map_or((0, 0), |core| (core.in_flight(), core.limit()));
         match self {
-            Self::Gateway(core, _) => core.handle_packet(now, from, &packet),
-            Self::Router(core, _) => core.handle_packet(now, from, &packet),
+            Self::Gateway(core, ..) => core.handle_packet(now, from, &packet),
+            Self::Router(core, ..) => core.handle_packet(now, from, &packet),
         }
         Handled { from, is_from_node, packet, in_flight, limit }
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         match self {
-            Self::Gateway(core, _) => core.handle_timeout(now),
-            Self::Router(core, _) => core.handle_timeout(now),
+            Self::Gateway(core, ..) => core.handle_timeout(now),
+            Self::Router(core, ..) => core.handle_timeout(now),
         }
     }
 
     pub(super) fn poll_output(&mut self, now: Instant) -> Output {
         match self {
-            Self::Gateway(core, _) => core.poll_output(now),
-            Self::Router(core, _) => core.poll_output(now),
+            Self::Gateway(core, ..) => core.poll_output(now),
+            Self::Router(core, ..) => core.poll_output(now),
         }
     }
 
@@ -92,17 +98,24 @@ impl Forwarder {
     /// a timeout. A gateway may use the higher of its limits before and after the packet.
     pub(super) fn check(&mut self, now: Instant, handled: Option<Handled>, said: &[(To, Bytes)]) -> checkers::Result {
         match (self, handled) {
-            (Self::Gateway(core, records), Some(Handled { from, is_from_node, packet, in_flight, limit })) => {
+            (
+                Self::Gateway(core, records, self_check),
+                Some(Handled { from, is_from_node, packet, in_flight, limit }),
+            ) => {
                 let said: Vec<Bytes> = said.iter().map(|(_, packet)| packet.clone()).collect();
                 Admission::needed_to_refuse(in_flight, Admission::limit_for(&packet, limit), &said)?;
-                records.check(now, core.limit().max(limit), from, is_from_node, &packet, &said)
+                records.check(now, core.limit().max(limit), from, is_from_node, &packet, &said)?;
+                records.check_credits(now, from, &packet, core, in_flight)?;
+                self_check.run(|| core.check())
             }
             (Self::Gateway(..), None) => Ok(()),
-            (Self::Router(core, records), handled) => {
+            (Self::Router(core, records, self_check), handled) => {
                 if let Some(Handled { from, is_from_node: true, packet, .. }) = handled {
                     records.receive_feedback(now, from, &packet);
                 }
-                records.check(now, core, said)
+                records.check(now, core, said)?;
+                records.check_workers(now, core)?;
+                self_check.run(|| core.check())
             }
         }
     }

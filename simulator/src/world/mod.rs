@@ -1314,7 +1314,7 @@ impl World {
                     // Behind a router no client has a session, and each node has its own checkers.
                     self.checkers[0].client_sends(address, &packet);
                     if self.config.checks {
-                        self.observer.judge(now, self.clients[number].check_packet(&packet));
+                        self.observer.judge(now, self.clients[number].check_packet(local, &packet));
                     }
                     match (to, self.client(number).group()) {
                         (Recipient::Address(to), _) => self.transmit((me, address), to, Via::Unicast, packet),
@@ -1333,6 +1333,7 @@ impl World {
                     self.completed.insert(number);
                 }
                 EndpointOutput::Done(completion) => {
+                    self.observer.judge(now, self.clients[number].check_completion(&completion));
                     if let (Outcome::Ok(_), Some(index)) = (&completion.outcome, completion.entry_index) {
                         self.acknowledged = self.acknowledged.max(index);
                     }
@@ -1348,7 +1349,7 @@ impl World {
                 }
                 EndpointOutput::Timeout(at, _) => {
                     if self.config.checks {
-                        self.observer.judge(now, self.clients[number].check(at));
+                        self.observer.judge(now, self.clients[number].check(local, at));
                     }
                     self.flush(me, Thread::Network);
                     return self.set_alarm(me, at.min(key_due));
@@ -1567,6 +1568,8 @@ impl World {
                 }
                 RoleOutput::SendAs { .. } => unreachable!("an aggregator sends only from its own address"),
                 RoleOutput::Timeout(at) => {
+                    // The state of an aggregator is small enough for a check at each step.
+                    self.observer.judge(self.timeline.now(), checkers::self_check::judge(me, || core.check()));
                     self.flush(me, Thread::Network);
                     return self.set_alarm(me, at);
                 }
@@ -1965,9 +1968,13 @@ impl World {
         self.record_delivery(&datagram, true);
         match datagram.to {
             Party::Client(number) => {
-                if let Some(Datagram { from, packet, .. }) = self.open(datagram) {
-                    self.call_client(number, |endpoint, now| endpoint.handle_datagram(now, from, &packet));
+                let Some(Datagram { from, packet, .. }) = self.open(datagram) else { return };
+                if !self.config.checks {
+                    return self.call_client(number, |endpoint, now| endpoint.handle_datagram(now, from, &packet));
                 }
+                let local = self.local_now(Party::Client(number));
+                self.observer.judge(self.timeline.now(), self.clients[number].receive_checked(local, from, &packet));
+                self.drive_client(number);
             }
             Party::Aggregator(number) => {
                 let host = self.aggregators.get_mut(usize::from(number));
