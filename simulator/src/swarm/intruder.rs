@@ -3,13 +3,18 @@
 //! It writes, uses the sessions of other clients, and gives commands. An operator revokes its key
 //! now and then, and takes that back. The checkers of entries see whether any attempt succeeds. Its
 //! packets name the key without a seal, like those that a guard has opened.
+//!
+//! It also opens sessions of its own, which a revocation must end. There it uses seqs at both ends
+//! of the window, as no honest client does.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::log::entry::{Bundling, EntryKind, RequestHead};
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
-use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, Session};
+use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, Session, SessionTerms};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -25,6 +30,10 @@ const LEASE_WAIT_S: u64 = 777;
 /// Maximum length of a write that the intruder copies, in bytes. It fits into one packet.
 const BODY_MAX: usize = 512;
 
+/// The terms of the intruder's sessions. The service sends them no messages, and they soon return
+/// their places to honest clients.
+const TERMS: SessionTerms = SessionTerms { expiry: Duration::from_millis(200), is_anonymous: true };
+
 /// Makes one attempt, or lets the operator revoke the key. Returns `None` if nothing is sent.
 pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
     let leader = world.leader()?;
@@ -35,7 +44,11 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
         return None;
     }
     let of_intruder = Extensions { key: Some(KEY), cluster, ..Extensions::default() };
-    let choice = rng.random_range(0..6);
+    let is_open = |id: &u64| {
+        world.applier(leader).and_then(|of| of.sessions().owner(*id)).is_some_and(|(_, key)| key == KEY.number)
+    };
+    let own = (log.first()..=log.last()).rev().find(is_open);
+    let choice = rng.random_range(0..12);
     // A bundle is valid only with the rid of its first operation.
     let mut rid = None;
     let (extensions, body) = match choice {
@@ -47,12 +60,21 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
             let command = AdminCommand::Set { name: "timing.lease_wait_s".to_owned(), value: LEASE_WAIT_S };
             (Extensions { admin: true, ..of_intruder }, command.encode())
         }
+        6.. if own.is_none() => {
+            let nonce = Session { client: 0, seq: rng.random_range(1..1 << 40), first_unacked: TERMS.to_word() };
+            (Extensions { session: Some(nonce), ..of_intruder }, Bytes::new())
+        }
         _ => {
             // The intruder knows no service, so it copies the last write of another client.
             let mut records = (log.first()..=log.last()).rev().filter_map(|index| log.get(index));
             let write = records.find(|of| of.entry.kind == EntryKind::Request && !of.entry.read_only)?;
             let stolen = |own: Session| Session { seq: rng.random_range(1 << 40..1 << 41), first_unacked: 0, ..own };
-            let session = write.entry.request.session.filter(|_| choice < 4).map(stolen);
+            let mut session = write.entry.request.session.filter(|_| choice < 4).map(stolen);
+            if let (6.., Some(client)) = (choice, own) {
+                let (first_unacked, window) = (rng.random_range(1..3), log.settings().sessions.seq_window);
+                let seq = first_unacked + [0, window - 1, window, window + 1][rng.random_range(0..4)];
+                session = Some(Session { client, seq, first_unacked });
+            }
             // A clock that jumps far ahead makes a node forget sessionless requests too early.
             if write.body.len() > BODY_MAX || session.is_none() && !options.jump_max.is_zero() {
                 return None;
