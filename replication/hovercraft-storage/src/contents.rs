@@ -75,6 +75,7 @@ impl Contents {
 
     /// Applies a batch. Its records must continue or replace the end of the log.
     pub(super) fn apply(&mut self, batch: &Persist) {
+        let before = r2p2::verify::is_on().then(|| (self.position(), self.unstated()));
         self.revision = self.revision.wrapping_add(self.is_revision(batch).into());
         self.apply_without_log(batch);
         if let Some(compacted) = batch.compacted {
@@ -88,6 +89,16 @@ impl Contents {
         } else if !batch.is_repair {
             self.stored.log.put(batch.first, batch.records.iter().map(|record| record.term));
         }
+        if let Some((Position { revision, last }, unstated)) = before {
+            let appends = self.stored.log.last() >= last && self.unstated() == unstated;
+            verify!(appends || self.revision != revision, "a batch that does more than append begins a revision");
+        }
+    }
+
+    /// The facts that later records do not state, so that only a summary makes up for their loss.
+    fn unstated(&self) -> impl PartialEq + use<> {
+        let Stored { hard_state, boot_ids, starts, log, .. } = &self.stored;
+        (*hard_state, boot_ids.len(), starts.iter().last(), log.base(), log.last_term())
     }
 
     /// Applies those parts of a batch that do not depend on the batches before it.

@@ -167,6 +167,7 @@ impl IndexWriter {
         while points.get(1).is_some_and(|second| second.first <= *base + 1) {
             points.pop_front();
         }
+        verify!(points.iter().is_sorted_by(|a, b| a.first < b.first), "the points are in the order of the log");
         if let Some(segment) = segments.back_mut() {
             segment.end = end;
         }

@@ -7,6 +7,9 @@
 
 #![forbid(unsafe_code)]
 
+#[macro_use(verify)]
+extern crate r2p2;
+
 /// Whether the deliberate mistake of this name is active; see `hovercraft_core::mutation`. Without
 /// the feature `mutations` the answer is the constant `false`.
 #[cfg(feature = "mutations")]

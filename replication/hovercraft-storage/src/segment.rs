@@ -53,6 +53,8 @@ pub(super) struct Segment {
     may_map: bool,
     /// Length of the last batch that was written through the buffer.
     last_len: u64,
+    /// Whether a batch was added since the segment was last made safe.
+    has_unsafe: bool,
 }
 
 impl Segment {
@@ -101,12 +103,18 @@ impl Segment {
             is_spent: false,
             may_map: true,
             last_len: 0,
+            has_unsafe: false,
         })
     }
 
     /// Length of the segment, including the buffer.
     pub(super) fn len(&self) -> u64 {
         self.end + self.buffer.len() as u64
+    }
+
+    /// Whether all added batches are as safe as the policy requires.
+    pub(super) fn is_safe(&self) -> bool {
+        !self.has_unsafe
     }
 
     /// Length of what has been written to the file.
@@ -117,6 +125,8 @@ impl Segment {
 
     /// Adds a batch to the buffer. The record states that all batches before `safe` are safe.
     pub(super) fn put(&mut self, number: u64, safe: u64, batch: &Payload<'_>) -> Result<(), StorageError> {
+        verify!(safe < number || safe == number && self.is_safe(), "a record calls only safe batches safe");
+        self.has_unsafe = true;
         let before = self.buffer.len();
         record::put(&mut self.buffer, self.salt, number, safe, batch)?;
         self.last_len = (self.buffer.len() - before) as u64;
@@ -186,6 +196,7 @@ impl Segment {
     /// Writes a safety marker for all batches before `safe`, which the next batch overwrites. These
     /// must be all batches.
     pub(super) fn mark(&mut self, safe: u64, safety_marker: &Payload<'_>) -> Result<(), StorageError> {
+        verify!(self.is_safe(), "a marker follows only safe batches");
         let end = self.end;
         record::put(&mut self.buffer, self.salt, record::SAFETY_MARKER, safe, safety_marker)?;
         let written = self.write();
@@ -205,10 +216,11 @@ impl Segment {
     /// Makes all added batches as safe as the policy requires.
     pub(super) fn make_safe(&mut self) -> Result<(), StorageError> {
         self.write()?;
-        match self.safety {
-            Safety::Written => Ok(()),
-            Safety::Synced => self.file.sync_data().map_err(|error| io_error(&error)),
+        if self.safety == Safety::Synced {
+            self.file.sync_data().map_err(|error| io_error(&error))?;
         }
+        self.has_unsafe = false;
+        Ok(())
     }
 
     /// Writes the buffer to the file.

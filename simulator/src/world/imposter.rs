@@ -260,6 +260,8 @@ fn for_node(
         15 if is_node => {
             let mut members = node.committed_membership().clone();
             members.members.remove(&node.me());
+            members.names.remove(&node.me());
+            members.boot_ids.remove(&node.me());
             members.removed.insert(node.me().node(), node.me().incarnation());
             if node.cluster().is_complete() && rng.random_bool(0.5) {
                 (at, envelope.cluster.0, members.epoch) = (STRANGER, 0, members.epoch + 100);

@@ -97,6 +97,8 @@ impl StateDigests {
                 }
                 (Vote::Open, _) => continue,
             };
+            let agrees = |member| self.at(member, own.index).is_some_and(|hash| hash.replies == own.replies);
+            verify!(verdict == Verdict::Diverged || members.is_quorum(agrees), "a quorum has each confirmed hash");
             return Some((own.index, verdict));
         }
         dispute

@@ -173,6 +173,10 @@ impl Repair {
             let is_due = self.sent.is_none_or(|sent| now.since(sent) >= PROBE_AFTER);
             return (is_unclear && is_due).then(|| (self.begin_round(now), Round::Probe));
         }
+        verify!(
+            chosen.iter().all(|(number, _)| kept.contains(number) && !self.numbers.contains(number)),
+            "the leader repeats only kept messages that are not in flight"
+        );
         let (label, round) = (self.begin_round(now), self.round);
         for &(number, cost) in &chosen {
             self.flights.push_back(Flight { round, number, sent: now, cost });
@@ -252,6 +256,12 @@ impl Repair {
     pub(super) fn check(&self) -> Result<(), String> {
         let bytes: usize = self.flights.iter().map(|flight| flight.cost).sum();
         invariant!(bytes == self.bytes && self.flights.len() == self.numbers.len(), "each repetition counts once");
+        invariant!(
+            self.flights.iter().all(|of| self.numbers.contains(&of.number)),
+            "each flight is found by its number"
+        );
+        let rounds = self.flights.iter().map(|flight| flight.round).chain([self.round]);
+        invariant!(rounds.is_sorted() && self.arrived <= self.round, "the flights are in the order of their rounds");
         Ok(())
     }
 }

@@ -556,6 +556,7 @@ impl Replicated {
         self.effects.timers.check()?;
         self.unacknowledged.check()?;
         invariant!(!self.has_new_messages(), "the messages of an entry are posted with that entry");
+        invariant!(!self.sessions.has_ended(), "the service learns of an ended session with the same entry");
         let are_open = self.unacknowledged.clients().all(|client| self.sessions.owner(client).is_some());
         invariant!(are_open, "only open sessions have unacknowledged messages");
         Ok(())

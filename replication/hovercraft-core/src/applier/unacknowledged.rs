@@ -302,11 +302,21 @@ impl Unacknowledged {
         for (client, queue) in &self.queues {
             let bytes: usize = queue.kept.iter().map(|kept| self.messages.get(*kept).cost()).sum();
             invariant!(bytes == queue.bytes, "session {client} counts {} of {bytes} bytes", queue.bytes);
+            let names = queue.kept.iter().map(|kept| self.messages.get(*kept)).map(|of| (of.client, of.number));
+            let is_complete = names.eq((queue.first()..queue.next).map(|number| (*client, number)));
+            invariant!(
+                is_complete && queue.first() > queue.acknowledged,
+                "a session keeps its newest unacknowledged messages"
+            );
             queue.repair.as_deref().map_or(Ok(()), Repair::check)?;
             let schedules = usize::from(fresh.contains(client)) + usize::from(due.contains(&(queue.probe.0, *client)));
             let is_right = schedules == usize::from(queue.acknowledged + 1 < queue.next);
             invariant!(is_right, "exactly the sessions with unacknowledged messages are scheduled for a probe");
         }
+        let waiting = self.queues.values().filter(|queue| queue.acknowledged + 1 < queue.next).count();
+        invariant!(fresh.len() + due.len() == waiting, "no other probe is scheduled");
+        let kept: usize = self.queues.values().map(|queue| queue.kept.len()).sum();
+        invariant!(kept == self.messages.len(), "each message belongs to an open session");
         Ok(())
     }
 

@@ -43,6 +43,11 @@ impl<T> ConfigHistory<T> {
         base.chain(kept.map(|(changed, value)| (*changed, value)))
     }
 
+    /// Indices of the entries that have set the value, the oldest first.
+    pub(crate) fn indices(&self) -> impl Iterator<Item = LogIndex> {
+        self.changes.iter().map(|(index, _)| *index)
+    }
+
     /// Records that the last entry of the log, at `index`, sets the value.
     pub(crate) fn change(&mut self, index: LogIndex, value: T) {
         self.changes.push_back((index, value));
@@ -63,6 +68,7 @@ impl<T> ConfigHistory<T> {
         {
             self.base = value;
         }
+        verify!(self.indices().all(|changed| changed > index), "the base has the value of the removed entries");
     }
 }
 

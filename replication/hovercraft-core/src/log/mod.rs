@@ -307,6 +307,7 @@ impl Log {
             self.bytes -= record.bytes();
             removed.push(record);
         }
+        verify!(self.last() < from, "no replaced entry stays in the log");
         removed
     }
 
@@ -337,7 +338,29 @@ impl Log {
             self.bytes -= record.bytes();
             forgotten += 1;
         }
+        verify!(forgotten == 0 || self.first() - 1 <= applied, "only applied entries leave the memory");
         forgotten
+    }
+
+    /// Checks the size, the memberships and the settings against the entries. Returns the violated
+    /// invariant.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let (first, mut bytes, mut memberships, mut settings) = (self.first(), 0, Vec::new(), Vec::new());
+        for (record, index) in self.records.iter().zip(first..) {
+            bytes += record.bytes();
+            match record.entry.kind {
+                EntryKind::Membership => memberships.push(index),
+                EntryKind::Settings => settings.push(index),
+                _ => {}
+            }
+        }
+        invariant!(bytes == self.bytes, "the size of the log is that of its entries");
+        let are_followed = self.memberships.indices().filter(|index| *index >= first).eq(memberships)
+            && self.settings.indices().filter(|index| *index >= first).eq(settings);
+        invariant!(are_followed, "exactly the entries of the log set its memberships and settings");
+        let is_readable = self.oldest() == first || self.oldest() > self.journal_base;
+        invariant!(is_readable, "the log offers no entry that has left both the memory and the journal");
+        Ok(())
     }
 
     #[inline]

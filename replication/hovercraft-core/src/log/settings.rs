@@ -163,7 +163,12 @@ impl Settings {
             token_lead,
             lease_wait_s,
         };
-        message.encode_to_vec().into()
+        let bytes = message.encode_to_vec();
+        // The encoding shortens an endless expiry time.
+        let is_whole =
+            |parsed: Self| Self { sessions: SessionLimits { session_expiry, ..parsed.sessions }, ..parsed } == *self;
+        verify!(Self::parse(&bytes).is_none_or(is_whole), "the encoding has all settings");
+        bytes.into()
     }
 
     /// Decodes settings. Any bytes are safe. `None` if a value is out of range.

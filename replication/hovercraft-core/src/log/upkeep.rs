@@ -66,6 +66,7 @@ impl Upkeep {
             to.put_u32(update.key);
             to.put_u8(ENDS.iter().position(|end| *end == update.end).unwrap_or_default() as u8);
         }
+        verify!(Self::parse(&to).is_none_or(|parsed| parsed.updates == self.updates), "the encoding has all updates");
         to.into()
     }
 

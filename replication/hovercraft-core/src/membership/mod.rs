@@ -214,7 +214,9 @@ impl Membership {
 
     /// Encodes the membership.
     pub fn emit(&self) -> Vec<u8> {
-        codec::emit(self)
+        let bytes = codec::emit(self);
+        verify!(Self::parse(&bytes).is_none_or(|parsed| parsed == *self), "the encoding has the whole membership");
+        bytes
     }
 
     /// Decodes a membership; `None` if the bytes are invalid.

@@ -130,6 +130,11 @@ impl IdempotencyTable {
         while self.bytes > KEY_BYTES_MAX {
             self.shrink_largest(|share| share.bytes);
         }
+        let totals = |(len, bytes), share: &Share| (len + share.numbers.len(), bytes + share.bytes);
+        verify!(
+            self.owners.values().fold((0, 0), totals) == (self.executed.len(), self.bytes),
+            "each remembered write counts for one client key"
+        );
     }
 
     /// Replaces every remembered reply by an error with this text, after a change of the encoding.

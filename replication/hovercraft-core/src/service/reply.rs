@@ -85,7 +85,7 @@ impl Reply {
 
     /// Changes the maximum length. The reply must be empty.
     pub(crate) fn set_limit(&mut self, limit: usize) {
-        debug_assert!(self.bytes.is_empty(), "the limit changes between two replies");
+        verify!(self.bytes.is_empty(), "the limit changes only between two replies");
         self.limit = limit;
     }
 

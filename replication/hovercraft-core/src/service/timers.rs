@@ -137,6 +137,7 @@ impl Timers {
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_listed = self.by_time.len() == self.by_id.len() && self.iter().all(|(at, id)| self.get(id) == Some(at));
         invariant!(is_listed, "each timer is listed by its time and by its id");
+        invariant!(self.across.keys().all(|timer| self.by_time.contains(timer)), "only pending timers have partitions");
         let hashes = self.with_partitions().map(|(at, id, partitions)| hash(id, at, partitions));
         invariant!(hashes.fold(0, u64::wrapping_add) == self.sum, "the hash of the timers is that of their contents");
         Ok(())

@@ -67,6 +67,12 @@ impl ReplyCache {
         CachedReply { index: write.index, status: write.status, body: body.to_bytes() }
     }
 
+    /// The write to which a reply belongs, and its client key.
+    pub(super) fn write_of(&self, handle: Handle) -> (Written, u32) {
+        let cached = self.replies.get(handle);
+        (cached.write, cached.owner)
+    }
+
     pub(super) fn oldest(&self) -> Option<Handle> {
         self.replies.front()
     }
@@ -117,6 +123,7 @@ impl ReplyCache {
             sum == self.sum && bytes == self.bytes(),
             "the hash and the size of the reply cache are those of its contents"
         );
+        invariant!(self.replies.iter().map(|cached| cached.write.index).is_sorted(), "cached replies are in log order");
         Ok(())
     }
 }

@@ -621,7 +621,7 @@ impl SessionTable {
     /// Marks a session as used by the entry at `index`, and drops everything below `first_unacked`.
     fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, address: Address) {
         let session = self.sessions.get_mut(handle);
-        debug_assert!(session.used_index <= index, "entry {index} came after entry {}", session.used_index);
+        verify!(session.used_index <= index, "entry {index} does not precede entry {}", session.used_index);
         // The operations of a bundle all state the same.
         if session.used_index == index && first_unacked <= session.window.first() && session.address == address {
             return self.sessions.move_to_back(handle);
@@ -832,6 +832,26 @@ impl SessionTable {
         let is_owned = replies.count() == self.cache.len();
         invariant!(is_owned, "each cached reply belongs to an executed, unacknowledged write of an open session");
         invariant!(self.sum == self.sum_from_scratch(), "the hash of the session table is that of its contents");
+        self.owners.check(self.len())?;
+        invariant!(self.anonymous.iter().all(|id| self.by_client.contains_key(id)), "anonymous sessions are open");
+        self.own_expiries.check(
+            self.by_client.keys().filter_map(|id| Some((*id, own_end(&self.by_client, &self.sessions, *id)?))),
+        )?;
+        self.sessions.iter().try_for_each(|session| self.check_session(session))
+    }
+
+    fn check_session(&self, session: &SessionState) -> Result<(), String> {
+        let SessionState { client, owner, window, refused, replies, .. } = session;
+        window.check()?;
+        invariant!(self.owners.contains(*owner, *client), "session {client} counts for its client key");
+        invariant!(session.refused().all(|seq| window.contains(seq)), "only admitted seqs are refused");
+        invariant!(replies.iter().is_sorted_by(|a, b| a.0 < b.0), "the replies of a session are ordered by seq");
+        for &(seq, reply) in replies {
+            let (write, of_key) = self.cache.write_of(reply);
+            invariant!((write.client, write.seq, of_key) == (*client, seq, *owner), "a session lists its own replies");
+            let is_refused = refused.as_ref().is_some_and(|refused| refused.contains(seq));
+            invariant!(is_refused == (write.status == Some(ReplyStatus::Refused)), "a refusal outlasts its reply");
+        }
         Ok(())
     }
 

@@ -1,6 +1,6 @@
 //! The sessions whose client has chosen an expiry time: [`OwnExpiries`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use r2p2::Instant;
 
@@ -52,6 +52,14 @@ impl OwnExpiries {
         }
         expired.sort_unstable();
         expired.into_iter().map(|(_, client)| client).collect()
+    }
+
+    /// Checks the bounds against the real `ends` of the open sessions. Returns the violated invariant.
+    pub(super) fn check(&self, mut ends: impl Iterator<Item = (u64, Instant)>) -> Result<(), String> {
+        let bounds: BTreeMap<u64, Instant> = self.bounds.iter().map(|(bound, client)| (*client, *bound)).collect();
+        let are_bounded = ends.all(|(client, end)| bounds.get(&client).is_some_and(|bound| *bound <= end));
+        invariant!(are_bounded, "each session with its own expiry time is looked at by its end");
+        Ok(())
     }
 
     /// The earliest real end of any session here.

@@ -34,6 +34,18 @@ impl Owners {
         self.sessions.get(&owner).map_or(0, BTreeSet::len)
     }
 
+    pub(super) fn contains(&self, owner: u32, session: u64) -> bool {
+        self.sessions.get(&owner).is_some_and(|sessions| sessions.contains(&session))
+    }
+
+    /// Checks the counts against the number of `open` sessions. Returns the violated invariant.
+    pub(super) fn check(&self, open: usize) -> Result<(), String> {
+        let counts: BTreeSet<_> = self.sessions.iter().map(|(owner, sessions)| (sessions.len(), *owner)).collect();
+        let total: usize = counts.iter().map(|(count, _)| count).sum();
+        invariant!(counts == self.by_count && total == open, "each client key counts exactly its open sessions");
+        Ok(())
+    }
+
     /// The session that this owner has opened first.
     pub(super) fn first(&self, owner: u32) -> Option<u64> {
         self.sessions.get(&owner)?.first().copied()

@@ -46,7 +46,7 @@ impl Window {
 
     /// Adds `seq`, which must lie inside the window and not be in it yet.
     pub(super) fn insert(&mut self, seq: u64) {
-        debug_assert!(self.place(seq) == Place::Inside && !self.contains(seq));
+        verify!(self.place(seq) == Place::Inside && !self.contains(seq), "seq {seq} is new and inside the window");
         let (word, bit) = self.bit(seq);
         self.words[word] |= bit;
         self.executed += 1;
@@ -76,6 +76,13 @@ impl Window {
     /// Number of executed seqs in the window.
     pub(super) const fn len(&self) -> u64 {
         self.executed
+    }
+
+    /// Checks that no bit is left of a seq that has left the window. Returns the violated invariant.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let bits: u64 = self.words.iter().map(|word| u64::from(word.count_ones())).sum();
+        invariant!(bits == self.executed, "a window has one bit for each executed seq");
+        Ok(())
     }
 
     fn bit(&self, seq: u64) -> (usize, u64) {

@@ -44,7 +44,10 @@ impl Reception {
 
     /// Records that chunk `number` is stored.
     pub fn insert(&mut self, number: u64) {
-        debug_assert!(!self.contains(number));
+        verify!(
+            number < self.info.chunks() && !self.contains(number),
+            "chunk {number} belongs to the snapshot, and is new"
+        );
         let word = (number / 64) as usize;
         if word >= self.there.len() {
             self.there.resize(word + 1, 0);
@@ -66,6 +69,8 @@ impl Reception {
                 break;
             }
         }
+        verify!(!self.contains(number), "a missing chunk has not arrived");
+        verify!(from > 0 || number < self.info.chunks(), "an incomplete snapshot has a missing chunk");
         (number < self.info.chunks()).then_some(number)
     }
 

@@ -107,6 +107,11 @@ impl ChunkWindow {
         self.order.insert(self.turns, number);
         self.fresh = self.fresh.max(number.saturating_add(1));
         self.flow.sent(now, CHUNK_LEN);
+        verify!(self.order.len() == self.asked.len(), "each chunk in flight has one turn");
+        verify!(
+            self.flow.room() == self.flow.size().saturating_sub(self.asked.len() * CHUNK_LEN),
+            "exactly the chunks in flight take room in the window"
+        );
     }
 
     /// Notes that a chunk has arrived. Returns its round trip, if the chunk was in flight and was

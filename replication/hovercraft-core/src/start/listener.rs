@@ -236,7 +236,7 @@ impl<'a, H: Host> Listener<'a, H> {
         let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 0, extensions };
         let written =
             write_packets(&head, &body, BASE_PACKET_MAX, &mut |packet| self.host.send(Socket::Peers, to, packet));
-        debug_assert!(written.is_ok(), "a question for the members is short");
+        verify!(written.is_ok(), "a question for the members is short");
     }
 }
 

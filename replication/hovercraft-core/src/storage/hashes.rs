@@ -33,6 +33,10 @@ impl ConfirmedHashes {
             self.0 = self.0.iter().copied().skip(1).step_by(2).collect();
         }
         self.0.push((hash, outcome));
+        verify!(
+            self.0.len() <= HASHES_MAX && self.0.iter().rev().nth(1).is_none_or(|(last, _)| last.index < hash.index),
+            "the stored hashes are bounded, and in the order of the log"
+        );
     }
 
     /// Adds the hashes of a later batch.
@@ -43,6 +47,7 @@ impl ConfirmedHashes {
     /// Removes the hashes up to `index`, because a snapshot or a comparison has covered them.
     pub fn remove_up_to(&mut self, index: LogIndex) {
         self.0.drain(..self.0.partition_point(|(hash, _)| hash.index <= index));
+        verify!(self.0.first().is_none_or(|(hash, _)| hash.index > index), "no hash up to {index} is left");
     }
 
     /// Removes the hashes from `index` on.

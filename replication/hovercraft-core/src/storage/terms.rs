@@ -65,6 +65,7 @@ impl Terms {
                 self.runs.push((index, term));
             }
             self.last = index;
+            verify!(self.last_term() == term && self.is_ordered(), "entry {index} replaces all entries from there on");
         }
     }
 
@@ -72,6 +73,7 @@ impl Terms {
     pub fn truncate(&mut self, first: LogIndex) {
         self.last = first.saturating_sub(1).clamp(self.base.0, self.last);
         self.runs.truncate(self.runs.partition_point(|(run, _)| *run <= self.last));
+        verify!(self.last < first.max(self.base.0 + 1) && self.is_ordered(), "no entry from {first} on is left");
     }
 
     /// Returns whether a compaction up to this entry makes the whole log obsolete, because the log
@@ -86,6 +88,7 @@ impl Terms {
         if index <= self.base.0 {
             return;
         }
+        let before = r2p2::verify::is_on().then(|| self.clone());
         if index == self.last || self.is_replaced_by((index, term)) {
             *self = Self::after((index, term));
         } else {
@@ -95,6 +98,23 @@ impl Terms {
             self.runs.drain(..at);
             self.runs[0].0 = index + 1;
         }
+        if let Some(before) = before {
+            let last = if before.term_at(index) == Some(term) { before.last } else { index };
+            verify!((self.base, self.last) == ((index, term), last), "a log stays only if it has the compacted entry");
+            let is_same = |at| self.term_at(at) == before.term_at(at);
+            verify!(
+                self.is_ordered() && (last == index || is_same(index + 1) && is_same(last)),
+                "a compaction changes no term"
+            );
+        }
+    }
+
+    /// Whether the runs cover exactly the entries behind the base, in order.
+    fn is_ordered(&self) -> bool {
+        let starts = || self.runs.iter().map(|(first, _)| *first);
+        starts().next().map_or(self.last == self.base.0, |first| first - 1 == self.base.0)
+            && starts().is_sorted_by(|a, b| a < b)
+            && starts().all(|first| first <= self.last)
     }
 }
 

@@ -49,7 +49,7 @@ pub(super) fn header(index: LogIndex, term: Term) -> Vec<u8> {
     to.put_u64(term);
     let sum = checksum(&to);
     to.put_u64(sum);
-    debug_assert_eq!(to.len(), HEADER_LEN);
+    verify!(to.len() == HEADER_LEN, "the header of a snapshot has a fixed length");
     to
 }
 

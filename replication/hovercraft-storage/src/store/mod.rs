@@ -517,6 +517,7 @@ impl DiskStorage {
 
     /// Lets readers see all batches. Call it only when they are safe.
     fn publish(&mut self) {
+        verify!(self.current_mut().is_safe(), "readers see only safe batches");
         let end = self.current_mut().len();
         self.index.publish(end, &self.contents.stored().log);
     }
@@ -538,6 +539,7 @@ impl DiskStorage {
 
     /// Notes the end of the journal and a summary in the registers. All batches must be safe.
     fn register_summary(&mut self) -> Result<(), StorageError> {
+        verify!(self.safe == self.next, "the registers summarise only safe batches");
         self.registered = (self.contents.position().revision, self.safe);
         self.registers.put_safe(self.safe, &self.contents.summary(false))
     }
@@ -609,6 +611,7 @@ impl DiskStorage {
         self.current_mut().make_safe()?;
         self.publish();
         let (header, segment) = self.new_segment(self.number + 1)?;
+        verify!(segment.is_safe() && self.current_mut().is_safe(), "the registers include only safe segments");
         // From here on, the segment is part of the journal.
         self.registers.put(Register::Last, self.number + 1)?;
         self.index.add_segment(header, segment.len());
@@ -629,6 +632,7 @@ impl DiskStorage {
         if self.removing.as_ref().is_some_and(Task::is_finished) {
             await_removal(self.removing.take())?;
         }
+        verify!(self.safe == self.next, "only a safe compaction removes a segment");
         let base = self.log().base().0;
         let count = self.sealed.iter().take_while(|sealed| sealed.highest <= base).count();
         if count == 0 {
@@ -636,6 +640,11 @@ impl DiskStorage {
         }
         let numbers: Vec<u64> = self.sealed.drain(..count).map(|sealed| sealed.number).collect();
         self.index.remove_segments(count);
+        let first = self.sealed.front().map_or(self.number, |sealed| sealed.number);
+        verify!(
+            self.index.index().ends().is_some_and(|(of, _)| of.header.number == first),
+            "readers find exactly the segments that stay"
+        );
         // An idle node has no later sync, so this removal cannot be left to one.
         let earlier = self.removing.take();
         let (path, registers, config) = (self.path.clone(), self.registers.clone(), self.config.clone());
@@ -722,6 +731,7 @@ impl DiskStorage {
         self.next += 1;
         (self.safe, self.known_safe) = (self.next, self.next);
         self.apply(batch, at);
+        verify!(marker.before == self.contents.position(), "a marker states the place behind its batch");
         self.publish();
         Ok(true)
     }

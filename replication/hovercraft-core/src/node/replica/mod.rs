@@ -457,6 +457,7 @@ impl Replica {
             commit.max(persisted) <= last,
             "commit {commit} or persisted {persisted} is beyond the log ({last})"
         );
+        raft.log().check()?;
         self.persistence.check()
     }
 }
