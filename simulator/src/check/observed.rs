@@ -4,7 +4,7 @@
 //! hash and travels with snapshots, but changes no reply. So the checks of replies need no excuse.
 
 use std::any::Any;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use hovercraft_core::applier::Applier;
 use hovercraft_core::service::{Descriptor, Effects, Machine, Partitions, SnapshotView, Versions};
 use hovercraft_core::table::UNREADABLE;
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
+use r2p2::Instant;
 use r2p2::client::Kind;
 
 use super::executed::{Action, Answer, Call, Done, Finding, Log, Logs, Progress, Replica, State, lock};
@@ -23,6 +24,14 @@ use crate::panics;
 /// Message of a panic that a request has asked for. It is no mistake of the service.
 pub const PLANNED_PANIC: &str = "the request asks for a panic";
 
+/// A call that one replica has made.
+pub(crate) struct Made {
+    pub(crate) call: Call,
+    pub(crate) done: Done,
+    /// Time and id of the timer that fires next after the call; `None` for a read.
+    pub(crate) next_timer: Option<(Instant, u64)>,
+}
+
 /// One replica of a service under test.
 pub(crate) struct Observed {
     machine: Box<dyn Machine>,
@@ -30,6 +39,8 @@ pub(crate) struct Observed {
     /// `None` for a [twin](crate::twin::Twin), which executes calls out of order.
     log: Option<Log>,
     progress: Progress,
+    /// The calls that the checkers have not taken yet.
+    made: RefCell<Vec<Made>>,
     is_damaged: bool,
     next_write_damages: Cell<bool>,
 }
@@ -39,7 +50,15 @@ impl Observed {
     pub(crate) fn new(plan: Arc<Plan>, age: Age, logs: &Logs, node: u16) -> Self {
         let progress = Progress::new(Replica::new(&plan, node, age));
         let (machine, log) = (plan.build(age).machine(), (node > 0).then(|| logs.join()));
-        Self { machine, plan, log, progress, is_damaged: false, next_write_damages: Cell::new(false) }
+        Self {
+            machine,
+            plan,
+            log,
+            progress,
+            made: RefCell::default(),
+            is_damaged: false,
+            next_write_damages: Cell::new(false),
+        }
     }
 
     /// Returns the service of an applier, if it is observed.
@@ -50,6 +69,11 @@ impl Observed {
     /// Returns whether a fault has damaged the state of an applier's service.
     pub(crate) fn is_damaged(applier: &Applier) -> bool {
         Self::of(applier).is_some_and(|service| service.is_damaged)
+    }
+
+    /// Takes the calls that a node has made since the last time.
+    pub(crate) fn take_calls(&self) -> Vec<Made> {
+        self.made.take()
     }
 
     /// Sets whether the next write damages the state. It does not if the service has no state hash,
@@ -72,6 +96,7 @@ impl Observed {
         if is_first {
             self.check_invariants(log, &call, &done);
         }
+        self.made.get_mut().push(Made { call, done, next_timer: context.effects().timers.iter().next() });
     }
 
     /// Checks that a `Service` refuses only requests that the version in force does not know. A
@@ -154,6 +179,7 @@ impl Machine for Observed {
         reporting_panics(log, &call, || self.machine.query(context, request, reply));
         let done = Done { answer: Answer::of(reply), messages: Vec::new() };
         self.check_refusal(log, &call, &done);
+        self.made.borrow_mut().push(Made { call: call.clone(), done: done.clone(), next_timer: None });
         lock(log).read(&self.progress, call, done);
     }
 

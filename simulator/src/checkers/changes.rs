@@ -4,7 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use hovercraft_core::{LogIndex, MemberId, Membership, NodeId, Term};
+use hovercraft_core::membership::{MemberRole, UNCLAIMED};
+use hovercraft_core::{Incarnation, LogIndex, MemberId, Membership, NodeId, Term};
 
 use super::{Result, Violation};
 
@@ -63,6 +64,33 @@ pub fn check_proposal(
     }
 }
 
+/// Returns whether `those` members are a majority before and after the present change. It does not
+/// use [`Membership::is_quorum`], because a mistake there would also blind the checkers.
+pub(super) fn is_quorum(membership: &Membership, those: impl Fn(MemberId) -> bool) -> bool {
+    [MemberRole::Joining, MemberRole::Leaving].into_iter().all(|changing| {
+        let half = membership.members.iter().filter(|(_, of)| [MemberRole::Voter, changing].contains(&of.role));
+        half.map(|(id, _)| if those(*id) { 1 } else { -1 }).sum::<i32>() > 0
+    })
+}
+
+/// Returns the last incarnation of `node` that a membership knows, and whether that is a member.
+fn last_incarnation(membership: &Membership, node: NodeId) -> Option<(Incarnation, bool)> {
+    let member = membership.members.keys().find(|id| id.node() == node).map(|id| (id.incarnation(), true));
+    member.or_else(|| membership.removed.get(&node).map(|last| (*last, false)))
+}
+
+/// Returns whether a step forgets no identity, revives none, and gives none to a second process.
+fn keeps_identities(before: &Membership, after: &Membership) -> bool {
+    let mut nodes = before.members.keys().map(|id| id.node()).chain(before.removed.keys().copied());
+    let stay_known = nodes.all(|node| match (last_incarnation(before, node), last_incarnation(after, node)) {
+        (Some((old, was_member)), Some((new, is_member))) => new > old || new == old && (was_member || !is_member),
+        _ => false,
+    });
+    let mut claimed =
+        before.boot_ids.iter().filter(|(id, boot_id)| **boot_id != UNCLAIMED && after.get(**id).is_some());
+    stay_known && claimed.all(|(id, boot_id)| after.boot_ids.get(id) == Some(boot_id))
+}
+
 /// Returns whether a membership may follow another: either the voters stay the same, or a joint
 /// membership begins or ends.
 fn is_step(before: &Membership, after: &Membership) -> bool {
@@ -75,7 +103,7 @@ fn is_step(before: &Membership, after: &Membership) -> bool {
     };
     // A removed member may return only as another incarnation.
     let returns = after.members.keys().any(|id| before.was_removed(*id));
-    safe && !returns && after.epoch == before.epoch + 1
+    safe && !returns && keeps_identities(before, after) && after.epoch == before.epoch + 1
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hovercraft_core::{MemberId, Membership, NodeId, Term};
 
+use super::changes::is_quorum;
 use super::{Result, Violation};
 
 /// Number of terms for which a node's votes are remembered.
@@ -43,7 +44,7 @@ impl Elected {
         let mut votes = self.votes.get(&node.node()).and_then(|terms| terms.get(&term)).cloned().unwrap_or_default();
         votes.insert(node);
         let memberships: Vec<&Membership> = memberships.collect();
-        if memberships.iter().any(|membership| membership.is_quorum(|id| votes.contains(&id))) {
+        if memberships.iter().any(|membership| is_quorum(membership, |id| votes.contains(&id))) {
             return Ok(());
         }
         let voters = memberships.last().into_iter().flat_map(|membership| membership.voters()).collect();

@@ -38,17 +38,21 @@
 //! | 9 | clients see a linearizable history (checked after a run) | [`history::linearizability`] |
 //! | 10 | equal logs lead to equal states | [`same_state`] |
 //! | 11 | everything is bounded | [`memory`] |
+//! | 13 | timers fire once, in their order, and never before their time | [`calls`] |
 //!
 //! Other sections of protocol.md:
 //!
 //! | § | invariant | checker |
 //! |---|---|---|
 //! | 3.5 | guards pass on no copy and no altered packet, and repeat no nonce | [`sealed`] |
+//! | 3.6, 3.7 | the service sees the agreed time of day, and the tokens of its history | [`calls`] |
 //! | 3.8 | a node executes the operations that a bundle holds, each with its own number | [`bundled`] |
 //! | 3.8 | a client keeps the deadline, the kind and the end of each operation | [`own_fate`] |
 //! | 4 | no two processes answer each other for ever | [`exchanges`] |
+//! | 5.7 | the replier alone answers, with the reply of the service, which the session keeps | [`answers`] |
 //! | 5.8 | the place of a direct read is proposed after the question | [`read_places`] |
 //! | 5.8 | a direct read runs behind an entry that is proposed after it was sent | [`stated`] |
+//! | 5.10, 5.11 | the service learns of each session and its end; nodes keep its messages | [`calls`] |
 //! | 7.4 | a snapshot and a log hold the membership and the settings of their index | [`snapshots`] |
 //! | 7.4 | a replica that continues from a snapshot behaves like its source | [`restored`] |
 //! | 7.5 | a restart loads what was reported as safe | [`durable`] |
@@ -74,9 +78,11 @@
 
 pub mod admission;
 pub mod aggregated;
+pub mod answers;
 pub mod at_most_once;
 pub mod bodies;
 pub mod bundled;
+pub mod calls;
 pub mod changes;
 pub mod clusters;
 pub mod commit_index;
@@ -134,7 +140,7 @@ use r2p2::{Address, DigestKey};
 
 pub use violation::Violation;
 
-use crate::check::observed::Observed;
+use crate::check::observed::{Made, Observed};
 
 /// Number of items that each checker keeps for nodes that lag behind: twice as many as nodes keep
 /// of their logs by default.
@@ -178,6 +184,7 @@ pub struct Checkers {
     fence: fence::Fence,
     stated: stated::Stated,
     session_model: session_model::SessionModel,
+    calls: calls::Calls,
     plain_once: plain_once::PlainOnce,
     log_time: log_time::LogTime,
     same_answer: same_answer::SameAnswer,
@@ -220,6 +227,7 @@ impl Checkers {
             fence: fence::Fence::default(),
             stated: stated::Stated::default(),
             session_model: session_model::SessionModel::default(),
+            calls: calls::Calls::default(),
             // The checker uses half of these limits: clocks may differ, and nodes may receive a
             // request at different moments.
             plain_once: plain_once::PlainOnce::new(config.limits.plain),
@@ -531,7 +539,7 @@ impl Checkers {
             effect == Effect::Skipped && consensus.log().settings().skip(index).covers(Skip::operation(part.position));
         let in_session = if is_skipped { Effect::Wrote } else { effect };
         self.session_model.applied(sessions.limits(), place, (entry, body), in_session)?;
-        self.session_model.counts(place, sessions.len())?;
+        self.session_model.compare(place, entry, sessions)?;
         // Without a log, nodes do not remember sessionless requests.
         if self.mode != Mode::Unreplicated && part.is_last {
             self.plain_once.applied(index, entry)?;
@@ -546,6 +554,25 @@ impl Checkers {
             self_check::applier(id, applier)?;
         }
         if part.is_last { self.check_hash(id, index, applier) } else { Ok(()) }
+    }
+
+    /// Checks the `calls` of the service for an operation that [`applied`](Self::applied) has just
+    /// checked.
+    pub(crate) fn called(
+        &mut self,
+        node: &Node,
+        (operation, effect): (&Committed, Effect),
+        calls: &[Made],
+        applier: &mut Applier,
+    ) -> Result {
+        // Without a log, each process has entries of its own.
+        if self.mode == Mode::Unreplicated {
+            return Ok(());
+        }
+        let skips_callbacks = node.consensus().log().settings().skip(operation.index).covers(Skip::CALLBACKS);
+        let agenda = applier.agenda();
+        let execution = calls::Execution { operation, effect, skips_callbacks, calls, applier, agenda };
+        self.calls.applied(&execution, &self.session_model)
     }
 
     /// Checks the read-only flag of an entry or an operation, while `version` is in force.

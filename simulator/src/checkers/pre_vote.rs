@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hovercraft_core::{MemberId, Membership, NodeId, Term};
 
+use super::changes::is_quorum;
 use super::{Result, Violation};
 
 /// Number of terms for which a node's pre-votes are remembered. The actual requests may wait for
@@ -68,7 +69,7 @@ impl PreVote {
             self.granted.get(&node.node()).and_then(|terms| terms.get(&term)).cloned().unwrap_or_default();
         granted.insert(node);
         let elects = |membership: &Membership| {
-            membership.voters().any(|voter| voter == node) && membership.is_quorum(|id| granted.contains(&id))
+            membership.voters().any(|voter| voter == node) && is_quorum(membership, |id| granted.contains(&id))
         };
         let mut stood = self.stood.get(&node.node()).and_then(|terms| terms.get(&term)).into_iter().flatten();
         let mut memberships = memberships;

@@ -1,22 +1,28 @@
 //! The session table decides as protocol.md §3.3 says. This is a second, simple implementation of
-//! these rules. It reads the log, and predicts the effect of every entry.
+//! these rules. It reads the log, and predicts the effect of every entry, the contents of the table,
+//! and the callbacks of the service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hovercraft_core::LogIndex;
 use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::log::upkeep::Upkeep;
 use hovercraft_core::service::{Descriptor, Fit, Introduction};
-use hovercraft_core::session::SessionLimits;
-use r2p2::Instant;
+use hovercraft_core::session::{Lookup, SessionLimits, SessionTable};
+use hovercraft_core::{ClientId, LogIndex, SessionEnd};
+use r2p2::wire::SessionTerms;
+use r2p2::{Address, Instant};
 
 use super::{Place, Result, Violation};
+use crate::check::executed::Action;
 
 /// Minimum expiry time that a client can choose.
 const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);
+
+/// A cache that has always had this many free bytes has evicted no reply.
+const ROOM_MIN: usize = 16 << 20;
 
 /// All sessions after the last entry that any node has executed.
 #[derive(Debug, Default)]
@@ -31,12 +37,22 @@ pub struct SessionModel {
     service: Arc<Descriptor>,
     /// Whether the sessions are those of an earlier history, which the model does not know.
     is_inherited: bool,
+    /// The callbacks of the last entry. The first `expired` of them precede its timers.
+    callbacks: Vec<Action>,
+    expired: usize,
+    /// Whether the cache may have evicted a reply.
+    was_full: bool,
 }
 
 #[derive(Debug)]
 struct Session {
     /// The key of the client that has opened it.
     owner: u32,
+    /// Address from which the client was last heard.
+    address: Address,
+    is_anonymous: bool,
+    /// Whether the service has learnt of the session.
+    is_announced: bool,
     /// Index and log time of the last entry that used the session.
     used: (LogIndex, Instant),
     /// Time without use after which it expires, unless that of the cluster is shorter.
@@ -46,6 +62,20 @@ struct Session {
     /// The client's introduction; `None` if that was malformed.
     client: Option<Introduction>,
     fit: Fit,
+}
+
+impl Session {
+    /// Returns the callback that tells the service of the session `id`, if that is due.
+    fn announce(&mut self, id: u64) -> Option<Action> {
+        let is_due = !self.is_announced && !self.is_anonymous && !matches!(self.fit, Fit::Foreign(_));
+        self.is_announced |= is_due;
+        is_due.then_some(Action::SessionOpened(ClientId(id)))
+    }
+
+    /// Returns the callback for the end of the session `id`, if the service knows the session.
+    fn end(&self, id: u64, reason: SessionEnd) -> Option<Action> {
+        self.is_announced.then_some(Action::SessionClosed(ClientId(id), reason))
+    }
 }
 
 impl SessionModel {
@@ -70,7 +100,7 @@ impl SessionModel {
         if former_client == new.introduction() {
             return;
         }
-        self.sessions.retain(|_, session| {
+        self.sessions.retain(|id, session| {
             let Some(client) = session.client.as_ref().filter(|client| client.is_typed()) else { return true };
             let is_exact = Introduction::is_of(client.fingerprint(), new);
             let can_be_judged = is_exact || session.fit == Fit::Covered && former.is_typed() && new.is_typed();
@@ -79,6 +109,11 @@ impl SessionModel {
                 Fit::Covered | Fit::Ahead if !is_exact => former_client.fit(new),
                 fit => fit,
             };
+            self.callbacks.extend(if can_be_judged {
+                session.announce(*id)
+            } else {
+                session.end(*id, SessionEnd::Evicted)
+            });
             can_be_judged
         });
     }
@@ -109,20 +144,32 @@ impl SessionModel {
         let time = self.time;
         // An entry that changes the expiry time ends sessions by the old one and by the new one.
         let before = self.expiry.replace(limits.session_expiry).unwrap_or(Duration::MAX);
-        let expiry = before.min(limits.session_expiry);
-        self.sessions.retain(|_, session| time.since(session.used.1) < session.expiry.min(expiry));
+        self.callbacks.clear();
+        self.end_all(SessionEnd::Expired, |_, session| time.since(session.used.1) >= session.expiry.min(before));
+        self.expired = self.callbacks.len();
         let expected = match (entry.kind, entry.request.session) {
             (EntryKind::SessionOpen, _) => {
                 let owner = entry.request.key;
                 while self.sessions.len() >= limits.sessions_max {
                     self.evict(owner);
                 }
-                let own = r2p2::wire::SessionTerms::of(entry.request.session).expiry;
+                let SessionTerms { expiry: own, is_anonymous } = SessionTerms::of(entry.request.session);
                 let expiry = if own.is_zero() { Duration::MAX } else { own.max(OWN_EXPIRY_MIN) };
                 let client = Introduction::parse(body);
                 let fit = client.as_ref().map_or(Fit::Foreign(String::new()), |client| client.fit(&self.service));
-                let written = BTreeSet::new();
-                let new = Session { owner, used: (index, time), expiry, first_unacked: 0, written, client, fit };
+                let mut new = Session {
+                    owner,
+                    address: entry.request.client,
+                    is_anonymous,
+                    is_announced: false,
+                    used: (index, time),
+                    expiry,
+                    first_unacked: 0,
+                    written: BTreeSet::new(),
+                    client,
+                    fit,
+                };
+                self.callbacks.extend(new.announce(index));
                 self.sessions.insert(index, new);
                 Effect::SessionOpened
             }
@@ -136,7 +183,7 @@ impl SessionModel {
                 match self.sessions.get_mut(&request.client).filter(owned) {
                     None => Effect::Expired,
                     Some(session) => {
-                        session.used = (index, time);
+                        (session.used, session.address) = ((index, time), entry.request.client);
                         session.first_unacked = session.first_unacked.max(request.first_unacked);
                         let first = session.first_unacked;
                         session.written = session.written.split_off(&first);
@@ -161,11 +208,14 @@ impl SessionModel {
             (EntryKind::Settings, _) => {
                 while self.sessions.len() > limits.sessions_max {
                     let oldest = self.sessions.iter().min_by_key(|(_, session)| session.used.0).map(|(id, _)| *id);
-                    self.sessions.remove(&oldest.unwrap_or_default());
+                    self.end_all(SessionEnd::Evicted, |id, _| Some(id) == oldest);
                 }
+                self.end_all(SessionEnd::Expired, |_, session| time.since(session.used.1) >= limits.session_expiry);
                 let hovercraft_core::Settings { revoked, history, service, .. } =
                     hovercraft_core::Settings::parse(body).unwrap_or_default();
-                self.sessions.retain(|_, session| !revoked.contains(&session.owner) && !history.begins_at(index));
+                self.end_all(SessionEnd::Evicted, |_, session| {
+                    revoked.contains(&session.owner) || history.begins_at(index)
+                });
                 self.change_version(service);
                 return Ok(());
             }
@@ -173,9 +223,9 @@ impl SessionModel {
                 for update in Upkeep::parse(body).unwrap_or_default().updates {
                     let owned = |session: &&mut Session| session.owner == update.key;
                     let Some(session) = self.sessions.get_mut(&update.client).filter(owned) else { continue };
-                    session.used = (index, time);
-                    if update.end.is_some() {
-                        self.sessions.remove(&update.client);
+                    (session.used, session.address) = ((index, time), update.address);
+                    if let Some(reason) = update.end {
+                        self.end_all(reason, |id, _| id == update.client);
                     }
                 }
                 return Ok(());
@@ -190,16 +240,40 @@ impl SessionModel {
         }
     }
 
-    /// Checks the number of sessions that a node has after the operation at `place`.
+    /// Checks the table that a node has after `entry`, the operation at `place`.
     ///
     /// # Errors
-    /// A session has ended too early or too late.
-    pub fn counts(&self, place @ (index, _): Place, found: usize) -> Result {
-        let expected = self.sessions.len();
-        if place != self.executed || found == expected || self.is_inherited {
+    /// A session has ended too early or too late, or the table keeps other facts of it.
+    pub fn compare(&mut self, place @ (index, _): Place, entry: &Entry, table: &SessionTable) -> Result {
+        if !self.is_after(place) {
             return Ok(());
         }
-        Err(Violation::WrongSession { what: format!("{found} are open after index {index}, instead of {expected}") })
+        let wrong = |what: String| Err(Violation::WrongSession { what: format!("after index {index}, {what}") });
+        if table.len() != self.sessions.len() {
+            return wrong(format!("{} are open instead of {}", table.len(), self.sessions.len()));
+        }
+        // A request changes only its own session.
+        let own = entry.request.session.filter(|_| entry.kind == EntryKind::Request);
+        for (&id, session) in self.sessions.range(own.map_or(0..=u64::MAX, |own| own.client..=own.client)) {
+            let Session { owner, address, first_unacked: first, ref written, .. } = *session;
+            let is_right = |seq: u64| match table.lookup(id, owner, seq) {
+                Lookup::Executed(_) => written.contains(&seq),
+                Lookup::NotExecuted => seq >= first && !written.contains(&seq),
+                Lookup::BelowWindow => seq < first,
+                Lookup::NoSession => false,
+            };
+            let mut seqs = [first.saturating_sub(1), first].into_iter().chain(own.map(|own| own.seq));
+            if table.owner(id) != Some((address, owner)) || !seqs.all(is_right) {
+                return wrong(format!("the table does not have session {id} as {:.400}", format!("{session:?}")));
+            }
+        }
+        self.was_full |= table.cached_bytes() + ROOM_MIN > table.limits().cache_bytes_max;
+        let (found, expected) =
+            (table.cached_replies(), self.sessions.values().map(|of| of.written.len()).sum::<usize>());
+        if found > expected || found < expected && !self.was_full {
+            return wrong(format!("{found} replies are cached for {expected} unacknowledged writes"));
+        }
+        Ok(())
     }
 
     /// Ends a session, because a client with the key `owner` opens another one: the least recently
@@ -210,7 +284,47 @@ impl SessionModel {
         let has_most = |of: u32| if count(owner) >= most { of == owner } else { count(of) == most };
         let dispensable = self.sessions.iter().filter(|(_, session)| has_most(session.owner));
         let oldest = dispensable.min_by_key(|(_, session)| session.used.0).map(|(id, _)| *id);
-        self.sessions.remove(&oldest.unwrap_or_default());
+        self.end_all(SessionEnd::Evicted, |id, _| Some(id) == oldest);
+    }
+
+    /// Ends the sessions that `ends` selects.
+    fn end_all(&mut self, reason: SessionEnd, ends: impl Fn(u64, &Session) -> bool) {
+        self.sessions.retain(|id, session| {
+            let is_over = ends(*id, session);
+            self.callbacks.extend(session.end(*id, reason).filter(|_| is_over));
+            !is_over
+        });
+    }
+
+    /// Returns whether the model knows the sessions, and has followed the operation at `place` last.
+    pub(super) fn is_after(&self, place: Place) -> bool {
+        place == self.executed && !self.is_inherited
+    }
+
+    /// Returns log time.
+    pub(super) fn time(&self) -> Instant {
+        self.time
+    }
+
+    /// Returns the callbacks of the last entry: those before its timers, and those after them.
+    pub(super) fn callbacks(&self) -> (&[Action], &[Action]) {
+        self.callbacks.split_at(self.expired)
+    }
+
+    /// Returns the client key of an open session.
+    pub(super) fn owner(&self, id: u64) -> Option<u32> {
+        self.sessions.get(&id).map(|session| session.owner)
+    }
+
+    /// Returns whether a session is open, and the service has learnt of it.
+    pub(super) fn is_announced(&self, id: u64) -> bool {
+        self.sessions.get(&id).is_some_and(|session| session.is_announced)
+    }
+
+    /// Returns the log time at which the next session expires, unless it is used.
+    pub(super) fn next_expiry(&self) -> Option<Instant> {
+        let expiry = self.expiry?;
+        self.sessions.values().map(|session| session.used.1 + session.expiry.min(expiry)).min()
     }
 }
 

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hovercraft_core::{LogIndex, MemberId, Membership, NodeId, Term};
 
+use super::changes::is_quorum;
 use super::{Result, Violation, bound};
 
 /// Committed entries, and the nodes that hold uncommitted ones.
@@ -71,7 +72,7 @@ impl Verified {
         let held = self.holders.get(&(index, term)).cloned().unwrap_or_default();
         let memberships: Vec<&Membership> = memberships.collect();
         let decided = |held: &BTreeSet<MemberId>| {
-            memberships.iter().any(|membership| membership.is_quorum(|id| held.contains(&id)))
+            memberships.iter().any(|membership| is_quorum(membership, |id| held.contains(&id)))
         };
         let mut of_this_term = self.holders.range((index, 0)..).filter(|((_, term), _)| *term == current);
         if !decided(&held) || !of_this_term.any(|(_, held)| decided(held)) {

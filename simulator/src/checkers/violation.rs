@@ -473,6 +473,12 @@ pub enum Violation {
          {index}, but {what}"
     )]
     RestoredDiffers { node: NodeId, index: LogIndex, what: String },
+    /// See [`super::calls`].
+    #[error("the log decides the calls of the service (protocol.md §5.9): at index {index}, this fails: {what}")]
+    WrongCalls { index: LogIndex, what: String },
+    /// See [`super::answers`].
+    #[error("a node sends exactly the answers that its work demands (protocol.md §5.7): on {node}, {what}")]
+    WrongAnswers { node: NodeId, what: String },
     /// A client has done more than its key permits.
     #[error("a client has only the rights of its key (protocol.md §3.5): index {index} holds {what}")]
     RightsExceeded { index: LogIndex, what: &'static str },

@@ -18,6 +18,7 @@ use super::tally::{self, CounterTotals};
 use super::transit::Datagram;
 use crate::bundles;
 use crate::check::observed::Observed;
+use crate::checkers::answers::Answers;
 use crate::checkers::notices::{self, Knowledge};
 use crate::checkers::restored::Restored;
 use crate::checkers::self_check::SelfCheck;
@@ -92,6 +93,8 @@ pub(super) struct Process {
     /// A further applier that continues from snapshots, and must agree too.
     restored: Option<Restored>,
     self_check: SelfCheck,
+    /// The answers that the applier owes, from its first work on, if the checkers are on.
+    answers: Option<Answers>,
     /// See [`HostSettings::may_halt`](super::HostSettings::may_halt).
     may_halt: bool,
     /// Whether a damaged snapshot has left the applier without a state, so that the node stops.
@@ -107,6 +110,7 @@ impl Process {
     ) -> Self {
         let self_check = SelfCheck::new(Party::Node(node.me().node().0));
         Self {
+            answers: None,
             node,
             applier,
             thread: ServiceThread::default(),
@@ -198,12 +202,13 @@ impl Process {
             if bundles::has_answers(&packet) { &mut drained.replies } else { &mut drained.feedback }.push((to, packet));
         });
         let answers = &drained.replies[earlier..];
+        let owed = self.answers.as_mut().map_or(Ok(()), |owed| owed.sent(answers).and_then(|()| owed.flushed()));
         let restored = self.restored.as_mut().map_or(Ok(()), |copy| copy.flush(answers, &self.applier));
         let twin = self.twin.as_mut().map_or(Ok(()), |twin| {
             twin.expect(answers);
             self.for_twin.drain(..).try_for_each(|(work, digest)| twin.follow(work, digest))
         });
-        drained.judge(restored.and(twin));
+        drained.judge(restored.and(twin).and(owed));
     }
 
     /// Carries out work for the applier, and checks its results. An operation from a bundle leaves its
@@ -220,7 +225,7 @@ impl Process {
         {
             self.flush(now, drained);
         }
-        let (mut entry, is_bundled) = (None, is_from_bundle(&work));
+        let is_bundled = is_from_bundle(&work);
         match work {
             _ if self.has_lost_state => return,
             Work::Install(info) => return drained.judge(self.install(now, info, archive, checkers)),
@@ -236,16 +241,15 @@ impl Process {
                 drained.archive = drained.archive.or(wait);
                 return;
             }
-            Work::Apply(ref committed) => entry = Some(committed.clone()),
             Work::Query { ref request, .. } => {
                 drained.judge(checkers.read_directly(&self.node, self.applier.applied(), request))
             }
             _ => {}
         }
-        let copy = (self.twin.is_some() || self.restored.is_some()).then(|| work.clone());
         let earlier = drained.replies.len();
         self.applier.prefetch([&work]);
-        let handled = self.applier.handle(work, &mut |to, packet| drained.replies.push((to, packet)));
+        let handled = self.applier.handle(work.clone(), &mut |to, packet| drained.replies.push((to, packet)));
+        let calls = Observed::of(&self.applier).map(Observed::take_calls);
         if let Some(Err(error)) = self.applier.store().map(|store| store.check()) {
             drained.replies.truncate(earlier);
             return self.lose_state(error);
@@ -253,7 +257,7 @@ impl Process {
         if handled.is_err() && self.may_halt {
             self.restored.iter_mut().for_each(Restored::lose_track);
             self.flush(now, drained);
-            copy.into_iter().for_each(|work| self.overtake_panic(work, checkers));
+            self.overtake_panic(work, checkers);
             return self.node.handle_halted(self.applier.halt());
         }
         let effect = handled.expect("simulated services do not panic");
@@ -262,14 +266,23 @@ impl Process {
         if let Some(digest) = digest {
             self.node.handle_digest(now, digest);
         }
-        if let Some(operation) = entry.filter(|_| checkers.are_on()) {
-            drained.judge(checkers.applied(&self.node, &operation, effect, &self.applier));
+        if let (Work::Apply(operation), true) = (&work, checkers.are_on()) {
+            drained.judge(checkers.applied(&self.node, operation, effect, &self.applier));
+            if let Some(calls) = &calls {
+                drained.judge(checkers.called(&self.node, (operation, effect), calls, &mut self.applier));
+            }
+        }
+        if checkers.are_on() && !matches!(work, Work::Pull { .. }) {
+            let answers = self.answers.get_or_insert_with(|| Answers::new(self.node.me().node()));
+            drained.judge(answers.handled(&work, effect, calls.as_deref(), &self.applier));
+            drained.judge(answers.sent(&drained.replies[earlier..]));
         }
         if Observed::is_damaged(&self.applier) {
             // The copies have not met the fault.
             (self.twin, self.restored) = (None, None);
         }
-        if let (Some(work), packets) = (copy, &drained.replies[earlier..]) {
+        if self.twin.is_some() || self.restored.is_some() {
+            let packets = &drained.replies[earlier..];
             let restored =
                 self.restored.as_mut().map_or(Ok(()), |copy| copy.follow(&work, effect, packets, &self.applier));
             if let Some(twin) = &mut self.twin {

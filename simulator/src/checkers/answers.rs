@@ -1,0 +1,276 @@
+//! An applier sends exactly the answers that its work demands (protocol.md §3.3, §5.7, §7.8).
+//!
+//! Clients repeat their requests, so a missing answer or one from the wrong node only costs them
+//! time. The checker derives each answer from the work, its effect and the reply of the service. The
+//! answer must leave by the next flush, and no other one may. [`super::session_model`] checks the
+//! effects, and the session table from which retransmissions are answered.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use hovercraft_core::applier::{Applier, Committed, Effect, Work};
+use hovercraft_core::log::entry::RequestHead;
+use hovercraft_core::log::upkeep::Upkeep;
+use hovercraft_core::session::{Lookup, REPLY_COST, Remembered};
+use hovercraft_core::{LogIndex, NodeId};
+use r2p2::wire::{MessageType, ReplyStatus, Session};
+use r2p2::{Address, invariant};
+
+use super::{Result, Violation};
+use crate::bundles;
+use crate::check::executed::{Action, Answer};
+use crate::check::observed::Made;
+
+/// The result of a comparison. The error is the rule that does not hold.
+type Holds = std::result::Result<(), String>;
+
+/// The answers that the applier of one process has yet to send.
+#[derive(Debug)]
+pub struct Answers {
+    node: NodeId,
+    owed: VecDeque<Owed>,
+    /// The last entry whose client the node reaches at another address, with that address.
+    translated: Option<(LogIndex, Address)>,
+}
+
+#[derive(Debug)]
+struct Owed {
+    to: Address,
+    rid: u16,
+    /// Session id and seq.
+    name: Option<(u64, u64)>,
+    contents: Contents,
+}
+
+/// The contents of an answer.
+#[derive(Debug)]
+struct Contents {
+    index: Option<LogIndex>,
+    /// `None` if the checker does not know the status.
+    status: Option<Option<ReplyStatus>>,
+    /// `None` if the checker does not know the body.
+    body: Option<Bytes>,
+}
+
+impl Contents {
+    fn of_status(index: Option<LogIndex>, status: Option<ReplyStatus>) -> Self {
+        Self { index, status: Some(status), body: None }
+    }
+
+    /// The contents for the reply of the service, if the checker has seen that.
+    fn of_call(index: LogIndex, made: Option<&Made>) -> Self {
+        let (status, body) = match made.map(|made| &made.done.answer) {
+            Some(Answer::Reply(body)) => (Some(None), Some(body)),
+            Some(Answer::Error(body)) => (Some(Some(ReplyStatus::ServiceError)), Some(body)),
+            Some(Answer::Refused(body)) => (Some(Some(ReplyStatus::Refused)), Some(body)),
+            Some(Answer::TooLong) => (Some(Some(ReplyStatus::ServiceError)), None),
+            Some(Answer::None) | None => (None, None),
+        };
+        Self { index: Some(index), status, body: body.cloned() }
+    }
+
+    /// The contents for a retransmission of `request`, if that gets an answer.
+    fn of_table(request: &RequestHead, applier: &Applier) -> Option<Self> {
+        let Session { client, seq, .. } = request.session?;
+        Some(match applier.sessions().lookup(client, request.key, seq) {
+            Lookup::Executed(Remembered::Reply(reply)) => {
+                Self { index: Some(reply.index), status: Some(reply.status), body: Some(reply.body) }
+            }
+            Lookup::Executed(Remembered::Gone) => Self::of_status(None, Some(ReplyStatus::ReplyGone)),
+            Lookup::Executed(Remembered::Refused) => Self::of_status(None, Some(ReplyStatus::Refused)),
+            // A later entry may still open a session with a greater id.
+            Lookup::NoSession if client > 0 && client <= applier.applied() => {
+                Self::of_status(None, Some(ReplyStatus::Expired))
+            }
+            Lookup::NoSession | Lookup::NotExecuted | Lookup::BelowWindow => return None,
+        })
+    }
+}
+
+impl Answers {
+    /// Creates the checker for a new process of `node`.
+    pub fn new(node: NodeId) -> Self {
+        Self { node, owed: VecDeque::new(), translated: None }
+    }
+
+    /// Records the answers that `work` demands. `calls` are those of the service for that work, if
+    /// the simulator observes the service.
+    pub(crate) fn handled(&mut self, work: &Work, effect: Effect, calls: Option<&[Made]>, applier: &Applier) -> Result {
+        let checked = match work {
+            Work::Apply(operation) => self.applied(operation, effect, calls, applier),
+            Work::Query { request, body, .. } if effect == Effect::Queried => self.read(request, body, calls, applier),
+            Work::Query { request, .. } | Work::Answer { request } => {
+                self.owe(request, request.client, Contents::of_table(request, applier));
+                Ok(())
+            }
+            Work::AnswerAt(index, address) => {
+                self.translated = Some((*index, *address));
+                Ok(())
+            }
+            _ => Ok(()),
+        };
+        self.judge(checked.map_err(|rule| format!("{rule}: not so after entry {}", applier.applied())))
+    }
+
+    fn applied(&mut self, operation: &Committed, effect: Effect, calls: Option<&[Made]>, applier: &Applier) -> Holds {
+        let Committed { index, ref entry, ref body, replayed, .. } = *operation;
+        let (mut request, is_replier) = (entry.request, entry.replier == self.node && !replayed);
+        invariant!(effect != Effect::ReadElsewhere || !is_replier, "the replier executes a read");
+        let action = match effect {
+            Effect::Wrote => Some(Action::Write(body.clone())),
+            Effect::Queried => Some(Action::Read(body.clone())),
+            _ => None,
+        };
+        let made = call_of(&request, action, calls, applier)?;
+        let contents = match effect {
+            Effect::Wrote | Effect::Queried => Some(Contents::of_call(index, made)),
+            Effect::Duplicate => Contents::of_table(&request, applier),
+            Effect::Refused => Some(Contents::of_status(Some(index), Some(ReplyStatus::Refused))),
+            Effect::Skipped => Some(Contents::of_status(Some(index), Some(ReplyStatus::ServiceError))),
+            Effect::Expired => Some(Contents::of_status(Some(index), Some(ReplyStatus::Expired))),
+            Effect::SessionOpened => {
+                request.session = request.session.map(|nonce| Session { client: index, ..nonce });
+                request.session.map(|_| Contents::of_status(Some(index), None))
+            }
+            _ => None,
+        };
+        if let Some(contents) = &contents
+            && (effect == Effect::Refused || !entry.read_only && matches!(effect, Effect::Wrote | Effect::Skipped))
+        {
+            check_cached(&request, contents, applier)?;
+        }
+        if !is_replier {
+            return Ok(());
+        }
+        let translated = self.translated.filter(|(at, _)| *at == index);
+        self.owe(&request, translated.map_or(request.client, |(_, address)| address), contents);
+        if effect == Effect::Upkeep {
+            for update in Upkeep::parse(body).unwrap_or_default().updates {
+                let is_open = applier.sessions().owner(update.client).is_some_and(|(_, key)| key == update.key);
+                // The table no longer shows whether a session that ends here was open.
+                let status = update.end.is_none().then_some((!is_open).then_some(ReplyStatus::Expired));
+                let contents = Contents { index: Some(index), status, body: None };
+                self.owed.push_back(Owed {
+                    to: update.address,
+                    rid: update.rid,
+                    name: Some((update.client, 0)),
+                    contents,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Follows a read that was executed without an entry.
+    fn read(&mut self, request: &RequestHead, body: &Bytes, calls: Option<&[Made]>, applier: &Applier) -> Holds {
+        let found = request.session.map(|of| applier.sessions().lookup(of.client, request.key, of.seq));
+        let is_admitted = !matches!(found, Some(Lookup::NoSession | Lookup::Executed(_)));
+        invariant!(is_admitted, "a direct read needs an open session of its key that keeps no reply to it");
+        let made = call_of(request, Some(Action::Read(body.clone())), calls, applier)?;
+        let mut contents = Contents::of_call(applier.applied(), made);
+        // The service may leave the read to an entry. Only an entry can refuse it.
+        match contents.status.flatten() {
+            Some(ReplyStatus::Refused) => return Ok(()),
+            Some(_) => contents.status = None,
+            None => {}
+        }
+        self.owe(request, request.client, Some(contents));
+        Ok(())
+    }
+
+    fn owe(&mut self, request: &RequestHead, to: Address, contents: Option<Contents>) {
+        let name = request.session.map(|session| (session.client, session.seq));
+        // The format of a sessionless client has no status.
+        let contents = contents.filter(|contents| name.is_some() || contents.status.flatten().is_none());
+        self.owed.extend(contents.map(|contents| Owed { to, rid: request.rid, name, contents }));
+    }
+
+    /// Checks packets that the applier has sent, except those for a pull.
+    ///
+    /// # Errors
+    /// A packet begins an answer that the applier does not owe.
+    pub fn sent(&mut self, packets: &[(Address, Bytes)]) -> Result {
+        for (to, packet) in packets {
+            let starts = bundles::operations(packet).filter(|(of, _)| of.kind == MessageType::Response && of.first);
+            for (header, payload) in starts {
+                let (extensions, is_whole) = (header.extensions, header.last);
+                let name = extensions.session.map(|session| (session.client, session.seq));
+                let is_it = |Owed { contents: Contents { index, status, body }, .. }: &Owed| {
+                    (name.is_none() || extensions.entry_index == *index)
+                        && status.is_none_or(|status| status == extensions.status)
+                        && body
+                            .as_ref()
+                            .is_none_or(|body| if is_whole { body == payload } else { body.starts_with(payload) })
+                };
+                let owed =
+                    self.owed.iter().position(|of| (of.to, of.rid, of.name) == (*to, header.rid, name) && is_it(of));
+                if owed.and_then(|at| self.owed.remove(at)).is_none() {
+                    let owed = format!("{:?}", self.owed);
+                    return self.judge(Err(format!("it sends {header:?} to {to}, but owes {owed:.400}")));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the end of a flush.
+    ///
+    /// # Errors
+    /// An answer has not left.
+    pub fn flushed(&mut self) -> Result {
+        // Without a known status, the checker cannot tell whether the answer is withheld.
+        let is_certain = |owed: &Owed| owed.contents.status.is_some() || owed.name.is_some_and(|(_, seq)| seq == 0);
+        let missing = self.owed.drain(..).find(is_certain);
+        self.judge(missing.map_or(Ok(()), |owed| Err(format!("it has not sent {:.400}", format!("{owed:?}")))))
+    }
+
+    fn judge(&self, checked: Holds) -> Result {
+        checked.map_err(|what| Violation::WrongAnswers { node: self.node, what })
+    }
+}
+
+/// Returns the call that has executed `request`, after a check that it is the `expected` one.
+fn call_of<'a>(
+    request: &RequestHead,
+    expected: Option<Action>,
+    calls: Option<&'a [Made]>,
+    applier: &Applier,
+) -> std::result::Result<Option<&'a Made>, String> {
+    let Some(calls) = calls else { return Ok(None) };
+    let mut requests = calls.iter().filter(|made| matches!(made.call.action, Action::Write(_) | Action::Read(_)));
+    let made = requests.next();
+    let is_expected = made.map(|made| &made.call.action) == expected.as_ref() && requests.next().is_none();
+    // A call that panics is not recorded.
+    invariant!(
+        is_expected || applier.counters().reads_panicked > 0,
+        "the service gets exactly the requests that are executed"
+    );
+    if let Some(Made { call, .. }) = made {
+        let operates = request.operates || request.key == 0 && request.session.is_some();
+        invariant!(call.context.is_operator() == operates, "the service sees the rights of the caller");
+        invariant!(call.context.now() == applier.sessions().time(), "a request sees the present log time");
+        invariant!(call.reply_max == applier.settings().reply_max, "a reply has the limit of the settings");
+    }
+    Ok(made)
+}
+
+/// Checks that the session of a write keeps the reply that it has just got, if there is room.
+fn check_cached(request: &RequestHead, reply: &Contents, applier: &Applier) -> Holds {
+    let Some(session) = request.session else { return Ok(()) };
+    let (table, status) = (applier.sessions(), reply.status);
+    let len = reply.body.as_ref().map_or(applier.settings().reply_max, Bytes::len);
+    let is_full = table.cached_bytes() + len + REPLY_COST > table.limits().cache_bytes_max;
+    let is_refusal = status.map(|status| status == Some(ReplyStatus::Refused));
+    let is_kept = match table.lookup(session.client, request.key, session.seq) {
+        Lookup::Executed(Remembered::Reply(cached)) => {
+            Some(cached.index) == reply.index
+                && status.is_none_or(|status| status == cached.status)
+                && reply.body.as_ref().is_none_or(|body| *body == cached.body)
+        }
+        Lookup::Executed(Remembered::Refused) => is_full && is_refusal != Some(false),
+        Lookup::Executed(Remembered::Gone) => is_full && is_refusal != Some(true),
+        Lookup::NoSession | Lookup::NotExecuted | Lookup::BelowWindow => false,
+    };
+    invariant!(is_kept, "a session keeps the reply to each write and each refusal");
+    Ok(())
+}
