@@ -460,6 +460,7 @@ impl Replica {
             commit.max(persisted) <= last,
             "commit {commit} or persisted {persisted} is beyond the log ({last})"
         );
+        raft.log().check()?;
         self.persistence.check()
     }
 }
