@@ -63,6 +63,12 @@ impl<O: Copy> Credits<O> {
         }
     }
 
+    /// Sets the length of the window in which repeated FEEDBACK is recognised.
+    #[must_use]
+    pub fn with_feedback_window(self, window: u64) -> Self {
+        Self { inbox: Inbox::with_window(window), ..self }
+    }
+
     /// Returns the number of credits in use.
     pub fn out(&self) -> usize {
         self.held.len()

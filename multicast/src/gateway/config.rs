@@ -27,6 +27,8 @@ pub struct GatewayConfig {
     /// Limit on the operations remembered. Beyond it the oldest is forgotten, and a retransmission
     /// of it needs a credit.
     pub remembered_max: usize,
+    /// Number of the latest FEEDBACK items of a node among which repetitions are recognised.
+    pub feedback_window: u64,
 }
 
 impl Default for GatewayConfig {
@@ -40,6 +42,7 @@ impl Default for GatewayConfig {
             credit_deadline: Duration::from_secs(1),
             remember: Duration::from_secs(10),
             remembered_max: 262_144,
+            feedback_window: r2p2::feedback::WINDOW,
         }
     }
 }

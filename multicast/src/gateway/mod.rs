@@ -131,7 +131,8 @@ impl Gateway {
     pub fn new(config: GatewayConfig, seed: u64) -> Self {
         let config = config.sanitized();
         Self {
-            credits: Credits::new(config.credit_deadline, config.in_flight_max, seed),
+            credits: Credits::new(config.credit_deadline, config.in_flight_max, seed)
+                .with_feedback_window(config.feedback_window),
             shares: Shares::default(),
             updates: Default::default(),
             admitted: ExpiringMap::new(config.remember, config.remembered_max, seed),

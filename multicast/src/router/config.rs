@@ -51,6 +51,8 @@ pub struct RouterConfig {
     pub waiting_bytes_max: usize,
     /// Time after which a waiting request is refused.
     pub waiting_age_max: Duration,
+    /// Number of the latest FEEDBACK items of a node among which repetitions are recognised.
+    pub feedback_window: u64,
 }
 
 impl Default for RouterConfig {
@@ -69,6 +71,7 @@ impl Default for RouterConfig {
             waiting_max: 16_384,
             waiting_bytes_max: 64 << 20,
             waiting_age_max: Duration::from_millis(100),
+            feedback_window: r2p2::feedback::WINDOW,
         }
     }
 }

@@ -90,7 +90,8 @@ impl Router {
         config.servers.iter().for_each(|server| workers.add_server(*server));
         Self {
             workers,
-            credits: Credits::new(config.credit_deadline, config.in_flight_max, seed),
+            credits: Credits::new(config.credit_deadline, config.in_flight_max, seed)
+                .with_feedback_window(config.feedback_window),
             waiting: Waiting::new(config.waiting_max, config.waiting_bytes_max, config.waiting_age_max, seed),
             forwarder: Forwarder::new(),
             transmits: VecDeque::new(),

@@ -17,7 +17,7 @@ const CHUNK: usize = 64 << 10;
 /// Maximum number of clients whose keys are kept.
 const CLIENTS_MAX: usize = 65_536;
 /// Maximum number of packets under one salt: the limit of AES-GCM in RFC 9001 §6.6.
-const PACKETS_MAX: u32 = 1 << 23;
+pub(crate) const PACKETS_MAX: u32 = 1 << 23;
 
 /// Time and randomness for packets that are sealed together.
 #[derive(Clone, Copy, Debug)]
@@ -39,6 +39,8 @@ struct Sequence {
     count: u64,
     since: WallTime,
     next: u32,
+    /// Maximum number of packets under one salt.
+    packets_max: u32,
     /// Whether no receiver's clock is known to be behind this one. Otherwise salts have the time 0,
     /// and every receiver demands a proof.
     trusts_clock: bool,
@@ -46,14 +48,22 @@ struct Sequence {
 }
 
 impl Sequence {
-    fn new(count: u64) -> Self {
-        Self { salt: Salt::default(), count, since: 0, next: PACKETS_MAX, trusts_clock: true, buffer: BytesMut::new() }
+    fn new(count: u64, packets_max: u32) -> Self {
+        Self {
+            salt: Salt::default(),
+            count,
+            since: 0,
+            next: PACKETS_MAX,
+            packets_max: packets_max.min(PACKETS_MAX),
+            trusts_clock: true,
+            buffer: BytesMut::new(),
+        }
     }
 
     /// Replaces the salt if it is too old or used up. Returns whether it did.
     fn renew(&mut self, Batch { now, random }: Batch) -> bool {
         // The clock may have been set back.
-        if now.abs_diff(self.since) <= RENEW_AFTER && self.next < PACKETS_MAX {
+        if now.abs_diff(self.since) <= RENEW_AFTER && self.next < self.packets_max {
             return false;
         }
         self.count = self.count.wrapping_add(1);
@@ -83,8 +93,8 @@ pub(crate) struct Sealer {
 }
 
 impl Sealer {
-    pub(crate) fn new(key: Key, random: u64) -> Self {
-        Self { key, sequence: Sequence::new(random), traffic: None }
+    pub(crate) fn new(key: Key, random: u64, packets_max: u32) -> Self {
+        Self { key, sequence: Sequence::new(random, packets_max), traffic: None }
     }
 
     /// Salt and number of the last packet.
@@ -125,8 +135,14 @@ pub(crate) struct ClientSealer {
 }
 
 impl ClientSealer {
-    pub(crate) fn new(purpose: Purpose, sources: Vec<(u8, Source)>, random: u64, hash: RandomState) -> Self {
-        Self { purpose, sources, sequence: Sequence::new(random), clients: HashMap::with_hasher(hash) }
+    pub(crate) fn new(
+        purpose: Purpose,
+        sources: Vec<(u8, Source)>,
+        random: u64,
+        packets_max: u32,
+        hash: RandomState,
+    ) -> Self {
+        Self { purpose, sources, sequence: Sequence::new(random, packets_max), clients: HashMap::with_hasher(hash) }
     }
 
     /// Returns `None` if the key of the client belongs to no known secret.

@@ -22,7 +22,7 @@ const OLD_SALTS_MAX: usize = 64;
 const CLIENT_WINDOW: u64 = 4096;
 /// Numbers remembered for each salt of a node. Its packets arrive on several sockets, and those of
 /// one socket may wait in the receive buffer. A node counts its answers to all clients together.
-const NODE_WINDOW: u64 = 65_536;
+pub(crate) const NODE_WINDOW: u64 = 65_536;
 
 /// A salt that was accepted.
 #[derive(Debug)]
@@ -53,16 +53,19 @@ pub(crate) struct Windows {
     horizon: WallTime,
     /// When a node has last proved an announcement whose salt shows a wrong clock.
     wrong_clock_at: Option<WallTime>,
+    /// Limit on the length of each window.
+    window_max: u64,
 }
 
 impl Windows {
-    pub(crate) fn new(hash: RandomState, started: WallTime) -> Self {
+    pub(crate) fn new(hash: RandomState, started: WallTime, window_max: u64) -> Self {
         Self {
             known: HashMap::with_hasher(hash.clone()),
             by_age: VecDeque::new(),
             counts: HashMap::with_hasher(hash),
             horizon: started + CLOCK_TOLERANCE,
             wrong_clock_at: None,
+            window_max: window_max.clamp(64, NODE_WINDOW).next_power_of_two(),
         }
     }
 
@@ -115,7 +118,7 @@ impl Windows {
             return false;
         }
         *self.counts.entry(owner).or_default() += 1;
-        let mut window = Window::new(if is_client { CLIENT_WINDOW } else { NODE_WINDOW });
+        let mut window = Window::new(self.window_max.min(if is_client { CLIENT_WINDOW } else { NODE_WINDOW }));
         if all_before && !mutated!(NumbersBeforeProofAccepted) {
             window.skip_to(seal.number().into());
         } else {

@@ -4,6 +4,8 @@ use r2p2::Address;
 
 use crate::key::{GateKey, Gates, Key, KeyName, Purpose, Secret, Source};
 use crate::salt::WallTime;
+use crate::sealer::PACKETS_MAX;
+use crate::windows::NODE_WINDOW;
 
 /// Rule for packets under the keys of a secret, or under one key.
 #[derive(Clone, Debug)]
@@ -91,6 +93,12 @@ pub struct GuardConfig {
     pub frontend: Option<Address>,
     /// Whether requests without any extension are accepted, and answered, without a seal.
     pub permits_plain: bool,
+    /// Limit on the numbers that are remembered for each salt, from 64 on. Older packets count as
+    /// copies. Only simulations lower it.
+    pub window_max: u64,
+    /// Limit on the packets under one salt. A value above the default has no effect. Only
+    /// simulations lower it.
+    pub salt_packets_max: u32,
 }
 
 impl GuardConfig {
@@ -111,6 +119,8 @@ impl GuardConfig {
             addresses: None,
             frontend: None,
             permits_plain: false,
+            window_max: NODE_WINDOW,
+            salt_packets_max: PACKETS_MAX,
         }
     }
 }

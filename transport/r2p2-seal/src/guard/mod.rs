@@ -90,8 +90,10 @@ impl Guard {
         let hash: [u8; 32] = seed.expand(&[b"hash"]);
         let word = |at: usize| u64::from_be_bytes(std::array::from_fn(|i| hash[at * 8 + i]));
         let hash = RandomState::with_seeds(word(0), word(1), word(2), word(3));
-        let sealer = |key: Option<&Key>, label| key.map(|key| Sealer::new(key.clone(), random(label)));
-        let clients = |(purpose, sources)| ClientSealer::new(purpose, sources, random("clients"), hash.clone());
+        let packets_max = config.salt_packets_max;
+        let sealer = |key: Option<&Key>, label| key.map(|key| Sealer::new(key.clone(), random(label), packets_max));
+        let clients =
+            |(purpose, sources)| ClientSealer::new(purpose, sources, random("clients"), packets_max, hash.clone());
         Self {
             sockets: config.sockets.iter().map(|socket| Socket::new(&[socket.address])).collect(),
             messages: sealer(config.messages.as_ref(), "messages"),
@@ -103,7 +105,7 @@ impl Guard {
             answers: sealer(config.answers.as_ref(), "answers"),
             clients: config.clients.clone().map(clients),
             issuer: config.addresses.as_ref().map(Tokens::new),
-            windows: Windows::new(hash.clone(), config.started),
+            windows: Windows::new(hash.clone(), config.started, config.window_max),
             attempts: Attempts::new(hash, if config.sockets.is_empty() { ATTEMPTS.1 } else { ATTEMPTS.0 }),
             challenges: Challenges::new(seed),
             tokens: Vec::new(),

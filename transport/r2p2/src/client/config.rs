@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::operations::SLOTS_MAX;
+use super::rids::RIDS;
 use crate::Address;
 use crate::reassembly::ReassemblyLimits;
 use crate::wire::{BUNDLE_MAX, Extensions, HEADER_LEN, PAYLOAD_MAX, Policy};
@@ -106,13 +107,20 @@ pub struct ClientConfig {
     /// Only with sessions: hold operations while the servers or the network have a queue
     /// (protocol.md §9). Set `false` only to test how servers bear a flood.
     pub congestion_control: bool,
-    /// Limit on the operations in flight (1 to 32 768, which is half of all rids).
+    /// Number of rids that the client uses in turn (a power of two, 16 to 65 536). Simulations
+    /// lower it, so that late answers meet a rid that is used again.
+    pub rid_count: usize,
+    /// Number after which the session updates and receipts are numbered. Simulations begin just
+    /// before these numbers wrap.
+    pub updates_after: u32,
+    /// Limit on the operations in flight (1 to half of `rid_count`).
     pub outstanding_max: usize,
     /// Limit on the operations that are accepted but not yet sent (1 to 524 288). Operations are
     /// held while a session opens, while `outstanding_max` are in flight, or while the sequence
     /// window or a congestion window is full.
     pub held_max: usize,
-    /// Limit on the admin requests in flight (1 to 1024). They do not count as operations.
+    /// Limit on the admin requests in flight (1 to 1024, and at most a quarter of `rid_count`).
+    /// They do not count as operations.
     pub admin_max: usize,
     /// Number of packets waiting for the caller from which the client skips retransmissions and
     /// holds operations (at least 1). The packets of one message may exceed it.
@@ -179,6 +187,8 @@ impl Default for ClientConfig {
             retransmit_max: Duration::from_millis(500),
             give_up: Duration::from_secs(10),
             congestion_control: true,
+            rid_count: RIDS,
+            updates_after: 0,
             outstanding_max: 1024,
             held_max: 1024,
             admin_max: 16,
@@ -219,9 +229,11 @@ impl ClientConfig {
         self.retransmit_min = self.retransmit_min.min(WAIT_CEILING);
         self.retransmit_max = self.retransmit_max.clamp(self.retransmit_min, WAIT_CEILING);
         self.retransmit_initial = self.retransmit_initial.clamp(self.retransmit_min, self.retransmit_max);
-        self.outstanding_max = self.outstanding_max.clamp(1, OUTSTANDING_CEILING);
+        self.rid_count = self.rid_count.clamp(RIDS_FLOOR, RIDS).next_power_of_two();
+        // A free rid always exists, and it was last used long ago.
+        self.outstanding_max = self.outstanding_max.clamp(1, self.rid_count / 2);
         self.held_max = self.held_max.clamp(1, HELD_CEILING);
-        self.admin_max = self.admin_max.clamp(1, ADMIN_CEILING);
+        self.admin_max = self.admin_max.clamp(1, ADMIN_CEILING.min(self.rid_count / 4));
         self.transmits_max = self.transmits_max.max(1);
         self.congestion_control &= self.sessions;
         self.bundle_max = self.bundle_max.clamp(1, BUNDLE_MAX.into());
@@ -238,13 +250,12 @@ impl ClientConfig {
 }
 
 const WAIT_CEILING: Duration = Duration::from_secs(3600);
-/// Half of all rids. So a free rid always exists, and it was last used long ago.
-const OUTSTANDING_CEILING: usize = 1 << 15;
+const RIDS_FLOOR: usize = 16;
 const HELD_CEILING: usize = 1 << 19;
 const ADMIN_CEILING: usize = 1 << 10;
 const PACKET_FLOOR: usize = 128;
 const UDP_PAYLOAD_CEILING: usize = 65_507;
-const _: () = assert!(OUTSTANDING_CEILING + HELD_CEILING + ADMIN_CEILING < SLOTS_MAX);
+const _: () = assert!(RIDS / 2 + HELD_CEILING + ADMIN_CEILING < SLOTS_MAX);
 const _: () = assert!(Extensions::HEADER_LEN_MAX < PACKET_FLOOR);
 
 #[cfg(test)]

@@ -209,7 +209,7 @@ impl Client {
         let config = config.sanitized();
         let mut rng = SmallRng::seed_from_u64(seed);
         Self {
-            operations: Operations::new(rng.random()),
+            operations: Operations::new(rng.random(), config.rid_count),
             sessions: Sessions::new(),
             updates: SessionUpdates::new(config.session_expiry),
             congestion: Congestion::new(&config),
@@ -221,7 +221,7 @@ impl Client {
             fresh: Vec::new(),
             routing: Routing::new(&config.nodes, seed as usize),
             paths: Paths::new(&config),
-            nonces: Nonces::new(config.nonce_seed.unwrap_or(seed)),
+            nonces: Nonces::new(config.nonce_seed.unwrap_or(seed), config.updates_after),
             rtt: RttEstimator::new(config.retransmit_initial, config.retransmit_min, config.retransmit_max),
             admin_wait: Duration::ZERO,
             reassembler: Reassembler::new(config.reassembly, crate::DigestKey::default()),

@@ -10,9 +10,9 @@ pub(super) struct Nonces {
 }
 
 impl Nonces {
-    /// Creates a source whose nonces follow `seed`.
-    pub(super) const fn new(seed: u64) -> Self {
-        Self { last: seed, last_update: 0 }
+    /// Creates a source whose nonces follow `seed`, and whose updates follow `last_update`.
+    pub(super) const fn new(seed: u64, last_update: u32) -> Self {
+        Self { last: seed, last_update: last_update & Session::UPDATE_NUMBER_MAX }
     }
 
     /// Returns the next nonce. It is never 0, which nodes take for none.

@@ -58,8 +58,8 @@ struct Slot {
 }
 
 impl Operations {
-    /// Creates an empty table whose rids begin with `first_rid`.
-    pub(super) const fn new(first_rid: u16) -> Self {
+    /// Creates an empty table whose `rid_count` rids begin with `first_rid`.
+    pub(super) const fn new(first_rid: u16, rid_count: usize) -> Self {
         Self {
             slots: Vec::new(),
             vacant: Vec::new(),
@@ -67,7 +67,7 @@ impl Operations {
             held: [BTreeSet::new(), BTreeSet::new()],
             in_flight: 0,
             admin_in_flight: 0,
-            rids: Rids::new(first_rid),
+            rids: Rids::new(first_rid, rid_count),
             timers: BTreeSet::new(),
         }
     }
@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn an_old_ticket_does_not_match_a_reused_slot() {
-        let mut operations = Operations::new(0);
+        let mut operations = Operations::new(0, 1 << 16);
         let first = operations.insert(operation(1));
         let second = operations.insert(operation(2));
         assert!(first < second);
@@ -354,14 +354,14 @@ mod tests {
 
     #[test]
     fn unknown_tickets_match_no_operation() {
-        let mut operations = Operations::new(0);
+        let mut operations = Operations::new(0, 1 << 16);
         assert!(operations.find(Ticket(0)).is_none());
         assert!(operations.remove(Ticket(u64::MAX)).is_none());
     }
 
     #[test]
     fn the_indexes_follow_an_operation_from_the_queue_to_its_end() {
-        let mut operations = Operations::new(5);
+        let mut operations = Operations::new(5, 1 << 16);
         let ticket = operations.insert(operation(9));
         assert!(operations.check(|_| false).is_err(), "neither held nor in flight");
         operations.hold(ticket, Length::Short);

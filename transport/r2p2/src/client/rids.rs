@@ -4,15 +4,17 @@ use std::collections::VecDeque;
 
 use super::outcome::Ticket;
 
-/// Number of different rids.
-const RIDS: usize = 1 << 16;
+/// Number of different rids on the wire.
+pub(super) const RIDS: usize = 1 << 16;
 
-/// The rids in flight, and a counter that cycles through all 65 536 rids.
+/// The rids in flight, and a counter that cycles through all rids.
 ///
 /// A rid in flight is never assigned again. A free rid is assigned only after the counter has
 /// passed all others, so that late answers to its previous use have the longest time to arrive.
 #[derive(Debug)]
 pub(super) struct Rids {
+    /// The highest rid, which is one less than a power of two.
+    last: u16,
     next: u16,
     issued: u64,
     /// The owners of the rids before `next`, from the oldest rid in flight on. A free rid has none.
@@ -21,8 +23,10 @@ pub(super) struct Rids {
 }
 
 impl Rids {
-    pub(super) const fn new(first: u16) -> Self {
-        Self { next: first, issued: 0, recent: VecDeque::new(), in_flight: 0 }
+    /// Creates a counter for `count` rids, a power of two, that begins with `first` modulo `count`.
+    pub(super) const fn new(first: u16, count: usize) -> Self {
+        let last = (count - 1) as u16;
+        Self { last, next: first & last, issued: 0, recent: VecDeque::new(), in_flight: 0 }
     }
 
     /// Assigns the next free rid to `ticket`. Returns `None` if all rids are in flight.
@@ -60,16 +64,17 @@ impl Rids {
 
     /// Returns whether `rid` was ever assigned, in flight or not.
     pub(super) fn was_issued(&self, rid: u16) -> bool {
-        u64::from(self.age(rid)) < self.issued
+        rid <= self.last && u64::from(self.age(rid)) < self.issued
     }
 
     /// Gives the next free rid to `owner`.
     fn take(&mut self, owner: Option<Ticket>) -> Option<u16> {
-        if self.in_flight == RIDS {
+        let count = usize::from(self.last) + 1;
+        if self.in_flight == count {
             return None;
         }
         // The counter has come round to the oldest rid in flight, and passes it.
-        while self.recent.len() == RIDS {
+        while self.recent.len() == count {
             self.recent.rotate_left(1);
             self.step();
             self.trim();
@@ -89,16 +94,16 @@ impl Rids {
 
     /// Returns the number of rids that the counter has passed after `rid`.
     const fn age(&self, rid: u16) -> u16 {
-        self.next.wrapping_sub(1).wrapping_sub(rid)
+        self.next.wrapping_sub(1).wrapping_sub(rid) & self.last
     }
 
     /// Returns the position of `rid` in `recent`.
     fn place(&self, rid: u16) -> Option<usize> {
-        self.recent.len().checked_sub(usize::from(self.age(rid)) + 1)
+        self.recent.len().checked_sub(usize::from(self.age(rid)) + 1).filter(|_| rid <= self.last)
     }
 
     fn step(&mut self) {
-        self.next = self.next.wrapping_add(1);
+        self.next = self.next.wrapping_add(1) & self.last;
         self.issued += 1;
     }
 }
@@ -111,7 +116,7 @@ mod tests {
 
     #[test]
     fn a_rid_is_reused_only_after_all_others() {
-        let mut rids = Rids::new(65_530);
+        let mut rids = Rids::new(65_530, RIDS);
         for i in 0..65_536u32 {
             let rid = rids.allocate(TICKET).unwrap();
             assert_eq!(rid, 65_530u16.wrapping_add(i as u16));
@@ -122,7 +127,7 @@ mod tests {
 
     #[test]
     fn rids_in_flight_are_skipped() {
-        let mut rids = Rids::new(0);
+        let mut rids = Rids::new(0, RIDS);
         let kept: Vec<u16> = (0..1000).map(|i| rids.allocate(Ticket(i)).unwrap()).collect();
         for _ in 0..200_000 {
             let rid = rids.allocate(TICKET).unwrap();
@@ -136,7 +141,7 @@ mod tests {
 
     #[test]
     fn allocation_fails_if_all_rids_are_in_flight() {
-        let mut rids = Rids::new(3);
+        let mut rids = Rids::new(3, RIDS);
         for _ in 0..65_536u32 {
             assert!(rids.allocate(TICKET).is_some());
         }
@@ -146,8 +151,15 @@ mod tests {
     }
 
     #[test]
+    fn fewer_rids_recur_sooner_and_no_other_rid_is_found() {
+        let mut rids = Rids::new(7, 4);
+        assert_eq!([(); 5].map(|()| rids.allocate(TICKET)), [Some(3), Some(0), Some(1), Some(2), None]);
+        assert_eq!([rids.find(3), rids.find(7)], [Some(TICKET), None]);
+    }
+
+    #[test]
     fn remembers_which_rids_were_issued() {
-        let mut rids = Rids::new(u16::MAX);
+        let mut rids = Rids::new(u16::MAX, RIDS);
         assert!(!rids.was_issued(u16::MAX));
         rids.allocate(TICKET);
         rids.allocate(TICKET);

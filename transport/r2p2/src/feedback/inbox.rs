@@ -9,9 +9,9 @@ use crate::wire::{Answered, Feedback};
 /// leaves old ones behind.
 pub const STREAMS_PER_SENDER: usize = 4;
 
-/// Length of the window below the highest number in which repetitions are recognised. Older numbers
-/// count as repeated.
-const WINDOW: u64 = 1024;
+/// Usual and maximum length of the window below the highest number in which repetitions are
+/// recognised. Older numbers count as repeated.
+pub const WINDOW: u64 = 1024;
 const WORDS: usize = (WINDOW / 64) as usize;
 
 /// Passes on every answered request at most once, whatever the order and number of copies of its
@@ -19,8 +19,10 @@ const WORDS: usize = (WINDOW / 64) as usize;
 ///
 /// It holds at most [`STREAMS_PER_SENDER`] streams for each sender whose packets the owner passes
 /// in.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Inbox {
+    /// Length of the window of each stream.
+    window: u64,
     /// Streams by sender and epoch.
     streams: BTreeMap<(Address, u64), Stream>,
     serial: u64,
@@ -46,17 +48,29 @@ crate::counters! {
 struct Stream {
     /// Highest number received.
     highest: u64,
-    /// Which of the [`WINDOW`] numbers up to `highest` were received. Number n has the bit n modulo
+    /// Which numbers of the window up to `highest` were received. Number n has the bit n modulo
     /// the window.
     seen: [u64; WORDS],
     /// Value of `Inbox::serial` when this stream was last used.
     used: u64,
 }
 
+impl Default for Inbox {
+    fn default() -> Self {
+        Self::with_window(WINDOW)
+    }
+}
+
 impl Inbox {
     /// Creates an inbox that has received nothing.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Creates an inbox whose windows have this length, a power of two from 64 to [`WINDOW`].
+    pub fn with_window(window: u64) -> Self {
+        let window = window.clamp(64, WINDOW).next_power_of_two();
+        Self { window, streams: BTreeMap::new(), serial: 0, counters: InboxCounters::default() }
     }
 
     /// Processes the body of a FEEDBACK from `from` with the extension *answered*. Passes its new
@@ -84,7 +98,7 @@ impl Inbox {
         stream.used = serial;
         for (number, item) in (first..).zip(items) {
             let Ok(item) = Feedback::parse(item) else { continue };
-            if stream.is_new(number, &mut counters.feedback_lost) {
+            if stream.is_new(number, self.window, &mut counters.feedback_lost) {
                 counters.feedback_accepted += 1;
                 take(item);
             } else {
@@ -125,35 +139,36 @@ impl Inbox {
 
 impl Stream {
     /// Records a number and returns whether it is new.
-    fn is_new(&mut self, number: u64, lost: &mut u64) -> bool {
-        if number + WINDOW <= self.highest {
+    fn is_new(&mut self, number: u64, window: u64, lost: &mut u64) -> bool {
+        if number + window <= self.highest {
             return false;
         }
         if number > self.highest {
-            if number - self.highest >= WINDOW {
+            if number - self.highest >= window {
                 // The whole window moves: every number in it that was never received is lost, and
                 // so is every number between the old and the new window.
                 // A damaged number can be anything, so the sum may exceed 64 bits.
-                let unseen = self.seen.iter().map(|word| u64::from(word.count_zeros())).sum::<u64>();
-                *lost = lost.saturating_add(unseen).saturating_add(number - self.highest - WINDOW);
+                let unseen =
+                    self.seen[..(window / 64) as usize].iter().map(|word| u64::from(word.count_zeros())).sum::<u64>();
+                *lost = lost.saturating_add(unseen).saturating_add(number - self.highest - window);
                 self.seen = [0; WORDS];
             } else {
                 for passed in self.highest + 1..=number {
-                    let (word, bit) = place(passed);
+                    let (word, bit) = place(passed, window);
                     *lost = lost.saturating_add(u64::from(self.seen[word] & bit == 0));
                     self.seen[word] &= !bit;
                 }
             }
             self.highest = number;
         }
-        let (word, bit) = place(number);
+        let (word, bit) = place(number, window);
         let is_new = self.seen[word] & bit == 0;
         self.seen[word] |= bit;
         is_new
     }
 }
 
-fn place(number: u64) -> (usize, u64) {
-    let at = number % WINDOW;
+fn place(number: u64, window: u64) -> (usize, u64) {
+    let at = number & (window - 1);
     ((at / 64) as usize, 1 << (at % 64))
 }

@@ -24,5 +24,5 @@ mod outbox;
 #[cfg(test)]
 mod tests;
 
-pub use inbox::{Inbox, InboxCounters, STREAMS_PER_SENDER};
+pub use inbox::{Inbox, InboxCounters, STREAMS_PER_SENDER, WINDOW};
 pub use outbox::{FRESH_MAX, ITEMS_MAX, Outbox, REPEATED};
