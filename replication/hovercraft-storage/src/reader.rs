@@ -10,13 +10,13 @@ use std::path::PathBuf;
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
-use hovercraft_core::storage::{Journal, Persist, StorageError, StoredRecord};
+use hovercraft_core::storage::{HardState, Journal, Persist, StorageError, StoredRecord};
 
 use super::cursor::Cursor;
 use super::directory::segment_path;
 use super::file_system::{Files, WINDOW_BYTES};
 use super::index::{Extent, Index, POINT_EVERY, Span};
-use super::record::{Record, SegmentHeader};
+use super::record::{RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader};
 
 /// Maximum number of spans in one read. It limits the time for which the index is locked.
 const SPANS_MAX: usize = 128;
@@ -89,6 +89,33 @@ impl DiskJournal {
                 return Some((segment_path(&self.path, header.number), at..cursor.at()));
             }
         }
+    }
+
+    /// Returns the files and the offsets of the readable batches that state this term and vote, oldest
+    /// first. The last item is the place of a safety marker. Tests damage these batches with it.
+    pub fn locate_vote(&self, hard_state: HardState) -> Vec<(PathBuf, Range<u64>)> {
+        let Some((first, last)) = self.index.ends() else { return Vec::new() };
+        let path = |number| segment_path(&self.path, number);
+        let mut places = vec![(path(last.header.number), last.end..last.end + RECORD_HEADER_LEN as u64)];
+        for Extent { header, end } in
+            (first.header.number..=last.header.number).rev().filter_map(|n| self.index.segment(n))
+        {
+            let offsets = SEGMENT_HEADER_LEN as u64..end;
+            let Ok(mut cursor) = Cursor::open(&self.files, &self.path, header.number, offsets) else { break };
+            let (mut found, mut has_earlier, mut at) = (Vec::new(), false, cursor.at());
+            while let Ok(stated) =
+                next_record(&mut cursor, &header).and_then(|record| Ok(record.payload()?.batch.hard_state))
+            {
+                found.extend((stated == Some(hard_state)).then(|| (path(header.number), at..cursor.at())));
+                has_earlier |= stated.is_some_and(|stated| stated != hard_state);
+                at = cursor.at();
+            }
+            places.splice(..0, found);
+            if has_earlier {
+                break;
+            }
+        }
+        places
     }
 
     fn read_span(&mut self, span: &Span, gathered: &mut Gathered) -> Result<(), StorageError> {
