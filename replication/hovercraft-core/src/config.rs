@@ -196,6 +196,9 @@ pub struct Timing {
     /// Minimum pause between two passes in which a durable node checks its disk (§7.5). Within a
     /// pass it reads 256 KiB in a fiftieth of this time.
     pub scrub_pause: Duration,
+    /// Maximum time since the last heartbeat that a new leader adds to log time (§3.3). Without a
+    /// leader no client can keep its session alive.
+    pub leaderless_max: Duration,
 }
 
 impl Timing {
@@ -231,6 +234,7 @@ impl Default for Timing {
             arm_retry_min: Duration::from_millis(10),
             arm_retry_max: Duration::from_secs(1),
             scrub_pause: Duration::from_secs(5),
+            leaderless_max: Duration::from_secs(1),
         }
     }
 }
@@ -325,6 +329,15 @@ pub struct Limits {
     /// Maximum UDP payload between nodes in bytes: 1472 on Ethernet, more on the loopback
     /// interface.
     pub packet_max: usize,
+    /// Maximum number of direct reads on a node that are not known to be executed. Writes wait
+    /// behind those that the applier has.
+    pub direct_reads_max: usize,
+    /// Maximum number of session updates that wait for an entry. Further ones are dropped, and
+    /// their clients repeat them.
+    pub session_updates_max: usize,
+    /// Maximum number of pieces that other members have asked for, and that wait for the journal.
+    /// Further ones count as lost, and are asked for again.
+    pub deferred_pieces_max: usize,
     /// Requests that have no log entry yet.
     pub unordered: UnorderedLimits,
     /// Log entries kept in memory.
@@ -351,6 +364,9 @@ impl Default for Limits {
             batch_entries_max: 512,
             catch_up_entries_max: 16_384,
             packet_max: 1472,
+            direct_reads_max: 1024,
+            session_updates_max: 65_536,
+            deferred_pieces_max: 256,
             unordered: UnorderedLimits::default(),
             retention: Retention::default(),
             fetch: FetchLimits::default(),

@@ -33,6 +33,9 @@ pub struct ApplierConfig {
     /// Epoch under which the applier numbers its feedback ([`r2p2::feedback`]). Each process needs
     /// a new one, different from that of the node core, which answers from the same address.
     pub feedback_epoch: u64,
+    /// Number after which each repair of a client's messages numbers its rounds (protocol.md
+    /// §5.10). `None` derives it from the time. Simulations begin just before the labels wrap.
+    pub rounds_after: Option<u64>,
     /// Number of threads that run [jobs](super::Job). With 0, the applier executes everything
     /// itself.
     pub workers: usize,
@@ -50,6 +53,7 @@ impl ApplierConfig {
             format: Format::NEWEST,
             forwarders: Vec::new(),
             feedback_epoch: 0,
+            rounds_after: None,
             workers: 0,
         }
     }

@@ -99,6 +99,8 @@ pub struct Applier {
     tables: Destination,
     /// See [`Agenda::table_growth`].
     table_growth: u64,
+    /// See [`ApplierConfig::rounds_after`].
+    rounds_after: Option<u64>,
 }
 
 impl Applier {
@@ -121,6 +123,7 @@ impl Applier {
             counters: ApplierCounters::default(),
             tables: Destination::Memory,
             table_growth: 0,
+            rounds_after: config.rounds_after,
         }
     }
 
@@ -182,9 +185,14 @@ impl Applier {
                 Effect::Repeated
             }
             Work::Repair { now, client, number, receipt } => {
-                self.replicated.repair(now, client, (number, &receipt), &mut self.counters, &mut |message, to| {
-                    self.answering.send_message(message, to, send)
-                });
+                self.replicated.repair(
+                    now,
+                    client,
+                    (number, &receipt),
+                    self.rounds_after,
+                    &mut self.counters,
+                    &mut |message, to| self.answering.send_message(message, to, send),
+                );
                 Effect::Repeated
             }
             Work::Probe { now, all } => {

@@ -123,7 +123,11 @@ pub(super) enum Round {
 impl Repair {
     pub(super) fn new(now: Instant) -> Self {
         // The client may still return a label of an earlier repair, or of an earlier leader.
-        let round = now.as_nanos() >> 10;
+        Self::after_round(now, now.as_nanos() >> 10)
+    }
+
+    /// Creates a repair whose first round follows the one with the number `round`.
+    pub(super) fn after_round(now: Instant, round: u64) -> Self {
         Self {
             window: Window::new(WINDOW),
             path: PathDelay::default(),

@@ -220,18 +220,21 @@ impl Unacknowledged {
     }
 
     /// Passes the messages that the receipt of `client` lacks to `send`, as far as the session's
-    /// window has room. `receipt` comes with its number.
+    /// window has room. `receipt` comes with its number. For `rounds_after` see
+    /// [`ApplierConfig::rounds_after`](super::ApplierConfig::rounds_after).
     pub(super) fn repair(
         &mut self,
         now: Instant,
         client: u64,
         receipt: (u32, &Receipt),
+        rounds_after: Option<u64>,
         send: &mut dyn FnMut(&Outgoing<'_>),
     ) {
         let Some(queue) = self.queues.get_mut(&client).filter(|queue| queue.acknowledged + 1 < queue.next) else {
             return;
         };
-        let (mut repair, first) = (queue.repair.take().unwrap_or_else(|| Box::new(Repair::new(now))), queue.first());
+        let new = || Box::new(rounds_after.map_or_else(|| Repair::new(now), |round| Repair::after_round(now, round)));
+        let (mut repair, first) = (queue.repair.take().unwrap_or_else(new), queue.first());
         let kept = (first..queue.next, queue.bytes);
         match repair.follow(now, receipt, kept, |number| queue.get(number, &self.messages).cost()) {
             Some((label, Round::Messages(numbers))) => {
@@ -404,7 +407,7 @@ mod tests {
     fn repeated(table: &mut Unacknowledged, gap: std::ops::Range<u64>) -> Vec<u64> {
         let (receipt, mut sent) =
             (Receipt { newest: 99, room: 1 << 20, gaps: vec![gap], ..Receipt::default() }, Vec::new());
-        table.repair(at(0), 7, (1, &receipt), &mut |message| sent.push(message.number));
+        table.repair(at(0), 7, (1, &receipt), None, &mut |message| sent.push(message.number));
         sent
     }
 

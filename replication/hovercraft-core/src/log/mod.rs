@@ -47,11 +47,17 @@ pub struct Retention {
     pub entries_max: usize,
     /// Maximum size of entries and bodies in bytes (M).
     pub bytes_max: usize,
+    /// Minimum number of the newest requests that [`Log::find`] finds while they are in memory.
+    ///
+    /// It is at least the number of entries that may wait for execution. An older request can only
+    /// return as a client's retransmission, which the session table recognises. Followers send no
+    /// hints about requests that may be this old.
+    pub requests_min: usize,
 }
 
 impl Default for Retention {
     fn default() -> Self {
-        Self { entries_max: 65_536, bytes_max: 256 << 20 }
+        Self { entries_max: 65_536, bytes_max: 256 << 20, requests_min: 4096 }
     }
 }
 
@@ -244,9 +250,9 @@ impl Log {
 
     /// Index of the latest entry for this request.
     ///
-    /// Only the newest requests can be found, at least 4096 of them. A request that is not found
-    /// may still be in the log. If it is ordered again, the session table recognises it when the
-    /// entry is executed.
+    /// Only the newest requests can be found; see [`Retention::requests_min`]. A request that is
+    /// not found may still be in the log. If it is ordered again, the session table recognises it
+    /// when the entry is executed.
     pub fn find(&self, identity: &Digest) -> Option<LogIndex> {
         let index = self.request_index.find(identity)?;
         // The entry may have been removed, or replaced by another leader's.
@@ -321,7 +327,7 @@ impl Log {
     ///
     /// [`Self::find`] forgets requests only here, so its results stay valid until the next call.
     pub fn compact(&mut self, applied: LogIndex, retention: &Retention) -> usize {
-        self.request_index.forget_old();
+        self.request_index.forget_old(retention.requests_min);
         let mut forgotten = 0;
         while self.first() <= applied
             && (self.records.len() > retention.entries_max || self.bytes > retention.bytes_max)
@@ -505,7 +511,7 @@ mod tests {
 
     #[test]
     fn retention_counts_entries_at_the_limit_and_one_past_it() {
-        let keep = Retention { entries_max: 3, bytes_max: usize::MAX };
+        let keep = Retention { entries_max: 3, bytes_max: usize::MAX, ..Retention::default() };
         let mut log = log_of(&[1, 2, 3]);
         assert_eq!(log.compact(3, &keep), 0);
         let mut log = log_of(&[1, 2, 3, 4]);
@@ -523,7 +529,7 @@ mod tests {
         let stored =
             |record: &LogRecord| StoredRecord { term: 7, entry: record.entry.to_bytes(), body: record.body.clone() };
         let records: Vec<_> = log.records.iter().map(stored).collect();
-        log.compact(4, &Retention { entries_max: 2, bytes_max: usize::MAX });
+        log.compact(4, &Retention { entries_max: 2, bytes_max: usize::MAX, ..Retention::default() });
         assert_eq!((log.oldest(), log.first(), log.term_at(1), log.recall(1)), (1, 3, Some(7), None));
         assert_eq!(log.take_wish(), Some(1));
         for wrong in [vec![], vec![StoredRecord { term: 6, ..records[0].clone() }]] {
@@ -533,7 +539,7 @@ mod tests {
         assert_eq!(log.recall(2).map(|record| record.entry.request.identity), Some(Digest(2)));
         log.forget_journal_up_to(3);
         assert_eq!((log.oldest(), log.recall(2)), (3, None));
-        log.compact(4, &Retention { entries_max: 0, bytes_max: usize::MAX });
+        log.compact(4, &Retention { entries_max: 0, bytes_max: usize::MAX, ..Retention::default() });
         assert_eq!((log.oldest(), log.first()), (4, 5));
     }
 
@@ -542,15 +548,15 @@ mod tests {
         let one = ENTRY_LEN + 4;
         let mut log = log_of(&[1, 2, 3]);
         assert_eq!(log.bytes(), 3 * one);
-        assert_eq!(log.compact(3, &Retention { entries_max: 9, bytes_max: 3 * one }), 0);
-        assert_eq!(log.compact(3, &Retention { entries_max: 9, bytes_max: 3 * one - 1 }), 1);
+        assert_eq!(log.compact(3, &Retention { entries_max: 9, bytes_max: 3 * one, ..Retention::default() }), 0);
+        assert_eq!(log.compact(3, &Retention { entries_max: 9, bytes_max: 3 * one - 1, ..Retention::default() }), 1);
         assert_eq!(log.bytes(), 2 * one);
     }
 
     #[test]
     fn the_raft_crate_is_told_which_entries_were_removed() {
         let mut log = log_of(&[1, 2, 3]);
-        log.compact(3, &Retention { entries_max: 1, bytes_max: usize::MAX });
+        log.compact(3, &Retention { entries_max: 1, bytes_max: usize::MAX, ..Retention::default() });
         let context = || GetEntriesContext::empty(false);
         assert!(matches!(log.entries(2, 4, None, context()), Err(raft::Error::Store(StorageError::Compacted))));
         assert_eq!(log.entries(3, 4, 0, context()).unwrap().len(), 1);

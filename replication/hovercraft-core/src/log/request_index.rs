@@ -23,13 +23,6 @@ impl Default for RequestIndex {
 }
 
 impl RequestIndex {
-    /// Minimum number of recent requests that the index retains.
-    ///
-    /// This is the default number of entries that may wait for execution. An older request can only
-    /// return as a client's retransmission, which the session table recognises. Followers send no
-    /// hints about requests that may be this old.
-    pub(crate) const SPAN: usize = 4096;
-
     /// Records that the latest entry of the request is at `index`.
     pub(crate) fn insert(&mut self, identity: Digest, index: LogIndex) {
         self.young.insert(identity, index);
@@ -40,13 +33,13 @@ impl RequestIndex {
         self.young.get(identity).or_else(|| self.old.get(identity)).copied()
     }
 
-    /// Drops the older generation when the younger one has reached [`Self::SPAN`].
-    pub(crate) fn forget_old(&mut self) {
-        if self.young.len() >= Self::SPAN {
+    /// Drops the older generation when the younger one has `span` requests.
+    pub(crate) fn forget_old(&mut self, span: usize) {
+        if self.young.len() >= span {
             std::mem::swap(&mut self.young, &mut self.old);
             // After a restart the whole log was inserted at once. Clearing a map takes time in
             // proportion to its capacity, so a large one is replaced.
-            if self.young.capacity() > 4 * Self::SPAN {
+            if self.young.capacity() > 4 * span {
                 self.young = digest_map();
             }
             self.young.clear();
@@ -58,15 +51,17 @@ impl RequestIndex {
 mod tests {
     use super::*;
 
+    const SPAN: usize = 4096;
+
     #[test]
     fn the_newest_requests_are_found_and_memory_is_bounded() {
         let mut request_index = RequestIndex::default();
-        for index in 0..10 * RequestIndex::SPAN as u64 {
+        for index in 0..10 * SPAN as u64 {
             request_index.insert(Digest(index.into()), index);
-            request_index.forget_old();
-            let oldest = (index + 1).saturating_sub(RequestIndex::SPAN as u64);
+            request_index.forget_old(SPAN);
+            let oldest = (index + 1).saturating_sub(SPAN as u64);
             assert_eq!(request_index.find(&Digest(oldest.into())), Some(oldest), "after {index}");
-            assert!(request_index.young.len() + request_index.old.len() < 2 * RequestIndex::SPAN);
+            assert!(request_index.young.len() + request_index.old.len() < 2 * SPAN);
         }
         assert_eq!(request_index.find(&Digest(0)), None);
     }
@@ -74,13 +69,13 @@ mod tests {
     #[test]
     fn nothing_is_forgotten_between_two_calls_and_the_latest_index_is_returned() {
         let mut request_index = RequestIndex::default();
-        for index in 0..3 * RequestIndex::SPAN as u64 {
+        for index in 0..3 * SPAN as u64 {
             request_index.insert(Digest(index.into()), index);
         }
-        request_index.forget_old();
+        request_index.forget_old(SPAN);
         request_index.insert(Digest(0), 7);
         assert_eq!([0, 1].map(|id| request_index.find(&Digest(id))), [Some(7), Some(1)]);
-        request_index.forget_old();
+        request_index.forget_old(SPAN);
         assert_eq!([0, 1].map(|id| request_index.find(&Digest(id))), [Some(7), Some(1)]);
     }
 
@@ -89,13 +84,13 @@ mod tests {
     fn memory_for_a_long_log_is_freed() {
         let mut request_index = RequestIndex::default();
         let mut index = 0;
-        for count in [100 * RequestIndex::SPAN, RequestIndex::SPAN, RequestIndex::SPAN] {
+        for count in [100 * SPAN, SPAN, SPAN] {
             for _ in 0..count {
                 request_index.insert(Digest(index), 1);
                 index += 1;
             }
-            request_index.forget_old();
+            request_index.forget_old(SPAN);
         }
-        assert!(request_index.young.capacity().max(request_index.old.capacity()) <= 4 * RequestIndex::SPAN);
+        assert!(request_index.young.capacity().max(request_index.old.capacity()) <= 4 * SPAN);
     }
 }

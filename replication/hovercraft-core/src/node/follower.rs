@@ -27,18 +27,12 @@ use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::log::Log;
 use crate::log::entry::EntryKind;
 use crate::log::pending_appends::PendingAppends;
-use crate::log::request_index::RequestIndex;
 use crate::membership::Membership;
 use crate::message::{
     AggCommit, Append, AppendAck, AppendEntries, AppendEntry, Heartbeat, Hint, Installed, Message, Reject,
 };
 use crate::requests::fetcher::{Missing, slowness};
 use crate::requests::repliers::QUEUE_MIN;
-
-/// Maximum number of entries by which a follower may be behind its leader when it hints at
-/// unordered requests. A leader recognises at least twice as many of its newest entries by their
-/// requests.
-const HINT_LAG_MAX: u64 = RequestIndex::SPAN as u64 / 2;
 
 /// Maximum number of gaps that a follower reports again after a heartbeat.
 const GAPS_MAX: usize = 16;
@@ -698,7 +692,10 @@ impl Follower {
 
     /// Notes if this log is far behind the leader's, which reaches at least to `theirs`.
     fn note_lag(&mut self, now: Instant, theirs: LogIndex, raft: &Consensus) {
-        if theirs > raft.log().last() + HINT_LAG_MAX {
+        // A follower that is further behind sends no hints. A leader recognises at least twice as
+        // many of its newest entries by their requests.
+        let lag_max = self.config.limits.retention.requests_min as u64 / 2;
+        if theirs > raft.log().last() + lag_max {
             self.note_behind(now);
         }
     }

@@ -33,10 +33,6 @@ use crate::message::{Message, ReadIndex, ReadPlace};
 /// Time after which an unanswered question counts as lost.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(2);
 
-/// Maximum number of direct reads on a node that are not known to be executed. Writes wait behind
-/// those that the applier has.
-const READS_MAX: usize = 1024;
-
 /// Maximum time that the applier needs for the direct reads of a node. It executes no entry
 /// meanwhile, so a longer time would look like a service that hangs.
 pub(super) const WORK_MAX: Duration = Duration::from_millis(100);
@@ -143,8 +139,9 @@ impl Reads {
         self.executed(applied);
         // Only a later entry frees the room of executed reads, and in an idle group only a read
         // causes one.
-        let busy_limits = (capacity.min(READS_MAX), self.config.limits.window_bytes_max);
-        let limits = if self.is_idle(applied) { (READS_MAX, usize::MAX) } else { busy_limits };
+        let count_max = self.config.limits.direct_reads_max;
+        let busy_limits = (capacity.min(count_max), self.config.limits.window_bytes_max);
+        let limits = if self.is_idle(applied) { (count_max, usize::MAX) } else { busy_limits };
         if self.add(Read { request, body, at, mark }, limits) {
             out.counters_mut().direct_reads_received += 1;
         } else {
@@ -282,7 +279,7 @@ impl Reads {
 
     /// The direct reads, and their limit.
     pub(super) fn queue(&self) -> Queue {
-        Queue::new("direct reads", self.counts.total(), READS_MAX)
+        Queue::new("direct reads", self.counts.total(), self.config.limits.direct_reads_max)
     }
 
     /// Checks that each read counts towards the limits once, and that only a leader has questions.
@@ -366,6 +363,9 @@ mod tests {
             mark: Mark::NONE,
         }
     }
+
+    /// The default of [`Limits::direct_reads_max`](crate::Limits::direct_reads_max).
+    const READS_MAX: usize = 1024;
 
     #[test]
     fn reads_count_towards_the_limit_until_they_are_executed_or_expired() {

@@ -43,10 +43,6 @@ const COLLECT_FOR: Duration = Duration::from_millis(10);
 /// such entries fill the window.
 const OVERDUE_AFTER: Duration = Duration::from_millis(100);
 
-/// Maximum number of session updates that wait for an entry. Further ones are dropped, and their
-/// clients repeat them.
-const WAITING_MAX: usize = 65_536;
-
 /// Number of session updates after which a follower forgets those that it has seen. It then takes a
 /// retransmission for a first copy, and passes on the next one.
 const SEEN_MAX: usize = 4096;
@@ -65,10 +61,6 @@ const UNRECORDED_WITH_TIMERS: Duration = Duration::from_secs(1);
 /// Maximum log time without an entry in a durable cluster, while a session is open. Sessions
 /// outlast most idle times, and a late end costs little.
 const UNRECORDED_WITH_SESSIONS: Duration = Duration::from_secs(10);
-
-/// Maximum time since the last heartbeat that counts when a leader is elected. Without a leader no
-/// client can keep its session alive.
-const LEADERLESS_MAX: Duration = Duration::from_secs(1);
 
 /// Interval at which the leader looks for clients to probe.
 const PROBE_EVERY: Duration = Duration::from_millis(20);
@@ -134,10 +126,10 @@ struct Waiting {
 
 impl Waiting {
     /// Adds an update, or merges it with an earlier one of its session. Returns whether there was
-    /// room.
-    fn add(&mut self, now: Instant, update: SessionUpdate) -> bool {
+    /// room among `count_max` updates.
+    fn add(&mut self, now: Instant, update: SessionUpdate, count_max: usize) -> bool {
         if !self.updates.contains_key(&(update.client, update.key)) {
-            if !self.shares.admits(update.key, 1, WAITING_MAX) {
+            if !self.shares.admits(update.key, 1, count_max) {
                 return false;
             }
             self.shares.add(update.key, 1);
@@ -204,7 +196,8 @@ impl Timekeeper {
         self.agreed_from = (log.first().max(applied + 1)..last).rfind(is_upkeep).unwrap_or(log.first() - 1);
         // A later leader may have continued from an earlier time than that of the heartbeat.
         let heard = self.heard.filter(|(term, ..)| Some(*term) >= log.term_at(last - 1));
-        heard.map_or(Instant::ZERO, |(_, time, at)| time + now.since(at).min(LEADERLESS_MAX)).max(log.time_at(last))
+        let leaderless_max = self.config.timing.leaderless_max;
+        heard.map_or(Instant::ZERO, |(_, time, at)| time + now.since(at).min(leaderless_max)).max(log.time_at(last))
     }
 
     /// Notes that this node does not lead any longer. Log time was `time`.
@@ -231,7 +224,7 @@ impl Timekeeper {
 
     /// The session updates that wait for an entry, and their limit.
     pub(super) fn queue(&self) -> Queue {
-        Queue::new("session updates", self.waiting.updates.len(), WAITING_MAX)
+        Queue::new("session updates", self.waiting.updates.len(), self.config.limits.session_updates_max)
     }
 
     /// Checks that each waiting session update has one turn and a deadline, and that only a leader
@@ -464,7 +457,7 @@ impl Timekeeper {
         }
         match request {
             SessionRequest::Receipt(work) => Self::repair(work, out),
-            SessionRequest::Update(update) if self.waiting.add(now, update) => {
+            SessionRequest::Update(update) if self.waiting.add(now, update, self.config.limits.session_updates_max) => {
                 out.counters_mut().session_updates_received += 1;
             }
             SessionRequest::Update(_) => out.counters_mut().session_updates_refused_full += 1,
@@ -684,9 +677,9 @@ mod tests {
         let mut waiting = Waiting::default();
         let update =
             |client| SessionUpdate { client, key: 0, acknowledged: 0, end: None, address: CLIENT, rid: 0, number: 0 };
-        assert!((1..=WAITING_MAX as u64).all(|client| waiting.add(START, update(client))));
-        assert!(!waiting.add(START, update(u64::MAX)));
-        assert!(waiting.add(START, update(1)), "it is merged with the first one");
+        assert!((1..=3).all(|client| waiting.add(START, update(client), 3)));
+        assert!(!waiting.add(START, update(u64::MAX), 3));
+        assert!(waiting.add(START, update(1), 3), "it is merged with the first one");
     }
 
     #[test]

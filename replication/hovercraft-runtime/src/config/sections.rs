@@ -69,7 +69,11 @@ impl LimitsSection {
             replier_queue_max: self.replier_queue_max,
             packet_max,
             unordered: UnorderedLimits { bytes_max: self.unordered_bytes_max, ..default.unordered },
-            retention: Retention { entries_max: self.log_entries_max, bytes_max: self.log_bytes_max },
+            retention: Retention {
+                entries_max: self.log_entries_max,
+                bytes_max: self.log_bytes_max,
+                ..default.retention
+            },
             snapshots: SnapshotLimits {
                 after_bytes: self.snapshot_bytes,
                 // Each entry counts with its own length, so the bytes also limit the entries.

@@ -27,10 +27,6 @@ use crate::requests::fetcher::{Fetched, Fetcher, Missing};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::requests::unordered::{Arrival, UnorderedSet, Waiting};
 
-/// Maximum number of pieces that other members have asked for, and that wait for the journal.
-/// Further ones count as lost, and are asked for again.
-const DEFERRED_MAX: usize = 256;
-
 /// The bodies that a node has outside its log, and those that it misses.
 pub(super) struct Bodies {
     config: Arc<NodeConfig>,
@@ -378,7 +374,9 @@ impl Bodies {
     }
 
     fn defer(&mut self, to: MemberId, item: FetchItem) {
-        if self.deferred_len() < DEFERRED_MAX && !self.deferred.get(&to).is_some_and(|items| items.contains(&item)) {
+        if self.deferred_len() < self.config.limits.deferred_pieces_max
+            && !self.deferred.get(&to).is_some_and(|items| items.contains(&item))
+        {
             self.deferred.entry(to).or_default().push(item);
         }
     }
@@ -423,7 +421,7 @@ impl Bodies {
         [
             Queue::new("missing bodies", self.fetcher.len(), limits.fetch.wanted_max),
             Queue::new("pieces of bodies asked for", self.fetcher.in_flight(), limits.fetch.in_flight_max),
-            Queue::new("pieces that wait for the journal", self.deferred_len(), DEFERRED_MAX),
+            Queue::new("pieces that wait for the journal", self.deferred_len(), limits.deferred_pieces_max),
             Queue::new("remembered sessionless requests", self.sessionless.len(), limits.plain.count_max),
         ]
     }

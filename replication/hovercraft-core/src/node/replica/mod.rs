@@ -315,7 +315,7 @@ impl Replica {
         if held.is_some() {
             let entries_max = limits.snapshots.hold_entries_max.max(limits.retention.entries_max);
             let bytes_max = limits.snapshots.hold_bytes_max.max(limits.retention.bytes_max);
-            log.compact(applied, &Retention { entries_max, bytes_max });
+            log.compact(applied, &Retention { entries_max, bytes_max, ..limits.retention });
         }
     }
 }
