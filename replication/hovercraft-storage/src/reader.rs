@@ -91,8 +91,9 @@ impl DiskJournal {
         }
     }
 
-    /// Returns the files and the offsets of the readable batches that state this term and vote, oldest
-    /// first. The last item is the place of a safety marker. Tests damage these batches with it.
+    /// Returns the files and the offsets of the readable batches that state this term and vote,
+    /// oldest first. The last item is the place of a safety marker. Tests damage these batches with
+    /// it.
     pub fn locate_vote(&self, hard_state: HardState) -> Vec<(PathBuf, Range<u64>)> {
         let Some((first, last)) = self.index.ends() else { return Vec::new() };
         let path = |number| segment_path(&self.path, number);
