@@ -69,7 +69,8 @@ impl Run {
         config.client.session_expiry = Some(LEASE);
         config.client.give_up = LEASE / 3;
         // The difference between two clocks is then at most 0.8 %, less than a claim permits.
-        config.clocks = ClockConfig { drift_ppm_max: 4000, start_max: Duration::from_secs(1000) };
+        config.clocks =
+            ClockConfig { drift_ppm_max: 4000, start_min: Duration::ZERO, start_max: Duration::from_secs(1000) };
         config.network.loss = if seed.is_multiple_of(2) { 0.05 } else { 0.0 };
         config.network.latency = Latency::jittered(Duration::from_micros(20), Duration::from_micros(500));
         let actor = |_| Actor { claim: new_claim(), asked: None, released: None, leaves: None, rounds: 0, lost: 0 };

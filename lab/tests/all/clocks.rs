@@ -126,7 +126,7 @@ fn a_leader_keeps_its_role_although_clocks_drift() {
     for seed in 0..10 {
         let mut world = cluster_of(seed, 5, |config| {
             config.clients = 3;
-            config.clocks = ClockConfig { drift_ppm_max: 100_000, start_max: 24 * HOUR };
+            config.clocks = ClockConfig { drift_ppm_max: 100_000, start_min: Duration::ZERO, start_max: 24 * HOUR };
         });
         let leader = world.elect();
         let term = world.node(leader).unwrap().consensus().term();

@@ -25,6 +25,9 @@ pub struct Acknowledged {
     pending: VecDeque<Persist>,
     /// Indexes of the records that damage has taken.
     lost: BTreeSet<LogIndex>,
+    /// The contents at the last [write-back](Self::written_back). All later batches are pending
+    /// there.
+    on_disk: Option<Box<Self>>,
 }
 
 impl Acknowledged {
@@ -57,6 +60,20 @@ impl Acknowledged {
         while let Some(batch) = self.pending.pop_front() {
             self.apply(batch);
         }
+    }
+
+    /// Records that the system has written all files to the disk, although the store syncs none.
+    pub fn written_back(&mut self) {
+        self.on_disk = None;
+        self.on_disk = Some(Box::new(Self { pending: VecDeque::new(), ..self.clone() }));
+    }
+
+    /// Takes the contents that the store must have after a power loss without syncs: those of the
+    /// last write-back, and perhaps a prefix of the later batches.
+    pub fn take_on_disk(&mut self) -> Option<Self> {
+        let mut on_disk = *self.on_disk.take()?;
+        on_disk.pending.extend(self.pending.iter().cloned());
+        Some(on_disk)
     }
 
     /// Checks what a process has loaded. From now on the store must keep all of that. With
@@ -130,6 +147,7 @@ impl Acknowledged {
     }
 
     fn apply(&mut self, batch: Persist) {
+        self.on_disk.iter_mut().for_each(|on_disk| on_disk.pending.push_back(batch.clone()));
         let (stored, is_truncation) = (&mut self.stored, batch.is_truncation());
         stored.number = batch.number;
         stored.hard_state = batch.hard_state.unwrap_or(stored.hard_state);

@@ -101,6 +101,11 @@ impl SimulatedDisk {
         self.0.lock().lose_power(loss);
     }
 
+    /// Makes all changes safe, as the system does of its own accord after a while.
+    pub fn write_back(&self) {
+        self.0.lock().tree().write_back();
+    }
+
     /// Sets or repairs a fault.
     pub fn set_fault(&self, fault: Option<Fault>) {
         self.0.lock().set_fault(fault);

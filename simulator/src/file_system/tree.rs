@@ -148,6 +148,18 @@ impl Tree {
         }
     }
 
+    /// Makes all changes safe.
+    pub(super) fn write_back(&mut self) {
+        self.unsynced.drain(..).for_each(|change| change.apply(&mut self.durable));
+        for item in self.items.values_mut() {
+            match item {
+                Item::Directory => {}
+                Item::File(contents) => contents.sync(),
+                Item::Database(values) => values.sync(),
+            }
+        }
+    }
+
     /// Frees the items that are not `open`, have no name, and cannot get one back by a power loss.
     pub(super) fn free(&mut self, open: &BTreeMap<Inode, usize>) {
         let changed = self.unsynced.iter().map(|change| &change.inode);

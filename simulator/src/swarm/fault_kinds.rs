@@ -107,6 +107,19 @@ pub enum FaultKind {
     ArchiveFull,
     /// A bit flips in the newest snapshot of a running node, or in a record of its journal.
     BitRot,
+    /// Copies of the answers to a client arrive much later, when it has used their rids again.
+    LateAnswers,
+    /// The next step of one kind takes long on each node, or a node hangs directly after its start.
+    SlowStep,
+    /// No node reaches another one, for longer than short sessions last.
+    Outage,
+    /// The leader is cut off together with all clients, whose burst gives it a long divergent tail.
+    Tail,
+    /// A machine with durability `os` loses its power, and with it writes that were reported as
+    /// safe.
+    PowerLoss,
+    /// Bits flip in the batches of the journal that state term and vote.
+    VoteRot,
 }
 
 /// The name of a kind of fault, and how often such faults happen.
@@ -130,58 +143,67 @@ fn any(is_wanted: bool) -> u32 {
 }
 
 /// All kinds of temporary faults. A kind that is missing here never happens.
-pub(super) const PROFILES: &[Profile] = &[
-    kind(FaultKind::Split, "split", (4, 5), |o| any(o.splits)),
-    kind(FaultKind::OneWay, "oneway", (4, 5), |o| any(o.one_way)),
-    kind(FaultKind::Partial, "partial", (4, 5), |o| any(o.partial)),
-    kind(FaultKind::Isolation, "isolation", (6, 1), |o| any(o.isolations)),
-    kind(FaultKind::Straggler, "straggler", (2, 5), |o| any(o.stragglers)),
-    kind(FaultKind::Pause, "pause", (6, 6), |o| any(o.pauses)),
-    kind(FaultKind::Kill, "kill", (6, 0), |o| o.kills.into()),
-    kind(FaultKind::Break, "break", (6, 0), |o| any(o.breaks)),
-    kind(FaultKind::Jump, "jump", (6, 0), |o| any(!o.jump_max.is_zero())),
-    kind(FaultKind::Stall, "stall", (6, 0), |o| any(!o.stall_max.is_zero())),
-    // A router's workers have no disks, but they restart all the same.
-    kind(FaultKind::Crash, "crash", (3, 2), |o| any(o.crashes && (o.disk.is_some() || o.router().is_some()))),
-    kind(FaultKind::FileCrash, "filecrash", (3, 0), |o| any(o.file_crashes && o.disk.is_some())),
-    kind(FaultKind::InstallCrash, "installcrash", (3, 3), |o| any(o.install_crashes && o.disk.is_some())),
-    kind(FaultKind::FailedSync, "failedsync", (6, 2), |o| any(o.disk_faults && o.disk.is_some())),
-    kind(FaultKind::Blackout, "blackout", (12, 2), |o| any(o.blackouts && o.disk.is_some())),
-    kind(FaultKind::DiskFull, "diskfull", (10, 4), |o| any(o.disk_faults && o.disk.is_some())),
-    kind(FaultKind::DiskFailure, "diskfailure", (10, 4), |o| any(o.disk_faults && o.disk.is_some())),
-    kind(FaultKind::SlowDisks, "slowdisks", (8, 4), |o| any(o.slow_disks && o.disk.is_some())),
-    kind(FaultKind::Join, "join", (3, 0), |o| any(o.joins)),
-    kind(FaultKind::Leave, "leave", (3, 0), |o| any(o.leaves)),
-    kind(FaultKind::Replace, "replace", (3, 0), |o| any(o.replaces)),
-    kind(FaultKind::Transfer, "transfer", (4, 0), |o| any(o.transfers)),
-    kind(FaultKind::Restart, "restart", (2, 0), |o| any(o.restarts_nodes())),
-    kind(FaultKind::Backup, "backup", (2, 0), |o| any(o.backs_up())),
-    // Only a log spreads new addresses, and only clients with a session ask for them.
-    kind(FaultKind::Move, "move", (6, 3), |o| any(o.moves && o.mode != Mode::Unreplicated && o.plain_clients == 0)),
-    kind(FaultKind::NoMulticast, "nomulticast", (8, 10), |o| any(o.multicast_failures && !o.unicast)),
-    kind(FaultKind::Nat, "nat", (4, 0), |o| any(o.nats && o.clients > 0 && o.router().is_none())),
-    kind(FaultKind::AggCrash, "aggcrash", (4, 2), |o| any(o.aggregator_crashes && o.aggregators() > 0)),
-    kind(FaultKind::AggPause, "aggpause", (4, 4), |o| any(o.aggregator_pauses && o.aggregators() > 0)),
-    kind(FaultKind::AggCut, "aggcut", (4, 5), |o| any(o.aggregator_cuts && o.aggregators() > 0)),
-    kind(FaultKind::AggTwin, "aggtwin", (4, 4), |o| any(o.aggregator_twins && o.aggregators() > 0)),
-    kind(FaultKind::GatewayCrash, "gatewaycrash", (6, 3), |o| any(o.gateway_crashes && o.has_frontend())),
-    kind(FaultKind::GatewayPause, "gatewaypause", (8, 3), |o| any(o.gateway_pauses && o.has_frontend())),
-    kind(FaultKind::GatewayCut, "gatewaycut", (6, 5), |o| any(o.gateway_cuts && o.has_frontend())),
-    kind(FaultKind::Forgery, "forgery", (1, 0), |o| any(o.forgeries)),
-    kind(FaultKind::Replay, "replay", (1, 0), |o| any(o.seals && o.replays)),
-    kind(FaultKind::GuardClock, "guardclock", (2, 2), |o| any(o.seals && o.guard_clocks)),
-    kind(FaultKind::KeyReload, "keyreload", (4, 0), |o| any(o.seals && o.key_reloads)),
-    kind(FaultKind::Rollback, "rollback", (2, 0), |o| any(o.rolls_back())),
-    kind(FaultKind::Setting, "setting", (2, 0), |o| any(o.settings)),
-    kind(FaultKind::DamagedState, "damagedstate", (2, 0), |o| any(o.damages_state())),
-    kind(FaultKind::Laggards, "laggards", (2, 2), |o| any(o.laggards)),
-    kind(FaultKind::Intrusion, "intrusion", (1, 0), |o| any(o.intruder && o.mode != Mode::Unreplicated)),
-    kind(FaultKind::Snapshot, "snapshot", (3, 0), |o| any(o.snapshot_commands)),
-    kind(FaultKind::SlowService, "slowservice", (4, 5), |o| any(o.slow_services)),
-    kind(FaultKind::WrongDate, "wrongdate", (5, 0), |o| any(o.wrong_dates)),
-    kind(FaultKind::ArchiveFull, "archivefull", (6, 5), |o| any(o.disk_faults)),
-    kind(FaultKind::BitRot, "bitrot", (2, 0), |o| any(o.disk_faults && o.disk.is_some())),
-];
+pub(super) const PROFILES: &[Profile] =
+    &[
+        kind(FaultKind::Split, "split", (4, 5), |o| any(o.splits)),
+        kind(FaultKind::OneWay, "oneway", (4, 5), |o| any(o.one_way)),
+        kind(FaultKind::Partial, "partial", (4, 5), |o| any(o.partial)),
+        kind(FaultKind::Isolation, "isolation", (6, 1), |o| any(o.isolations)),
+        kind(FaultKind::Straggler, "straggler", (2, 5), |o| any(o.stragglers)),
+        kind(FaultKind::Pause, "pause", (6, 6), |o| any(o.pauses)),
+        kind(FaultKind::Kill, "kill", (6, 0), |o| o.kills.into()),
+        kind(FaultKind::Break, "break", (6, 0), |o| any(o.breaks)),
+        kind(FaultKind::Jump, "jump", (6, 0), |o| any(!o.jump_max.is_zero())),
+        kind(FaultKind::Stall, "stall", (6, 0), |o| any(!o.stall_max.is_zero())),
+        // A router's workers have no disks, but they restart all the same.
+        kind(FaultKind::Crash, "crash", (3, 2), |o| any(o.crashes && (o.disk.is_some() || o.router().is_some()))),
+        kind(FaultKind::FileCrash, "filecrash", (3, 0), |o| any(o.file_crashes && o.disk.is_some())),
+        kind(FaultKind::InstallCrash, "installcrash", (3, 3), |o| any(o.install_crashes && o.disk.is_some())),
+        kind(FaultKind::FailedSync, "failedsync", (6, 2), |o| any(o.disk_faults && o.disk.is_some())),
+        kind(FaultKind::Blackout, "blackout", (12, 2), |o| any(o.blackouts && o.disk.is_some())),
+        kind(FaultKind::DiskFull, "diskfull", (10, 4), |o| any(o.disk_faults && o.disk.is_some())),
+        kind(FaultKind::DiskFailure, "diskfailure", (10, 4), |o| any(o.disk_faults && o.disk.is_some())),
+        kind(FaultKind::SlowDisks, "slowdisks", (8, 4), |o| any(o.slow_disks && o.disk.is_some())),
+        kind(FaultKind::Join, "join", (3, 0), |o| any(o.joins)),
+        kind(FaultKind::Leave, "leave", (3, 0), |o| any(o.leaves)),
+        kind(FaultKind::Replace, "replace", (3, 0), |o| any(o.replaces)),
+        kind(FaultKind::Transfer, "transfer", (4, 0), |o| any(o.transfers)),
+        kind(FaultKind::Restart, "restart", (2, 0), |o| any(o.restarts_nodes())),
+        kind(FaultKind::Backup, "backup", (2, 0), |o| any(o.backs_up())),
+        // Only a log spreads new addresses, and only clients with a session ask for them.
+        kind(FaultKind::Move, "move", (6, 3), |o| any(o.moves && o.mode != Mode::Unreplicated && o.plain_clients == 0)),
+        kind(FaultKind::NoMulticast, "nomulticast", (8, 10), |o| any(o.multicast_failures && !o.unicast)),
+        kind(FaultKind::Nat, "nat", (4, 0), |o| any(o.nats && o.clients > 0 && o.router().is_none())),
+        kind(FaultKind::AggCrash, "aggcrash", (4, 2), |o| any(o.aggregator_crashes && o.aggregators() > 0)),
+        kind(FaultKind::AggPause, "aggpause", (4, 4), |o| any(o.aggregator_pauses && o.aggregators() > 0)),
+        kind(FaultKind::AggCut, "aggcut", (4, 5), |o| any(o.aggregator_cuts && o.aggregators() > 0)),
+        kind(FaultKind::AggTwin, "aggtwin", (4, 4), |o| any(o.aggregator_twins && o.aggregators() > 0)),
+        kind(FaultKind::GatewayCrash, "gatewaycrash", (6, 3), |o| any(o.gateway_crashes && o.has_frontend())),
+        kind(FaultKind::GatewayPause, "gatewaypause", (8, 3), |o| any(o.gateway_pauses && o.has_frontend())),
+        kind(FaultKind::GatewayCut, "gatewaycut", (6, 5), |o| any(o.gateway_cuts && o.has_frontend())),
+        kind(FaultKind::Forgery, "forgery", (1, 0), |o| any(o.forgeries)),
+        kind(FaultKind::Replay, "replay", (1, 0), |o| any(o.seals && o.replays)),
+        kind(FaultKind::GuardClock, "guardclock", (2, 2), |o| any(o.seals && o.guard_clocks)),
+        kind(FaultKind::KeyReload, "keyreload", (4, 0), |o| any(o.seals && o.key_reloads)),
+        kind(FaultKind::Rollback, "rollback", (2, 0), |o| any(o.rolls_back())),
+        kind(FaultKind::Setting, "setting", (2, 0), |o| any(o.settings)),
+        kind(FaultKind::DamagedState, "damagedstate", (2, 0), |o| any(o.damages_state())),
+        kind(FaultKind::Laggards, "laggards", (2, 2), |o| any(o.laggards)),
+        kind(FaultKind::Intrusion, "intrusion", (1, 0), |o| any(o.intruder && o.mode != Mode::Unreplicated)),
+        kind(FaultKind::Snapshot, "snapshot", (3, 0), |o| any(o.snapshot_commands)),
+        kind(FaultKind::SlowService, "slowservice", (4, 5), |o| any(o.slow_services)),
+        kind(FaultKind::WrongDate, "wrongdate", (5, 0), |o| any(o.wrong_dates)),
+        kind(FaultKind::ArchiveFull, "archivefull", (6, 5), |o| any(o.disk_faults)),
+        kind(FaultKind::BitRot, "bitrot", (2, 0), |o| any(o.disk_faults && o.disk.is_some())),
+        kind(FaultKind::LateAnswers, "lateanswers", (2, 3), |o| any(o.few_rids.is_some() && o.router().is_none())),
+        kind(FaultKind::SlowStep, "slowstep", (1, 4), |o| any(o.slow_steps && o.mode != Mode::Unreplicated)),
+        kind(FaultKind::Outage, "outage", (3, 4), |o| o.outage_min().is_some().into()),
+        kind(FaultKind::Tail, "tail", (4, 2), |o| {
+            if o.tails && o.mode != Mode::Unreplicated && o.nodes > 2 { 2 } else { 0 }
+        }),
+        kind(FaultKind::PowerLoss, "powerloss", (1, 0), |o| any(o.loses_power())),
+        kind(FaultKind::VoteRot, "voterot", (3, 0), |o| any(o.vote_rot && o.disk.is_some())),
+    ];
 
 impl FaultKind {
     /// Returns the name that overrides use.

@@ -45,7 +45,12 @@ pub fn schedule(options: &Options) -> Vec<Fault> {
         for number in 1..=count_max(options) {
             at += wait(&mut rng, options.fault_every * every);
             let lasts = if lasts == 0 { Duration::ZERO } else { wait(&mut rng, options.fault_every * lasts) };
-            let lasts = if kind == FaultKind::Isolation { lasts + options.tick * 20 } else { lasts };
+            let lasts = match kind {
+                FaultKind::Isolation => lasts + options.tick * 20,
+                FaultKind::Tail => lasts + options.tick * 40,
+                FaultKind::Outage => lasts + options.outage_min().unwrap_or_default(),
+                _ => lasts,
+            };
             let fault = Fault { id: FaultId { kind, number }, at, lasts, seed: rng.random() };
             if at >= options.fault_time {
                 break;

@@ -16,7 +16,8 @@ use super::lasting;
 use super::operator::Operator;
 use super::options::Options;
 use super::partitions::{
-    aggregator_pairs, around_leader, around_minority, gateway_pairs, pairs, sides, with_operators,
+    aggregator_pairs, around_leader, around_leader_and_clients, around_minority, between_all, gateway_pairs, pairs,
+    sides, with_operators,
 };
 use super::paths::PathFaults;
 use super::rollout::Rollout;
@@ -26,7 +27,7 @@ use super::settings;
 use super::stragglers::Stragglers;
 use super::traps::Traps;
 use crate::streams::stream;
-use crate::world::{DiskConfig, DiskFault, DiskTrap};
+use crate::world::{DiskConfig, DiskFault, DiskTrap, Step};
 use crate::{NetworkConfig, Party, World};
 
 /// Exclusive upper bound on the number of outputs after which a node crashes.
@@ -35,6 +36,25 @@ const OUTPUTS_MAX: u32 = 60;
 const CHUNK_LOSS: f64 = 0.4;
 /// Maximum error of a time of day, in nanoseconds.
 const DATE_ERROR_MAX: i64 = 5_000_000_000;
+
+/// Maximum delay of a slow step.
+const STEP_DELAY_MAX: Duration = Duration::from_millis(300);
+/// The steps that can be slow, weighted by their probability. `None` stands for a start.
+const STEPS: [Option<Step>; 10] = {
+    use Step::{Checkpoint, Install, Read, ReadJournal, Receive, Seal, Take};
+    [
+        None,
+        Some(Take),
+        Some(Checkpoint),
+        Some(Read),
+        Some(Receive),
+        Some(Seal),
+        Some(Seal),
+        Some(Install),
+        Some(Install),
+        Some(ReadJournal),
+    ]
+};
 
 /// Starts and ends faults when they are due.
 #[derive(Debug, Default)]
@@ -59,6 +79,10 @@ pub(super) struct Injector {
     stragglers: Stragglers,
     traps: Traps,
     service: ServiceFaults,
+    /// End of the fault phase.
+    end: Instant,
+    /// Whether the clients have yet to send the burst of a [`FaultKind::Tail`].
+    wants_burst: bool,
 }
 
 /// Start or end of a fault.
@@ -85,10 +109,24 @@ impl Injector {
         if options.forgeries {
             injector.forger.listen(world);
         }
+        injector.end = world.now() + options.fault_time;
         for fault in schedule(options) {
+            if fault.id.kind == FaultKind::Outage {
+                injector.end = injector.end.max(world.now() + fault.at + fault.lasts);
+            }
             injector.schedule(world.now() + fault.at, FaultChange::Start(fault));
         }
         injector
+    }
+
+    /// Returns the end of the fault phase. It cuts all faults short, except an outage.
+    pub(super) fn end(&self) -> Instant {
+        self.end
+    }
+
+    /// Returns whether a fault since the last call needs a burst of all clients.
+    pub(super) fn take_burst(&mut self) -> bool {
+        std::mem::take(&mut self.wants_burst)
     }
 
     /// Returns when the next fault starts or ends.
@@ -250,6 +288,49 @@ impl Injector {
                 world.host_mut(id).volume_mut().set_archive_full(true);
             }
             FaultKind::BitRot => super::damage::flip_bit(world, victim(world, rng)?, rng)?,
+            FaultKind::VoteRot if options.changes_members() && rng.random() => self.operator.enqueue(fault),
+            FaultKind::VoteRot => (1..=world.hosts())
+                .filter(|_| rng.random())
+                .for_each(|id| world.host_mut(id).volume_mut().rot_at_vote()),
+            FaultKind::LateAnswers => {
+                let client = options.plain_clients + rng.random_range(0..options.clients);
+                self.stragglers.start_answers(world, fault.id, client);
+            }
+            FaultKind::SlowStep => match STEPS[rng.random_range(0..STEPS.len())] {
+                Some(step) => {
+                    // Late entries let the log catch up while a received snapshot is checked.
+                    if step == Step::Seal && options.stragglers {
+                        let id = victim(world, rng)?;
+                        self.stragglers.start(world, fault.id, id, rng);
+                    }
+                    for id in 1..=world.hosts() {
+                        world
+                            .host_mut(id)
+                            .volume_mut()
+                            .delay_next(step, up_to(STEP_DELAY_MAX.min(fault.lasts * 2), rng));
+                    }
+                }
+                None => {
+                    let id = victim(world, rng).filter(|id| world.is_durable() && !self.paused.contains_key(id))?;
+                    self.operator.restart(world, id);
+                    self.paused.insert(id, fault.id);
+                    world.pause(id);
+                    world.count("slow_starts");
+                }
+            },
+            FaultKind::Outage => {
+                self.cut(world, fault.id, between_all(world));
+                world.count("outages");
+                // Log time otherwise runs on until the leader resigns, and short sessions expire by
+                // then.
+                if let Some(leader) = world.leader().filter(|_| world.is_durable()) {
+                    self.operator.restart(world, leader);
+                }
+            }
+            FaultKind::Tail => {
+                self.cut(world, fault.id, around_leader_and_clients(world, rng));
+                self.wants_burst = world.leader().is_some();
+            }
             FaultKind::WrongDate => {
                 for id in 1..=world.hosts() {
                     if rng.random_bool(0.5) {
@@ -276,7 +357,7 @@ impl Injector {
             FaultKind::Join | FaultKind::Leave | FaultKind::Replace | FaultKind::Transfer | FaultKind::Rollback => {
                 self.operator.enqueue(fault);
             }
-            FaultKind::Restart => self.operator.enqueue(fault),
+            FaultKind::Restart | FaultKind::PowerLoss => self.operator.enqueue(fault),
             FaultKind::Backup => self.backups.begin(world, rng),
             FaultKind::AggCrash => (0..world.aggregators()).for_each(|number| world.kill_aggregator(number)),
             FaultKind::AggPause => {
@@ -399,6 +480,15 @@ impl Injector {
         for &(from, to) in self.cuts.values().flatten() {
             world.block(from, to);
         }
+    }
+}
+
+/// Ends the slow steps. They outlast the other faults, because most nodes need a snapshot only
+/// then.
+pub(super) fn end_slow_steps(options: &Options, world: &mut World) {
+    if options.slow_steps {
+        (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().remove_delays());
+        world.end_hangs();
     }
 }
 

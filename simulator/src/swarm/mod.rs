@@ -46,6 +46,7 @@ pub mod terminal;
 mod traps;
 mod variation;
 pub(crate) mod verdict;
+mod windows;
 mod workload;
 
 pub use bundles::Bundles;

@@ -37,6 +37,10 @@ const ATTEMPT_EVERY: Duration = Duration::from_millis(2);
 /// Maximum time that the operator waits for the group to refuse a reused identity.
 const REFUSED_WITHIN: Duration = Duration::from_millis(300);
 
+/// Maximum time for which a power loss waits until all members are witnesses. A follower tells the
+/// others of its batches only every 100 ms, so the power often fails after the other faults.
+const WITNESSED_WITHIN: Duration = Duration::from_millis(400);
+
 /// Share of the new members that `cluster add` announces before they start.
 const ANNOUNCED: f64 = 0.5;
 
@@ -65,7 +69,7 @@ pub struct Operator {
     commanded: BTreeMap<u16, Instant>,
     /// Number of machines that have failed for good.
     deaths: usize,
-    /// The data of [`Task::KeepsCopy`].
+    /// The data of [`Task::KeepsCopy`]. Without it, the machine loses its power.
     copy: Option<DataCopy>,
     attempt_at: Instant,
     /// Nodes that never return.
@@ -84,8 +88,9 @@ pub struct Operator {
 #[derive(Clone, Copy, Debug)]
 enum Task {
     /// Keeps a copy of a node's data, which ends with batch `number`, until the group must
-    /// recognise it as old.
-    KeepsCopy { id: u16, number: u64, epoch: u64 },
+    /// recognise it as old. Before a power loss, the copy is the part of the data that is on the
+    /// disk.
+    KeepsCopy { id: u16, number: u64, epoch: u64, until: Instant },
     /// Waits until the group has replaced the member with the old copy.
     RollsBack { id: u16, member: MemberId },
     /// Restarts a node that has lost its state under the same identity, as a careless operator
@@ -147,9 +152,13 @@ impl Operator {
         self.deaths
     }
 
-    /// Adds a task, to be done after all others.
+    /// Adds a task, to be done after all others. Faults of disks come first, because few runs have
+    /// them.
     pub fn enqueue(&mut self, fault: Fault) {
-        self.waiting.push_back(fault);
+        match fault.id.kind {
+            FaultKind::PowerLoss | FaultKind::VoteRot => self.waiting.push_front(fault),
+            _ => self.waiting.push_back(fault),
+        }
     }
 
     /// Records that a node never returns.
@@ -267,10 +276,21 @@ impl Operator {
             return;
         };
         self.task = match task {
-            Task::KeepsCopy { id, number, epoch } => match known_batch(world, id).filter(|known| *known > number) {
-                Some(_) => self.roll_back(world, id, epoch),
-                None => (!self.healed).then_some(task),
-            },
+            Task::KeepsCopy { id, number, epoch, until } => {
+                match known_batch(world, id).filter(|known| *known > number) {
+                    Some(known) => {
+                        let volume = world.host_mut(id).volume_mut();
+                        let lost = self.copy.is_none().then(|| volume.copy_after_power_loss(known)).flatten();
+                        let (loses_power, copy) = (lost.is_some(), lost.or(self.copy.take()));
+                        let next = copy.and_then(|copy| self.roll_back(world, id, epoch, copy));
+                        if loses_power && next.is_some() {
+                            world.count("power_losses");
+                        }
+                        next
+                    }
+                    None => (!self.healed || self.copy.is_none() && world.now() < until).then_some(task),
+                }
+            }
             Task::RollsBack { id, member } if world.host(id).member() == Some(member) => {
                 // The next start lets the group replace the copy. The node would make it by itself, but
                 // logs an error if it hears no leader for long.
@@ -392,15 +412,22 @@ impl Operator {
                 }
                 self.admits(world, anybody, true)
             }
-            FaultKind::Rollback => {
+            FaultKind::VoteRot => {
+                let copy = world.host_mut(anybody).volume_mut().copy_with_lost_vote()?;
+                self.roll_back(world, anybody, members.epoch, copy).inspect(|_| world.count("votes_lost"))
+            }
+            FaultKind::Rollback | FaultKind::PowerLoss => {
                 // The disk of a dead node may have batches that were never reported as safe.
                 let number = world.node(anybody).and(world.host(anybody).volume().stored())?.number;
                 // A node that is the only voter by its old data elects itself.
                 if number == 0 || world.host(anybody).began_alone() || members.voters().count() < 3 {
                     return None;
                 }
-                self.copy = Some(world.host(anybody).volume().copy());
-                Some(Task::KeepsCopy { id: anybody, number, epoch: members.epoch })
+                self.copy = (fault.id.kind == FaultKind::Rollback).then(|| world.host(anybody).volume().copy());
+                if self.copy.is_none() {
+                    world.host_mut(anybody).volume_mut().write_back();
+                }
+                Some(Task::KeepsCopy { id: anybody, number, epoch: members.epoch, until: now + WITNESSED_WITHIN })
             }
             _ => {
                 // The node may be a learner, or cut off. So the transfer may fail in any way.
@@ -412,15 +439,14 @@ impl Operator {
         }
     }
 
-    /// Restarts a node with the kept copy of its data, if the group can do without the node.
-    fn roll_back(&mut self, world: &mut World, id: u16, epoch: u64) -> Option<Task> {
+    /// Restarts a node with a copy of its data, if the group can do without the node.
+    fn roll_back(&mut self, world: &mut World, id: u16, epoch: u64, copy: DataCopy) -> Option<Task> {
         if self.settled(world)?.epoch != epoch
             || !self.is_alive(world, world.host(id).member()?)
             || !self.can_spare(world, id)
         {
             return None;
         }
-        let copy = self.copy.take()?;
         world.kill(id);
         world.put_back_data(id, copy);
         world.start(id);

@@ -276,6 +276,22 @@ pub struct Options {
     pub anonymous: bool,
     /// Whether clients abandon their sessions instead of closing them.
     pub abandons: bool,
+    /// Whether windows and queues are small, and counters begin just before they wrap.
+    pub small_windows: bool,
+    /// Number of rids of the clients with sessions, if they have few. Copies of answers then arrive
+    /// late at times.
+    pub few_rids: Option<usize>,
+    /// Whether single steps with snapshots, reads of the journal, and starts are slow.
+    pub slow_steps: bool,
+    /// The time without a leader that counts as log time, if the run has a long outage; see
+    /// [`Options::outage_min`].
+    pub outage: Option<Duration>,
+    /// Whether leaders are cut off together with all clients, which then send a burst.
+    pub tails: bool,
+    /// Whether single machines lose their power with durability `os`; see [`Options::loses_power`].
+    pub power_losses: bool,
+    /// Whether bits flip in the batches of the journal that state term and vote.
+    pub vote_rot: bool,
 }
 
 /// The successor of the first version that a run with schemas has.
@@ -292,6 +308,9 @@ const ROUTED_GIVE_UP: Duration = Duration::from_secs(2);
 
 /// Minimum number of voters with which a group survives the replacement of one.
 pub(super) const REPLACEABLE_MIN: u16 = 3;
+
+/// Number of entries up to which no limit keeps the divergent tail of a leader short.
+const TAIL_MAX: usize = 64;
 
 /// Maximum value of a clock when its process starts.
 const CLOCK_START_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -357,7 +376,13 @@ impl Options {
 
     /// Returns whether the membership may change.
     pub fn changes_members(&self) -> bool {
-        self.joins || self.leaves || self.replaces || self.rolls_back() || self.upgrades() || self.restarts_nodes()
+        self.joins
+            || self.leaves
+            || self.replaces
+            || self.rolls_back()
+            || self.loses_power()
+            || self.upgrades()
+            || self.restarts_nodes()
     }
 
     /// Returns whether the run has rolling restarts. An upgrade has restarts of its own.
@@ -382,7 +407,8 @@ impl Options {
     /// that its client has given up could be ordered when the operator has left.
     pub fn panics(&self) -> bool {
         // Without a disk, a node does not keep the snapshot that has repaired its state.
-        let may_lose_states = if self.disk.is_some() { self.disk_faults } else { self.damages_state() };
+        let may_lose_states =
+            if self.disk.is_some() { self.disk_faults || self.vote_rot } else { self.damages_state() };
         let keeps_states = self.retained_entries_max >= LONG_LOG && !may_lose_states;
         self.panics && self.schemas.is_none() && self.keeps_members() && keeps_states && self.cancels == 0.0
     }
@@ -400,6 +426,20 @@ impl Options {
     /// Returns whether nodes continue from old copies of their data.
     pub fn rolls_back(&self) -> bool {
         self.rollbacks && self.disk.is_some()
+    }
+
+    /// Returns whether machines with durability `os` lose their power. The other members replace
+    /// such a node, so they must be a majority.
+    pub fn loses_power(&self) -> bool {
+        self.power_losses && self.disk.is_some() && !self.storage.syncs && self.nodes >= REPLACEABLE_MIN
+    }
+
+    /// Returns the minimum duration of the outage, if the run has one. The leader has resigned
+    /// after 120 ticks. Then short sessions would expire if all time without a leader counted.
+    pub fn outage_min(&self) -> Option<Duration> {
+        let expiry = self.own_expiry.unwrap_or(LONG).min(self.session_expiry);
+        let counted = self.outage.filter(|_| self.mode != Mode::Unreplicated && self.nodes > 1)?;
+        Some(self.tick * 120 + counted + if expiry < LONG { expiry } else { Duration::ZERO })
     }
 
     /// Returns whether requests must name their cluster. Sessionless clients cannot.
@@ -421,7 +461,8 @@ impl Options {
         config.unicast = self.unicast;
         config.seals = self.seals;
         config.loopback = self.loopback;
-        config.clocks = ClockConfig { drift_ppm_max: self.drift_ppm_max, start_max: CLOCK_START_MAX };
+        config.clocks =
+            ClockConfig { drift_ppm_max: self.drift_ppm_max, start_min: Duration::ZERO, start_max: CLOCK_START_MAX };
         config.disk = self.disk.unwrap_or_default();
         config.storage = self.storage;
         config.ends = self.ends;
@@ -503,6 +544,19 @@ impl Options {
             config.gateway = Some(gateway.clone());
             config.client.unicast_after = AROUND_GATEWAY_AFTER;
         }
+        config.rid_count = self.few_rids;
+        if self.tails {
+            // Each of these limits would keep the tail short.
+            let limits = &mut config.node.limits;
+            limits.window_entries_max = limits.window_entries_max.max(TAIL_MAX);
+            limits.replier_queue_max = limits.replier_queue_max.max(TAIL_MAX);
+            config.client.seq_window = self.seq_window.max(TAIL_MAX as u64);
+            config.sessions.seq_window = config.client.seq_window;
+        }
+        if self.small_windows {
+            super::windows::shrink(self, &mut config);
+        }
+        config.node.timing.leaderless_max = self.outage.unwrap_or(config.node.timing.leaderless_max);
         config
     }
 }
@@ -624,7 +678,7 @@ impl Options {
             crashes: draw.chance("crashes", 0.7),
             storage: StorageConfig {
                 segment_bytes: *draw.pick("segment", &[1 << 10, 4 << 10, 4 << 10, 16 << 10, 64 << 10]),
-                syncs: draw.chance("syncs", 0.85),
+                syncs: draw.chance("syncs", 0.75),
                 overwrites_in_place: draw.chance("overwrites in place", 0.5),
                 start_crashes: draw.chance("start crashes", 0.7),
             },
@@ -700,6 +754,15 @@ impl Options {
             intruder: draw.chance("intruder", 0.15),
             anonymous: draw.chance("anonymous", 0.05),
             abandons: draw.chance("abandons", 0.3),
+            small_windows: draw.chance("small windows", 0.4),
+            few_rids: draw.chance("few rids", 0.25).then(|| *draw.pick("rids", &[16, 32, 64])),
+            slow_steps: draw.chance("slow steps", if short_log || durable { 0.5 } else { 0.1 }),
+            outage: draw
+                .chance("outage", if short_sessions || draw.chance("keep-alives", 0.2) { 0.2 } else { 0.03 })
+                .then(|| Duration::from_millis(*draw.pick("leaderless time", &[10, 10, 10, 1_000]))),
+            tails: draw.chance("tails", 0.12),
+            power_losses: draw.chance("power losses", 0.8),
+            vote_rot: draw.chance("vote rot", 0.3),
         };
         // Most mistakes show during faults, so as many faults in less time find more for the same
         // work.

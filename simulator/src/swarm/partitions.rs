@@ -98,3 +98,22 @@ pub(super) fn around_minority(world: &World, rng: &mut SmallRng) -> Vec<(Party, 
     let pairs = minority.flat_map(|one| running.iter().map(move |other| (one, Party::Node(*other))));
     pairs.filter(|(one, other)| one != other).flat_map(|(one, other)| [(one, other), (other, one)]).collect()
 }
+
+/// Returns the pairs that cut off the leader, perhaps with one follower, and that leave all clients
+/// to these nodes.
+pub(super) fn around_leader_and_clients(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+    let mut pairs = around_leader(world, rng);
+    let Some(leader) = world.leader().map(Party::Node) else { return pairs };
+    let outside: Vec<Party> = pairs.iter().filter(|(from, _)| *from == leader).map(|(_, to)| *to).collect();
+    let senders = (0..world.clients().count()).map(Party::Client).chain([Party::Gateway]);
+    let senders = senders.chain((0..world.aggregators()).map(Party::Aggregator));
+    pairs.extend(senders.flat_map(|from| outside.iter().map(move |to| (from, *to))));
+    pairs
+}
+
+/// Returns the pairs with which no node hears another node or an aggregator.
+pub(super) fn between_all(world: &World) -> Vec<(Party, Party)> {
+    let nodes = || (1..=world.hosts()).map(Party::Node);
+    let senders = nodes().chain((0..world.aggregators()).map(Party::Aggregator));
+    senders.flat_map(|from| nodes().filter(move |to| *to != from).map(move |to| (from, to))).collect()
+}

@@ -8,7 +8,7 @@ use r2p2::Instant;
 
 use super::case::Case;
 use super::events::ErrorWatch;
-use super::injector::Injector;
+use super::injector::{Injector, end_slow_steps};
 use super::neighbour::Neighbour;
 use super::options::Options;
 use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
@@ -129,13 +129,16 @@ fn observed_world(options: &Options, mut config: WorldConfig, plan: &Arc<Plan>, 
 fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, watch: &ErrorWatch) -> Option<String> {
     let mut injector = Injector::new(options, world);
     let mut neighbour = Neighbour::start(options);
-    let end = world.now() + options.fault_time;
+    let end = injector.end();
     let goes_on = |world: &World, workload: &Workload| goes_on(world, workload, watch);
     while world.now() < end && goes_on(world, workload) {
         if let Some(neighbour) = &mut neighbour {
             neighbour.act(world);
         }
         injector.act(options, world);
+        if injector.take_burst() {
+            workload.burst(options, world);
+        }
         workload.act(options, world);
         let next = end.min(injector.next()).min(workload.next()).min(world.now() + LOOK_EVERY);
         advance(world, next);
@@ -152,6 +155,7 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
     if !goes_on(world, workload) {
         return None;
     }
+    end_slow_steps(options, world);
     let mut result =
         drill::meet_again(options, world, workload).and_then(|()| background_work::finish(options, world, workload));
     if options.drill {

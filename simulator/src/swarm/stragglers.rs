@@ -2,7 +2,8 @@
 //! change.
 //!
 //! Random latency delays single datagrams, and a retransmission soon replaces each. This fault
-//! holds back all messages of some kinds, so that the cluster has moved on when they arrive.
+//! holds back all messages of some kinds, so that the cluster has moved on when they arrive. Copies
+//! of the answers to a client are held back in the same way.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,15 +11,20 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::message::Message;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
 use super::fault_kinds::FaultId;
-use crate::world::aggregator_address;
+use crate::flight::message;
+use crate::world::{aggregator_address, client_address};
 use crate::{Party, World};
 
 /// Maximum number of datagrams that one fault keeps. Further ones are lost, unless it keeps copies.
 const HELD_MAX: usize = 256;
+
+/// Maximum number of copies of answers that one fault keeps.
+const ANSWERS_MAX: usize = 48;
 
 /// Time that the node needs to check a snapshot. It suffices for the held entries to arrive
 /// meanwhile.
@@ -37,22 +43,27 @@ const KINDS: &[&[&str]] = &[
     &["behind", "snapshot_chunk", "snapshot_missing", "receiving", "installed"],
 ];
 
+/// Sender, receiver, packet and UDP payload of a datagram.
+type Datagram = (Party, Party, Bytes, Bytes);
+
 /// The active faults of this kind, each with the number of its rule.
 #[derive(Debug, Default)]
 pub(super) struct Stragglers(BTreeMap<FaultId, (u64, Rc<RefCell<Held>>)>);
 
 #[derive(Debug, Default)]
 struct Held {
-    /// Sender, receiver, packet and UDP payload of each datagram.
-    datagrams: Vec<(Party, Party, Bytes, Bytes)>,
-    node: u16,
+    datagrams: Vec<Datagram>,
+    /// The node whose messages are held, or `None` for the answers to a client.
+    node: Option<u16>,
+    /// Whether the node hears no other node until it has checked its snapshot.
+    is_deaf: bool,
 }
 
 impl Stragglers {
     /// Begins to hold back messages to a node, or copies of them.
     pub(super) fn start(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
         world.host_mut(node).volume_mut().set_seal_delay(SEAL_DELAY);
-        let shared = Rc::new(RefCell::new(Held { datagrams: Vec::new(), node }));
+        let shared = Rc::new(RefCell::new(Held { node: Some(node), ..Held::default() }));
         let (node, keeps_copies) = (Party::Node(node), rng.random_bool(0.3));
         let mut kinds: Vec<_> = KINDS.iter().filter(|_| rng.random_bool(0.25)).flat_map(|kinds| *kinds).collect();
         // A follower that only lacks entries can still fetch a snapshot.
@@ -71,18 +82,50 @@ impl Stragglers {
             if is_late && held.datagrams.len() < HELD_MAX {
                 held.datagrams.push((flight.from, flight.to, flight.packet.clone(), flight.wire.clone()));
             }
-            is_late && !keeps_copies
+            is_late && !keeps_copies || is_affected && held.is_deaf
+        });
+        self.0.insert(id, (rule, shared));
+    }
+
+    /// Begins to hold back copies of the answers to a client with a session.
+    pub(super) fn start_answers(&mut self, world: &mut World, id: FaultId, client: usize) {
+        let shared = Rc::<RefCell<Held>>::default();
+        let held = shared.clone();
+        let rule = world.lose_when(move |flight| {
+            let datagrams = &mut held.borrow_mut().datagrams;
+            if matches!(flight.from, Party::Node(_))
+                && flight.to == Party::Client(client)
+                && datagrams.len() < ANSWERS_MAX
+            {
+                datagrams.push((flight.from, flight.to, flight.packet.clone(), flight.wire.clone()));
+            }
+            false
         });
         self.0.insert(id, (rule, shared));
     }
 
     /// Delivers held entries while their node checks a snapshot, which is then outdated.
+    ///
+    /// Every second fault delivers only the Appends from before the commit of that snapshot, and
+    /// the node hears nothing else. So its log may pass the snapshot, while its commit index does
+    /// not.
     pub(super) fn act(&mut self, world: &mut World) {
-        while let Some((&id, _)) =
-            self.0.iter().find(|(_, (_, held))| world.host(held.borrow().node).volume().is_sealing())
-        {
-            self.end(world, id);
+        let mut ended = Vec::new();
+        for (&id, (_, held)) in &self.0 {
+            let mut held = held.borrow_mut();
+            match (held.node.and_then(|node| world.host(node).volume().sealed_index()), held.is_deaf) {
+                (Some(index), false) if id.number.is_multiple_of(2) => {
+                    held.is_deaf = true;
+                    let is_early = |(.., packet, _): &mut Datagram| matches!(message(packet), Some((_, Message::Append(append))) if append.commit < index);
+                    let early: Vec<_> = held.datagrams.extract_if(.., is_early).collect();
+                    drop(held);
+                    deliver(world, early);
+                }
+                (Some(_), false) | (None, true) => ended.push(id),
+                _ => {}
+            }
         }
+        ended.into_iter().for_each(|id| self.end(world, id));
     }
 
     /// Ends all faults.
@@ -96,13 +139,26 @@ impl Stragglers {
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         let Some((rule, held)) = self.0.remove(&id) else { return };
         world.remove_rule(rule);
-        world.host_mut(held.borrow().node).volume_mut().set_seal_delay(Duration::ZERO);
-        for (from, to, packet, wire) in held.take().datagrams {
-            let address = |party| {
-                if let Party::Node(id) = party { world.host(id).addresses().peers } else { aggregator_address() }
-            };
-            let (from, to) = (address(from), address(to));
-            world.arrive_late(from, to, packet, wire);
+        if let Some(node) = held.borrow().node {
+            world.host_mut(node).volume_mut().set_seal_delay(Duration::ZERO);
         }
+        deliver(world, held.take().datagrams);
+    }
+}
+
+/// Lets held datagrams arrive now.
+fn deliver(world: &mut World, datagrams: Vec<Datagram>) {
+    for (from, to, packet, wire) in datagrams {
+        let address = |party| {
+            if let Party::Node(id) = party { world.host(id).addresses().peers } else { aggregator_address() }
+        };
+        let (from, to) = match (from, to) {
+            (Party::Node(id), Party::Client(number)) => {
+                world.count("answers_held_back");
+                (world.host(id).addresses().requests, client_address(number))
+            }
+            _ => (address(from), address(to)),
+        };
+        world.arrive_late(from, to, packet, wire);
     }
 }

@@ -28,6 +28,9 @@ const ENOUGH_FOR_ALL_REPLIES: usize = 64 << 20;
 /// Mean time after which a client cancels an operation, if it does.
 const PATIENCE: Duration = Duration::from_millis(5);
 
+/// Number of further operations with which all clients together give a leader a long tail.
+const TAIL_OPERATIONS: usize = 48;
+
 /// All clients of a run.
 pub(super) struct Workload {
     plan: Arc<Plan>,
@@ -202,6 +205,16 @@ impl Workload {
             {
                 self.take_turn(options, world, number);
             }
+        }
+    }
+
+    /// Lets each client with a session submit further operations, beyond its usual number in
+    /// flight. Each leaves at once, so that it gets an entry of its own.
+    pub(super) fn burst(&mut self, options: &Options, world: &mut World) {
+        for number in (options.without_sessions()..self.clients.len()).cycle().take(TAIL_OPERATIONS) {
+            self.clients[number].left += 1;
+            self.submit(options, world, number, (options.think, None));
+            world.drive_client(number);
         }
     }
 

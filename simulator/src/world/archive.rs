@@ -6,7 +6,7 @@
 //! A real node writes checkpoints on another thread. So here they overtake an export, which has
 //! taken its checkpoint when it began. They also let other jobs pass.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +26,25 @@ use super::disk::DiskConfig;
 /// and a disk that hangs then may recover soon after. Later jobs must not wait for it much longer.
 const HANGS_FOR_MAX: Duration = Duration::from_secs(5);
 
+/// A kind of work with snapshots or with the journal, which can be slow by itself.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Step {
+    /// The archive writes a snapshot.
+    Take,
+    /// The archive writes a checkpoint.
+    Checkpoint,
+    /// The archive reads a chunk for another node.
+    Read,
+    /// The archive stores a received chunk.
+    Receive,
+    /// The archive checks a received snapshot.
+    Seal,
+    /// The applier loads a snapshot or a checkpoint.
+    Install,
+    /// The archive reads entries from the journal.
+    ReadJournal,
+}
+
 /// A node's archive thread. See the [module](self).
 pub(super) struct Archive {
     config: DiskConfig,
@@ -37,6 +56,10 @@ pub(super) struct Archive {
     work: VecDeque<Job>,
     /// Additional time for the check of a received snapshot.
     seal_delay: Duration,
+    /// Additional time for the next step of each kind.
+    delays: BTreeMap<Step, Duration>,
+    /// Number of steps that have had such a delay.
+    delayed: u64,
 }
 
 /// A job for the archive.
@@ -46,6 +69,20 @@ pub(super) enum Job {
     Save(SnapshotWanted, Box<Frozen>),
     Export(SnapshotWanted, Box<Export>),
     Work(ArchiveWork),
+}
+
+impl Job {
+    fn step(&self) -> Option<Step> {
+        Some(match self {
+            Self::Take(..) | Self::Export(..) => Step::Take,
+            Self::Save(..) => Step::Checkpoint,
+            Self::Work(ArchiveWork::Read { .. }) => Step::Read,
+            Self::Work(ArchiveWork::Receive(_)) => Step::Receive,
+            Self::Work(ArchiveWork::Seal) => Step::Seal,
+            Self::Work(ArchiveWork::ReadJournal { .. }) => Step::ReadJournal,
+            Self::Work(_) => return None,
+        })
+    }
 }
 
 impl Archive {
@@ -59,6 +96,8 @@ impl Archive {
             store: None,
             work: VecDeque::new(),
             seal_delay: Duration::ZERO,
+            delays: BTreeMap::new(),
+            delayed: 0,
         }
     }
 
@@ -117,7 +156,8 @@ impl Archive {
             self.work.rotate_left(1);
             return self.begin();
         }
-        self.work.front().map(|job| match job {
+        let delay = self.work.front()?.step().map_or(Duration::ZERO, |step| self.take_delay(step));
+        let usual = match self.work.front()? {
             Job::Work(ArchiveWork::ScrubTables) => whole / 16,
             Job::Save(..) => (whole * 2).min(HANGS_FOR_MAX),
             // Caches make these fast.
@@ -128,7 +168,28 @@ impl Archive {
             Job::Take(..) | Job::Export(..) => (whole * 8).min(HANGS_FOR_MAX),
             Job::Work(ArchiveWork::Seal) => whole + self.seal_delay,
             Job::Work(_) => whole,
-        })
+        };
+        Some(usual + delay)
+    }
+
+    /// Lets the next step of a kind take longer, also in a later process.
+    pub(super) fn delay_next(&mut self, step: Step, delay: Duration) {
+        self.delays.insert(step, delay);
+    }
+
+    /// Returns the additional time for a step that begins now.
+    pub(super) fn take_delay(&mut self, step: Step) -> Duration {
+        self.delays.remove(&step).inspect(|_| self.delayed += 1).unwrap_or_default()
+    }
+
+    /// Removes the delays of all steps that have not begun.
+    pub(super) fn remove_delays(&mut self) {
+        self.delays.clear();
+    }
+
+    /// Returns the number of steps that were delayed.
+    pub(super) fn delayed(&self) -> u64 {
+        self.delayed
     }
 
     /// Drops all jobs, and continues with the snapshots in `kept` and the tables in `store`.
@@ -160,6 +221,11 @@ impl Archive {
     /// Whether the archive is checking a received snapshot.
     pub(super) fn is_sealing(&self) -> bool {
         matches!(self.work.front(), Some(Job::Work(ArchiveWork::Seal)))
+    }
+
+    /// Returns the index of the received snapshot that the archive is checking, if there is one.
+    pub(super) fn sealed_index(&self) -> Option<LogIndex> {
+        self.is_sealing().then(|| self.kept.receiving())?.map(|info| info.index)
     }
 
     /// Whether the archive is taking a snapshot or a checkpoint.

@@ -15,6 +15,8 @@ pub struct ClockConfig {
     /// Maximum drift of a clock against the world's time, in parts per million. Drawn for each
     /// process.
     pub drift_ppm_max: u32,
+    /// Minimum value of a clock when its process starts.
+    pub start_min: Duration,
     /// Maximum value of a clock when its process starts. Drawn for each process.
     pub start_max: Duration,
 }
@@ -53,7 +55,7 @@ impl Clock {
         let drift = i64::from(config.drift_ppm_max);
         let drift = if drift == 0 { 0 } else { rng.random_range(-drift..=drift) };
         let start = config.start_max.as_nanos() as u64;
-        let local = if start == 0 { 0 } else { rng.random_range(0..=start) };
+        let local = if start == 0 { 0 } else { rng.random_range(config.start_min.as_nanos() as u64..=start) };
         let mut clock = Self { world: now, local: local.into(), floor: Instant::from_nanos(local), rate: EVEN };
         clock.set_drift(now, drift);
         clock
@@ -200,7 +202,7 @@ mod tests {
     #[test]
     fn deadlines_are_exact_to_the_nanosecond() {
         let mut rng = SmallRng::seed_from_u64(2);
-        let config = ClockConfig { drift_ppm_max: 100_000, start_max: 1000 * SECOND };
+        let config = ClockConfig { drift_ppm_max: 100_000, start_min: Duration::ZERO, start_max: 1000 * SECOND };
         for _ in 0..2000 {
             let now = Instant::from_nanos(rng.random_range(0..1 << 40));
             let mut clock = Clock::start(now, config, &mut rng);

@@ -84,6 +84,15 @@ pub struct WorldConfig {
     pub unicast: bool,
     /// Whether all processes seal and open their datagrams; see [`Seals`](super::Seals).
     pub seals: bool,
+    /// A lower limit than usual for the windows of guards, in packets.
+    pub seal_window_max: Option<u64>,
+    /// A lower limit than usual for the packets under one salt.
+    pub salt_packets_max: Option<u32>,
+    /// Number of rids of the clients with sessions, if it is not that in `client`. A sessionless
+    /// client would take a late answer for that of its new request.
+    pub rid_count: Option<usize>,
+    /// See [`ApplierConfig::rounds_after`](hovercraft_core::applier::ApplierConfig::rounds_after).
+    pub rounds_after: Option<u64>,
     /// Whether a node receives its own multicast.
     pub loopback: bool,
     /// Maximum number of waiting datagrams that a node reads before it acts.
@@ -140,6 +149,10 @@ impl WorldConfig {
             introductions: Vec::new(),
             unicast: false,
             seals: false,
+            seal_window_max: None,
+            salt_packets_max: None,
+            rid_count: None,
+            rounds_after: None,
             loopback: true,
             read_at_once: 1,
             workers: false,

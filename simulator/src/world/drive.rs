@@ -40,12 +40,17 @@ const RESTORE_CHANGES_MAX: u32 = 30;
 /// Number of bytes of files that one sync pays an audit for. An audit reads all files.
 const AUDITED_PER_SYNC: u64 = 1 << 10;
 
+/// Number of random outcomes of a fault among which a drive looks for one that has the wanted
+/// effect.
+const ATTEMPTS: u32 = 4;
+
 /// How durable nodes keep their files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StorageConfig {
     /// Size at which a segment of the journal is full, in bytes.
     pub segment_bytes: u64,
-    /// Whether the durability is `sync`. Otherwise it is `os`, and only processes die, never machines.
+    /// Whether the durability is `sync`. Otherwise it is `os`, and the end of a process loses
+    /// nothing; but see [`Volume::copy_after_power_loss`](super::Volume::copy_after_power_loss).
     pub syncs: bool,
     /// Whether a full disk still takes writes to the existing pages of a file.
     pub overwrites_in_place: bool,
@@ -65,6 +70,10 @@ impl Default for StorageConfig {
 pub struct DataCopy {
     disk: SimulatedDisk,
     acknowledged: Acknowledged,
+    /// Whether the files may lack records before their end.
+    is_damaged: bool,
+    /// Whether the store cannot be loaded.
+    is_broken: bool,
 }
 
 /// The files that a process has opened, and their contents.
@@ -95,6 +104,8 @@ pub(super) enum NextStart {
     Unchanged,
     /// Bits flip.
     Damaged,
+    /// Bits flip in the batches that state term and vote.
+    DamagedVote,
     /// All that was lost is back.
     Whole,
 }
@@ -123,12 +134,14 @@ pub(super) struct Drive {
     damaged: Vec<PathBuf>,
     /// Whether a bit has ever flipped.
     was_damaged: bool,
-    /// Whether the store has a [`StoreDamage`].
+    /// Whether the store has lost its term and vote, for example by a [`StoreDamage`].
     is_broken: bool,
     next_start: NextStart,
     rng: SmallRng,
     /// Decides the details of audits.
     audits: SmallRng,
+    /// Decides the details of damaged votes and of power losses without syncs.
+    losses: SmallRng,
     /// Number of syncs until the next audit.
     audit_in: u64,
 }
@@ -149,6 +162,7 @@ impl Drive {
             is_broken: false,
             next_start: NextStart::Unchanged,
             audits: SmallRng::from_rng(&mut rng),
+            losses: SmallRng::seed_from_u64(!seed),
             rng,
             audit_in: 0,
         }
@@ -181,14 +195,50 @@ impl Drive {
 
     /// Returns a copy of the files, without flipped bits.
     pub(super) fn copy(&self) -> DataCopy {
-        DataCopy { disk: self.copy_of_disk(0), acknowledged: self.acknowledged.clone() }
+        DataCopy {
+            disk: self.copy_of_disk(0),
+            acknowledged: self.acknowledged.clone(),
+            is_damaged: false,
+            is_broken: false,
+        }
+    }
+
+    /// Lets the system write all files to the disk.
+    pub(super) fn write_back(&mut self) {
+        self.disk.write_back();
+        self.acknowledged.written_back();
+    }
+
+    /// Returns the files as a power loss leaves them, which takes changes since the last
+    /// [write-back](Self::write_back). They lack the batch `known`, or cannot be loaded.
+    pub(super) fn copy_after_power_loss(&mut self, known: u64) -> Option<DataCopy> {
+        let acknowledged = self.acknowledged.take_on_disk()?;
+        let (disk, is_broken) = (0..=ATTEMPTS).find_map(|attempt| {
+            let seed = self.losses.random();
+            let disk = self.copy_of_disk(seed);
+            disk.lose_power(if attempt < ATTEMPTS { Loss::Random } else { Loss::Everything });
+            let number = self.inspect(&disk).ok().map(|(stored, _)| stored.number);
+            number.is_none_or(|number| number < known).then_some((disk, number.is_none()))
+        })?;
+        Some(DataCopy { disk, acknowledged, is_damaged: true, is_broken })
+    }
+
+    /// Returns the files with so many flipped bits that the store has lost its term and vote.
+    pub(super) fn copy_with_lost_vote(&mut self, journal: &DiskJournal) -> Option<DataCopy> {
+        let places = journal.locate_vote(self.stored().hard_state);
+        (0..ATTEMPTS).find_map(|_| {
+            let copy = DataCopy { is_damaged: true, is_broken: true, ..self.copy() };
+            flip_vote(&copy.disk, &places, &mut self.losses);
+            places.iter().for_each(|(path, _)| copy.disk.keep_flips(path));
+            self.inspect(&copy.disk).is_err().then_some(copy)
+        })
     }
 
     /// Replaces the files by a copy.
     pub(super) fn put_back(&mut self, copy: DataCopy) {
         (self.disk, self.acknowledged) = (copy.disk.copy(self.rng.random()), copy.acknowledged);
-        self.was_damaged |= !self.lost().is_empty();
-        self.is_broken = false;
+        self.was_damaged |= copy.is_damaged || !self.lost().is_empty();
+        self.is_broken = copy.is_broken;
         self.set_fault(self.fault);
     }
 
@@ -299,6 +349,15 @@ impl Drive {
         }
     }
 
+    /// Flips bits in the batches that state term and vote.
+    fn rot_vote(&mut self) {
+        let Ok((stored, journal)) = self.inspect(&self.disk) else { return };
+        let places = journal.locate_vote(stored.hard_state);
+        flip_vote(&self.disk, &places, &mut self.losses);
+        self.damaged.extend(places.into_iter().map(|(path, _)| path));
+        self.was_damaged = true;
+    }
+
     /// Removes files of the store.
     pub(super) fn break_store(&mut self, damage: StoreDamage) {
         let (files, data) = (self.disk.files(), Path::new(DATA));
@@ -316,7 +375,7 @@ impl Drive {
         self.is_broken = true;
     }
 
-    /// Returns the data that a start finds, if the store has a [`StoreDamage`].
+    /// Returns the data that a start finds, if the store has lost its term and vote.
     pub(super) fn broken_data(&self) -> Option<Data> {
         let config = self.is_broken.then(|| StoreConfig::new(self.disk.copy(0).files(), self.safety(), 0))?;
         Some(DiskStorage::find(Path::new(DATA), self.owner.0, self.owner.1, &config).0)
@@ -389,6 +448,7 @@ impl Drive {
         match next_start {
             NextStart::Unchanged => {}
             NextStart::Damaged => (0..self.rng.random_range(1..=3)).for_each(|_| self.rot()),
+            NextStart::DamagedVote => self.rot_vote(),
             NextStart::Whole => self.undo_damage(),
         }
         self.undo_fatal_damage();
@@ -523,6 +583,29 @@ impl Drive {
         checked.map_err(|what| format!("if a bit flips near the batch of entry {index}, {what}"))
     }
 
+    /// Checks that flipped bits in the batches that state term and vote would change neither. The
+    /// store may refuse to load. It may drop the end of the journal only if the marker is damaged
+    /// too.
+    ///
+    /// # Errors
+    /// A description of what would be lost or changed.
+    pub(super) fn audit_vote(&mut self, journal: &DiskJournal) -> Result<(), String> {
+        let (copy, places) = (self.copy_of_disk(0), journal.locate_vote(self.stored().hard_state));
+        let is_marked = flip_vote(&copy, &places, &mut self.losses);
+        let Stored { number, hard_state, log, .. } = self.stored();
+        match self.inspect(&copy) {
+            Ok((found, _)) if found.number < *number && !is_marked => Ok(()),
+            Ok((found, _)) if (&found.number, &found.hard_state, &found.log) != (number, hard_state, log) => {
+                Err(format!(
+                    "if bits flip in the batches with its vote, it loads batch {} with {:?} and {:?} in place of batch {number} \
+                 with {hard_state:?} and {log:?}",
+                    found.number, found.hard_state, found.log
+                ))
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
     fn audited_copy(&mut self) -> SimulatedDisk {
         self.postpone_audit();
         let seed = self.audits.random();
@@ -556,6 +639,20 @@ impl Drive {
         let (_, stored, journal) = found.ok_or_else(|| StorageError::Damaged("the store is missing".to_owned()))?;
         Ok((stored, journal))
     }
+}
+
+/// Flips a bit in the first of the `places` of [`DiskJournal::locate_vote`]. A later summary makes
+/// up for that batch, so mostly the other places get a flipped bit too. Returns whether the marker
+/// is intact.
+fn flip_vote(disk: &SimulatedDisk, places: &[(PathBuf, std::ops::Range<u64>)], rng: &mut SmallRng) -> bool {
+    let (share, mut is_spared) = ([0.0, 0.5, 1.0, 1.0][rng.random_range(0..4)], true);
+    for (at, (path, offsets)) in places.iter().enumerate() {
+        is_spared = at > 0 && !rng.random_bool(share);
+        if !is_spared {
+            disk.flip(path, rng.random_range(offsets.clone()), 1 << rng.random_range(0..8));
+        }
+    }
+    is_spared
 }
 
 /// Reads the whole file of a snapshot, and describes what is wrong with it.

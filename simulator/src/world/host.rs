@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, ApplierConfig};
+use hovercraft_core::applier::{Applier, ApplierConfig, Work};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::log::settings::Settings;
 use hovercraft_core::node::{StatusReport, StopReason};
@@ -20,7 +20,7 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use super::addresses::{addresses, after_moves, first_membership, member, octets};
-use super::archive::Job;
+use super::archive::{Job, Step};
 use super::backlog::{Backlog, Notice};
 use super::clock::{Clock, true_time_of_day};
 use super::config::WorldConfig;
@@ -493,6 +493,7 @@ impl Host {
             format: program.versions().own().format(),
             forwarders: world.node.forwarders.clone(),
             feedback_epoch: !drawn,
+            rounds_after: world.rounds_after,
             ..ApplierConfig::new(NodeId(self.id))
         };
         let twin = new_twin(number, &config, world, program);
@@ -639,7 +640,11 @@ impl Host {
             match output {
                 Output::Apply(work) => {
                     drained.judge(checkers.gives_work(process.node()));
-                    if let Some(work) = process.enqueue(now, work, self.settings.service_time) {
+                    let delay = match work {
+                        Work::Install(_) => self.volume.archive().take_delay(Step::Install),
+                        _ => Duration::ZERO,
+                    };
+                    if let Some(work) = process.enqueue(now, work, self.settings.service_time, delay) {
                         process.apply(now, work, self.volume.archive(), checkers, drained);
                     }
                 }

@@ -75,6 +75,7 @@ use rand::rngs::SmallRng;
 
 pub use crate::event::{DiskFault, Event, EventKind};
 pub use addresses::{addresses, aggregator_address, client_address, gateway_address, peer_address, request_address};
+pub use archive::Step;
 pub use clock::ClockConfig;
 pub use config::WorldConfig;
 pub use disk::DiskConfig;
@@ -113,6 +114,8 @@ use transit::Datagram;
 
 use crate::checkers::clusters::Clusters;
 use crate::checkers::exchanges::Exchanges;
+use crate::checkers::late_snapshot::UncommittedTail;
+use crate::checkers::leaderless::Leaderless;
 use crate::checkers::{self, Checkers, Violation};
 use crate::flight::{Flight, Party, message};
 use crate::network::{Full, NetworkConfig};
@@ -139,6 +142,20 @@ const START_COUNTERS: [&str; 6] = [
     "stores_broken",
     "restarts_for_damage",
 ];
+
+/// Names of the counters of rare faults, and of the situations that they cause.
+const RARE_COUNTERS: [&str; 7] = [
+    "outages",
+    "slow_starts",
+    "power_losses",
+    "votes_lost",
+    "answers_held_back",
+    "leaders_with_shorter_log",
+    "leaders_with_much_shorter_log",
+];
+
+/// Number of entries from which a divergent tail counts as long.
+const LONG_TAIL: u64 = 16;
 
 /// Maximum time after which a supervisor repeats a start that has failed.
 const RESTART_WITHIN: Duration = Duration::from_millis(10);
@@ -168,6 +185,7 @@ pub struct World {
     /// Checkers of each group. Behind a router, each node is a group of its own.
     checkers: Vec<Checkers>,
     exchanges: Exchanges,
+    leaderless: Leaderless,
     observer: Observer,
     failovers: Failovers,
     clusters: Clusters,
@@ -216,6 +234,7 @@ impl World {
             exit_delays: stream(config.seed, "ends", 0),
             checkers: Vec::new(),
             exchanges: Exchanges::new(config.packets_max()),
+            leaderless: Leaderless::default(),
             observer: Observer::new(&config),
             failovers: Failovers::default(),
             clusters: Clusters::default(),
@@ -226,6 +245,7 @@ impl World {
         };
         world.ended_totals.extend(OPERATOR_COUNTERS.map(|name| (name, 0)));
         world.ended_totals.extend(START_COUNTERS.map(|name| (name, 0)));
+        world.ended_totals.extend(RARE_COUNTERS.map(|name| (name, 0)));
         let is_routed = world.config.router.is_some();
         world.checkers = (0..if is_routed { world.config.nodes } else { 1 }).map(|_| world.new_checkers()).collect();
         if !world.aggregators.is_empty() {
@@ -689,6 +709,7 @@ impl World {
             self.checkers[group] = self.new_checkers();
         }
         self.checkers[group].started(me, started.remembers);
+        self.leaderless.started(me.node());
         self.record(EventKind::Started(id));
         self.start_guards(Party::Node(id));
         if let Some(node) = self.hosts[slot(id)].node_mut() {
@@ -990,7 +1011,10 @@ impl World {
     }
 
     fn end_storage_work(&mut self, id: u16, process: u64, notice: Notice) {
+        let is_sealing = matches!(notice, Notice::Archived) && self.host(id).volume().sealed_index().is_some();
+        let before = self.node(id).filter(|_| is_sealing && self.config.checks).map(UncommittedTail::of);
         if self.hosts[slot(id)].end_storage_work(notice, process, &mut self.timeline) {
+            self.judge(before.zip(self.node(id)).map_or(Ok(()), |(tail, node)| tail.check(node)));
             self.drive_node(id);
         }
     }
@@ -1082,6 +1106,10 @@ impl World {
         self.observer.judge(now, drained.found);
         if let Some(node) = host.node() {
             self.exchanges.acted(node);
+            if self.config.checks {
+                let (local, added_max) = (host.timer().local(now), self.config.node.timing.leaderless_max);
+                self.observer.judge(now, self.leaderless.acted(node, local, added_max));
+            }
             let cluster = node.consensus().committed_settings().cluster;
             if cluster.is_complete() && cluster == node.cluster() && cluster != self.latest_cluster.1 {
                 self.observer.judge(now, self.clusters.commits(NodeId(id), cluster));
@@ -1091,8 +1119,12 @@ impl World {
             }
         }
         if let Some(change) = host.take_role_change() {
+            if matches!(change, EventKind::Role { role: Role::Leader, .. }) {
+                self.count_longer_logs(id);
+            }
             self.observer.record(now, change);
         }
+        let host = &mut self.hosts[slot(id)];
         host.schedule_storage_work(Notice::Synced, drained.sync, &mut self.timeline);
         host.schedule_storage_work(Notice::Archived, drained.archive, &mut self.timeline);
         let local = host.timer().local(now);
@@ -1119,6 +1151,15 @@ impl World {
                 self.set_alarm(Party::Node(id), timeout);
                 self.hosts[slot(id)].schedule_report(&mut self.timeline);
             }
+        }
+    }
+
+    /// Counts a new leader if another node has a longer log, whose tail the leader has to replace.
+    fn count_longer_logs(&mut self, leader: u16) {
+        let last = |id| self.node(id).map_or(0, |node| node.consensus().log().last());
+        let excess = (1..=self.hosts()).map(last).max().unwrap_or_default() - last(leader);
+        for (name, least) in [("leaders_with_shorter_log", 1), ("leaders_with_much_shorter_log", LONG_TAIL)] {
+            *self.ended_totals.entry(name).or_default() += u64::from(excess >= least);
         }
     }
 
@@ -1380,7 +1421,7 @@ impl World {
         self.clients[client].replace_process(nodes, seed, &self.config)
     }
 
-    /// Adds one to a counter of `OPERATOR_COUNTERS`.
+    /// Adds one to a counter of `OPERATOR_COUNTERS`, `START_COUNTERS` or `RARE_COUNTERS`.
     pub fn count(&mut self, name: &'static str) {
         *self.ended_totals.entry(name).or_default() += 1;
     }

@@ -150,13 +150,19 @@ impl Process {
         Ok(())
     }
 
-    /// Hands work to a service that needs `service_time` for each request. Returns the work if it
-    /// need not wait.
-    pub(super) fn enqueue(&mut self, now: Instant, work: Work, service_time: Duration) -> Option<Work> {
+    /// Hands work to a service that needs `service_time` for each request. The work takes
+    /// `delay` longer. Returns the work if it need not wait.
+    pub(super) fn enqueue(
+        &mut self,
+        now: Instant,
+        work: Work,
+        service_time: Duration,
+        delay: Duration,
+    ) -> Option<Work> {
         if self.thread.is_idle() {
             self.batch_began = now;
         }
-        self.thread.push(now, work, self.node.me().node(), service_time)
+        self.thread.push(now, work, self.node.me().node(), (service_time, delay))
     }
 
     /// Returns when the service finishes the oldest work that waits for it.

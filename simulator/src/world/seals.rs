@@ -64,6 +64,10 @@ pub struct Seals {
     /// Draws secrets, seeds and the random parts of nonces.
     rng: SmallRng,
     has_multicast: bool,
+    /// See [`WorldConfig::seal_window_max`].
+    window_max: Option<u64>,
+    /// See [`WorldConfig::salt_packets_max`].
+    salt_packets_max: Option<u32>,
     /// Number of the first client that is the host of an operator.
     first_operator: usize,
     frontend: Option<Address>,
@@ -104,6 +108,8 @@ impl Seals {
             rng,
             first_operator: world.clients - world.operators,
             has_multicast: !world.unicast,
+            window_max: world.seal_window_max,
+            salt_packets_max: world.salt_packets_max,
             frontend: world.has_forwarder().then(gateway_address),
             outbox: Vec::new(),
             checker: SealedPackets::default(),
@@ -171,7 +177,9 @@ impl Seals {
         let (secrets, now) = (machine.file.as_ref().unwrap_or(&self.first), machine.time(date));
         machine.guards.drain(..).for_each(|(_, guard)| super::tally::add_guard(&mut self.ended, guard.counters()));
         for _ in 0..if addresses.is_some() { self.rng.random_range(1..=2) } else { 1 } {
-            let blank = GuardConfig::new(Secret::new(self.rng.random()), now);
+            let mut blank = GuardConfig::new(Secret::new(self.rng.random()), now);
+            blank.window_max = self.window_max.unwrap_or(blank.window_max);
+            blank.salt_packets_max = self.salt_packets_max.unwrap_or(blank.salt_packets_max);
             let mut guard = Guard::new(match (party, addresses) {
                 (_, Some(Addresses { peers, requests, .. })) => {
                     let [requests, peers] = [(requests, REQUESTS), (peers, PEERS)]

@@ -18,10 +18,16 @@ pub(super) struct ServiceThread {
 }
 
 impl ServiceThread {
-    /// Adds work of the node `me`, whose service needs `service_time` for each request. Returns the
-    /// work if it need not wait.
-    pub(super) fn push(&mut self, now: Instant, work: Work, me: NodeId, service_time: Duration) -> Option<Work> {
-        if service_time.is_zero() && self.waiting.is_empty() {
+    /// Adds work of the node `me`, whose service needs `service_time` for each request. The work
+    /// takes `delay` longer. Returns the work if it need not wait.
+    pub(super) fn push(
+        &mut self,
+        now: Instant,
+        work: Work,
+        me: NodeId,
+        (service_time, delay): (Duration, Duration),
+    ) -> Option<Work> {
+        if service_time.is_zero() && delay.is_zero() && self.waiting.is_empty() {
             return Some(work);
         }
         let is_request = match &work {
@@ -31,7 +37,7 @@ impl ServiceThread {
             }
             other => matches!(other, Work::Query { .. }),
         };
-        self.waiting.push_back((work, now, if is_request { service_time } else { Duration::ZERO }));
+        self.waiting.push_back((work, now, if is_request { service_time + delay } else { delay }));
         None
     }
 

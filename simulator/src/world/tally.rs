@@ -17,6 +17,7 @@ pub type CounterTotals = BTreeMap<&'static str, u64>;
 pub(super) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) {
     for (name, count) in [
         ("client_timeouts", counters.timeouts),
+        ("client_responses_late", counters.responses_late),
         ("client_bundles_sent", counters.bundles_sent),
         ("client_bundled", counters.bundled),
         ("client_sessions_opened", counters.sessions_opened),

@@ -15,7 +15,7 @@ use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::archive::Archive;
+use super::archive::{Archive, Step};
 use super::config::WorldConfig;
 use super::disk::{DiskConfig, DiskThread};
 use super::drive::{DataCopy, Drive, Mounted, NextStart, Restoration, StoreDamage, snapshot_path};
@@ -29,6 +29,10 @@ const LAST_CHANGES_MAX: u32 = 8;
 /// Number of changes after which a trap for a snapshot strikes. They reach from the sync of its file
 /// into the journal's note of it.
 const SNAPSHOT_CHANGES: Range<u32> = 2..9;
+
+/// Exclusive upper bound on the number of syncs after a new term or vote at which a volume damages
+/// it. Later, summaries in the journal and in the registers repeat it.
+const VOTE_SYNCS_MAX: u32 = 6;
 
 /// A moment at which a durable node fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,6 +52,10 @@ struct Counters {
     starts_crashed: u64,
     starts_behind_snapshot: u64,
     audits: u64,
+    votes_audited: u64,
+    votes_damaged: u64,
+    /// Slow steps of the volumes that this one has replaced.
+    slow_steps: u64,
 }
 
 /// The storage of a host. A node that is not durable has no drive, and keeps its archive in memory.
@@ -66,6 +74,12 @@ pub struct Volume {
     crashes_at_install: bool,
     /// See [`Volume::rot_after_start`].
     rot_after_start: Option<u64>,
+    /// See [`Volume::rot_at_vote`].
+    rots_at_vote: bool,
+    /// Number of syncs until the newest term and vote are damaged, in a copy or for real.
+    vote_due_in: Option<u32>,
+    /// Draws that number.
+    votes: SmallRng,
     /// Whether a trap has killed the last process.
     was_trapped: bool,
     /// Whether the process closes its store when it is killed.
@@ -94,6 +108,9 @@ impl Volume {
             trap: None,
             crashes_at_install: false,
             rot_after_start: None,
+            rots_at_vote: false,
+            vote_due_in: None,
+            votes: stream(world.seed, "votes", u64::from(id) << 32 | starts),
             was_trapped: false,
             closes: false,
             loaded: None,
@@ -119,6 +136,38 @@ impl Volume {
     /// If there is no disk.
     pub fn copy(&self) -> DataCopy {
         self.drive.as_ref().expect("only durable nodes have data").copy()
+    }
+
+    /// Lets the system write all files to the disk, as it does after a while without syncs.
+    pub(crate) fn write_back(&mut self) {
+        self.drive.iter_mut().for_each(Drive::write_back);
+    }
+
+    /// Returns the data that a power loss would leave with durability `os`, if it lacks the batch
+    /// `known` or cannot be loaded. Any part of the changes since the last write-back may be lost.
+    pub fn copy_after_power_loss(&mut self, known: u64) -> Option<DataCopy> {
+        self.drive.as_mut()?.copy_after_power_loss(known)
+    }
+
+    /// Returns a copy of the data of a running node in which flipped bits have taken term and vote.
+    pub(crate) fn copy_with_lost_vote(&mut self) -> Option<DataCopy> {
+        self.drive.as_mut()?.copy_with_lost_vote(self.thread.as_mut()?.journal())
+    }
+
+    /// Lets the process die soon after its next term or vote. Bits then flip in the batches that
+    /// state it.
+    pub(crate) fn rot_at_vote(&mut self) {
+        self.rots_at_vote = true;
+    }
+
+    /// Lets the next step of a kind take longer, also in a later process.
+    pub fn delay_next(&mut self, step: Step, delay: Duration) {
+        self.archive.delay_next(step, delay);
+    }
+
+    /// Removes the delays of all steps that have not begun.
+    pub(crate) fn remove_delays(&mut self) {
+        self.archive.remove_delays();
     }
 
     /// Flips a bit in the file of the newest snapshot, at a place that `choice` selects; 0 is the
@@ -229,9 +278,9 @@ impl Volume {
         self.archive.set_seal_delay(delay);
     }
 
-    /// Returns whether the archive is checking a received snapshot.
-    pub(crate) fn is_sealing(&self) -> bool {
-        self.archive.is_sealing()
+    /// Returns the index of the received snapshot that the archive is checking, if there is one.
+    pub(crate) fn sealed_index(&self) -> Option<LogIndex> {
+        self.archive.sealed_index()
     }
 
     /// Sets or repairs a fault of the disk. Returns whether that changes anything.
@@ -241,14 +290,14 @@ impl Volume {
 
     /// Removes all traps.
     pub(super) fn spare(&mut self) {
-        (self.trap, self.crashes_at_install) = (None, false);
+        (self.trap, self.crashes_at_install, self.rots_at_vote) = (None, false, false);
         self.drive.iter().for_each(|drive| drive.disk().set_trap(None));
     }
 
     /// Replaces the volume by an empty one, after `starts` processes have run on the host.
     pub(super) fn replace(&mut self, world: &WorldConfig, starts: u64) {
         *self = Self {
-            counters: self.counters,
+            counters: Counters { slow_steps: self.counters.slow_steps + self.archive.delayed(), ..self.counters },
             crashes_at_install: self.crashes_at_install,
             ..Self::new(world, self.node.0, starts, self.node.0.into())
         };
@@ -265,12 +314,16 @@ impl Volume {
     }
 
     pub(super) fn add_counters(&self, totals: &mut CounterTotals) {
-        let Counters { crashes_between_file_changes, starts_crashed, starts_behind_snapshot, audits } = self.counters;
+        let Counters { crashes_between_file_changes, starts_crashed, starts_behind_snapshot, audits, .. } =
+            self.counters;
         for (name, count) in [
             ("crashes_between_file_changes", crashes_between_file_changes),
             ("starts_crashed", starts_crashed),
             ("starts_behind_snapshot", starts_behind_snapshot),
             ("disk_audits", audits),
+            ("votes_audited", self.counters.votes_audited),
+            ("votes_damaged", self.counters.votes_damaged),
+            ("slow_steps", self.counters.slow_steps + self.archive.delayed()),
         ] {
             *totals.entry(name).or_default() += count;
         }
@@ -380,7 +433,11 @@ impl Volume {
             false => (thread.end_sync(drive.acknowledged()), Ok(())),
         };
         written?;
+        let before = drive.stored().hard_state;
         drive.acknowledged().synced();
+        if drive.stored().hard_state != before && (self.rots_at_vote || self.votes.random_ratio(1, 3)) {
+            self.vote_due_in = self.vote_due_in.or(Some(self.votes.random_range(0..VOTE_SYNCS_MAX)));
+        }
         if self.rng.random() {
             drive.disk().run_background();
         }
@@ -391,7 +448,25 @@ impl Volume {
         if is_due && !is_audited_during || has_failed {
             self.audit();
         }
+        if self.vote_due_in == Some(0) {
+            self.damage_vote();
+        }
+        self.vote_due_in = self.vote_due_in.and_then(|syncs| syncs.checked_sub(1));
         Ok((safe, self.begin_sync()))
+    }
+
+    /// Damages the newest term and vote in a copy of the disk, and after [`Self::rot_at_vote`] for
+    /// real.
+    fn damage_vote(&mut self) {
+        let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else { return };
+        let checked = if self.is_audited { drive.audit_vote(thread.journal()) } else { Ok(()) };
+        self.counters.votes_audited += u64::from(self.is_audited);
+        if std::mem::take(&mut self.rots_at_vote) {
+            drive.set_next_start(NextStart::DamagedVote);
+            self.set_trap(DiskTrap::Crash(0));
+            self.counters.votes_damaged += 1;
+        }
+        self.judge(checked);
     }
 
     /// Lets the store rest if it has been idle for long enough.
