@@ -70,9 +70,11 @@ fn every_feature_changes_some_run() {
 #[test]
 #[ignore = "run by `.ci/run` beside the other tests"]
 fn kept_seeds_are_clean() {
-    // These runs are older than bundles, which would change their schedules.
-    let older = KEPT.iter().map(|seed| format!("--seed {seed} --without bundles"));
-    for case in older.chain(KEPT_WITH_BUNDLES.iter().map(|seed| format!("--seed {seed}"))) {
+    // These runs are older than the features that they leave out, which would change their
+    // schedules.
+    let later = "small-windows,few-rids,slow-steps,outages,tails,power-losses,vote-rot";
+    let older = KEPT.iter().map(|seed| format!("--seed {seed} --without bundles,{later}"));
+    for case in older.chain(KEPT_WITH_BUNDLES.iter().map(|seed| format!("--seed {seed} --without {later}"))) {
         let report = registers().run(&Case::parse(&registers(), &case).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay {case}");
     }
