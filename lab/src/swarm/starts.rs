@@ -159,20 +159,27 @@ struct Phase<'a> {
     value: Option<u64>,
 }
 
-/// The members that have welcomed a later process of one member.
-#[derive(Debug, Default)]
+/// The witnesses that have welcomed a later process of one member.
+#[derive(Debug)]
 struct Welcomes {
+    /// The other members at the time of the copy. Their later incarnations begin with empty disks,
+    /// and so are no witnesses.
+    witnesses: BTreeSet<MemberId>,
     /// The processes of the member that have introduced themselves since the record began.
     processes: BTreeSet<u32>,
     by: BTreeSet<MemberId>,
 }
 
 impl Welcomes {
+    fn new(witnesses: BTreeSet<MemberId>) -> Self {
+        Self { witnesses, processes: BTreeSet::new(), by: BTreeSet::new() }
+    }
+
     /// Observes a datagram.
     fn observe(&mut self, member: MemberId, flight: &Flight<'_>) {
         match matches!(flight.what, "members_query" | "welcome").then(|| message(flight.packet)).flatten() {
             Some((envelope, Message::Welcome(welcome))) if self.processes.contains(&welcome.process) => {
-                self.by.insert(envelope.from);
+                self.by.extend(self.witnesses.get(&envelope.from));
             }
             Some((envelope, _)) if envelope.from == member => _ = self.processes.insert(envelope.process),
             _ => {}
@@ -318,7 +325,9 @@ impl Phase<'_> {
         }
         let volume = self.world.host(id).volume();
         let (copy, last) = (volume.copy(), volume.stored().map_or(0, |stored| stored.number));
-        let welcomes = Rc::new(RefCell::new(Welcomes::default()));
+        let others = self.nodes().filter(|other| *other != id);
+        let witnesses: BTreeSet<_> = others.filter_map(|other| self.world.host(other).member()).collect();
+        let welcomes = Rc::new(RefCell::new(Welcomes::new(witnesses.clone())));
         let record = Rc::clone(&welcomes);
         self.world.lose_when(move |flight| {
             record.borrow_mut().observe(member, flight);
@@ -338,7 +347,7 @@ impl Phase<'_> {
         if self.world.run_until(PREPARED_WITHIN, is_witnessed) {
             self.world.kill(id);
             self.world.put_back_data(id, copy);
-            welcomes.take();
+            welcomes.replace(Welcomes::new(witnesses));
             self.forgetful = Some((member, welcomes));
             self.restart(id);
         }
