@@ -85,6 +85,12 @@ const KEPT_WITH_BUNDLES: &[u64] = &[
     18442241943621275977,
     // A check expected a session of 25 ms to outlast direct reads to three dead nodes in turn.
     875041335023,
+    // A check took the next incarnation of a witness, which has an empty disk, for a witness.
+    766205884277,
+    398488350659,
+    18442242901801721075,
+    // The drill began before the lost messages of the last write had arrived, and paid for their repair.
+    18442244645559382752,
 ];
 
 const KEPT: &[u64] = &[

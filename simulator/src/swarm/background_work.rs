@@ -14,6 +14,8 @@ const TIMER_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Waits for the next timer, and for all messages that were sent so far. The error says what is
 /// missing.
 pub(super) fn finish(options: &Options, world: &mut World, workload: &mut Workload) -> Result<(), String> {
+    // The last writes may have sent messages that the record of the sessions lacks so far.
+    workload.check_sessions(options, world);
     let node = world.leader().unwrap_or(1);
     let timer = world
         .applier(node)
