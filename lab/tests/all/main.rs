@@ -22,7 +22,6 @@ mod services;
 mod snapshots;
 mod swarm;
 #[expect(clippy::disallowed_methods, reason = "the environment selects the seeds")]
-mod sweep;
 mod tables;
 mod upgrade_from;
 mod upgrades;

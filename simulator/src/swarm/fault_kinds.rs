@@ -21,6 +21,8 @@ pub enum FaultKind {
     Isolation,
     /// Some kinds of messages to a node, or copies of them, arrive much later.
     Straggler,
+    /// All datagrams of one kind from or to a node are lost.
+    Filter,
     /// A node is paused for a while.
     Pause,
     /// A node is killed.
@@ -45,7 +47,7 @@ pub enum FaultKind {
     DiskFull,
     /// A disk fails for a while.
     DiskFailure,
-    /// All disks are slow for a while, or one hangs.
+    /// All disks are slow for a while, or one is slow or hangs.
     SlowDisks,
     /// A node joins the group.
     Join,
@@ -136,6 +138,7 @@ pub(super) const PROFILES: &[Profile] = &[
     kind(FaultKind::Partial, "partial", (4, 5), |o| any(o.partial)),
     kind(FaultKind::Isolation, "isolation", (6, 1), |o| any(o.isolations)),
     kind(FaultKind::Straggler, "straggler", (2, 5), |o| any(o.stragglers)),
+    kind(FaultKind::Filter, "filter", (4, 5), |o| any(o.stragglers)),
     kind(FaultKind::Pause, "pause", (6, 6), |o| any(o.pauses)),
     kind(FaultKind::Kill, "kill", (6, 0), |o| o.kills.into()),
     kind(FaultKind::Break, "break", (6, 0), |o| any(o.breaks)),

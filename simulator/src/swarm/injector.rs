@@ -220,12 +220,10 @@ impl Injector {
                 if rng.random_bool(0.5) {
                     world.set_disks(DiskConfig { latency, jitter: latency });
                 } else {
-                    // This disk hangs.
+                    // This disk hangs, or is only slower than the others.
                     let id = victim(world, rng)?;
-                    world
-                        .host_mut(id)
-                        .volume_mut()
-                        .set_speed(DiskConfig { latency: latency * 100, jitter: Duration::ZERO });
+                    let latency = if rng.random_bool(0.6) { latency * 100 } else { latency };
+                    world.host_mut(id).volume_mut().set_speed(DiskConfig { latency, jitter: Duration::ZERO });
                 }
             }
             FaultKind::Setting => {
@@ -269,6 +267,10 @@ impl Injector {
             FaultKind::Straggler => {
                 let id = victim(world, rng)?;
                 self.stragglers.start(world, fault.id, id, rng);
+            }
+            FaultKind::Filter => {
+                let id = victim(world, rng)?;
+                self.stragglers.filter(world, fault.id, id, rng);
             }
             FaultKind::GatewayCrash => world.kill_gateway(),
             FaultKind::GatewayPause => world.pause_gateway(),

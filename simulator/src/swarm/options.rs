@@ -465,7 +465,7 @@ impl Options {
         if self.small_buffers {
             node.limits.window_bytes_max = self.request_max;
             (node.limits.catch_up_entries_max, node.limits.in_step_entries_max) = (7, 20);
-            node.limits.held.count_max = 3;
+            (node.limits.held.count_max, node.limits.fetch.wanted_max) = (3, 16);
         }
         if let Some(turn) = self.turn {
             (config.network.processing, config.read_at_once) = (turn, 64);

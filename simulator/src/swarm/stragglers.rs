@@ -2,7 +2,8 @@
 //! change.
 //!
 //! Random latency delays single datagrams, and a retransmission soon replaces each. This fault
-//! holds back all messages of some kinds, so that the cluster has moved on when they arrive.
+//! holds back all messages of some kinds, so that the cluster has moved on when they arrive. A
+//! filter is similar, but its datagrams never arrive.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -36,6 +37,10 @@ const KINDS: &[&[&str]] = &[
     &["arm", "armed", "members", "members_query", "welcome", "refused", "state_hash"],
     &["behind", "snapshot_chunk", "snapshot_missing", "receiving", "installed"],
 ];
+
+/// Kinds of datagrams that a filter may lose.
+const FILTERED: &[&str] =
+    &["request", "response", "append", "append_ack", "heartbeat", "commit_notice", "bodies", "vote_reply"];
 
 /// The active faults of this kind, each with the number of its rule.
 #[derive(Debug, Default)]
@@ -74,6 +79,15 @@ impl Stragglers {
             is_late && !keeps_copies
         });
         self.0.insert(id, (rule, shared));
+    }
+
+    /// Begins to lose all datagrams of one kind, either from a node or to it.
+    pub(super) fn filter(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
+        let (kind, is_outward) = (FILTERED[rng.random_range(0..FILTERED.len())], rng.random_bool(0.5));
+        let rule = world.lose_when(move |flight| {
+            flight.what == kind && Party::Node(node) == if is_outward { flight.from } else { flight.to }
+        });
+        self.0.insert(id, (rule, Rc::new(RefCell::new(Held { datagrams: Vec::new(), node }))));
     }
 
     /// Delivers held entries while their node checks a snapshot, which is then outdated.
