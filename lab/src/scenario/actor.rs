@@ -123,6 +123,25 @@ impl<'a> ClientHandle<'a> {
         }
     }
 
+    /// Waits for the answer to the only operation, and returns the number in it.
+    ///
+    /// # Panics
+    /// If the operation is not answered within `limit`.
+    #[track_caller]
+    pub fn answer_within(&mut self, limit: Duration) -> u64 {
+        match self.end_within(limit, 1).remove(0).outcome {
+            Outcome::Ok(reply) => decode_reply(&reply).expect("registers answer with numbers"),
+            other => panic!("an operation ended as {other:?}"),
+        }
+    }
+
+    /// Submits an operation like [`value`](Self::value), but with a different time limit.
+    #[track_caller]
+    pub fn value_within(&mut self, limit: Duration, request: Request) -> u64 {
+        self.begin(request);
+        self.answer_within(limit)
+    }
+
     /// Waits until `count` operations are answered, and returns the numbers in ascending order.
     ///
     /// # Panics

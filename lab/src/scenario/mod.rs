@@ -46,16 +46,19 @@
 mod actor;
 mod rule;
 
-use std::ops::{Deref, DerefMut};
+use std::ops::{Deref, DerefMut, RangeInclusive};
 use std::time::Duration;
 
 use hovercraft_core::node::{CommandError, Counters};
 use hovercraft_core::{LogIndex, StateMachine, Term};
+use rand::Rng;
+use rand::rngs::SmallRng;
 
 pub use actor::{ClientHandle, Operation};
 pub use rule::Rule;
 
-use simulator::world::Program;
+use simulator::streams::stream;
+use simulator::world::{DiskConfig, Program};
 use simulator::{Registers, World, WorldConfig};
 
 /// Maximum virtual time for one step of a scenario.
@@ -74,6 +77,10 @@ const ATTEMPT_EVERY: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub struct Scenario {
     world: World,
+    /// Source of the parameters that the scenario draws.
+    rng: SmallRng,
+    /// The first leader for which the scenario has waited, and its term.
+    first: Option<(u16, Term)>,
 }
 
 impl Setup {
@@ -110,7 +117,7 @@ impl Setup {
 
     /// Starts all nodes with the first of these programs; see [`World::with_programs`].
     pub fn of_programs(self, programs: Vec<Program>) -> Scenario {
-        Scenario { world: World::with_programs(self.config, programs) }
+        Scenario::new(World::with_programs(self.config, programs))
     }
 
     /// Starts all nodes with registers as their service.
@@ -120,11 +127,15 @@ impl Setup {
 
     /// Starts all nodes, each with a service that `make` creates.
     pub fn of<M: StateMachine>(self, make: impl Fn() -> M + 'static) -> Scenario {
-        Scenario { world: World::new(self.config, make) }
+        Scenario::new(World::new(self.config, make))
     }
 }
 
 impl Scenario {
+    fn new(world: World) -> Self {
+        Self { rng: stream(world.config().seed, "scenario", 2), world, first: None }
+    }
+
     /// Configures a scenario with so many nodes. Their Raft clocks tick every millisecond, which
     /// keeps elections short.
     pub fn cluster(nodes: u16) -> Setup {
@@ -133,13 +144,82 @@ impl Scenario {
         Setup { config }
     }
 
+    /// Returns the random numbers for the parameters of the scenario. They follow from its seed.
+    pub fn rng(&mut self) -> &mut SmallRng {
+        &mut self.rng
+    }
+
+    /// Returns true in this share of the calls.
+    pub fn chance(&mut self, share: f64) -> bool {
+        self.rng.random_bool(share)
+    }
+
+    /// Draws one of these values.
+    pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
+        from[self.rng.random_range(0..from.len())]
+    }
+
+    /// Draws a duration from a range.
+    pub fn between(&mut self, range: RangeInclusive<Duration>) -> Duration {
+        self.rng.random_range(range)
+    }
+
+    /// Waits for a leader like [`World::elect`], and remembers the first one.
+    pub fn elect(&mut self) -> u16 {
+        let leader = self.world.elect();
+        self.first = self.first.or(Some((leader, self.term(leader))));
+        leader
+    }
+
+    /// Returns the result of the first [`elect`](Self::elect) or [`cast`](Self::cast).
+    ///
+    /// # Panics
+    /// If the scenario has not waited for a leader.
+    #[track_caller]
+    pub fn first_leader(&self) -> u16 {
+        self.first.expect("the scenario has waited for a leader").0
+    }
+
+    /// Returns the ids of all hosts.
+    pub fn all(&self) -> Vec<u16> {
+        (1..=self.hosts()).collect()
+    }
+
+    /// Returns the ids of all hosts but that of the [first leader](Self::first_leader).
+    pub fn followers(&self) -> Vec<u16> {
+        (1..=self.hosts()).filter(|id| *id != self.first_leader()).collect()
+    }
+
+    /// Checks that at most `most` terms have begun after that of the first leader.
+    ///
+    /// # Panics
+    /// If there were more.
+    #[track_caller]
+    pub fn assert_elections_at_most(&self, most: u64) {
+        let latest = self.running().into_iter().map(|id| self.term(id)).max().unwrap_or(0);
+        let begun = latest.saturating_sub(self.first.map_or(0, |(_, term)| term));
+        assert!(begun <= most, "{begun} terms have begun, but {most} are enough");
+    }
+
+    /// Gives each sync of a node's disk exactly this duration.
+    pub fn set_sync_time(&mut self, id: u16, latency: Duration) {
+        self.host_mut(id).volume_mut().set_speed(DiskConfig { latency, jitter: Duration::ZERO });
+    }
+
+    /// Kills all nodes, and starts them again after `down`.
+    pub fn restart_all(&mut self, down: Duration) {
+        self.all().into_iter().for_each(|id| self.kill(id));
+        self.run_for(down);
+        self.all().into_iter().for_each(|id| self.start(id));
+    }
+
     /// Waits for a leader and returns the ids of all nodes: the leader first, then the others in
     /// ascending order.
     ///
     /// # Panics
     /// If there are not `N` nodes.
     pub fn cast<const N: usize>(&mut self) -> [u16; N] {
-        let leader = self.world.elect();
+        let leader = self.elect();
         let others = self.world.running().into_iter().filter(|id| *id != leader);
         let parts: Vec<u16> = std::iter::once(leader).chain(others).collect();
         <[u16; N]>::try_from(parts)
@@ -184,9 +264,18 @@ impl Scenario {
     /// # Panics
     /// If the condition does not hold within [`PATIENCE`].
     #[track_caller]
-    pub fn until(&mut self, what: &str, mut is_so: impl FnMut(&World) -> bool) {
-        if !self.world.run_until(PATIENCE, |world| is_so(world)) {
-            give_up(&self.world, what);
+    pub fn until(&mut self, what: &str, is_so: impl FnMut(&World) -> bool) {
+        self.within(PATIENCE, what, is_so);
+    }
+
+    /// Runs like [`until`](Self::until), but with a different time limit.
+    ///
+    /// # Panics
+    /// If the condition does not hold within `limit`.
+    #[track_caller]
+    pub fn within(&mut self, limit: Duration, what: &str, mut is_so: impl FnMut(&World) -> bool) {
+        if !self.world.run_until(limit, |world| is_so(world)) {
+            give_up(&self.world, &format!("{what} (limit: {limit:?})"));
         }
     }
 
@@ -259,6 +348,11 @@ impl Scenario {
     #[track_caller]
     pub fn counters(&self, id: u16) -> Counters {
         *self.running_node(id).counters()
+    }
+
+    /// Returns the sum of a counter over the running nodes.
+    pub fn total(&self, counter: fn(&Counters) -> u64) -> u64 {
+        self.running().into_iter().map(|id| counter(&self.counters(id))).sum()
     }
 
     #[track_caller]

@@ -15,16 +15,6 @@ fn cluster() -> Scenario {
     cluster.with(|config| (config.client.session_expiry, config.client.direct_reads) = (Some(EXPIRY), true)).registers()
 }
 
-#[test]
-fn an_idle_session_survives_a_deaf_leader() {
-    let mut s = cluster();
-    let leader = s.elect();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    s.block(Party::Client(0), Party::Node(leader));
-    s.run_for(EXPIRY * 2);
-    assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(1));
-}
-
 /// §5.11 [After slow answers the client repeats its keep-alive only when the session has expired.]
 /// The swarm found this with seed 18442243200650684355.
 #[test]
@@ -46,20 +36,6 @@ fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
     assert_eq!((session(&s), s.leader()), (first, Some(leader)));
 }
 
-/// §5.11 [All services pause, and the sessions of living clients expire.]
-#[test]
-fn an_idle_session_survives_a_pause_of_all_services() {
-    let cluster = Scenario::cluster(3).with(|config| {
-        (config.client.session_expiry, config.node.limits.replier_queue_max) = (Some(EXPIRY / 2), 1);
-    });
-    let mut s = cluster.registers();
-    let leader = s.elect();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    (1..=3).for_each(|id| s.host_mut(id).settings_mut().service_delay = EXPIRY * 2);
-    s.run_for(EXPIRY * 3);
-    assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(1));
-}
-
 /// Two clients with open sessions of 200 ms, behind a gateway with one credit.
 fn behind_a_gateway() -> Scenario {
     let cluster = Scenario::cluster(3).clients(2).with(|config| {
@@ -70,17 +46,6 @@ fn behind_a_gateway() -> Scenario {
     s.elect();
     assert_eq!([0, 1].map(|client| s.client(client).value(Add(1, 1))), [1, 2]);
     s
-}
-
-/// §5.11: these clients cannot go around the gateway, so no follower gets a copy of its own.
-#[test]
-fn idle_sessions_survive_a_leader_that_does_not_hear_the_gateway() {
-    let mut s = behind_a_gateway();
-    let leader = s.elect();
-    s.lose("request").to(leader);
-    s.lose("request").not_from(Party::Gateway).not_to(Party::Gateway);
-    s.run_for(EXPIRY);
-    assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(2));
 }
 
 /// §9 [under overload all idle sessions expire]

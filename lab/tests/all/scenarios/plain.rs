@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_multicast::gateway::GatewayConfig;
 use lab::Scenario;
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
-use r2p2::wire::{Extensions, MessageType, Policy, write_ack, write_drop};
+use r2p2::wire::{Extensions, MessageType, Policy, write_ack};
 use simulator::Registers;
 use simulator::registers::Request::{self, Add, Get};
 use simulator::world::{gateway_address, request_address};
@@ -16,12 +15,12 @@ use super::routers;
 
 const SOON: Duration = Duration::from_millis(1);
 
-fn port(number: u16) -> Address {
+pub(super) fn port(number: u16) -> Address {
     Address::new([10, 9, 9, 9], 33_000 + number)
 }
 
 /// The packets of a request whose body is padded to at least `len` bytes.
-fn packets(policy: Policy, rid: u16, request: Request, len: usize) -> Vec<Bytes> {
+pub(super) fn packets(policy: Policy, rid: u16, request: Request, len: usize) -> Vec<Bytes> {
     let mut body = request.encode().to_vec();
     body.resize(body.len().max(len), 0);
     let (head, mut packets) =
@@ -95,22 +94,6 @@ fn long_requests_with_the_same_ids_are_acknowledged_again() {
         packets.for_each(|packet| s.send_raw(port(0), request_address(leader), packet));
         s.run_for(SOON * 3);
         assert_eq!(s.mailbox(port(0)).len(), 1);
-    }
-}
-
-/// §9 [A client tries again with the same id, and gets neither an ACK nor a DROP.]
-#[test]
-fn a_gateway_admits_a_request_with_the_id_of_a_refused_one() {
-    let gateway = GatewayConfig { in_flight_max: 1, ..GatewayConfig::default() };
-    let mut s = Scenario::cluster(3).with(|config| config.gateway = Some(gateway)).registers();
-    s.elect();
-    s.run_for(SOON * 5);
-    s.send_raw(port(1), gateway_address(), packet(1, Get(1)));
-    s.until("the only credit is in use", |world| world.gateway().is_some_and(|gateway| gateway.in_flight() == 1));
-    for answer in [write_drop(2), write_ack(2)] {
-        s.send_raw(port(0), gateway_address(), packets(Policy::Replicated, 2, Get(1), 2000).remove(0));
-        s.run_for(SOON * 5);
-        assert_eq!(s.mailbox(port(0)), [answer]);
     }
 }
 

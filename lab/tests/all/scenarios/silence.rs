@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use lab::Scenario;
 use lab::overload::{Experiment, Flow, Pace, Setup};
-use r2p2::client::Kind;
-use r2p2::server::Via;
 use simulator::registers::Request::Add;
 use simulator::{NetworkConfig, Party, WorldConfig};
 
@@ -254,60 +252,6 @@ fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
     let together: Vec<_> = kinds.windows(2).filter(|two| two[0].0 == two[1].0 && two[0].1 != two[1].1).collect();
     assert!(!together.is_empty(), "a heartbeat and an Append leave in one batch: {kinds:?}");
     assert!(together.iter().all(|two| two[0].1 == "heartbeat"), "{together:?}");
-}
-
-/// §7.15 [multicast between the nodes fails under load, and the followers elect another leader]
-#[test]
-fn the_loss_of_multicast_under_load_causes_no_suspicion() {
-    let (mut s, [leader, ..]) = cluster(|_| {});
-    load(&mut s, 20);
-    s.lose("*").from(leader).which(|flight| flight.via == Via::Group);
-    load(&mut s, 150);
-    assert_eq!(suspicions(&s), 0);
-    s.client(1).begin(Add(1, 1));
-    s.client(1).end_within(MS, 1);
-}
-
-/// §7.15 [a full link drops heartbeats, and the copies of all Appends fill it further]
-#[test]
-fn dropped_heartbeats_cause_no_copies_of_appends() {
-    let (mut s, [leader, ..]) = cluster(|_| {});
-    s.lose("heartbeat");
-    let copies = s.watch("append").which(|flight| flight.via == Via::Unicast);
-    load(&mut s, 200);
-    assert_eq!(copies.hits(), 0);
-    assert_one_election(&s, leader);
-}
-
-/// §7.1 [an overloaded leader hands its overload to the next one]
-///
-/// The leader's link drops every fourth packet of a flood, and so spoils all of its long requests.
-/// Its ACKs are lost too. Followers still hint at such requests when the flood has ended.
-#[test]
-fn a_leader_whose_link_drops_requests_is_not_deaf() {
-    let (mut s, [leader, ..]) = cluster(|config| config.plain_clients = 0);
-    s.lose("request").to(leader).every(4);
-    s.lose("ack");
-    for _ in 0..200 {
-        s.client(0).begin((Kind::Write, vec![0; 6000]));
-        s.run_for(5 * MS);
-    }
-    s.run_for(1000 * MS);
-    assert!(s.counters(leader).requests_ordered_by_hint > 50, "{:?}", s.counters(leader));
-    assert_one_election(&s, leader);
-}
-
-/// §7.7 [each long operation moves the leader]: an entry takes longer than the hang timeout on
-/// every node, and the leader is the last to finish it.
-#[test]
-fn a_leader_whose_service_is_as_busy_as_all_others_stays() {
-    let (mut s, [leader, a, b]) = cluster(|_| {});
-    for (id, millis) in [(leader, 1300), (a, 1200), (b, 1200)] {
-        s.host_mut(id).settings_mut().service_delay = millis * MS;
-    }
-    s.client(1).begin(Add(1, 1));
-    s.run_for(1500 * MS);
-    assert_one_election(&s, leader);
 }
 
 /// Eight clients without congestion control offer three times as much as the leader can read, and

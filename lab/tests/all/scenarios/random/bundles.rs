@@ -8,7 +8,9 @@ use std::time::Duration;
 use r2p2::client::{Kind, Outcome, Ticket};
 use rand::Rng;
 
-use super::cluster::{CALLER, Cluster, LOADER, MS, Result, SECOND, Site, forbid, require};
+use super::load::{CALLER, LOADER};
+use super::site::{MS, SECOND, Site};
+use lab::Scenario;
 use simulator::Party;
 use simulator::registers::Request::{Add, Get};
 use simulator::registers::decode_reply;
@@ -27,7 +29,7 @@ const FIRST: u64 = 1_000;
 
 /// Writes have different deadlines and are cancelled, while their requests or their answers are lost.
 /// In some clusters a bundle is longer than the nodes accept, although each of its writes fits.
-pub(super) fn own_fates(site: &mut Site) -> Result {
+pub(super) fn own_fates(site: &mut Site) {
     let mut config = site.config(&[1, 3]);
     let limit = site.pick(&[40, 100, PACKET, PACKET]);
     // A client that does not know the limit pays two timeouts for each bundle, and those keep doubling.
@@ -41,66 +43,65 @@ pub(super) fn own_fates(site: &mut Site) -> Result {
         let (client, late) = (&mut config.client, give_up * 9 / 10);
         (client.retransmit_initial, client.retransmit_min, client.retransmit_max) = (late, late, late);
     }
-    let cluster = site.start(config)?;
-    cluster.note(format!("requests of up to {limit} bytes"));
+    let s = &mut site.start(config);
+    println!("requests of up to {limit} bytes");
 
     let mut next = FIRST;
     for _ in 0..3 {
-        let writes = burst(cluster, &mut next, Duration::ZERO);
-        for (register, outcome) in outcomes(cluster, writes)? {
-            require(is_first_effect(&outcome), || format!("the write to {register} ends as {outcome:?}"))?;
+        let writes = submit_turn(s, &mut next, Duration::ZERO);
+        for (register, outcome) in outcomes(s, writes) {
+            assert!(is_first_effect(&outcome), "the write to {register} ends as {outcome:?}");
         }
     }
 
     if limit < PACKET {
-        return Ok(());
+        return;
     }
 
     // A caller may have waited for a part of the time, which must not be before the start of its clock.
-    cluster.run_for(give_up / 2);
-    let (lost, outage) = (cluster.pick(&["request", "response"]), cluster.between(give_up / 8..=give_up * 5 / 4));
-    cluster.note(format!("each {lost} is lost for {outage:?}, and operations end after {give_up:?}"));
-    let rule = cluster.lose(lost).which(|flight| [flight.from, flight.to].contains(&Party::Client(LOADER)));
-    let writes = burst(cluster, &mut next, give_up * 2 / 5);
+    s.run_for(give_up / 2);
+    let (lost, outage) = (s.pick(&["request", "response"]), s.between(give_up / 8..=give_up * 5 / 4));
+    println!("each {lost} is lost for {outage:?}, and operations end after {give_up:?}");
+    let rule = s.lose(lost).which(|flight| [flight.from, flight.to].contains(&Party::Client(LOADER)));
+    let writes = submit_turn(s, &mut next, give_up * 2 / 5);
     for &ticket in writes.keys() {
-        if cluster.chance(0.15) {
-            cluster.cancel(LOADER, ticket);
+        if s.chance(0.15) {
+            s.cancel(LOADER, ticket);
         }
     }
-    cluster.run_for(outage);
-    cluster.stop(&rule);
-    for (register, outcome) in outcomes(cluster, writes)? {
-        let effects = cluster.call_as(CALLER, Get(register), SECOND)?;
+    s.run_for(outage);
+    s.stop(&rule);
+    for (register, outcome) in outcomes(s, writes) {
+        let effects = s.client(CALLER).value_within(SECOND, Get(register));
         let is_right = match &outcome {
             Outcome::Unknown => effects <= 1,
             Outcome::NotExecuted(_) => effects == 0,
             answered => is_first_effect(answered) && effects == 1,
         };
-        forbid(!is_right, || format!("the write to {register} has {effects} effects, and ends as {outcome:?}"))?;
+        assert!(is_right, "the write to {register} has {effects} effects, and ends as {outcome:?}");
     }
-    Ok(())
 }
 
 /// Submits some writes in one turn, whose callers have waited for up to `waited_max`. Returns their
 /// registers.
-fn burst(cluster: &mut Cluster, next: &mut u64, waited_max: Duration) -> BTreeMap<Ticket, u64> {
-    let registers = *next..*next + cluster.rng().random_range(2..=BURST_MAX);
+fn submit_turn(s: &mut Scenario, next: &mut u64, waited_max: Duration) -> BTreeMap<Ticket, u64> {
+    let registers = *next..*next + s.rng().random_range(2..=BURST_MAX);
     *next = registers.end;
     let mut writes = BTreeMap::new();
     for register in registers {
-        let waited = if cluster.chance(0.3) { cluster.between(Duration::ZERO..=waited_max) } else { Duration::ZERO };
-        let ticket = cluster.hand_in(LOADER, waited, Kind::Write, Add(register, 1).encode());
+        let waited = if s.chance(0.3) { s.between(Duration::ZERO..=waited_max) } else { Duration::ZERO };
+        let ticket = s.hand_in(LOADER, waited, Kind::Write, Add(register, 1).encode());
         writes.insert(ticket.expect("the client has no other operations"), register);
     }
-    cluster.drive_client(LOADER);
+    s.drive_client(LOADER);
     writes
 }
 
 /// Waits for the end of these writes, and returns the outcome for each register.
-fn outcomes(cluster: &mut Cluster, writes: BTreeMap<Ticket, u64>) -> Result<Vec<(u64, Outcome)>> {
-    let give_up = cluster.config().client.give_up;
-    cluster.within(give_up + MS, "a burst has ended", |world| world.client(LOADER).outstanding() == 0)?;
-    Ok(cluster.completions(LOADER).into_iter().map(|(_, end)| (writes[&end.ticket], end.outcome)).collect())
+fn outcomes(s: &mut Scenario, writes: BTreeMap<Ticket, u64>) -> Vec<(u64, Outcome)> {
+    let give_up = s.config().client.give_up;
+    s.within(give_up + MS, "a burst has ended", |world| world.client(LOADER).outstanding() == 0);
+    s.completions(LOADER).into_iter().map(|(_, end)| (writes[&end.ticket], end.outcome)).collect()
 }
 
 fn is_first_effect(outcome: &Outcome) -> bool {

@@ -9,90 +9,89 @@ use hovercraft_core::client::Event;
 use r2p2::wire::{MESSAGE_COST, UNASKED_PACKETS};
 use rand::Rng;
 
-use super::cluster::{CALLER, Cluster, LOADER, MS, Result, SECOND, Site, TICK, forbid, require};
+use super::load::{CALLER, LOADER, load_until, tolerates};
 use super::service::{WATCHER, publish};
+use super::site::{MS, SECOND, Site, TICK};
+use lab::Scenario;
 use simulator::registers::Request::{Get, Set};
 use simulator::{NetworkConfig, Party};
 
 /// Starts a cluster whose messages go to the [`CALLER`].
-fn watched(site: &mut Site) -> Result<&mut Cluster> {
+fn watched(site: &mut Site) -> Scenario {
     let mut config = site.config(&[1, 3]);
     config.node.timing.tick = 2 * TICK;
-    let c = site.start(config)?;
-    c.call(Set(WATCHER, 0))?;
-    Ok(c)
+    let mut s = site.start(config);
+    s.client(CALLER).value(Set(WATCHER, 0));
+    s
 }
 
 /// Checks that the watcher takes the first `count` messages in order and within `limit`.
-fn takes_all(c: &mut Cluster, count: usize, limit: Duration) -> Result {
-    let (end, mut taken) = (c.now() + limit, 0);
+fn takes_all(s: &mut Scenario, count: usize, limit: Duration) {
+    let (end, mut taken) = (s.now() + limit, 0);
     while taken < count as u64 {
-        require(c.now() < end && c.violation().is_none(), || format!("{taken} messages arrive within {limit:?}"))?;
-        c.run_for(TICK);
-        for (_, event) in c.events(CALLER) {
+        assert!(s.now() < end, "{taken} messages arrive within {limit:?}");
+        s.run_for(TICK);
+        for (_, event) in s.events(CALLER) {
             taken += 1;
             let is_next = matches!(event, Event::Message { number, .. } if number == taken);
-            forbid(!is_next, || format!("the watcher takes {event:?} in place of message {taken}"))?;
+            assert!(is_next, "the watcher takes {event:?} in place of message {taken}");
         }
     }
-    Ok(())
 }
 
 /// One message of many is lost. The watcher reports the gap, so the repair does not wait for a probe,
 /// which comes after 50 ms.
-pub(super) fn lost_message(site: &mut Site) -> Result {
-    let c = watched(site)?;
-    let count = c.rng().random_range(3..=30);
-    let lost = c.rng().random_range(1..count);
-    c.note(format!("message {lost} of {count} is lost"));
-    c.lose("event").every(lost as u64).first(1);
-    c.call_as(LOADER, publish(count, 1_000), SECOND)?;
-    takes_all(c, count, 25 * MS)
+pub(super) fn lost_message(site: &mut Site) {
+    let s = &mut watched(site);
+    let count = s.rng().random_range(3..=30);
+    let lost = s.rng().random_range(1..count);
+    println!("message {lost} of {count} is lost");
+    s.lose("event").every(lost as u64).first(1);
+    s.client(LOADER).value_within(SECOND, publish(count, 1_000));
+    takes_all(s, count, 25 * MS);
 }
 
 /// The watcher is cut off while messages pile up, and returns behind a narrow link. It gets only
 /// short probes meanwhile, and then each message about once.
-pub(super) fn absent_watcher(site: &mut Site) -> Result {
-    let c = watched(site)?;
-    let (count, len) = c.pick(&[(1_200, 20), (500, 1_000), (50, 12_000)]);
-    let (count, silence) = (c.rng().random_range(count..count * 5 / 4), c.between(100 * MS..=300 * MS));
-    c.note(format!("the watcher misses {count} messages of {len} B, and is silent for {silence:?}"));
+pub(super) fn absent_watcher(site: &mut Site) {
+    let s = &mut watched(site);
+    let (count, len) = s.pick(&[(1_200, 20), (500, 1_000), (50, 12_000)]);
+    let (count, silence) = (s.rng().random_range(count..count * 5 / 4), s.between(100 * MS..=300 * MS));
+    println!("the watcher misses {count} messages of {len} B, and is silent for {silence:?}");
     let bytes = Rc::new(Cell::new(0));
     let sent = Rc::clone(&bytes);
-    c.watch("event").which(move |flight| {
+    s.watch("event").which(move |flight| {
         sent.set(sent.get() + flight.packet.len());
         false
     });
-    let outage = c.lose("*").to(Party::Client(CALLER));
-    c.call_as(LOADER, publish(count, len), SECOND)?;
-    c.run_for(TICK);
+    let outage = s.lose("*").to(Party::Client(CALLER));
+    s.client(LOADER).value_within(SECOND, publish(count, len));
+    s.run_for(TICK);
     bytes.set(0);
-    c.run_for(silence);
+    s.run_for(silence);
     let probes = bytes.replace(0);
-    require(probes <= 1_000, || format!("the silent watcher is sent {probes} B"))?;
-    let narrow = NetworkConfig { bandwidth: Some(50_000_000), queue_max: 128 << 10, ..c.config().network };
-    c.set_network(narrow);
-    c.stop(&outage);
-    takes_all(c, count, 3 * SECOND)?;
+    assert!(probes <= 1_000, "the silent watcher is sent {probes} B");
+    let narrow = NetworkConfig { bandwidth: Some(50_000_000), queue_max: 128 << 10, ..s.config().network };
+    s.set_network(narrow);
+    s.stop(&outage);
+    takes_all(s, count, 3 * SECOND);
     let backlog = count * (len + MESSAGE_COST);
-    require(bytes.get() <= backlog * 3 / 2, || {
-        format!("the leader sends {} B for a backlog of {backlog} B", bytes.get())
-    })
+    assert!(bytes.get() <= backlog * 3 / 2, "the leader sends {} B for a backlog of {backlog} B", bytes.get());
 }
 
 /// A reply needs a narrow link for more than 150 ms. The operations of another client wait only for
 /// the packets that are in flight.
-pub(super) fn long_reply(site: &mut Site) -> Result {
+pub(super) fn long_reply(site: &mut Site) {
     let mut config = site.config(&[1]);
     config.node.limits.reply_max = 1 << 20;
-    let c = site.start(config)?;
-    let (len, bits) = (c.rng().random_range(400_000..600_000_u64), 20_000_000);
-    c.note(format!("a reply has {len} B"));
-    let narrow = NetworkConfig { bandwidth: Some(bits), ..c.config().network };
-    c.set_network(narrow);
-    c.client(CALLER).begin(Get(len << 32));
-    c.load_until(2 * TICK, 2 * SECOND, |world| world.has_completions_of(CALLER));
-    c.answer(CALLER, MS)?;
+    let s = &mut site.start(config);
+    let (len, bits) = (s.rng().random_range(400_000..600_000_u64), 20_000_000);
+    println!("a reply has {len} B");
+    let narrow = NetworkConfig { bandwidth: Some(bits), ..s.config().network };
+    s.set_network(narrow);
+    s.client(CALLER).begin(Get(len << 32));
+    load_until(s, 2 * TICK, 2 * SECOND, |world| world.has_completions_of(CALLER));
+    s.client(CALLER).answer_within(MS);
     let unasked = Duration::from_micros(u64::from(UNASKED_PACKETS) * 1_500 * 8 * 1_000_000 / bits);
-    c.tolerates(5 * unasked)
+    tolerates(s, 5 * unasked);
 }

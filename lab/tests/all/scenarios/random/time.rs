@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use rand::Rng;
 
-use super::cluster::{CALLER, Cluster, MS, Result, SECOND, Site, TICK, forbid, require, status};
+use super::load::{CALLER, status};
 use super::service::{ALARM, DATE, WATCHER};
+use super::site::{MS, SECOND, Site, TICK, open};
+use lab::Scenario;
 use simulator::registers::Request::Set;
 
 /// Time in which the leader learns all clocks: two heartbeats, and a margin.
@@ -14,36 +16,34 @@ const HEARD_WITHIN: Duration = Duration::from_millis(50);
 
 /// An idle cluster has a timer, and loses its leader or restarts. The timer is never early. It is late
 /// by the time without a leader, and after a restart by up to a second more.
-pub(super) fn timer(site: &mut Site) -> Result {
+pub(super) fn timer(site: &mut Site) {
     let (mut config, restarts) = (site.config(&[3]), site.rng().random_bool(0.5));
     config.node.durable |= restarts;
     config.node.timing.tick = 4 * TICK;
-    let c = site.start(config)?;
-    let idle = c.between(SECOND / 4..=SECOND) * if restarts { 4 } else { 1 };
-    let after = Duration::from_millis((idle + c.between(100 * MS..=300 * MS)).as_millis() as u64);
-    c.call(Set(WATCHER, 0))?;
-    let set = c.now();
-    c.call(Set(ALARM, after.as_millis() as u64))?;
-    c.run_for(idle);
-    c.note(format!(
-        "a timer of {after:?}; after {idle:?} {}",
-        if restarts { "all restart" } else { "the leader dies" }
-    ));
-    let (lost, leader) = (c.now(), c.first_leader());
+    let s = &mut site.start(config);
+    let idle = s.between(SECOND / 4..=SECOND) * if restarts { 4 } else { 1 };
+    let after = Duration::from_millis((idle + s.between(100 * MS..=300 * MS)).as_millis() as u64);
+    s.client(CALLER).value(Set(WATCHER, 0));
+    let set = s.now();
+    s.client(CALLER).value(Set(ALARM, after.as_millis() as u64));
+    s.run_for(idle);
+    println!("a timer of {after:?}; after {idle:?} {}", if restarts { "all restart" } else { "the leader dies" });
+    let (lost, leader) = (s.now(), s.first_leader());
     if restarts {
-        let down = c.between(Duration::ZERO..=60 * SECOND);
-        c.restart_all(down);
+        let down = s.between(Duration::ZERO..=60 * SECOND);
+        s.restart_all(down);
     } else {
-        c.kill(leader);
+        s.kill(leader);
     }
-    c.elect();
-    let latest = after + c.now().since(lost) + if restarts { SECOND } else { Duration::ZERO } + 100 * MS;
+    s.elect();
+    let latest = after + s.now().since(lost) + if restarts { SECOND } else { Duration::ZERO } + 100 * MS;
     loop {
-        if let Some((at, _)) = c.events(CALLER).first() {
-            return forbid(at.since(set) < after, || format!("the timer fires after {:?}", at.since(set)));
+        if let Some((at, _)) = s.events(CALLER).first() {
+            assert!(at.since(set) >= after, "the timer fires after {:?}", at.since(set));
+            return;
         }
-        require(c.now() < set + latest && c.violation().is_none(), || format!("the timer takes over {latest:?}"))?;
-        c.run_for(2 * TICK);
+        assert!(s.now() < set + latest, "the timer takes over {latest:?}");
+        s.run_for(2 * TICK);
     }
 }
 
@@ -74,8 +74,8 @@ struct Dates {
 
 impl Dates {
     /// Sets the clock of a machine.
-    fn set(&mut self, c: &mut Cluster, id: u16, is_late: bool) {
-        c.host_mut(id).settings_mut().time_of_day_error = self.errors[usize::from(is_late)];
+    fn set(&mut self, s: &mut Scenario, id: u16, is_late: bool) {
+        s.host_mut(id).settings_mut().time_of_day_error = self.errors[usize::from(is_late)];
         self.clocks[usize::from(id - 1)].shows_late = is_late;
         self.repair();
     }
@@ -97,10 +97,10 @@ impl Dates {
     }
 
     /// Checks the agreed time and the refusals after a step. The clocks were `before` until then.
-    fn check(&mut self, c: &mut Cluster, before: [Clock; 3]) -> Result {
-        c.run_for(HEARD_WITHIN);
-        let (first, began) = (c.call(Set(DATE, 0))?, c.now());
-        let error = i128::from(first) - i128::from(c.true_time_of_day().as_nanos());
+    fn check(&mut self, s: &mut Scenario, before: [Clock; 3]) {
+        s.run_for(HEARD_WITHIN);
+        let (first, began) = (s.client(CALLER).value(Set(DATE, 0)), s.now());
+        let error = i128::from(first) - i128::from(s.true_time_of_day().as_nanos());
         let is_late = 2 * error > i128::from(self.errors[0] + self.errors[1]);
         // The leader learns of the changes one by one, and may act on any mix of old and new clocks.
         let both = || before.into_iter().zip(self.clocks);
@@ -108,77 +108,74 @@ impl Dates {
             && !both().any(|(old, new)| old.objects() && new.objects());
         let must_jump = self.is_median_late() && !self.clocks.iter().any(|clock| clock.objects());
         let is_right = if is_late { self.is_late || may_jump } else { !self.is_late && !must_jump };
-        forbid(!is_right, || format!("the agreed time is late: {is_late}, with {:?}", self.clocks))?;
+        assert!(is_right, "the agreed time is late: {is_late}, with {:?}", self.clocks);
         self.is_late = is_late;
         self.repair();
         let off = Duration::from_nanos((error - i128::from(self.errors[usize::from(is_late)])).unsigned_abs() as u64);
-        forbid(self.is_median_late() == is_late && off > 200 * MS, || format!("the agreed time is {off:?} off"))?;
+        assert!(self.is_median_late() != is_late || off <= 200 * MS, "the agreed time is {off:?} off");
 
-        c.run_for(HEARD_WITHIN);
-        let passed = Duration::from_nanos(c.call(Set(DATE, 0))?.saturating_sub(first));
-        forbid(passed < c.now().since(began) / 2, || "the agreed time stands still".to_owned())?;
+        s.run_for(HEARD_WITHIN);
+        let passed = Duration::from_nanos(s.client(CALLER).value(Set(DATE, 0)).saturating_sub(first));
+        assert!(passed >= s.now().since(began) / 2, "the agreed time stands still");
         // The leader also reports a median that it refuses.
-        for (id, clock) in (1..).zip(self.clocks).filter(|(id, _)| c.leader() != Some(*id)) {
-            let refuses = status(c, id).is_some_and(|status| status.refuses_clock());
-            require(refuses == (clock.shows_late != clock.trusts_late), || {
-                format!("n{id} refuses: {refuses}, {clock:?}")
-            })?;
+        for (id, clock) in (1..).zip(self.clocks).filter(|(id, _)| s.leader() != Some(*id)) {
+            let refuses = status(s, id).is_some_and(|status| status.refuses_clock());
+            assert!(refuses == (clock.shows_late != clock.trusts_late), "n{id} refuses: {refuses}, {clock:?}");
         }
-        Ok(())
     }
 }
 
 /// Clocks jump by minutes or years and return, and nodes restart in between. In the end an operator
 /// may confirm the clocks. The agreed time must follow the [rules](Dates).
-pub(super) fn wrong_dates(site: &mut Site) -> Result {
+pub(super) fn wrong_dates(site: &mut Site) {
     let mut config = site.config(&[3]);
     (config.node.durable, config.node.timing.tick) = (true, 2 * TICK);
-    let c = site.launch(config, true);
-    let far = c.pick(&[300, 3_600, 365 * 86_400]) * 1_000_000_000;
-    let (errors, is_late) = (c.pick(&[[0, far], [-far, 0]]), c.chance(0.4));
+    let s = &mut site.launch(config, true);
+    let far = s.pick(&[300, 3_600, 365 * 86_400]) * 1_000_000_000;
+    let (errors, is_late) = (s.pick(&[[0, far], [-far, 0]]), s.chance(0.4));
     let mut dates = Dates { errors, clocks: [Clock { shows_late: is_late, trusts_late: is_late }; 3], is_late };
-    c.note(format!("clocks are off by one of {errors:?} ns, and begin late: {is_late}"));
-    c.all().into_iter().for_each(|id| dates.set(c, id, is_late));
+    println!("clocks are off by one of {errors:?} ns, and begin late: {is_late}");
+    s.all().into_iter().for_each(|id| dates.set(s, id, is_late));
     // The first processes have read their clocks already.
-    c.restart_all(Duration::ZERO);
-    c.open()?;
+    s.restart_all(Duration::ZERO);
+    open(s);
     for round in 0..2 {
-        let some = |c: &mut Cluster| c.pick(&[&[1, 2][..], &[2, 3], &[3, 1], &[2, 1], &[1], &[3], &[3, 2, 1]]);
-        let jumping = if c.chance(0.6) { &[1, 2, 3] } else { some(c) };
+        let some = |s: &mut Scenario| s.pick(&[&[1, 2][..], &[2, 3], &[3, 1], &[2, 1], &[1], &[3], &[3, 2, 1]]);
+        let jumping = if s.chance(0.6) { &[1, 2, 3] } else { some(s) };
         let (to_late, before) = (is_late == (round == 1), dates.clocks);
-        c.note(format!("the clocks of {jumping:?} become late: {to_late}"));
-        jumping.iter().for_each(|id| dates.set(c, *id, to_late));
-        dates.check(c, before)?;
-        if c.chance(if dates.is_late { 0.6 } else { 0.2 }) {
-            let (before, delay) = (dates.clocks, c.pick(&[Duration::ZERO, 500 * MS, 500 * MS]));
-            c.note(format!("all restart, with services that need {delay:?}"));
-            c.all().into_iter().for_each(|id| c.host_mut(id).settings_mut().service_delay = delay);
-            c.all().into_iter().for_each(|id| dates.trust(id));
-            c.restart_all(Duration::ZERO);
+        println!("the clocks of {jumping:?} become late: {to_late}");
+        jumping.iter().for_each(|id| dates.set(s, *id, to_late));
+        dates.check(s, before);
+        if s.chance(if dates.is_late { 0.6 } else { 0.2 }) {
+            let (before, delay) = (dates.clocks, s.pick(&[Duration::ZERO, 500 * MS, 500 * MS]));
+            println!("all restart, with services that need {delay:?}");
+            s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_delay = delay);
+            s.all().into_iter().for_each(|id| dates.trust(id));
+            s.restart_all(Duration::ZERO);
             // The next leader has a request before it has executed its log.
-            c.call(Set(DATE, 0))?;
-            c.all().into_iter().for_each(|id| c.host_mut(id).settings_mut().service_delay = Duration::ZERO);
-            c.run_for(delay);
-            dates.check(c, before)?;
+            s.client(CALLER).value(Set(DATE, 0));
+            s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_delay = Duration::ZERO);
+            s.run_for(delay);
+            dates.check(s, before);
         } else if round == 0 {
-            for &id in some(c) {
+            for &id in some(s) {
                 let before = dates.clocks;
-                c.note(format!("n{id} restarts"));
-                c.kill(id);
-                c.run_for(TICK);
-                c.start(id);
+                println!("n{id} restarts");
+                s.kill(id);
+                s.run_for(TICK);
+                s.start(id);
                 dates.trust(id);
-                c.elect();
-                dates.check(c, before)?;
+                s.elect();
+                dates.check(s, before);
             }
         }
     }
-    c.note("an operator confirms the clocks");
-    for id in c.all() {
-        c.accept_time(id);
+    println!("an operator confirms the clocks");
+    for id in s.all() {
+        s.accept_time(id);
         dates.trust(id);
     }
-    c.run_for(HEARD_WITHIN);
+    s.run_for(HEARD_WITHIN);
     dates.is_late = dates.is_median_late();
-    dates.check(c, dates.clocks)
+    dates.check(s, dates.clocks);
 }
