@@ -136,18 +136,15 @@ impl Overload {
         // limits the bytes on it, so sessions may expire behind the bodies of ordered entries.
         let is_narrow = matches!(self.bottleneck, Bottleneck::Link { .. });
         let mode = if is_narrow && options.mode == Mode::Raft { Mode::Hovercraft } else { options.mode };
-        // On a narrow link, a client takes the wait behind its own copies for a queue. So it does with
-        // the burst that follows a batch of direct reads. Its window then fills only a short path.
-        let has_no_bursts = is_narrow && !(self.client_distance + self.follower_distance).is_zero();
         let world = &mut setup.world;
-        (world.checks, world.collect, world.unicast) = (true, true, options.unicast && !has_no_bursts);
+        (world.checks, world.collect, world.unicast) = (true, true, options.unicast);
         world.nodes = if has_log { options.nodes.min(3) } else { 1 };
         if world.nodes == 1 {
             setup.follower_distance = Duration::ZERO;
         }
         (world.node.mode, world.aggregators) = (mode, options.aggregators().min(1));
         (world.node.durable, world.disk) = (options.disk.is_some(), options.disk.unwrap_or_default());
-        (world.client.give_up, world.client.direct_reads) = (GIVE_UP, options.direct_reads && !has_no_bursts);
+        (world.client.give_up, world.client.direct_reads) = (GIVE_UP, options.direct_reads);
         if options.bundles.is_some() {
             world.client.bundle_max = BUNDLE_MAX.into();
         }

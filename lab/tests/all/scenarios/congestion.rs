@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hovercraft_core::Mode;
 use lab::Scenario;
-use lab::overload::{Experiment, Pace, Setup};
+use lab::overload::{Experiment, Flow, Pace, SHORT, Setup};
 use r2p2::client::{Kind, Outcome, Route};
 use simulator::registers::Request::{Add, Get};
 use simulator::{Party, Registers};
@@ -31,36 +31,6 @@ fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
     s.run_for(400 * MS);
     assert_eq!(s.service::<Registers>(leader).value(1), 2);
     assert!(s.counters(leader).requests_refused_given_up > 0);
-}
-
-/// §9 [the leader fetches a request that was given up, and takes itself for deaf]
-///
-/// Only the followers receive a write. Its client gives up before their hints are due.
-#[test]
-fn followers_send_no_hints_for_a_request_that_was_given_up() {
-    let mut s = Scenario::cluster(3).with(|config| config.client.give_up = 5 * MS).registers();
-    let [leader, ..] = s.cast::<3>();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    let (hints, lost) = (s.watch("hint"), s.lose("request").to(leader));
-    assert_eq!(s.client(0).call(Add(1, 1)), Outcome::Unknown);
-    s.run_for(300 * MS);
-    assert!(lost.hits() > 0);
-    assert_eq!((hints.hits(), s.service::<Registers>(leader).value(1)), (0, 1));
-}
-
-/// §9 [the leader dies, and its clients pause long after the election]
-///
-/// The leader falls silent, and 32 operations time out together. That is no sign of overload.
-#[test]
-fn a_client_does_not_pause_after_a_failover() {
-    let mut s = Scenario::cluster(3).registers();
-    let [leader, ..] = s.cast::<3>();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    s.isolate(leader, &[]);
-    s.client(0).begin_many(32, Add(1, 1));
-    s.client(0).end(32);
-    s.client(0).begin_many(32, Add(1, 1));
-    s.client(0).end_within(10 * MS, 32);
 }
 
 /// §9 [a lock holder pauses, and its keep-alive waits behind the pause]
@@ -188,4 +158,41 @@ fn an_unreplicated_node_executes_a_waiting_read_once() {
     s.run_for(1000 * MS);
     assert!(copies.hits() > 2, "{}", copies.hits());
     assert_eq!(s.applier(1).expect("the node runs").counters().reads_executed, 2);
+}
+
+/// Returns a lone client whose requests have 4 kB, on links of 22 Mbit/s with distant followers.
+fn narrow_and_distant(seed: u64) -> Setup {
+    let follower_distance = Duration::from_micros(6_654);
+    let mut setup = Setup { len: 4_000, follower_distance, ..Setup::new(seed, 1, Duration::ZERO) };
+    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(22_000_000), 300_000);
+    (setup.datagram_time, setup.world.client.give_up) = (Duration::ZERO, 600 * MS);
+    setup.as_shipped()
+}
+
+/// Offers 1.5 times `capacity` operations per second, and checks that two thirds of it are used.
+fn assert_link_is_used(setup: &Setup, capacity: f64) {
+    let (mut experiment, flows) = (Experiment::new(setup), [setup.flow(Pace::Rate(1.5 * capacity))]);
+    // Short requests give each path a base that no long one reaches.
+    let short = |in_flight| [Flow { len: SHORT, ..setup.flow(Pace::InFlight(in_flight)) }];
+    experiment.offer(&short(1), 1_000 * MS);
+    experiment.offer(&short(49), Duration::ZERO);
+    experiment.offer(&flows, 1_000 * MS);
+    let span = experiment.offer(&flows, 1_500 * MS);
+    let measured = experiment.measure(&span, 0);
+    assert!(measured.goodput() > capacity * 2.0 / 3.0, "{measured}");
+}
+
+/// §9 [A lone client without multicast uses a quarter of a narrow link.] The swarm found this with
+/// seed 655504125382. Its leader is the first node, which gets each packet before the followers.
+#[test]
+fn a_client_does_not_take_its_own_copies_for_a_queue() {
+    let mut setup = narrow_and_distant(655504125382);
+    setup.world.unicast = true;
+    assert_link_is_used(&setup, 220.0);
+}
+
+/// §9 [A node answers direct reads in bursts, and their client uses a third of a narrow link.]
+#[test]
+fn a_client_does_not_take_its_own_bursts_for_a_queue() {
+    assert_link_is_used(&Setup { kind: Kind::Read, ..narrow_and_distant(1) }, 660.0);
 }

@@ -16,7 +16,7 @@ use rand::Rng;
 
 use super::config::ClientConfig;
 use super::downloads::Flight;
-use crate::congestion::{InFlight, PAUSE_MAX, PathDelay, Window, WindowLimits};
+use crate::congestion::{InFlight, PAUSE_MAX, PathDelay, TARGET_DELAY, Window, WindowLimits};
 use crate::wire::{Pressure, Pull, Timing, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
@@ -43,6 +43,11 @@ const HELD_LONG: Duration = Duration::from_millis(100);
 const CONFIRMED_FOR: Duration = Duration::from_millis(250);
 /// Excess that a client with a small window takes for jitter.
 const JITTER: Duration = Duration::from_millis(8);
+/// Time after a request within which further ones belong to its burst. They may wait behind it on
+/// the client's own link, although that link is idle between the bursts.
+const BURST: Duration = TARGET_DELAY;
+/// Time of one byte on 20 Mbit/s. A slower link needs most of the target delay for one packet.
+const BYTE_TIME: Duration = Duration::from_nanos(400);
 /// Limit on the nodes whose paths are known. Beyond it, the node that answered first is forgotten.
 const PATHS_MAX: usize = 16;
 
@@ -76,6 +81,8 @@ pub(super) struct Claim {
     bytes: usize,
     /// Time between the first and the last packet of its first copy.
     paced: Duration,
+    /// Whether an earlier request has begun its [`BURST`].
+    follows: bool,
 }
 
 impl Claim {
@@ -99,6 +106,17 @@ pub(super) struct Sample {
     /// Whether the request was sent more than once. If its first copy was lost, the round trip is
     /// too long, which is a reason to slow down but does not excuse a missing answer.
     pub(super) was_repeated: bool,
+    /// Number of further copies of each packet, for nodes that multicast does not reach.
+    pub(super) copies: usize,
+}
+
+/// The packets of a client behind which its own request may have waited.
+#[derive(Clone, Copy, Debug, Default)]
+struct Ahead {
+    /// Whether there were other requests of the same [`BURST`].
+    has_requests: bool,
+    /// Longest time for the copies of the request's first packet.
+    copies: Duration,
 }
 
 /// The path to one node. Each has its own base, because repliers may be at several sites.
@@ -120,8 +138,11 @@ pub(super) struct Congestion {
     paths: Vec<Path>,
     /// Difference between the longest and the shortest base of the paths.
     spread: Duration,
-    /// Time of the latest round trip on a measured path, if it has met a queue.
+    /// Time of the latest round trip on a measured path, if it has met a queue. A request that
+    /// follows others of its burst only shows that there is none.
     waited: Option<Instant>,
+    /// End of the latest [`BURST`].
+    burst_ends: Instant,
     operations: usize,
     /// Bytes in flight, by [`Length`].
     bytes: [usize; 2],
@@ -156,6 +177,7 @@ impl Congestion {
             paths: Vec::new(),
             spread: Duration::ZERO,
             waited: None,
+            burst_ends: Instant::ZERO,
             operations: 0,
             bytes: [0; 2],
             resume: [Instant::ZERO; 2],
@@ -207,11 +229,15 @@ impl Congestion {
 
     /// Gives room to a request that is sent now, and whose client waits for `left`.
     #[inline]
-    pub(super) fn claim(&mut self, length: Length, len: usize, left: Duration) -> Option<Claim> {
+    pub(super) fn claim(&mut self, now: Instant, length: Length, len: usize, left: Duration) -> Option<Claim> {
         if !self.is_enabled {
             return None;
         }
-        let mut claim = Claim { length, bytes: self.cost(len), paced: Duration::ZERO };
+        let follows = now < self.burst_ends;
+        if !follows {
+            self.burst_ends = now + BURST;
+        }
+        let mut claim = Claim { length, bytes: self.cost(len), paced: Duration::ZERO, follows };
         claim.paced = self.pacing(claim, left);
         self.operations += 1;
         self.bytes[length as usize] += claim.bytes;
@@ -231,12 +257,16 @@ impl Congestion {
     /// Takes the signals in an answer. A request for a session has no claim.
     #[inline]
     pub(super) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
-        let Sample { from, sent, arrived, timing, operations, len, was_repeated } = sample;
+        let Sample { from, sent, arrived, timing, operations, len, was_repeated, copies } = sample;
         let of_all = |one: InFlight| InFlight { cost: one.cost * operations, ..one };
         let in_nodes = timing.and_then(|timing| timing.mark.excess());
         let bytes = claim.map_or(0, |claim| claim.bytes);
-        let in_network = timing
-            .and_then(|timing| self.observe(now, from, arrived.since(sent).saturating_sub(timing.duration()), bytes));
+        let ahead = Ahead {
+            has_requests: claim.is_some_and(|claim| claim.follows),
+            copies: BYTE_TIME * (copies * bytes.min(PACKET)) as u32,
+        };
+        let delay = timing.map(|timing| arrived.since(sent).saturating_sub(timing.duration()));
+        let in_network = delay.and_then(|delay| self.observe(now, from, delay, bytes, ahead));
         if in_network.is_some() {
             self.link_queue = Some(now);
         }
@@ -274,7 +304,8 @@ impl Congestion {
         pulled: usize,
     ) {
         let message = self.of_flight(flight, pulled);
-        let queue = arrived.and_then(|arrived| self.observe(now, from, arrived.since(flight.sent), PACKET));
+        let queue =
+            arrived.and_then(|arrived| self.observe(now, from, arrived.since(flight.sent), PACKET, Ahead::default()));
         if queue.is_some() {
             (self.link_queue, self.overloaded) = (Some(now), Some(now));
         }
@@ -433,9 +464,19 @@ impl Congestion {
 
     /// Records the network's share of a round trip to `node`, and returns the excess of a queue that
     /// should slow a request of this size down.
-    fn observe(&mut self, now: Instant, node: Address, delay: Duration, bytes: usize) -> Option<Duration> {
+    fn observe(
+        &mut self,
+        now: Instant,
+        node: Address,
+        delay: Duration,
+        bytes: usize,
+        ahead: Ahead,
+    ) -> Option<Duration> {
         let at = self.paths.iter().position(|path| path.node == node).unwrap_or_else(|| self.add_path(node));
         let before = self.paths[at].delay.base();
+        // The copies take no time on a fast link, so they must not lower the base. [A lone client
+        // without multicast uses a quarter of a narrow link.]
+        let delay = delay - before.map_or(Duration::ZERO, |base| delay.saturating_sub(base).min(ahead.copies));
         let excess = self.paths[at].delay.observe(now, delay);
         if self.paths[at].delay.base() != before {
             let bases = || self.paths.iter().filter_map(|path| path.delay.base());
@@ -443,7 +484,8 @@ impl Congestion {
         }
         let path = &mut self.paths[at];
         path.is_measured |= !path.delay.has_waited();
-        if path.is_measured {
+        // [A node answers direct reads in bursts, and their client uses a third of a narrow link.]
+        if path.is_measured && !(ahead.has_requests && path.delay.has_waited()) {
             self.waited = path.delay.has_waited().then_some(now);
         }
         let (excess, base) = (excess?, path.delay.base()?);

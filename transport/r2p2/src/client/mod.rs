@@ -746,7 +746,7 @@ impl Client {
         let (kind, len, left) = (operation.kind(), operation.len(), operation.deadline().since(now));
         let length = Length::of(len, &self.config);
         self.congestion.note_wait(left, self.config.give_up);
-        operation.set_claim(self.congestion.claim(length, len, left));
+        operation.set_claim(self.congestion.claim(now, length, len, left));
         if self.config.bundle_max > 1 && length == Length::Short && role.has_session() {
             self.start(now, ticket, role);
             self.bundles.gather(ticket, kind, len);
@@ -1188,7 +1188,9 @@ impl Client {
             if timing.is_some_and(|timing| timing.mark != Mark::NONE) {
                 self.counters.answers_marked += 1;
             }
-            let sample = Sample { from, sent: operation.left(), arrived, timing, operations, len, was_repeated };
+            let copies = if operation.path() == Path::Full { self.paths.copies(&self.config) } else { 0 };
+            let sample =
+                Sample { from, sent: operation.left(), arrived, timing, operations, len, was_repeated, copies };
             self.congestion.answered(now, operation.claim(), sample, &mut self.rng);
             // The servers may have held the request since before its latest copy. [The oldest operation
             // is repeated and then answered, and all that wait behind it look overtaken.]

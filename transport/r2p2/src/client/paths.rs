@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use super::config::ClientConfig;
+use super::config::{ClientConfig, Delivery};
 use crate::message::MessageHead;
 use crate::wire::Header;
 use crate::{Address, Instant};
@@ -62,6 +62,12 @@ impl Paths {
     /// Returns the nodes that get a copy of each request, because they have answered no multicast.
     pub(super) fn unreached(&self) -> &[Address] {
         &self.unreached
+    }
+
+    /// Returns the number of datagrams beyond the first one that take a packet to all nodes.
+    pub(super) fn copies(&self, config: &ClientConfig) -> usize {
+        let is_list = config.probing.as_ref().is_some_and(|probing| probing.delivery == Delivery::List);
+        if is_list { config.nodes.len().saturating_sub(1) } else { self.unreached.len() }
     }
 
     /// Returns whether requests to the group are accompanied by probes. A client on the machine of
