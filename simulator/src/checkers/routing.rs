@@ -10,7 +10,7 @@
 //! as soon as any FEEDBACK of its worker names it, whatever number the FEEDBACK has. So the records
 //! never show more unanswered requests than the router knows of.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +31,8 @@ const MARGIN: Duration = Duration::from_secs(1);
 pub struct Routing {
     config: RouterConfig,
     workers: BTreeMap<Address, Worker>,
+    /// Address and epoch of the processes that a successor has replaced in the router.
+    replaced: BTreeSet<(Address, u64)>,
     /// Worker of each unanswered request, and the time of forwarding.
     passed: BTreeMap<RpcId, (Address, Instant)>,
 }
@@ -39,12 +41,14 @@ pub struct Routing {
 struct Worker {
     epoch: u64,
     heard: Instant,
+    /// Whether the router has removed the worker for its silence.
+    is_evicted: bool,
 }
 
 impl Routing {
     /// Creates the records for a new process, which knows no worker.
     pub fn new(config: &RouterConfig) -> Self {
-        Self { config: config.clone(), workers: BTreeMap::new(), passed: BTreeMap::new() }
+        Self { config: config.clone(), workers: BTreeMap::new(), replaced: BTreeSet::new(), passed: BTreeMap::new() }
     }
 
     /// Records FEEDBACK that a worker sends to the router.
@@ -52,9 +56,12 @@ impl Routing {
         let Ok(packet) = Packet::new_checked(packet) else { return };
         let answered = Answered::of(&packet);
         let (MessageType::Feedback, Ok(answered)) = (packet.kind(), answered) else { return };
-        if let Some(answered) = answered.filter(|answered| answered.registers) {
-            let known = self.workers.insert(from, Worker { epoch: answered.epoch, heard: now });
+        let present = self.workers.get(&from).filter(|worker| !worker.is_evicted).map(|worker| worker.epoch);
+        let is_late = |epoch| present.is_some_and(|present| present != epoch) && self.replaced.contains(&(from, epoch));
+        if let Some(answered) = answered.filter(|answered| answered.registers && !is_late(answered.epoch)) {
+            let known = self.workers.insert(from, Worker { epoch: answered.epoch, heard: now, is_evicted: false });
             if known.is_none_or(|known| known.epoch != answered.epoch) {
+                self.replaced.extend(present.map(|epoch| (from, epoch)));
                 self.forget(from);
             }
         }
@@ -84,6 +91,7 @@ impl Routing {
         // Another worker may receive the requests of an evicted one.
         let there = |at: Address| router.workers().any(|(worker, _)| worker == at);
         self.passed.retain(|_, (at, since)| now < *since + deadline && there(*at));
+        self.workers.iter_mut().for_each(|(at, worker)| worker.is_evicted = !there(*at));
         for (to, packet) in said {
             let To::One(to) = to else { continue };
             let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet)) else {
