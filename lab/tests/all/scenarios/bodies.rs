@@ -230,3 +230,30 @@ fn hints_begin_again_for_a_new_leader() {
     assert_eq!(s.until_another_leads(leader), successor);
     assert_eq!(s.client(0).values(1), [2]);
 }
+
+/// The checker of exchanges must take it for progress that a leader gives a body up. The swarm
+/// raised a false alarm with seed 18442242497156279496.
+///
+/// 1. Only one follower receives 200 requests. Its Hints arrive after it has forgotten them.
+/// 2. The leader asks for one body at a time, so each answer causes its next Fetch. An exchange may
+///    have 76 datagrams here.
+#[test]
+fn a_leader_that_gives_up_one_hinted_body_after_the_other_is_in_no_endless_exchange() {
+    let setup = Scenario::cluster(3).patient_clients().with(|config| {
+        (config.client.congestion_control, config.node.limits.fetch.in_flight_max) = (false, 1);
+        (config.node.limits.request_max, config.node.limits.reply_max) = (3_000, 3_000);
+        config.node.timing.order_age_max = Duration::from_millis(200);
+        config.node.limits.unordered.age_max = Duration::from_millis(600);
+    });
+    let mut s = setup.registers();
+    let [leader, follower, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("request").not_to(follower);
+    let hints = s.hold("hint");
+    s.client(0).begin_many(200, Add(1, 1));
+    s.run_for(Duration::from_secs(1));
+    s.release(&hints);
+    s.run_for(Duration::from_millis(100));
+    let given_up = s.counters(leader).hinted_bodies_given_up;
+    assert!(given_up >= 40, "{given_up} bodies are too few for a long exchange");
+}

@@ -169,7 +169,9 @@
 //! - §8, the aggregator dies, restarts, runs twice, returns from an earlier term, or is cut off:
 //!   `aggregator`
 //! - §9, late acknowledgements of followers with slow disks look like a slow link: `bottlenecks`
-//! - §9, clients give up, pause, or time out together: `congestion`
+//! - §9, clients give up, pause, or meet their own bursts and copies: `congestion`
+//! - §9, the operations of a client time out together: `random::failovers::leader_falls_silent`
+//! - §9, the registration or the farewell of a dead worker is late: `routers`
 
 mod aggregator;
 mod bodies;
@@ -189,6 +191,7 @@ mod following;
 mod forgers;
 mod forgetful;
 mod introductions;
+mod known_failures;
 mod leaders;
 mod leases;
 mod long_messages;

@@ -37,3 +37,23 @@ fn a_worker_stays_although_its_last_process_leaves_late() {
     s.run_for(Duration::from_millis(1));
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
 }
+
+/// §9 [A late registration displaces the successor, and the farewell then removes it.] The swarm
+/// found this with seed 346720326507.
+#[test]
+fn a_late_registration_of_a_dead_worker_does_not_displace_its_successor() {
+    let mut s = one_worker().registers();
+    await_worker(&mut s);
+    let late = s.hold("feedback");
+    s.until("the worker registers again", |_| late.hits() > 0);
+    s.resign(1);
+    assert_eq!(late.hits(), 2, "the registration and the farewell are late");
+    s.kill(1);
+    s.stop(&late);
+    s.start(1);
+    s.run_for(Duration::from_millis(1));
+    s.release(&late);
+    s.run_for(Duration::from_millis(1));
+    assert_eq!(s.router().map(|router| router.workers().count()), Some(1));
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+}

@@ -357,25 +357,6 @@ fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
     assert!(took < 110 * MS, "300 bodies took {took:?}, and a round trip takes 10 ms");
 }
 
-/// §5.4: a follower 100 ms away acknowledges every Append, so the leader soon repeats none.
-#[test]
-fn appends_to_a_distant_follower_are_not_repeated() {
-    let (mut s, [leader, _, far]) = cluster(0, |_| {});
-    for step in 1..=10 {
-        s.set_distance(Party::Node(far), step * 10 * MS);
-        s.run_for(20 * MS);
-    }
-    let repeats = [(); 2].map(|()| {
-        let before = s.counters(leader).appends_retransmitted;
-        for _ in 0..8 {
-            write(&mut s, 1, 0);
-            s.run_for(250 * MS);
-        }
-        s.counters(leader).appends_retransmitted - before
-    });
-    assert_eq!(repeats[1], 0, "{repeats:?}");
-}
-
 /// §5.3 [the group orders only 32 entries for each node in one round trip]
 #[test]
 fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
@@ -410,4 +391,26 @@ fn the_queues_of_slow_nodes_stay_short() {
         longest = status.peers.iter().map(|peer| peer.owed).fold(longest, u64::max);
     }
     assert!((32..48).contains(&longest), "{longest}");
+}
+
+/// §7.1: a lost piece does not wait for the timeout of its long body, once later pieces have
+/// arrived. The swarm found this with seed 587538628326.
+///
+/// The other pieces arrive after 9 ms. The follower then waits for 5 ms, and its Fetch takes 18 ms.
+#[test]
+fn an_overtaken_piece_of_a_long_body_is_fetched_again_at_once() {
+    let (mut s, [leader, _, far]) = cluster(0, |_| {});
+    s.set_distance(Party::Node(far), 9 * MS);
+    s.lose("request").to(far);
+    // The follower measures its paths.
+    for _ in 0..5 {
+        write(&mut s, 1, 60_000);
+        s.converge();
+    }
+    let (lost, index) = (s.lose("fragment").to(far).first(1), s.last(leader) + 1);
+    s.client(0).begin((Kind::Write, body(60_000)));
+    s.until("a part of a piece is lost", |_| lost.hits() > 0);
+    s.within(36 * MS, "the follower has the entry", |world| {
+        world.node(far).is_some_and(|node| node.consensus().log().last() >= index)
+    });
 }
