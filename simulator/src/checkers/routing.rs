@@ -32,7 +32,7 @@ const MARGIN: Duration = Duration::from_secs(1);
 pub struct Routing {
     config: RouterConfig,
     workers: BTreeMap<Address, Worker>,
-    /// Address and epoch of each process that a successor has replaced.
+    /// Address and epoch of the processes that a successor has replaced in the router.
     replaced: BTreeSet<(Address, u64)>,
     /// Worker of each unanswered request, and the time of forwarding.
     passed: BTreeMap<RpcId, (Address, Instant)>,
@@ -42,6 +42,8 @@ pub struct Routing {
 struct Worker {
     epoch: u64,
     heard: Instant,
+    /// Whether the router has removed the worker for its silence.
+    is_evicted: bool,
 }
 
 impl Routing {
@@ -55,14 +57,12 @@ impl Routing {
         let Ok(packet) = Packet::new_checked(packet) else { return };
         let answered = Answered::of(&packet);
         let (MessageType::Feedback, Ok(answered)) = (packet.kind(), answered) else { return };
-        if let Some(answered) = answered.filter(|answered| answered.registers) {
-            let other = self.workers.get(&from).map(|known| known.epoch).filter(|epoch| *epoch != answered.epoch);
-            if other.is_some() && self.replaced.contains(&(from, answered.epoch)) {
-                return;
-            }
-            self.replaced.extend(other.map(|epoch| (from, epoch)));
-            let known = self.workers.insert(from, Worker { epoch: answered.epoch, heard: now });
+        let present = self.workers.get(&from).filter(|worker| !worker.is_evicted).map(|worker| worker.epoch);
+        let is_late = |epoch| present.is_some_and(|present| present != epoch) && self.replaced.contains(&(from, epoch));
+        if let Some(answered) = answered.filter(|answered| answered.registers && !is_late(answered.epoch)) {
+            let known = self.workers.insert(from, Worker { epoch: answered.epoch, heard: now, is_evicted: false });
             if known.is_none_or(|known| known.epoch != answered.epoch) {
+                self.replaced.extend(present.map(|epoch| (from, epoch)));
                 self.forget(from);
             }
         }
@@ -92,6 +92,7 @@ impl Routing {
         // Another worker may receive the requests of an evicted one.
         let there = |at: Address| router.workers().any(|(worker, _)| worker == at);
         self.passed.retain(|_, (at, since)| now < *since + deadline && there(*at));
+        self.workers.iter_mut().for_each(|(at, worker)| worker.is_evicted = !there(*at));
         for (to, packet) in said {
             let To::One(to) = to else { continue };
             let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet)) else {

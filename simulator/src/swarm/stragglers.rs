@@ -3,7 +3,7 @@
 //!
 //! Random latency delays single datagrams, and a retransmission soon replaces each. This fault
 //! holds back all messages of some kinds, so that the cluster has moved on when they arrive. Copies
-//! of the answers to a client are held back in the same way.
+//! of the answers to a client are held back in the same way. A filter is similar, but its datagrams never arrive.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -45,6 +45,10 @@ const KINDS: &[&[&str]] = &[
 
 /// Sender, receiver, packet and UDP payload of a datagram.
 type Datagram = (Party, Party, Bytes, Bytes);
+
+/// Kinds of datagrams that a filter may lose.
+const FILTERED: &[&str] =
+    &["request", "response", "append", "append_ack", "heartbeat", "commit_notice", "bodies", "vote_reply"];
 
 /// The active faults of this kind, each with the number of its rule.
 #[derive(Debug, Default)]
@@ -102,6 +106,15 @@ impl Stragglers {
             false
         });
         self.0.insert(id, (rule, shared));
+    }
+
+    /// Begins to lose all datagrams of one kind, either from a node or to it.
+    pub(super) fn filter(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
+        let (kind, is_outward) = (FILTERED[rng.random_range(0..FILTERED.len())], rng.random_bool(0.5));
+        let rule = world.lose_when(move |flight| {
+            flight.what == kind && Party::Node(node) == if is_outward { flight.from } else { flight.to }
+        });
+        self.0.insert(id, (rule, Rc::new(RefCell::new(Held::default()))));
     }
 
     /// Delivers held entries while their node checks a snapshot, which is then outdated.
