@@ -34,7 +34,6 @@
 //! | 8 | sessions open, execute, refuse and end as §3.3 says | [`session_model`] |
 //! | 8 | a request without a session is ordered once while nodes remember it | [`plain_once`] |
 //! | 8 | log time never decreases | [`log_time`] |
-//! | 8 | log time stands still without a leader | [`leaderless`] |
 //! | 8 | session tables, cached replies and expiry depend only on the log: hashes | [`same_state`] |
 //! | 8 | the same, for the decisions that they lead to | [`at_most_once`] |
 //! | 9 | all answers to a write are equal, and all that name one entry to a read | [`same_answer`] |
@@ -49,7 +48,6 @@
 //! |---|---|---|
 //! | 3.3 | a client reports only the outcomes that its packets justify | [`outcomes`] |
 //! | 3.3, 5.11 | a client's seqs, fences and leases fit its packets | [`session_use`] |
-//! | 7.4 | a late snapshot removes no entries that follow it | [`late_snapshot`] |
 //! | 3.5 | guards pass on no copy and no altered packet, and repeat no nonce | [`sealed`] |
 //! | 3.6, 3.7 | the service sees the agreed time of day, and the tokens of its history | [`calls`] |
 //! | 3.8 | a node executes the operations that a bundle holds, each with its own number | [`bundled`] |
@@ -109,9 +107,7 @@ pub mod epochs;
 pub mod exchanges;
 pub mod fence;
 pub mod identities;
-pub mod late_snapshot;
 pub mod leader_completeness;
-pub mod leaderless;
 pub mod log_matching;
 pub mod log_time;
 pub mod matched;

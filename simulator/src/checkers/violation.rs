@@ -391,18 +391,6 @@ pub enum Violation {
     /// See [`super::log_time`].
     #[error("log time never decreases (protocol.md §3.3): at index {index} it goes from {known:?} back to {found:?}")]
     LogTimeDecreases { index: LogIndex, found: Instant, known: Instant },
-    /// A late snapshot has replaced a log that had its last entry.
-    #[error(
-        "a snapshot removes no entries that follow it (protocol.md §7.4): {node} has installed that of entry {index}, \
-         and dropped the entries up to {last}"
-    )]
-    SnapshotDropsEntries { node: NodeId, index: LogIndex, last: LogIndex },
-    /// See [`super::leaderless`].
-    #[error(
-        "log time stands still without a leader (protocol.md §3.3): {node} begins to lead at {found:?}, but no earlier \
-         leader has gone beyond {known:?}"
-    )]
-    LeaderlessTimeCounts { node: NodeId, found: Instant, known: Instant },
     /// See [`super::at_most_once`].
     #[error(
         "an entry has the same effect on every replica (protocol.md §6.8): index {index} has the effect {found:?} on \

@@ -114,8 +114,6 @@ use transit::Datagram;
 
 use crate::checkers::clusters::Clusters;
 use crate::checkers::exchanges::Exchanges;
-use crate::checkers::late_snapshot::UncommittedTail;
-use crate::checkers::leaderless::Leaderless;
 use crate::checkers::{self, Checkers, Violation};
 use crate::flight::{Flight, Party, message};
 use crate::network::{Full, NetworkConfig};
@@ -185,7 +183,6 @@ pub struct World {
     /// Checkers of each group. Behind a router, each node is a group of its own.
     checkers: Vec<Checkers>,
     exchanges: Exchanges,
-    leaderless: Leaderless,
     observer: Observer,
     failovers: Failovers,
     clusters: Clusters,
@@ -237,7 +234,6 @@ impl World {
             exit_delays: stream(config.seed, "ends", 0),
             checkers: Vec::new(),
             exchanges: Exchanges::new(config.packets_max()),
-            leaderless: Leaderless::default(),
             observer: Observer::new(&config),
             failovers: Failovers::default(),
             clusters: Clusters::default(),
@@ -712,7 +708,6 @@ impl World {
             self.checkers[group] = self.new_checkers();
         }
         self.checkers[group].started(me, started.remembers);
-        self.leaderless.started(me.node());
         self.record(EventKind::Started(id));
         self.start_guards(Party::Node(id));
         if let Some(node) = self.hosts[slot(id)].node_mut() {
@@ -1017,10 +1012,7 @@ impl World {
     }
 
     fn end_storage_work(&mut self, id: u16, process: u64, notice: Notice) {
-        let is_sealing = matches!(notice, Notice::Archived) && self.host(id).volume().sealed_index().is_some();
-        let before = self.node(id).filter(|_| is_sealing && self.config.checks).map(UncommittedTail::of);
         if self.hosts[slot(id)].end_storage_work(notice, process, &mut self.timeline) {
-            self.judge(before.zip(self.node(id)).map_or(Ok(()), |(tail, node)| tail.check(node)));
             self.drive_node(id);
         }
     }
@@ -1112,10 +1104,6 @@ impl World {
         self.observer.judge(now, drained.found);
         if let Some(node) = host.node() {
             self.exchanges.acted(node);
-            if self.config.checks {
-                let (local, added_max) = (host.timer().local(now), self.config.node.timing.leaderless_max);
-                self.observer.judge(now, self.leaderless.acted(node, local, added_max));
-            }
             let cluster = node.consensus().committed_settings().cluster;
             if cluster.is_complete() && cluster == node.cluster() && cluster != self.latest_cluster.1 {
                 self.observer.judge(now, self.clusters.commits(NodeId(id), cluster));

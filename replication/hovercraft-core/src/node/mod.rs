@@ -1807,11 +1807,6 @@ impl Node {
         self.leader.as_ref().map_or(0, Leader::pending)
     }
 
-    /// Log time at the moment `now`, if this node leads.
-    pub fn log_time(&self, now: Instant) -> Option<Instant> {
-        self.leader.as_ref().map(|leader| leader.time(now))
-    }
-
     /// Index of the last applied entry.
     pub fn applied(&self) -> LogIndex {
         self.execution.applied()

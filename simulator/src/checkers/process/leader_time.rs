@@ -6,18 +6,17 @@ use std::time::Duration;
 
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::message::{Envelope, Message};
-use hovercraft_core::{LogIndex, Node, Term};
+use hovercraft_core::{LogIndex, Node, NodeConfig, Term};
 use r2p2::Instant;
 
 use super::require;
 use crate::checkers::Result;
 
-/// Maximum time without a leader that counts as log time.
-const LEADERLESS_MAX: Duration = Duration::from_secs(1);
-
 /// The account of one process.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct LeaderTime {
+    /// Maximum time without a leader that counts as log time.
+    leaderless_max: Duration,
     /// Log time in the last heartbeat, or when the process has last stepped down.
     heard: Option<Reading>,
     /// Log time at the election, while the process leads.
@@ -33,6 +32,11 @@ struct Reading {
 }
 
 impl LeaderTime {
+    /// Creates the account of a process that has heard no leader.
+    pub fn new(config: &NodeConfig) -> Self {
+        Self { leaderless_max: config.timing.leaderless_max, heard: None, elected: None }
+    }
+
     /// Records a message of the present term that the node has accepted.
     pub fn accepted(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) {
         if let Message::Heartbeat(heartbeat) = message
@@ -46,7 +50,7 @@ impl LeaderTime {
     pub fn leads(&mut self, now: Instant, node: &Node, before: LogIndex) {
         let log = node.consensus().log();
         let heard = self.heard.filter(|heard| Some(heard.term) >= log.term_at(before));
-        let continued = heard.map_or(Instant::ZERO, |heard| heard.time + now.since(heard.at).min(LEADERLESS_MAX));
+        let continued = heard.map_or(Instant::ZERO, |heard| heard.time + now.since(heard.at).min(self.leaderless_max));
         self.elected =
             Some(Reading { term: node.consensus().term(), time: continued.max(log.time_at(before)), at: now });
     }

@@ -50,7 +50,7 @@ impl ProcessCheckers {
             is_replicated: config.mode != Mode::Unreplicated,
             leads: None,
             statements: Statements::default(),
-            time: LeaderTime::default(),
+            time: LeaderTime::new(config),
             proposals: Proposals::new(config),
             reads: DirectReads::new(config),
             restart: Restart::new(config, stored),
