@@ -21,7 +21,6 @@ mod scenarios;
 mod services;
 mod snapshots;
 mod swarm;
-#[expect(clippy::disallowed_methods, reason = "the environment selects the seeds")]
 mod tables;
 mod upgrade_from;
 mod upgrades;

@@ -3,7 +3,8 @@
 //!
 //! Random latency delays single datagrams, and a retransmission soon replaces each. This fault
 //! holds back all messages of some kinds, so that the cluster has moved on when they arrive. Copies
-//! of the answers to a client are held back in the same way. A filter is similar, but its datagrams never arrive.
+//! of the answers to a client are held back in the same way. A filter is similar, but its datagrams
+//! never arrive.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

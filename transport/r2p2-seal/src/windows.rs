@@ -132,6 +132,7 @@ impl Windows {
         true
     }
 
+    #[expect(clippy::disallowed_methods, reason = "a sum does not depend on the order")]
     fn is_consistent(&self) -> bool {
         [self.by_age.len(), self.counts.values().sum()] == [self.known.len(); 2]
     }

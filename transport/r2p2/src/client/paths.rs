@@ -171,7 +171,7 @@ mod tests {
     const NODES: [Address; 2] = [Address::v4(Ipv4Addr::LOCALHOST, 1), Address::v4(Ipv4Addr::LOCALHOST, 2)];
 
     fn config(remote: bool) -> ClientConfig {
-        let probing = Some(Probing { request: "status".into(), delivery: crate::client::Delivery::Multicast });
+        let probing = Some(Probing { request: "status".into(), delivery: Delivery::Multicast });
         ClientConfig { nodes: NODES.to_vec(), remote, probing, ..ClientConfig::default() }
     }
 

@@ -99,7 +99,7 @@ impl Inbox {
         for (number, item) in (first..).zip(items) {
             let Ok(item) = Feedback::parse(item) else { continue };
             if stream.is_new(number, self.window, &mut counters.feedback_lost) {
-                verify!(stream.has(number), "a number that has counted is remembered");
+                verify!(stream.has(number, self.window), "a number that has counted is remembered");
                 counters.feedback_accepted += 1;
                 take(item);
             } else {
@@ -140,8 +140,8 @@ impl Inbox {
 
 impl Stream {
     /// Returns whether a number within the window was received.
-    fn has(&self, number: u64) -> bool {
-        let (word, bit) = place(number);
+    fn has(&self, number: u64, window: u64) -> bool {
+        let (word, bit) = place(number, window);
         number <= self.highest && self.seen[word] & bit != 0
     }
 
