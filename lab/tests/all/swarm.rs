@@ -65,6 +65,15 @@ fn every_feature_changes_some_run() {
     }
 }
 
+/// After a skip, the applier was to install an older snapshot. The node removed that snapshot
+/// before the slow applier had opened it.
+#[test]
+fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
+    let case = "--seed 1084722218079 --mode hovercraft --with nodes=5,pipeline=16 --without bundles,catch-up,drill,\
+                histories,idle,kills,logs,overload,rekeying,restarts,seals,small-limits,starts,upgrades";
+    assert_eq!(registers().run(&Case::parse(&registers(), case).unwrap()).verdict, Verdict::Clean);
+}
+
 /// Seeds of runs that failed when the swarm drew fewer options than today. The comments name the
 /// bug. Bugs that could be reduced to a schedule also have a test of their own.
 #[test]

@@ -66,6 +66,8 @@ pub(super) struct Execution {
     bundles: Bundles,
     /// Index of the snapshot that the applier is installing.
     installing: Option<LogIndex>,
+    /// Lowest index of the snapshots that the applier was given since it last had none to install.
+    installs_from: LogIndex,
     /// Entries given to the applier and not reported applied yet, of which this node is the
     /// replier. A bundle is listed once for each of its operations.
     owed: VecDeque<LogIndex>,
@@ -96,6 +98,7 @@ impl Execution {
             skipped: BTreeMap::new(),
             bundles: Bundles::default(),
             installing: None,
+            installs_from: 0,
             owed: VecDeque::new(),
             recalled: (VecDeque::new(), 0),
             backlog: Backlog::new(config),
@@ -153,6 +156,11 @@ impl Execution {
     /// Index of the snapshot that the applier is installing.
     pub(super) fn installing(&self) -> Option<LogIndex> {
         self.installing
+    }
+
+    /// Index of the oldest snapshot that the applier may have yet to open.
+    pub(super) fn oldest_install(&self) -> Option<LogIndex> {
+        self.installing.map(|_| self.installs_from)
     }
 
     /// The entry on which the service has panicked here.
@@ -450,6 +458,7 @@ impl Execution {
         self.divergence.note_state_replaced(info.index, out);
         self.replay.pass(info.index, out);
         self.dispatched = info.index;
+        self.installs_from = self.oldest_install().map_or(info.index, |oldest| oldest.min(info.index));
         self.installing = Some(info.index);
         self.bundles = Bundles::default();
         out.apply(Work::Install(info));

@@ -261,14 +261,14 @@ impl Snapshots {
                 out.archive(ArchiveWork::Remove(replaced.id));
             }
         }
-        if let Some(before) = self.removable(now, execution.installing().is_some()) {
+        if let Some(before) = self.removable(now, execution.oldest_install()) {
             self.kept.retain(|kept| kept.info.index >= before);
             out.archive(ArchiveWork::RemoveBefore(before));
         }
     }
 
     /// The index below which snapshots can be removed; `None` if there are none.
-    fn removable(&self, now: Instant, is_installing: bool) -> Option<LogIndex> {
+    fn removable(&self, now: Instant, oldest_install: Option<LogIndex>) -> Option<LogIndex> {
         let (newest, limits, durable) = (self.newest(), &self.config.limits.snapshots, self.config.durable);
         let times = |kept: &Kept| if kept.is_export && kept.info.index == newest { EXPORT_KEPT } else { 1 };
         let in_use = |kept: &&Kept| {
@@ -278,8 +278,7 @@ impl Snapshots {
         // The journal must know of a received snapshot before the checkpoint takes its place.
         let is_replaced =
             |kept: &Kept| kept.is_export || kept.info.index <= self.checkpoints.index().min(self.compacted);
-        let needed =
-            durable && !self.kept.iter().all(is_replaced) || self.taking.is_some() && !self.progress.0 || is_installing;
+        let needed = durable && !self.kept.iter().all(is_replaced) || self.taking.is_some() && !self.progress.0;
         let before = match oldest_used {
             Some(index) => index,
             None if needed => newest,
@@ -290,6 +289,8 @@ impl Snapshots {
         let crowded =
             (self.kept.len() + 1).checked_sub(KEPT_MAX).and_then(|over| Some(self.kept.get(over)?.info.index));
         let before = crowded.map_or(before, |index| before.max(index.min(newest)));
+        // A slow applier opens its snapshot late. A newer one may be complete by then.
+        let before = oldest_install.map_or(before, |index| before.min(index));
         self.kept.first().is_some_and(|kept| kept.info.index < before).then_some(before)
     }
 
