@@ -150,15 +150,15 @@ impl SessionUse {
         }
     }
 
-    /// Records an event that the application takes.
-    pub fn took(&mut self, event: &Event) {
+    /// Records an event of a `session` that the application takes.
+    pub fn took(&mut self, session: Option<u64>, event: &Event) {
         let count = match event {
             Event::Message { .. } => 1,
             Event::Missed { count } => *count,
             _ => 0,
         };
         self.owes_end &= *event != Event::SessionEnded;
-        if let Some(session) = self.current.and_then(|id| self.sessions.get_mut(&id)) {
+        if let Some(session) = session.and_then(|id| self.sessions.get_mut(&id)) {
             session.taken = session.taken.saturating_add(count);
         }
     }

@@ -103,6 +103,8 @@ pub enum FaultKind {
     Snapshot,
     /// A service is slow or hangs for a while.
     SlowService,
+    /// The applications of the clients take no messages for a while.
+    SlowApplications,
     /// The time of day of some hosts is set wrong.
     WrongDate,
     /// A node has no room for snapshots for a while.
@@ -195,6 +197,7 @@ pub(super) const PROFILES: &[Profile] =
         kind(FaultKind::Intrusion, "intrusion", (1, 0), |o| any(o.intruder && o.mode != Mode::Unreplicated)),
         kind(FaultKind::Snapshot, "snapshot", (3, 0), |o| any(o.snapshot_commands)),
         kind(FaultKind::SlowService, "slowservice", (4, 5), |o| any(o.slow_services)),
+        kind(FaultKind::SlowApplications, "slowapplications", (4, 8), |o| any(o.slow_steps)),
         kind(FaultKind::WrongDate, "wrongdate", (5, 0), |o| any(o.wrong_dates)),
         kind(FaultKind::ArchiveFull, "archivefull", (6, 5), |o| any(o.disk_faults)),
         kind(FaultKind::BitRot, "bitrot", (2, 0), |o| any(o.disk_faults && o.disk.is_some())),

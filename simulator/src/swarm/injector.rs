@@ -85,10 +85,15 @@ pub(super) struct Injector {
     wants_burst: bool,
 }
 
+/// Time in which a follower stores the burst of a [`FaultKind::Tail`].
+const TAIL_STORED_WITHIN: Duration = Duration::from_millis(5);
+
 /// Start or end of a fault.
 #[derive(Clone, Copy, Debug)]
 enum FaultChange {
     Start(Fault),
+    /// A node pauses until the end of a fault that has begun.
+    Pause(FaultId, u16),
     End(FaultId),
 }
 
@@ -162,6 +167,12 @@ impl Injector {
         while self.next() <= world.now() {
             match self.due.pop_first() {
                 Some((_, FaultChange::Start(fault))) => self.start_fault(options, world, fault),
+                Some((_, FaultChange::Pause(id, node))) => {
+                    if self.cuts.contains_key(&id) && world.node(node).is_some() && !self.paused.contains_key(&node) {
+                        self.paused.insert(node, id);
+                        world.pause(node);
+                    }
+                }
                 Some((_, FaultChange::End(id))) => self.end_fault(options, world, id),
                 None => return,
             }
@@ -280,6 +291,7 @@ impl Injector {
                 self.impaired.insert(fault.id, id);
                 world.host_mut(id).settings_mut().service_delay = fault.lasts / (1 << rng.random_range(0..8));
             }
+            FaultKind::SlowApplications => world.slow_applications(true),
             FaultKind::ArchiveFull => {
                 let id = victim(world, rng)?;
                 self.impaired.insert(fault.id, id);
@@ -326,7 +338,15 @@ impl Injector {
                 }
             }
             FaultKind::Tail => {
-                self.cut(world, fault.id, around_leader_and_clients(world, rng));
+                let mut pairs = around_leader_and_clients(world, rng);
+                // This follower stores the tail and pauses. Its socket then has entries of both leaders.
+                let follower = rng.random_range(1..=world.hosts());
+                if options.nodes > 3 && world.leader() != Some(follower) && rng.random() {
+                    pairs.retain(|(from, to)| ![*from, *to].contains(&Party::Node(follower)));
+                    let pause_at = world.now() + (fault.lasts / 2).min(TAIL_STORED_WITHIN);
+                    self.schedule(pause_at, FaultChange::Pause(fault.id, follower));
+                }
+                self.cut(world, fault.id, pairs);
                 self.wants_burst = world.leader().is_some();
             }
             FaultKind::WrongDate => {
@@ -390,6 +410,7 @@ impl Injector {
             world.resume(node);
         }
         match id.kind {
+            FaultKind::SlowApplications => world.slow_applications(false),
             FaultKind::AggCrash => world.start_aggregator(0),
             FaultKind::AggPause => world.resume_aggregator(0),
             FaultKind::AggTwin => world.kill_aggregator(1),
@@ -414,6 +435,9 @@ impl Injector {
         world.heal();
         world.set_network(NetworkConfig::default());
         world.let_clocks_run();
+        if options.slow_steps {
+            world.slow_applications(false);
+        }
         if let Some(disk) = options.disk {
             world.set_disks(disk);
         }

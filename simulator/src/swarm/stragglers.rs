@@ -62,6 +62,10 @@ struct Held {
     node: Option<u16>,
     /// Whether the node hears no other node until it has checked its snapshot.
     is_deaf: bool,
+    /// The first heartbeat, if the node gets a copy of it in place of each later one.
+    heartbeat: Option<Datagram>,
+    /// Whether such a copy is due.
+    owes_heartbeat: bool,
 }
 
 impl Stragglers {
@@ -72,8 +76,10 @@ impl Stragglers {
         let (node, keeps_copies) = (Party::Node(node), rng.random_bool(0.3));
         let mut kinds: Vec<_> = KINDS.iter().filter(|_| rng.random_bool(0.25)).flat_map(|kinds| *kinds).collect();
         // A follower that only lacks entries can still fetch a snapshot.
-        if world.leader().is_none_or(|leader| Party::Node(leader) != node) && rng.random_bool(0.4) {
-            kinds = vec![&"append"];
+        let lacks_entries = world.leader().is_none_or(|leader| Party::Node(leader) != node) && rng.random_bool(0.4);
+        let misses_commits = lacks_entries && id.number.is_multiple_of(2);
+        if lacks_entries {
+            kinds = if misses_commits { vec![&"append", &"commit_notice", &"agg_commit"] } else { vec![&"append"] };
         }
         let held = shared.clone();
         let rule = world.lose_when(move |flight| {
@@ -83,6 +89,11 @@ impl Stragglers {
                 (from @ (Party::Node(_) | Party::Aggregator(_)), to) => to == node && from != node,
                 _ => false,
             };
+            if misses_commits && is_affected && flight.what == "heartbeat" {
+                held.heartbeat.get_or_insert((flight.from, flight.to, flight.packet.clone(), flight.wire.clone()));
+                held.owes_heartbeat = true;
+                return true;
+            }
             let is_late = is_affected && kinds.contains(&&flight.what);
             if is_late && held.datagrams.len() < HELD_MAX {
                 held.datagrams.push((flight.from, flight.to, flight.packet.clone(), flight.wire.clone()));
@@ -126,11 +137,17 @@ impl Stragglers {
     pub(super) fn act(&mut self, world: &mut World) {
         let mut ended = Vec::new();
         for (&id, (_, held)) in &self.0 {
+            let is_owed = std::mem::take(&mut held.borrow_mut().owes_heartbeat);
+            let heartbeat = held.borrow().heartbeat.clone().filter(|_| is_owed);
+            deliver(world, heartbeat.into_iter().collect());
             let mut held = held.borrow_mut();
             match (held.node.and_then(|node| world.host(node).volume().sealed_index()), held.is_deaf) {
                 (Some(index), false) if id.number.is_multiple_of(2) => {
                     held.is_deaf = true;
-                    let is_early = |(.., packet, _): &mut Datagram| matches!(message(packet), Some((_, Message::Append(append))) if append.commit < index);
+                    let is_early = |(.., packet, _): &mut Datagram| match message(packet) {
+                        Some((_, Message::Append(append))) => append.commit < index,
+                        _ => false,
+                    };
                     let early: Vec<_> = held.datagrams.extract_if(.., is_early).collect();
                     drop(held);
                     deliver(world, early);

@@ -29,10 +29,16 @@ pub(super) struct ClientHost {
     timer: Timer,
     translation: Translation,
     completions: Vec<(Instant, Completion)>,
-    /// Events that the application has taken, each with the session that was open then.
+    /// Events that the application has taken, each with its session.
     events: Vec<(Instant, Option<u64>, Event)>,
     /// Whether the application takes no events.
     ignores_events: bool,
+    /// Whether the application takes events only when a new session has opened.
+    is_slow: bool,
+    /// The session that was open when the endpoint last had no output.
+    session: Option<u64>,
+    /// The session of the events that a slow application has not taken.
+    unread: Option<u64>,
     self_check: SelfCheck,
     own_fate: OwnFate,
     outcomes: Outcomes,
@@ -60,6 +66,9 @@ impl ClientHost {
             completions: Vec::new(),
             events: Vec::new(),
             ignores_events: false,
+            is_slow: false,
+            session: None,
+            unread: None,
             self_check: SelfCheck::new(Party::Client(number)),
             own_fate: OwnFate::new(number),
             outcomes: Outcomes::new(number),
@@ -117,10 +126,19 @@ impl ClientHost {
     pub(super) fn poll_output(&mut self, now: Instant, local: Instant) -> EndpointOutput {
         loop {
             let output = self.endpoint.poll_output(local);
-            let takes_event = matches!(output, EndpointOutput::Timeout(..)) && !self.ignores_events;
-            let Some(event) = takes_event.then(|| self.endpoint.poll_event()).flatten() else { return output };
-            self.session_use.took(&event);
-            self.events.push((now, self.endpoint.core().session(), event));
+            if !matches!(output, EndpointOutput::Timeout(..)) {
+                return output;
+            }
+            let session = self.endpoint.core().session();
+            let waits = self.ignores_events || self.is_slow && (session.is_none() || session == self.session);
+            let Some(event) = (!waits).then(|| self.endpoint.poll_event()).flatten() else {
+                self.unread = self.unread.or(session).filter(|_| self.is_slow && self.endpoint.core().has_event());
+                self.session = session;
+                return output;
+            };
+            let session = self.unread.or(session);
+            self.session_use.took(session, &event);
+            self.events.push((now, session, event));
         }
     }
 
@@ -138,7 +156,7 @@ impl ClientHost {
         std::mem::take(&mut self.completions)
     }
 
-    /// Takes the events since the last call, each with its time and the session that was open then.
+    /// Takes the events since the last call, each with its time and its session.
     pub(super) fn take_events(&mut self) -> Vec<(Instant, Option<u64>, Event)> {
         std::mem::take(&mut self.events)
     }
@@ -150,6 +168,10 @@ impl ClientHost {
 
     pub(super) fn ignore_events(&mut self, ignores: bool) {
         self.ignores_events = ignores;
+    }
+
+    pub(super) fn set_slow(&mut self, is_slow: bool) {
+        self.is_slow = is_slow;
     }
 
     pub(super) fn own_fate(&mut self) -> &mut OwnFate {
@@ -173,7 +195,9 @@ impl ClientHost {
             if !header.first || header.extensions.session.is_some() && header.extensions.entry_index.is_some() {
                 continue;
             }
-            let ticket = core.ticket_of(header.rid).filter(|ticket| self.own_fate.is_open(*ticket));
+            // Probes and session updates hold no rid, so an operation may have theirs by now.
+            let is_operation = !header.extensions.admin && header.extensions.session.is_none_or(|of| of.seq != 0);
+            let ticket = core.ticket_of(header.rid).filter(|ticket| is_operation && self.own_fate.is_open(*ticket));
             let is_new = ticket.is_some_and(|ticket| self.outcomes.first_packet(ticket).is_none());
             ticket.map_or(Ok(()), |ticket| self.outcomes.sends(local, ticket, &header))?;
             self.session_use.sends(local, &header, body, is_new, core.config())?;

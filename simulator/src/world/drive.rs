@@ -10,6 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::file_system::{Fault, Loss, ReadFault, SimulatedDisk, Trap, table_files};
+use bytes::Bytes;
+use hovercraft_core::log::LogRecord;
+use hovercraft_core::log::entry::Entry;
 use hovercraft_core::snapshot::{Archive as _, Opened, SnapshotInfo};
 use hovercraft_core::start::{Data, Identity};
 use hovercraft_core::storage::{Journal as _, Persist, Storage, StorageError, Stored};
@@ -21,6 +24,7 @@ use hovercraft_storage::file_system::{Access, Kind};
 use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::restore::{RestoreError, restore};
 use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, tables};
+use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
@@ -606,6 +610,44 @@ impl Drive {
         }
     }
 
+    /// Lets a copy of the disk fail in a group of batches, start again, store a further batch and lose
+    /// its power. Checks that the copy keeps all that its start has loaded.
+    ///
+    /// # Errors
+    /// A description of what would be lost or changed.
+    pub(super) fn audit_restart(&mut self) -> Result<(), String> {
+        if self.was_damaged || self.stored().hard_state.term == 0 {
+            return Ok(());
+        }
+        let (copy, mut expected) = (self.audited_copy(), self.acknowledged.clone());
+        let fails_sync = self.config.syncs && self.audits.random();
+        for is_first in [true, false] {
+            let config = StoreConfig::new(copy.files(), self.safety(), self.audits.random());
+            let config = config.with_segment_bytes(self.config.segment_bytes);
+            let opened = DiskStorage::open(Path::new(DATA), self.owner.0, self.owner.1, &config);
+            let mut store = opened.map_err(|error| error.detail())?.ok_or("the store is missing")?;
+            let stored = store.load().map_err(|error| error.detail())?;
+            expected.loaded(&stored, &mut store.journal(), false)?;
+            let count = if is_first { 4 } else { self.audits.random_range(0..2) };
+            let batches: Vec<_> = (1..=count).map(|ahead| batch_after(&stored, ahead, &mut self.audits)).collect();
+            if is_first {
+                let crash = (Trap::Crash, self.audits.random_range(0..3));
+                copy.set_trap(Some(if fails_sync { (Trap::FailedSync, 0) } else { crash }));
+            }
+            let is_safe = commit(&mut store, &batches).is_ok();
+            expected.written(batches);
+            if is_safe {
+                expected.synced();
+            }
+            copy.end_process();
+            if !(is_first && fails_sync) {
+                self.cut_power_of(&copy);
+            }
+        }
+        let (stored, mut journal) = self.inspect(&copy).map_err(|error| error.detail())?;
+        expected.check(&stored, &mut journal)
+    }
+
     fn audited_copy(&mut self) -> SimulatedDisk {
         self.postpone_audit();
         let seed = self.audits.random();
@@ -639,6 +681,14 @@ impl Drive {
         let (_, stored, journal) = found.ok_or_else(|| StorageError::Damaged("the store is missing".to_owned()))?;
         Ok((stored, journal))
     }
+}
+
+/// Returns a batch with one entry of up to a page. Both are so far `ahead` of the last ones in `stored`.
+fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
+    let body = Bytes::from(vec![0xff; rng.random_range(0..4096)]);
+    let entry = Entry::upkeep(NodeId(1), body.len(), Instant::ZERO);
+    let records = vec![(&LogRecord { term: stored.hard_state.term, entry, body, at: Instant::ZERO }).into()];
+    Persist { number: stored.number + ahead, first: stored.log.last() + ahead, records, ..Persist::default() }
 }
 
 /// Flips a bit in the first of the `places` of [`DiskJournal::locate_vote`]. A later summary makes

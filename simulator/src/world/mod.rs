@@ -1318,6 +1318,15 @@ impl World {
         self.drive_client(client);
     }
 
+    /// Sets whether the applications of all clients take their events only when a new session has
+    /// opened.
+    pub(crate) fn slow_applications(&mut self, are_slow: bool) {
+        for client in 0..self.operator_client(0) {
+            self.clients[client].set_slow(are_slow);
+            self.drive_client(client);
+        }
+    }
+
     /// Puts a client behind a new NAT, or behind none. Either way it moves to another address.
     pub fn set_nat(&mut self, client: usize, nat: Option<Nat>) {
         self.clients[client].translation().reset(nat);

@@ -516,6 +516,11 @@ impl Volume {
             if let Some(thread) = self.thread.as_mut().filter(|_| self.counters.audits % 3 == 2) {
                 checked = checked.and_then(|()| drive.audit_damage(thread.journal()));
             }
+            if self.counters.audits % 16 == 7 {
+                let mut restarted =
+                    || drive.audit_restart().map_err(|what| format!("if it fails and starts again, {what}"));
+                checked = checked.and_then(|()| restarted());
+            }
             self.counters.audits += 1;
             self.judge(checked);
         }

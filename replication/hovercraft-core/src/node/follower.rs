@@ -59,7 +59,7 @@ pub(super) struct Follower {
 }
 
 /// The part of a follower's state that ends with each term or role.
-#[derive(Debug, Default)]
+#[derive(PartialEq, Debug, Default)]
 struct InTerm {
     /// When the last entry came that the leader has marked as overloaded.
     marked_at: Option<Instant>,
@@ -136,6 +136,11 @@ impl Follower {
     /// Begins a new term or role, in which nothing is owed to the last leader.
     pub(super) fn reset(&mut self) {
         self.term = InTerm::default();
+    }
+
+    /// Whether this node has learnt nothing from a leader, and owes none anything.
+    pub(super) fn is_reset(&self) -> bool {
+        self.term == InTerm::default()
     }
 
     /// Drops the pending Appends, because this node leads or a snapshot has replaced its log.

@@ -528,6 +528,10 @@ impl Node {
         self.follower.reset();
         self.bodies.forget_missing();
         self.reads.forget_questions();
+        verify!(
+            self.follower.is_reset() && self.bodies.missing() == 0 && !self.reads.has_questions(),
+            "no statement of the last leader, and no question to it, outlasts its term"
+        );
         if let Some(leader) = self.leader.take() {
             self.time.step_down(now, before.0, leader.time(now));
             self.election.note_stall_as_leader(now.since(self.next_tick));
@@ -1465,6 +1469,10 @@ impl Node {
         self.bodies.restore(now, remembered, replaced.into_iter().take(own as usize), out);
         self.follower.drop_pending();
         self.snapshots.log_replaced();
+        verify!(
+            self.bodies.unordered().len() as u64 <= own && self.bodies.missing() == 0,
+            "after a snapshot, which may contain any request, only those of replaced entries wait"
+        );
         self.execution.install(info, self.replica.raft().log(), out);
         self.advance(now);
         if let Some((leader, installed)) = Follower::installed(self.replica.raft()) {

@@ -270,6 +270,11 @@ impl Reads {
         self.fresh.extend(self.asked.drain(..).flat_map(|asked| asked.reads));
     }
 
+    /// Whether a question for a read index is open, or this node has given or proposed one.
+    pub(super) fn has_questions(&self) -> bool {
+        !self.questions.is_empty() || !self.asked.is_empty() || self.proposed.max(self.given) > 0
+    }
+
     /// Whether a follower has reads behind one of the entries after `told`, up to `commit`. Only
     /// the last place is known here. If earlier places are among these entries, their reads wait
     /// until the last one is committed too.

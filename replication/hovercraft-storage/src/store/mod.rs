@@ -433,6 +433,7 @@ impl DiskStorage {
             );
         }
         let current = Segment::resume(&segment_path(&self.path, self.number), salt, at, is_torn, &self.config)?;
+        verify!(self.has_batch_from(at, salt) != Ok(true), "no batch of an earlier process lies behind the end");
         // A killed process may have changed the registers without syncing them. After a power loss
         // they must not include a segment that is removed here.
         self.registers.make_safe()?;
@@ -443,6 +444,17 @@ impl DiskStorage {
         }
         self.current = Some(current);
         Ok(self.contents.stored().clone())
+    }
+
+    /// Whether the last segment has a batch that this store has not loaded, at the offset `at` or later.
+    fn has_batch_from(&self, at: u64, salt: u64) -> Result<bool, StorageError> {
+        let mut cursor = Cursor::open(self.files(), &self.path, self.number, at..u64::MAX)?;
+        while let Some(record) = cursor.find(salt)? {
+            if record.number.wrapping_add(1) > self.next {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Numbers of the segments that are not in the registers. Those before the first segment were

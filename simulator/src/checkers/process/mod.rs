@@ -17,7 +17,7 @@ pub mod witness;
 use hovercraft_core::applier::Work;
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::storage::Stored;
-use hovercraft_core::{Destination, LogIndex, Mode, Node, NodeConfig, Output, Term};
+use hovercraft_core::{Destination, LogIndex, Mode, Node, NodeConfig, NodeId, Output, Term};
 use r2p2::Instant;
 
 use self::direct_reads::DirectReads;
@@ -49,7 +49,7 @@ impl ProcessCheckers {
         Self {
             is_replicated: config.mode != Mode::Unreplicated,
             leads: None,
-            statements: Statements::default(),
+            statements: Statements::new(stored),
             time: LeaderTime::new(config),
             proposals: Proposals::new(config),
             reads: DirectReads::new(config),
@@ -66,6 +66,8 @@ impl ProcessCheckers {
             "append_ack"
                 | "installed"
                 | "heartbeat"
+                | "commit_notice"
+                | "agg_commit"
                 | "vote"
                 | "vote_reply"
                 | "members_query"
@@ -87,11 +89,18 @@ impl ProcessCheckers {
     ) -> Result {
         self.statements.receives(node, envelope, message);
         self.restart.receives(now, node, envelope, message);
-        let before = ignored(node);
+        let (before, commit) = (ignored(node), node.consensus().commit());
         deliver(node);
         self.observe(now, node)?;
+        // Votes and their replies name a committed entry with its term, which holds in any term.
+        // A Welcome has no term, and may permit an early commit.
+        let is_timeless = matches!(message, Message::Vote(_) | Message::VoteReply(_) | Message::Welcome(_));
+        let may_commit = is_timeless || envelope.term == node.consensus().term();
+        let rule = "a message of another term commits nothing (protocol.md §6.6)";
+        require(may_commit || node.consensus().commit() == commit, node, rule, || format!("follows {message:?}"))?;
         self.reads.received(message);
-        if ignored(node) > before || node.old_copy().is_some() || envelope.from == node.me() {
+        let is_of_member = envelope.from != node.me() && envelope.from.node() != NodeId::NONE;
+        if ignored(node) > before || node.old_copy().is_some() || !is_of_member {
             return Ok(());
         }
         if envelope.term == node.consensus().term() {
@@ -172,9 +181,8 @@ impl ProcessCheckers {
             }
             Output::Apply(work) => self.gives_work(node, work),
             Output::Persist(batch) => {
-                self.statements.persists(batch);
                 self.witness.persists(batch);
-                Ok(())
+                self.statements.persists(node, batch)
             }
             Output::Admin(_) => {
                 self.commanded();

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use hovercraft_core::membership::MemberRole::{Learner, Voter};
 use hovercraft_core::message::{Append, Envelope, Holding, Message};
-use hovercraft_core::storage::{Persist, Stored};
+use hovercraft_core::storage::{Persist, Stored, Terms};
 use hovercraft_core::{Destination, Membership, Node, NodeId, Term};
 
 use super::require;
@@ -34,9 +34,16 @@ pub struct Statements {
     promised: u64,
     /// Whether the node was damaged or an old copy at that moment.
     was_passive: bool,
+    /// The entries in the journal after all batches so far.
+    journal: Terms,
 }
 
 impl Statements {
+    /// Creates the account of a process that starts with the data `stored`.
+    pub fn new(stored: &Stored) -> Self {
+        Self { journal: stored.log.clone(), ..Self::default() }
+    }
+
     /// Records that the process leads a term.
     pub fn leads(&mut self, term: Term) {
         self.led.insert(term);
@@ -52,11 +59,25 @@ impl Statements {
         }
     }
 
-    /// Records a batch for the disk.
-    pub fn persists(&mut self, batch: &Persist) {
+    /// Checks a batch for the disk.
+    ///
+    /// # Errors
+    /// The entries of the batch would follow another entry in the journal than they do in the log.
+    pub fn persists(&mut self, node: &Node, batch: &Persist) -> Result {
+        let before = batch.first.saturating_sub(1);
+        batch.compacted.into_iter().for_each(|compacted| self.journal.compact(compacted));
+        if batch.is_truncation() {
+            self.journal.truncate(batch.first);
+        } else if !batch.is_repair && !batch.records.is_empty() {
+            let (found, own) = (self.journal.term_at(before), node.consensus().log().term_at(before));
+            let rule = "the batches of a node repeat each change of its log (protocol.md §7.5)";
+            require(own.is_none() || found == own, node, rule, || format!("stores {found:?} at index {before}"))?;
+            self.journal.put(batch.first, batch.records.iter().map(|record| record.term));
+        }
         if !batch.is_repair && (batch.hard_state.is_some() || !batch.records.is_empty()) {
             self.promising.push_back(batch.number);
         }
+        Ok(())
     }
 
     /// Records that the batches up to `number` are safe.

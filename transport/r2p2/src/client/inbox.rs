@@ -198,6 +198,8 @@ impl Inbox {
     /// messages are known.
     pub(super) fn check(&self) -> Result<(), String> {
         invariant!(self.taken < self.next, "message {} was taken before it arrived", self.taken);
+        let is_own = |(last, _): &(u64, Event)| *last < self.next;
+        invariant!(self.ready.iter().all(is_own), "a message of an earlier session has a number in this one");
         let is_sorted = self.early.first_key_value().is_none_or(|(number, _)| *number > self.next);
         invariant!(is_sorted, "an early message is not after message {}", self.next);
         let missing: u64 = self.gaps.iter().map(|(start, end)| end - start).sum();
