@@ -7,6 +7,9 @@ use simulator::streams::scramble;
 /// Number of different keys. Few enough that writes meet deleted and stored ones.
 const KEYS: u64 = 12;
 
+/// Number of changes from which on a clone shares them with its table, and does not copy them.
+const SHARED_FROM: u64 = 129;
+
 /// The table of one partition. The first write that asks for it creates it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Rows(Option<Table<u64, u64>>);
@@ -22,6 +25,7 @@ impl Rows {
             0 => self.0 = None,
             1 => *table = table.clone(),
             2..32 => _ = table.delete(&second),
+            32 if choice % 4 == 0 => delete_while_shared(table, second),
             _ => {}
         }
     }
@@ -40,4 +44,15 @@ impl Rows {
     pub(super) fn hash(&self) -> u64 {
         self.0.as_ref().map_or(0, Table::state_hash)
     }
+}
+
+/// Deletes a row while a clone shares the changes of the table. The next writes merge that deletion
+/// with the earlier changes.
+fn delete_while_shared(table: &mut Table<u64, u64>, key: u64) {
+    let further = KEYS..KEYS + SHARED_FROM;
+    further.clone().for_each(|key| _ = table.put(&key, &key));
+    let clone = table.clone();
+    table.delete(&key);
+    drop(clone);
+    further.for_each(|key| _ = table.delete(&key));
 }

@@ -59,7 +59,11 @@ impl Routing {
         let (MessageType::Feedback, Ok(answered)) = (packet.kind(), answered) else { return };
         let present = self.workers.get(&from).filter(|worker| !worker.is_evicted).map(|worker| worker.epoch);
         let is_late = |epoch| present.is_some_and(|present| present != epoch) && self.replaced.contains(&(from, epoch));
-        if let Some(answered) = answered.filter(|answered| answered.registers && !is_late(answered.epoch)) {
+        if let Some(answered) = answered.filter(|answered| answered.registers) {
+            // Such a registration is no sign of life either.
+            if is_late(answered.epoch) {
+                return;
+            }
             let known = self.workers.insert(from, Worker { epoch: answered.epoch, heard: now, is_evicted: false });
             if known.is_none_or(|known| known.epoch != answered.epoch) {
                 self.replaced.extend(present.map(|epoch| (from, epoch)));

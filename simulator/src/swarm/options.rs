@@ -797,6 +797,10 @@ impl Options {
             helped.cancels = if helped.panics() { 0.0 } else { options.cancels };
             options = helped;
         }
+        if options.stragglers && !options.panics() && !options.damages_state() && draw.chance("late snapshots", 0.4) {
+            // A follower then needs a snapshot while its Appends are held back.
+            options.retained_entries_max = options.retained_entries_max.min(super::traps::RETAINED_MAX);
+        }
         // Laggards must miss more than the log keeps, and their transfers must last.
         if options.laggards {
             (options.retained_entries_max, options.large_states) = (options.retained_entries_max.min(12), true);

@@ -29,7 +29,8 @@ pub(super) const OLD: usize = 0;
 /// Number of the new program.
 pub(super) const NEW: usize = 1;
 
-/// Share of the steps before the change that take a node back to the old program.
+/// Share of the steps before the change that take a node back to the old program. It is twice as
+/// high before the last node is upgraded.
 const BACK: f64 = 0.3;
 /// Share of the steps that restart all nodes at once.
 const AT_ONCE: f64 = 0.25;
@@ -170,7 +171,7 @@ impl Rollout {
         let Some(leader) = world.leader().and_then(|id| world.node(id)) else { return };
         let members: Vec<u16> = members(leader).collect();
         let (upgraded, waiting): (Vec<u16>, Vec<u16>) = members.iter().partition(|id| runs(world, **id, NEW));
-        let log = leader.consensus().log();
+        let (log, back) = (leader.consensus().log(), if waiting.len() == 1 { 2.0 * BACK } else { BACK });
         if self.holds && !log.settings_at(leader.consensus().commit()).is_upgrade_held {
             if !self.terminal.is_busy() {
                 self.terminal
@@ -183,7 +184,7 @@ impl Rollout {
         } else if !waiting.is_empty() && waiting.iter().all(|id| operator.is_dead(*id)) && self.rng.random() {
             self.holds = false;
             self.release(world, waiting.into_iter().map(NodeId).collect());
-        } else if self.goes_back && (self.is_proposed || !self.is_healed && self.rng.random_bool(BACK)) {
+        } else if self.goes_back && (self.is_proposed || !self.is_healed && self.rng.random_bool(back)) {
             let Some(&id) = upgraded.choose(&mut self.rng) else { return };
             if install(options, world, operator, id, OLD) {
                 // One refusal is enough. More would keep the cluster from using the new version.
@@ -221,7 +222,10 @@ impl Rollout {
 
     /// Gives the new program to one of the members that do not run it, or removes that member.
     fn upgrade_one(&mut self, options: &Options, world: &mut World, operator: &mut Operator, waiting: &[u16]) {
-        let Some(&id) = waiting.choose(&mut self.rng) else { return };
+        // A member that has gone back comes last, so that the change waits for it alone.
+        let is_untried = |id: &u16| world.host(*id).member().is_none_or(|member| !self.ready.contains(&member));
+        let untried: Vec<u16> = waiting.iter().copied().filter(|id| is_untried(id) && !self.is_healed).collect();
+        let Some(&id) = if untried.is_empty() { waiting } else { &untried }.choose(&mut self.rng) else { return };
         // A node that is too old must stop by itself.
         if world.node(id).is_some() && is_outdated(world, id) {
             return;

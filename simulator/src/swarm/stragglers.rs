@@ -140,6 +140,12 @@ impl Stragglers {
             let is_owed = std::mem::take(&mut held.borrow_mut().owes_heartbeat);
             let heartbeat = held.borrow().heartbeat.clone().filter(|_| is_owed);
             deliver(world, heartbeat.into_iter().collect());
+            // A durable leader offers a snapshot only for entries that have left its journal.
+            if let Some(leader) =
+                world.leader().filter(|id| is_owed && world.is_durable() && !world.host(*id).is_paused())
+            {
+                world.take_snapshot(leader);
+            }
             let mut held = held.borrow_mut();
             match (held.node.and_then(|node| world.host(node).volume().sealed_index()), held.is_deaf) {
                 (Some(index), false) if id.number.is_multiple_of(2) => {

@@ -279,6 +279,7 @@ impl Node {
         let fits = self.execution.can_execute_all(log, &mut self.out);
         if self.repair.is_some() {
             self.snapshots.suspend();
+            self.out.withhold_answers(true);
         } else {
             self.execution.expect_hashes(stored.hashes, log, &mut self.out);
             if let Some((info, _)) = stored.snapshot.filter(|_| fits) {
