@@ -41,7 +41,7 @@ pub struct RouterConfig {
     pub workers_max: usize,
     /// Time without a packet after which a worker is evicted.
     pub silence: Duration,
-    /// Time after which the credit of an unanswered request returns.
+    /// Time after which the credit of an unanswered request returns; at least 1 ms.
     pub credit_deadline: Duration,
     /// Limit on the unanswered requests of all workers.
     pub in_flight_max: usize,

@@ -44,6 +44,7 @@ mod workers;
 mod tests;
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::reassembly::Reject;
@@ -85,7 +86,8 @@ pub struct Transmit {
 impl Router {
     /// Creates a router. Its first workers are the servers of the configuration. `seed` determines
     /// random choices and the hashes of addresses.
-    pub fn new(config: RouterConfig, seed: u64) -> Self {
+    pub fn new(mut config: RouterConfig, seed: u64) -> Self {
+        config.credit_deadline = config.credit_deadline.max(Duration::from_millis(1));
         let mut workers = Workers::new(config.choice, config.bound, config.workers_max, seed);
         config.servers.iter().for_each(|server| workers.add_server(*server));
         Self {

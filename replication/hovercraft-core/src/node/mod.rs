@@ -1446,8 +1446,9 @@ impl Node {
     /// Continues from a received snapshot, if it goes beyond the commit index of this node.
     fn continue_from(&mut self, now: Instant, info: SnapshotInfo, meta: &Meta) {
         let (SnapshotInfo { index, term, .. }, raft, out) = (info, self.replica.raft(), &mut self.out);
-        let is_held = self.execution.divergence().is_repair_held();
-        if raft.is_leader() || index <= raft.commit() || is_held {
+        let divergence = self.execution.divergence();
+        let is_usable = !divergence.is_repair_held() && index >= divergence.trusted_from();
+        if raft.is_leader() || index <= raft.commit() || !is_usable {
             return out.counters_mut().snapshots_outdated += 1;
         }
         if raft.log().term_at(index) == Some(term) {

@@ -468,10 +468,10 @@ mod tests {
     fn a_repair_is_held_until_the_other_members_are_a_quorum_with_the_same_program() {
         let (mut parts, mut divergence, stored) = judged([(2, None, 7); 2]);
         assert_eq!(stored, Some((hash((1, Some(1), 0)), Outcome::Held)));
-        for (from, may_repair) in [(2, false), (3, true)] {
+        for (from, is_held) in [(2, true), (3, false)] {
             divergence.add_other(member(from), hash((2, None, 0)));
             divergence.judge(START, parts.replica.raft(), 6, &mut parts.out);
-            assert_eq!(divergence.may_repair(START), may_repair);
+            assert_eq!(divergence.is_repair_held(), is_held);
         }
     }
 

@@ -203,7 +203,8 @@ impl Execution {
     pub(super) fn handle_applied(&mut self, now: Instant, index: LogIndex) -> usize {
         assert!(index <= self.dispatched, "the applier executes only entries that it was given");
         self.applied = index;
-        self.handle_installed(index);
+        // A repair may queue the snapshot of an index behind the entry of that index.
+        self.installing.take_if(|installing| *installing < index);
         self.backlog.applied(now, index);
         self.reads_alone.applied(index);
         self.bundles.applied(index);
@@ -219,7 +220,7 @@ impl Execution {
         answered
     }
 
-    /// Notes that the applier has installed the snapshot of `index`, or executed entries beyond it.
+    /// Notes that the applier has installed the snapshot of `index`.
     pub(super) fn handle_installed(&mut self, index: LogIndex) {
         self.installing.take_if(|installing| *installing <= index);
     }
@@ -678,6 +679,19 @@ mod tests {
         assert!(parts.execution.is_window_full());
         parts.execution.handle_applied(START, 1);
         assert_eq!(entries(parts.commit()), [(3, false)]);
+    }
+
+    #[test]
+    fn the_report_of_an_entry_does_not_end_the_installation_of_its_snapshot() {
+        let mut parts = Parts::following(|_| ());
+        parts.extend(blanks(1));
+        assert_eq!(entries(parts.commit()), [(1, false)]);
+        let log = parts.replica.raft().log();
+        parts.execution.install(SnapshotInfo { id: 1, index: 1, term: log.last_term(), len: 1 }, log, &mut parts.out);
+        parts.execution.handle_applied(START, 1);
+        assert_eq!(parts.execution.oldest_install(), Some(1));
+        parts.execution.handle_installed(1);
+        assert_eq!(parts.execution.oldest_install(), None);
     }
 
     #[test]

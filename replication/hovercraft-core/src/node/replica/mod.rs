@@ -334,7 +334,7 @@ impl Replica {
         let (log, applied) = (self.raft.log(), execution.applied());
         let is_replaying = applied + 1 < log.first();
         let limit = if is_replaying { applied.max(log.oldest() - 1) } else { LogIndex::MAX };
-        let compacted = snapshots.compaction(self.raft.persisted().min(limit));
+        let compacted = snapshots.compaction(self.raft.applicable().min(limit));
         if let Some((index, _)) = compacted {
             self.raft.log_mut().forget_journal_up_to(index);
         }
