@@ -409,6 +409,16 @@ mod tests {
     }
 
     #[test]
+    fn the_question_of_a_new_process_replaces_that_of_its_predecessor() {
+        let (mut parts, _) = Parts::leading(|_| {});
+        let mut reads = Reads::new(&parts.config);
+        reads.handle_question(member(2), ReadIndex { process: 1, number: 9 });
+        reads.handle_question(member(2), ReadIndex { process: 2, number: 1 });
+        reads.assign_places(parts.replica.raft(), &mut parts.out);
+        assert!(matches!(parts.sent()[..], [(_, Message::ReadPlace(ReadPlace { process: 2, number: 1, .. }))]));
+    }
+
+    #[test]
     fn a_second_question_waits_until_the_first_counts_as_lost() {
         let (mut parts, mut reads) = asking();
         reads.add(read(0), (READS_MAX, usize::MAX));

@@ -17,7 +17,7 @@ use crate::id::{GroupId, LogIndex, NodeId, Term};
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Member, MemberRole, Membership};
 use crate::message::{
-    Append, AppendEntries, AppendEntry, Behind, Envelope, Installed, Message, SnapshotChunk, SnapshotFetch,
+    Append, AppendEntries, AppendEntry, Behind, Envelope, Installed, Message, RepairFetch, SnapshotChunk, SnapshotFetch,
 };
 use crate::node::output::{Destination, Output};
 use crate::service::Class;
@@ -225,6 +225,20 @@ fn a_leader_counts_an_installed_snapshot_only_if_its_log_has_the_last_entry() {
     assert_eq!((matched(&core), core.node.counters().snapshot_reports_ignored), (0, 2));
     core.receive(2, 2, &Message::Installed(Installed { index: 2, term: 1 }));
     assert_eq!((matched(&core), core.node.counters().snapshot_reports_ignored), (2, 2));
+}
+
+#[test]
+fn a_leader_steps_down_for_a_damaged_member_of_a_later_term() {
+    let mut membership = Membership::of_voters([(member(1), addresses(1))]);
+    let learner = Member { role: MemberRole::Learner { promote: false }, addresses: addresses(2) };
+    membership.members.insert(member(2), learner);
+    let mut core = Core::with(NodeConfig { durable: false, ..config(membership) }, &[1], 1);
+    core.node.campaign(core.now);
+    let fetch = Message::RepairFetch(RepairFetch { poll: 0, index: 9, term: 1, offset: 0, ends_snapshot: false });
+    for (term, leads) in [(2, true), (3, false)] {
+        core.receive(2, term, &fetch);
+        assert_eq!(core.node.consensus().is_leader(), leads);
+    }
 }
 
 #[test]

@@ -766,6 +766,18 @@ mod tests {
     }
 
     #[test]
+    fn a_node_without_a_state_from_before_a_skipped_entry_stops() {
+        let mut parts = Parts::following(|config| config.limits.retention.entries_max = 0);
+        (1..=2).for_each(|seq| parts.log_request(seq, 2));
+        parts.commit();
+        parts.execution.handle_applied(START, 1);
+        parts.replica.compact(1, None);
+        parts.execution.handle_halted(Some(Halt { index: 2, position: 0, is_in_timer: false }), &mut parts.out);
+        parts.extend(vec![settings_entry(&settings().skipping(2, Skip::FIRST).unwrap())]);
+        assert!(parts.commit().is_empty() && parts.out.is_stopped());
+    }
+
+    #[test]
     fn a_node_that_has_executed_a_skipped_entry_stops() {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 2);

@@ -753,6 +753,14 @@ mod tests {
     }
 
     #[test]
+    fn a_source_whose_chunks_are_another_snapshot_is_left() {
+        let (mut parts, mut transfer) = asking();
+        receive(&mut parts, &mut transfer, 3, 3);
+        transfer.handle_not_sealed(START, Sealed::Another, parts.replica.raft(), &parts.execution, &mut parts.out);
+        assert!(matches!(parts.sent()[..], [(To::Member(2), Message::SnapshotFetch(SnapshotFetch { id: 0, .. }))]));
+    }
+
+    #[test]
     fn check_finds_a_chunk_beyond_the_snapshot() {
         let (mut parts, mut transfer) = asking();
         receive(&mut parts, &mut transfer, 3, 3);
