@@ -74,6 +74,28 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
     assert_eq!(registers().run(&Case::parse(&registers(), case).unwrap()).verdict, Verdict::Clean);
 }
 
+/// Seeds of runs that failed with all that the swarm draws today. The comments name the cause.
+#[test]
+fn recent_seeds_are_clean() {
+    for seed in [
+        // The snapshot that a slow applier had yet to open kept all newer ones.
+        913_273_816_931_u64,
+        // A client with room for four questions skipped the same nodes in every round of its search.
+        705_352_948_293,
+        // False alarm: a power loss with `os` had torn a snapshot, and the node knew that.
+        571_039_568_210,
+        // False alarms: a request for votes waited for the disk until its term had had a leader.
+        1_015_107_116_343,
+        18_442_245_939_623_676_868,
+        18_442_261_332_786_465_732,
+        // False alarm: the simulator never ran the job that removes a damaged segment.
+        18_442_244_672_476_112_753,
+    ] {
+        let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
+        assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");
+    }
+}
+
 /// Seeds of runs that failed when the swarm drew fewer options than today. The comments name the
 /// bug. Bugs that could be reduced to a schedule also have a test of their own.
 #[test]

@@ -136,6 +136,8 @@ pub(super) struct Drive {
     read_fault: ReadFault,
     /// The files in which bits were flipped since the process has started.
     damaged: Vec<PathBuf>,
+    /// The snapshots that a power loss may have torn, because durability `os` syncs none.
+    torn: Vec<String>,
     /// Whether a bit has ever flipped.
     was_damaged: bool,
     /// Whether the store has lost its term and vote, for example by a [`StoreDamage`].
@@ -162,6 +164,7 @@ impl Drive {
             fault: None,
             read_fault: ReadFault::default(),
             damaged: Vec::new(),
+            torn: Vec::new(),
             was_damaged: false,
             is_broken: false,
             next_start: NextStart::Unchanged,
@@ -243,6 +246,9 @@ impl Drive {
         (self.disk, self.acknowledged) = (copy.disk.copy(self.rng.random()), copy.acknowledged);
         self.was_damaged |= copy.is_damaged || !self.lost().is_empty();
         self.is_broken = copy.is_broken;
+        if copy.is_damaged && !self.config.syncs {
+            self.torn.extend(self.disk.files().list(&Path::new(DATA).join(SNAPSHOTS)).unwrap_or_default());
+        }
         self.set_fault(self.fault);
     }
 
@@ -323,7 +329,12 @@ impl Drive {
 
     /// Whether a file with a flipped bit has been neither replaced nor removed.
     pub(super) fn is_damaged(&self) -> bool {
-        self.damaged.iter().any(|path| self.disk.has_flips(path))
+        let has_flips = || self.damaged.iter().any(|path| self.disk.has_flips(path));
+        // The job that removes a segment may wait for a sync, which an idle node never makes.
+        if has_flips() {
+            self.disk.run_background();
+        }
+        has_flips()
     }
 
     /// Flips a bit in the batch of an entry, mostly a late one, or anywhere in a segment or a snapshot.
@@ -523,7 +534,8 @@ impl Drive {
                 return Err(format!("neither the journal, nor a snapshot, nor a checkpoint has entry {base}"));
             }
             checkpoint.iter().try_for_each(|info| self.find_checkpoint(&copy, info))?;
-            snapshots.iter().try_for_each(|info| scrub(&copy, info))
+            let mut whole = snapshots.iter().filter(|info| !self.torn.contains(&file_name(info)));
+            whole.try_for_each(|info| scrub(&copy, info))
         };
         check().map_err(|what| format!("if it crashes now, {what}"))?;
         let Some(info) = snapshots.last() else { return Ok(()) };

@@ -269,19 +269,19 @@ impl Search {
     }
 
     fn ask_next(&mut self, now: Instant, core: &mut Client, directory: &Directory) {
-        if let Some(node) = directory.known(self.turn) {
+        // A node that was not asked keeps its turn. Otherwise each round could skip the same nodes.
+        if directory.known(self.turn).is_some_and(|node| self.ask(now, core, node)) {
             self.turn = self.turn.wrapping_add(1);
-            self.ask(now, core, node);
         }
     }
 
-    fn ask(&mut self, now: Instant, core: &mut Client, node: Address) {
-        // If the client core has no room, the question is sent in a later turn.
-        if let Ok(ticket) = core.submit_admin(now, node, AdminCommand::Members.encode()) {
-            // Without the cluster nothing else is in flight, so a late answer is the only way on.
-            let patience = if core.waits_for_cluster() { PATIENCE.max(self.pause) } else { PATIENCE };
-            self.asked.insert(ticket, now + patience);
-        }
+    /// Asks a node for the members. Returns false if the client core has no room for the question.
+    fn ask(&mut self, now: Instant, core: &mut Client, node: Address) -> bool {
+        let Ok(ticket) = core.submit_admin(now, node, AdminCommand::Members.encode()) else { return false };
+        // Without the cluster nothing else is in flight, so a late answer is the only way on.
+        let patience = if core.waits_for_cluster() { PATIENCE.max(self.pause) } else { PATIENCE };
+        self.asked.insert(ticket, now + patience);
+        true
     }
 }
 

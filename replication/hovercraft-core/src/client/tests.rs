@@ -140,6 +140,15 @@ fn without_answers_all_known_nodes_are_asked() {
 }
 
 #[test]
+fn a_client_with_room_for_few_questions_asks_every_node_in_turn() {
+    let mut world = World::with(ClientConfig { admin_max: 2, ..ClientConfig::default() }, &[1, 2, 3, 4], 1);
+    world.submit();
+    let mut asked = std::collections::BTreeSet::new();
+    world.run_for(2000 * MS, |world| asked.extend(world.questions()));
+    assert!(asked.into_iter().eq([1, 2, 3, 4].map(at)));
+}
+
+#[test]
 fn during_a_long_silence_the_client_asks_rarely() {
     let mut world = World::new(&[1, 2, 3, 4, 5, 6, 7, 8, 9], 1);
     world.submit();

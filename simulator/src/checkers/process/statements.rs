@@ -34,6 +34,8 @@ pub struct Statements {
     promised: u64,
     /// Whether the node was damaged or an old copy at that moment.
     was_passive: bool,
+    /// The last term whose leader the node has known. Its log may have changed in that term.
+    has_followed: Term,
     /// The entries in the journal after all batches so far.
     journal: Terms,
 }
@@ -100,6 +102,9 @@ impl Statements {
     /// The node states that it is ready, although it cannot serve.
     pub fn settled(&mut self, node: &Node) -> Result {
         (self.promised, self.was_passive) = (self.safe.1, is_passive(node));
+        if node.consensus().leader().is_some() {
+            self.has_followed = node.consensus().term();
+        }
         let has_role = |members: &Membership| {
             members.get(node.me()).is_some_and(|me| matches!(me.role, Voter | Learner { promote: false }))
         };
@@ -165,7 +170,9 @@ impl Statements {
                 ack.commit <= raft.commit() && ack.applied <= node.applied() && has_epoch
             }
             Message::Vote(vote) => {
-                let is_candidate = is_present && !vote.pre && raft.leader().is_none() && raft.commit() <= vote.last;
+                // A request may wait for a slow disk until its term has had a leader.
+                let had_leader = raft.leader().is_some() || self.has_followed == term || raft.last().0 == term;
+                let is_candidate = is_present && !vote.pre && !had_leader && raft.commit() <= vote.last;
                 is_committed(vote.commit, vote.commit_term)
                     && (!is_candidate || (vote.last_term, vote.last) == raft.last())
             }

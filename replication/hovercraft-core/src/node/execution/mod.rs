@@ -14,6 +14,7 @@ mod reads_alone;
 mod replay;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -66,8 +67,8 @@ pub(super) struct Execution {
     bundles: Bundles,
     /// Index of the snapshot that the applier is installing.
     installing: Option<LogIndex>,
-    /// Lowest index of the snapshots that the applier was given since it last had none to install.
-    installs_from: LogIndex,
+    /// Indexes of the snapshots that the applier was given since it last had none to install.
+    installs: RangeInclusive<LogIndex>,
     /// Entries given to the applier and not reported applied yet, of which this node is the
     /// replier. A bundle is listed once for each of its operations.
     owed: VecDeque<LogIndex>,
@@ -98,7 +99,7 @@ impl Execution {
             skipped: BTreeMap::new(),
             bundles: Bundles::default(),
             installing: None,
-            installs_from: 0,
+            installs: 0..=0,
             owed: VecDeque::new(),
             recalled: (VecDeque::new(), 0),
             backlog: Backlog::new(config),
@@ -158,9 +159,9 @@ impl Execution {
         self.installing
     }
 
-    /// Index of the oldest snapshot that the applier may have yet to open.
-    pub(super) fn oldest_install(&self) -> Option<LogIndex> {
-        self.installing.map(|_| self.installs_from)
+    /// Indexes of the snapshots that the applier may have yet to open.
+    pub(super) fn installs(&self) -> Option<RangeInclusive<LogIndex>> {
+        self.installing.map(|_| self.installs.clone())
     }
 
     /// The entry on which the service has panicked here.
@@ -464,7 +465,8 @@ impl Execution {
         self.divergence.note_state_replaced(info.index, out);
         self.replay.pass(info.index, out);
         self.dispatched = info.index;
-        self.installs_from = self.oldest_install().map_or(info.index, |oldest| oldest.min(info.index));
+        let (oldest, newest) = self.installs().map_or((info.index, info.index), RangeInclusive::into_inner);
+        self.installs = oldest.min(info.index)..=newest.max(info.index);
         self.installing = Some(info.index);
         self.bundles = Bundles::default();
         out.apply(Work::Install(info));
@@ -689,9 +691,9 @@ mod tests {
         let log = parts.replica.raft().log();
         parts.execution.install(SnapshotInfo { id: 1, index: 1, term: log.last_term(), len: 1 }, log, &mut parts.out);
         parts.execution.handle_applied(START, 1);
-        assert_eq!(parts.execution.oldest_install(), Some(1));
+        assert_eq!(parts.execution.installs(), Some(1..=1));
         parts.execution.handle_installed(1);
-        assert_eq!(parts.execution.oldest_install(), None);
+        assert_eq!(parts.execution.installs(), None);
     }
 
     #[test]

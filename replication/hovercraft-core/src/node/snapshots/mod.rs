@@ -261,11 +261,16 @@ impl Snapshots {
                 out.archive(ArchiveWork::Remove(replaced.id));
             }
         }
-        if let Some(before) = self.removable(now, execution.oldest_install()) {
+        let Some(before) = self.removable(now) else { return };
+        if let Some(installs) = execution.installs() {
+            // A slow applier opens its snapshot late. Newer ones may be complete by then.
+            let is_unused = |kept: &mut Kept| kept.info.index < before && !installs.contains(&kept.info.index);
+            self.kept.extract_if(.., is_unused).for_each(|kept| out.archive(ArchiveWork::Remove(kept.info.id)));
+        } else {
             self.kept.retain(|kept| kept.info.index >= before);
-            verify!(self.covers_compacted(), "the snapshot before the journal is never removed");
             out.archive(ArchiveWork::RemoveBefore(before));
         }
+        verify!(self.covers_compacted(), "the snapshot before the journal is never removed");
     }
 
     /// Whether a restart would find the entries that the journal has dropped, unless the disk has
@@ -276,7 +281,7 @@ impl Snapshots {
     }
 
     /// The index below which snapshots can be removed; `None` if there are none.
-    fn removable(&self, now: Instant, oldest_install: Option<LogIndex>) -> Option<LogIndex> {
+    fn removable(&self, now: Instant) -> Option<LogIndex> {
         let (newest, limits, durable) = (self.newest(), &self.config.limits.snapshots, self.config.durable);
         let times = |kept: &Kept| if kept.is_export && kept.info.index == newest { EXPORT_KEPT } else { 1 };
         let in_use = |kept: &&Kept| {
@@ -297,8 +302,6 @@ impl Snapshots {
         let crowded =
             (self.kept.len() + 1).checked_sub(KEPT_MAX).and_then(|over| Some(self.kept.get(over)?.info.index));
         let before = crowded.map_or(before, |index| before.max(index.min(newest)));
-        // A slow applier opens its snapshot late. A newer one may be complete by then.
-        let before = oldest_install.map_or(before, |index| before.min(index));
         self.kept.first().is_some_and(|kept| kept.info.index < before).then_some(before)
     }
 
