@@ -82,6 +82,8 @@ fn recent_seeds_are_clean() {
         913_273_816_931_u64,
         // A client with room for four questions skipped the same nodes in every round of its search.
         705_352_948_293,
+        // A backup from a halted leader lacked the writes that a follower had answered after the skip.
+        44_079_103_669,
         // False alarm: a power loss with `os` had torn a snapshot, and the node knew that.
         571_039_568_210,
         // False alarms: a request for votes waited for the disk until its term had had a leader.

@@ -64,7 +64,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         BackupError::Operator(error) => error.into(),
         error => Failure::new(error),
     })?;
-    if let Some(reason) = status.unready().filter(|_| args.from.is_some() || status.halted.is_some()) {
+    if let Some(reason) = status.unready().filter(|_| args.from.is_some()) {
         tell(format_args!("warning: {id} is not ready, so the backup may lack acknowledged writes: {reason}"));
     }
     let is_new = earlier.iter().all(|other| other.id != info.id);

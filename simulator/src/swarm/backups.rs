@@ -4,7 +4,6 @@
 //! backup must hold the state that the replicas had at its index. A backup that fails is repeated,
 //! and must succeed after the faults.
 
-use hovercraft_core::node::StatusReport;
 use hovercraft_core::operator::{BackupError, Copied, OperatorError};
 use hovercraft_core::snapshot::{Archive as _, MemoryArchive};
 use hovercraft_core::{LogIndex, NodeId};
@@ -61,17 +60,11 @@ impl Backups {
         self.terminal.is_busy().then(|| "a backup is not finished".to_owned())
     }
 
-    /// The last entry that a backup from a node with this status must have. No snapshot holds a part of
-    /// a bundle, and the command warns if the node has halted.
-    fn promised_by(&self, source: &StatusReport) -> LogIndex {
-        self.promised - u64::from(source.halted == Some(self.promised) && source.halted_position > 0)
-    }
-
     /// Lets the running backup go on, and checks it when it is complete.
     pub(super) fn act(&mut self, world: &mut World) {
         let what = match self.terminal.poll(world) {
             None => return,
-            Some(Ok((Copied { info, from, status }, _))) if info.index < self.promised_by(&status) => format!(
+            Some(Ok((Copied { info, from, .. }, _))) if info.index < self.promised => format!(
                 "the backup of {from} ends with entry {}, but entry {} was acknowledged before it began",
                 info.index, self.promised
             ),

@@ -1077,8 +1077,9 @@ impl<T: Transport> Operator<T> {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
         // A follower may answer a client before the leader has executed the entry, or even knows
-        // that it is committed. But the leader has every such entry in its log.
-        let wanted = if wants_all && status.halted.is_none() { status.last } else { status.applied };
+        // that it is committed. But the leader has every such entry in its log. That holds for a halted
+        // leader too: operations before and behind the one that has panicked may be acknowledged.
+        let wanted = if wants_all { status.last } else { status.applied };
         let kept = self.snapshots(address).await?;
         let info = match archive.receiving().filter(|begun| kept.contains(begun)) {
             Some(begun) => begun,
