@@ -1,12 +1,12 @@
-//! `cargo bench -p hovercraft-bench --bench instructions` counts the instructions that the hot
-//! pieces execute. Other programs cannot disturb this figure. It is compared with
-//! `bench/instructions.toml`: more than 5 % above is a failure. With another compiler than the
-//! recorded one the limit is 25 %, because that compiler may generate more instructions for the
-//! same code.
+//! `cargo bench -p hovercraft-bench --bench instructions` counts the instructions and allocations of the
+//! hot pieces, and of each role for a write in a full bundle. Other programs cannot disturb these
+//! figures. They are compared with `bench/instructions.toml`: more than 5 % above is a failure. With
+//! another compiler than the recorded one the limit is 25 %, because that compiler may generate more
+//! instructions for the same code.
 //!
-//! `-- --write` replaces the file. Every piece runs twice under callgrind with different numbers of
-//! repetitions; the difference excludes the setup. Without valgrind, the program prints that it is
-//! skipped and does nothing.
+//! `-- --write` replaces the file. A commit that raises a figure says why. Every piece runs twice under
+//! callgrind with different numbers of repetitions; the difference excludes the setup. Without
+//! valgrind, the program prints that it is skipped and does nothing.
 
 #![allow(missing_docs, reason = "a program")]
 
@@ -18,7 +18,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
 use serde::{Deserialize, Serialize};
-use shared::PIECES;
+use shared::{BUNDLED, LOADS, PIECES};
 
 /// Repetitions of the first run, and additional repetitions of the second.
 const FIRST: u64 = 20;
@@ -26,6 +26,8 @@ const MORE: u64 = 100;
 /// Maximum relative increase with the recorded compiler, and with another one.
 const TOLERANCE: f64 = 0.05;
 const TOLERANCE_OTHER_COMPILER: f64 = 0.25;
+/// The roles in a load, each with its number of processes.
+const ROLES: [(&str, usize); 3] = [("leader", 1), ("follower", 2), ("client", 1)];
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/instructions.toml");
 
 /// Recorded results, as stored in `instructions.toml`.
@@ -33,8 +35,11 @@ const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/instructions.toml");
 struct Written {
     /// Output of `rustc --version`.
     compiler: String,
-    /// Instructions per repetition, by piece.
+    /// Instructions per repetition of a piece, or per write of a load.
     instructions: BTreeMap<String, u64>,
+    /// Allocations per 100 repetitions or writes.
+    #[serde(default)]
+    allocations: BTreeMap<String, u64>,
 }
 
 fn main() -> Result<ExitCode, Box<dyn Error>> {
@@ -55,27 +60,40 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     };
     let compiler = compiler()?;
     let tolerance = if compiler == known.compiler { TOLERANCE } else { TOLERANCE_OTHER_COMPILER };
-    let mut found = BTreeMap::new();
-    let mut worse = Vec::new();
-    println!("{:<26} {:>12} {:>12} {:>8}", "instructions", "now", "recorded", "change");
-    for piece in PIECES {
-        let now = (count(piece.name, FIRST + MORE)? - count(piece.name, FIRST)?) / MORE;
-        let then = known.instructions.get(piece.name).copied();
-        let change = then.map_or(0.0, |then| now as f64 / then.max(1) as f64 - 1.0);
-        println!("{:<26} {now:>12} {:>12} {:>+7.1} %", piece.name, then.unwrap_or(0), change * 100.0);
-        if change > tolerance {
-            worse.push(piece.name);
+    let (mut written, mut worse) = (Written { compiler, ..Written::default() }, Vec::new());
+    println!("{:<26} {:>32} {:>32}", "", "instructions", "allocations in 100");
+    println!("{:<26}{}", "", format!(" {:>11} {:>11} {:>8}", "now", "recorded", "change").repeat(2));
+    let pieces = PIECES.iter().map(|piece| (piece.name, None, 1));
+    let loads = LOADS.iter().flat_map(|load| ROLES.map(|(role, count)| (load.name, Some(role), count * BUNDLED)));
+    for (piece, role, each) in pieces.chain(loads) {
+        let name = role.map_or(piece.to_owned(), |role| format!("{piece}_{role}"));
+        let (long, short, divisor) =
+            (count(piece, role, FIRST + MORE)?, count(piece, role, FIRST)?, MORE * each as u64);
+        print!("{name:<26}");
+        for (now, recorded, found) in [
+            ((long.0 - short.0) / divisor, &known.instructions, &mut written.instructions),
+            (100 * (long.1 - short.1) / divisor, &known.allocations, &mut written.allocations),
+        ] {
+            let then = recorded.get(&name).copied();
+            let change = then.map_or(0.0, |then| (now as f64 - then as f64) / then.max(1) as f64);
+            print!(" {now:>11} {:>11} {:>+6.1} %", then.unwrap_or(0), change * 100.0);
+            worse.extend((change > tolerance).then(|| name.clone()));
+            found.insert(name.clone(), now);
         }
-        found.insert(piece.name.to_owned(), now);
+        println!();
     }
+    worse.dedup();
     if arguments.iter().any(|argument| argument == "--write") {
-        let note = "# Instructions per repetition, written by `cargo bench -p hovercraft-bench --bench instructions -- --write`.\n";
-        let written = Written { compiler, instructions: found };
+        let note =
+            "# Written by `cargo bench -p hovercraft-bench --bench instructions -- --write`. Instructions are for one
+\
+                    # repetition or bundled write, and allocations for 100. A commit that raises a figure says why.
+";
         std::fs::write(FILE, format!("{note}{}", toml::to_string(&written)?))?;
         println!("results written to {}", Path::new(FILE).display());
     } else if !worse.is_empty() {
         println!(
-            "more than {:.0} % above the recorded instructions: {} (-- --write records the new ones)",
+            "more than {:.0} % above the recorded counts: {} (-- --write records the new ones)",
             tolerance * 100.0,
             worse.join(", ")
         );
@@ -91,8 +109,11 @@ fn compiler() -> Result<String, Box<dyn Error>> {
 
 /// Repeats a piece. This is the part that runs under callgrind.
 fn repeat(name: &str, count: u64) -> Result<ExitCode, Box<dyn Error>> {
-    let piece =
-        PIECES.iter().find(|piece| piece.name == name).ok_or_else(|| format!("there is no piece named '{name}'"))?;
+    let piece = PIECES
+        .iter()
+        .chain(LOADS)
+        .find(|piece| piece.name == name)
+        .ok_or_else(|| format!("there is no piece named '{name}'"))?;
     let mut operation = (piece.make)();
     for _ in 0..count {
         operation();
@@ -100,14 +121,25 @@ fn repeat(name: &str, count: u64) -> Result<ExitCode, Box<dyn Error>> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Instructions of a whole run, including the setup.
-fn count(name: &str, repetitions: u64) -> Result<u64, Box<dyn Error>> {
+/// Instructions and allocations of a whole run, including the setup. With a `role`, only its own count.
+fn count(name: &str, role: Option<&str>, repetitions: u64) -> Result<(u64, u64), Box<dyn Error>> {
+    let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/instructions.callgrind");
     let output = Command::new("valgrind")
-        .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
+        .args(["--tool=callgrind", "--compress-strings=no", &format!("--callgrind-out-file={path}")])
+        .args(role.map(|role| format!("--toggle-collect=*::as_{role}")))
         .arg(std::env::current_exe()?)
         .args(["--piece", name, &repetitions.to_string()])
         .output()?;
     let said = String::from_utf8_lossy(&output.stderr);
     let collected = said.lines().find_map(|line| line.split_once("Collected : ")?.1.trim().parse().ok());
-    collected.ok_or_else(|| format!("callgrind reported no instructions for {name}:\n{said}").into())
+    let instructions = collected
+        .filter(|collected| *collected > 0 && output.status.success())
+        .ok_or_else(|| format!("callgrind reported no instructions for {name}:\n{said}"))?;
+    // A line with the number of calls follows each line that names a called function.
+    let profile = std::fs::read_to_string(path)?;
+    let calls = profile.lines().zip(profile.lines().skip(1)).filter_map(|(callee, calls)| {
+        let allocates = matches!(callee.strip_prefix("cfn=")?, "malloc" | "calloc" | "realloc" | "posix_memalign");
+        calls.strip_prefix("calls=").filter(|_| allocates)?.split(' ').next()?.parse::<u64>().ok()
+    });
+    Ok((instructions, calls.sum()))
 }

@@ -8,7 +8,7 @@ mod shared;
 use std::fmt;
 
 use divan::{AllocProfiler, Bencher};
-use shared::{PIECES, Piece};
+use shared::{LOADS, PIECES, Piece};
 
 /// Counts allocations.
 #[global_allocator]
@@ -18,7 +18,7 @@ fn main() {
     divan::main();
 }
 
-#[divan::bench(args = PIECES)]
+#[divan::bench(args = PIECES.iter().chain(LOADS))]
 fn piece(bencher: Bencher<'_, '_>, piece: &Piece) {
     let mut operation = (piece.make)();
     bencher.bench_local(&mut operation);

@@ -64,6 +64,7 @@ fn check(result: libc::c_int) -> io::Result<()> {
 }
 
 /// Reads a clock that every system of its kind has.
+#[inline]
 fn read_clock(clock: libc::clockid_t) -> std::time::Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call writes only to `time`. It cannot fail, because the clock exists.

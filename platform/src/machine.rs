@@ -12,6 +12,16 @@ pub fn uptime() -> Duration {
     crate::read_clock(libc::CLOCK_MONOTONIC)
 }
 
+/// Returns a number that changes at least every 10 ms, and mostly every 1 or 4 ms. On Linux it is several
+/// times cheaper than a precise clock.
+#[inline]
+pub fn coarse_ticks() -> u32 {
+    #[cfg(target_os = "linux")]
+    return crate::read_clock(libc::CLOCK_MONOTONIC_COARSE).subsec_nanos();
+    #[cfg(not(target_os = "linux"))]
+    return crate::read_clock(libc::CLOCK_MONOTONIC).subsec_millis();
+}
+
 /// Returns whether a service such as NTP keeps the time of day right, or `None` if the system does
 /// not tell.
 pub fn is_clock_synchronised() -> Option<bool> {

@@ -25,8 +25,8 @@ impl Expiries {
     pub(super) fn insert(&mut self, key: &[u8], at: Instant, context: &mut Context<'_>) {
         let deadline = at.as_nanos().to_be_bytes();
         self.earliest = if self.queue.is_empty() { at.as_nanos() } else { self.earliest.min(at.as_nanos()) };
-        self.deadlines.put(key, &deadline);
-        self.queue.put(&[&deadline, key].concat(), &[]);
+        self.deadlines.set(key, &deadline);
+        self.queue.set(&[&deadline, key].concat(), &[]);
         self.set_timer(context);
     }
 
@@ -46,7 +46,13 @@ impl Expiries {
     #[inline]
     pub(super) fn is_overdue(&self, key: &[u8], now: Instant) -> bool {
         let has_passed = |deadline: Bytes| deadline[..] <= now.as_nanos().to_be_bytes()[..];
-        !self.deadlines.is_empty() && self.earliest <= now.as_nanos() && self.deadlines.get(key).is_some_and(has_passed)
+        self.may_be_overdue(now) && self.deadlines.get(key).is_some_and(has_passed)
+    }
+
+    /// Whether any deadline may have passed.
+    #[inline]
+    pub(super) fn may_be_overdue(&self, now: Instant) -> bool {
+        !self.deadlines.is_empty() && self.earliest <= now.as_nanos()
     }
 
     /// Removes and returns a key that has expired, if there is one. Sets the timer for the next.

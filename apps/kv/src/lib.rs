@@ -60,36 +60,35 @@ impl Default for Partition {
 
 impl Partition {
     /// Executes a write. The error says why it has changed nothing.
-    fn change(&mut self, request: Request, context: &mut Context<'_>) -> Result<Response, String> {
+    fn change(&mut self, request: Request<&[u8]>, context: &mut Context<'_>) -> Result<Response, String> {
         Ok(match request {
             Request::Set { key, value } => {
-                self.set(&key, &value, context)?;
-                self.expiries.remove(&key, context);
+                self.set(key, value, context)?;
+                self.expiries.remove(key, context);
                 Response::Stored
             }
             Request::SetFor { key, value, ttl } => {
-                self.set(&key, &value, context)?;
-                self.expiries.remove(&key, context);
-                self.expiries.insert(&key, context.now() + ttl, context);
+                self.set(key, value, context)?;
+                self.expiries.remove(key, context);
+                self.expiries.insert(key, context.now() + ttl, context);
                 Response::Stored
             }
             Request::Del { key } => {
-                self.expiries.remove(&key, context);
-                Response::Deleted(self.del(&key, Change::Deleted, context))
+                self.expiries.remove(key, context);
+                Response::Deleted(self.del(key, Change::Deleted, context))
             }
-            Request::Cas { key, expect, new } => match self.pairs.get(&key) {
-                found if found == expect => {
-                    self.set(&key, &new, context)?;
-                    self.expiries.remove(&key, context);
+            Request::Cas { key, expect, new } => match self.pairs.get(key) {
+                found if found.as_deref() == expect => {
+                    self.set(key, new, context)?;
+                    self.expiries.remove(key, context);
                     Response::Swapped
                 }
                 found => Response::Mismatch(found),
             },
-            Request::Incr { key, delta } => Response::Number(self.incr(&key, delta, context)?),
+            Request::Incr { key, delta } => Response::Number(self.incr(key, delta, context)?),
             Request::Watch { prefix } => {
                 let client = context.client().ok_or("only clients with a session can watch keys")?;
-                // The request may share its memory with a whole datagram or batch.
-                self.watches.insert(client, Bytes::copy_from_slice(&prefix));
+                self.watches.insert(client, Bytes::copy_from_slice(prefix));
                 Response::Watching
             }
             Request::Get { .. } | Request::Scan { .. } | Request::Quota { .. } => {
@@ -99,18 +98,18 @@ impl Partition {
     }
 
     /// Adds to a number. Its expiry stays as it is.
-    fn incr(&mut self, key: &Bytes, delta: i64, context: &mut Context<'_>) -> Result<i64, String> {
-        let number = self.pairs.get(key).map_or(Some(0), |value| number(&value));
+    fn incr(&mut self, key: &[u8], delta: i64, context: &mut Context<'_>) -> Result<i64, String> {
+        let number = self.pairs.get_pinned(key).map_or(Some(0), |value| number(&value));
         let number = number.ok_or("the value is not a decimal number of 64 bits")?;
         let sum = number.checked_add(delta).ok_or_else(|| format!("{number} + {delta} does not fit 64 bits"))?;
-        self.set(key, &sum.to_string().into(), context).map(|()| sum)
+        self.set(key, sum.to_string().as_bytes(), context).map(|()| sum)
     }
 
     /// Sets the value of a key, unless that adds bytes beyond the quota.
-    fn set(&mut self, key: &Bytes, value: &Bytes, context: &mut Context<'_>) -> Result<(), String> {
+    fn set(&mut self, key: &[u8], value: &[u8], context: &mut Context<'_>) -> Result<(), String> {
         let (share, len) = (self.quota / Self::PARTITIONS as u64, (key.len() + value.len()) as u64);
         if self.size() + len > share {
-            let old = self.pairs.get(key).map_or(0, |old| (key.len() + old.len()) as u64);
+            let old = self.pairs.get_pinned(key).map_or(0, |old| (key.len() + old.len()) as u64);
             if len > old && self.size() + len - old > share {
                 return Err(format!(
                     "the store has no room for {len} bytes within its quota of {} bytes; delete keys, or raise the \
@@ -120,23 +119,24 @@ impl Partition {
             }
         }
         if !self.watches.is_empty() {
-            self.notify(key, &Change::Set { key: key.clone(), value: value.clone() }, context);
+            let [own_key, value] = [key, value].map(Bytes::copy_from_slice);
+            self.notify(key, &Change::Set { key: own_key, value }, context);
         }
-        self.pairs.put(key, value);
+        self.pairs.set(key, value);
         Ok(())
     }
 
     /// Deletes the value of a key. `change` tells the watching clients why.
-    fn del(&mut self, key: &Bytes, change: fn(Bytes) -> Change, context: &mut Context<'_>) -> bool {
+    fn del(&mut self, key: &[u8], change: fn(Bytes) -> Change, context: &mut Context<'_>) -> bool {
         let existed = self.pairs.delete(key).is_some();
         if existed && !self.watches.is_empty() {
-            self.notify(key, &change(key.clone()), context);
+            self.notify(key, &change(Bytes::copy_from_slice(key)), context);
         }
         existed
     }
 
     /// Sends a change to the clients that watch the key.
-    fn notify(&self, key: &Bytes, change: &Change, context: &mut Context<'_>) {
+    fn notify(&self, key: &[u8], change: &Change, context: &mut Context<'_>) {
         let change = change.encode();
         for client in self.watches.of(key) {
             context.send_bytes(client, change.clone());
@@ -216,11 +216,13 @@ impl StateMachine for Partition {
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        if let Some(key) = Request::key_in(request).filter(|key| self.expiries.is_overdue(key, context.now())) {
+        if self.expiries.may_be_overdue(context.now())
+            && let Some(key) = Request::key_in(request).filter(|key| self.expiries.is_overdue(key, context.now()))
+        {
             self.expiries.remove(key, context);
-            self.del(&request.slice_ref(key), Change::Expired, context);
+            self.del(key, Change::Expired, context);
         }
-        let response = match Request::decode(request) {
+        let response = match Request::read(&request[..]) {
             Ok(request) => self.change(request, context).unwrap_or_else(Response::Error),
             Err(error) => return refuse(&error, reply),
         };
@@ -228,13 +230,14 @@ impl StateMachine for Partition {
     }
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        let response = match Request::decode(request) {
-            Ok(Request::Get { key }) if self.expiries.is_overdue(&key, context.now()) => Response::Value(None),
-            Ok(Request::Get { key }) => Response::Value(self.pairs.get(&key)),
-            Ok(_) => Response::Error("a write was ordered as a read".to_owned()),
-            Err(error) => return refuse(&error, reply),
-        };
-        response.write(|bytes| reply.write(bytes));
+        match Request::read(&request[..]) {
+            Ok(Request::Get { key }) => {
+                let value = self.pairs.get_pinned(key).filter(|_| !self.expiries.is_overdue(key, context.now()));
+                Response::write_value(value.as_deref(), |bytes| reply.write(bytes));
+            }
+            Ok(_) => Response::Error("a write was ordered as a read".to_owned()).write(|bytes| reply.write(bytes)),
+            Err(error) => refuse(&error, reply),
+        }
     }
 
     fn prefetch(&self, request: &Bytes) {

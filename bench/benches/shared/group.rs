@@ -2,6 +2,7 @@
 //! client together, without system calls.
 
 use std::collections::VecDeque;
+use std::hint::black_box;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use hovercraft_core::{
 };
 use r2p2::client::{Client, ClientConfig, ClientOutput, Kind, Outcome, Route, Target};
 use r2p2::server::Via;
+use r2p2::wire::BUNDLE_MAX;
 use r2p2::{Address, Instant};
 
 /// Time between two calls of [`Group::write`], chosen so that heartbeats have their usual small
@@ -35,6 +37,47 @@ pub(super) struct Group {
     /// Datagrams in flight, delivered in order.
     wire: VecDeque<Datagram>,
     answered: usize,
+    /// The bodies of the writes, which take turns.
+    requests: Vec<Bytes>,
+}
+
+/// A part of a group whose instructions are counted alone.
+#[derive(Clone, Copy)]
+enum Role {
+    Leader,
+    Follower,
+    Client,
+}
+
+impl Role {
+    const fn of_node(index: usize) -> Self {
+        if index == 0 { Self::Leader } else { Self::Follower }
+    }
+
+    /// Does work within a function that has the role in its name, so that callgrind can count it.
+    fn work(self, mut work: impl FnMut()) {
+        // Different constants keep the compiler from merging the functions.
+        #[inline(never)]
+        fn as_leader(work: &mut dyn FnMut()) {
+            work();
+            black_box(1);
+        }
+        #[inline(never)]
+        fn as_follower(work: &mut dyn FnMut()) {
+            work();
+            black_box(2);
+        }
+        #[inline(never)]
+        fn as_client(work: &mut dyn FnMut()) {
+            work();
+            black_box(3);
+        }
+        match self {
+            Self::Leader => as_leader(&mut work),
+            Self::Follower => as_follower(&mut work),
+            Self::Client => as_client(&mut work),
+        }
+    }
 }
 
 struct Member {
@@ -50,6 +93,7 @@ enum Datagram {
 }
 
 /// A service that only counts requests.
+#[derive(Default)]
 struct Counter(u64);
 
 impl StateMachine for Counter {
@@ -70,21 +114,37 @@ impl StateMachine for Counter {
 }
 
 impl Group {
-    /// Starts a group, and returns it once it has a leader and the client has a session.
+    /// Starts a group whose service only counts, with a client that sends no bundles.
     pub(super) fn start(mode: Mode, nodes: u16) -> Self {
+        Self::with::<Counter>(mode, nodes, 1, vec![Bytes::from_static(&[0x5a; 24])])
+    }
+
+    /// Starts three nodes of the service `M`, with a client that sends these writes in full bundles.
+    /// Returns when each write has been executed once.
+    pub(super) fn with_bundles<M: StateMachine + Default>(requests: Vec<Bytes>) -> Self {
+        let mut group = Self::with::<M>(Mode::Hovercraft, 3, BUNDLE_MAX.into(), requests);
+        while group.answered < group.requests.len() {
+            group.write(super::BUNDLED);
+        }
+        group
+    }
+
+    /// Starts a group, and returns it once it has a leader and the client has a session.
+    fn with<M: StateMachine + Default>(mode: Mode, nodes: u16, bundle_max: usize, requests: Vec<Bytes>) -> Self {
         let now = Instant::from_nanos(1);
         let id = |node| MemberId::new(NodeId(node), Incarnation(1));
         let addresses = |node| Addresses { peers: peers_at(node), requests: requests_at(node), group_requests: None };
         let membership = Membership::of_voters((1..=nodes).map(|node| (id(node), addresses(node))));
         let start = |node| {
             let config = NodeConfig { mode, ..NodeConfig::new(id(node), membership.clone()) };
-            let mut member = Node::new(now, config, Counter::classify_in);
+            let mut member = Node::new(now, config, M::classify_in);
             member.set_time_of_day(now, Duration::ZERO, TIME_OF_DAY);
-            Member { node: member, applier: Applier::new(Counter(0), ApplierConfig::new(NodeId(node))), timeout: now }
+            Member { node: member, applier: Applier::new(M::default(), ApplierConfig::new(NodeId(node))), timeout: now }
         };
         let config = ClientConfig {
             nodes: (1..=nodes).map(requests_at).collect(),
             fan_out: if mode == Mode::Hovercraft { Route::Group } else { Route::Sticky },
+            bundle_max,
             ..ClientConfig::default()
         };
         let mut group = Self {
@@ -94,6 +154,7 @@ impl Group {
             client_timeout: now,
             wire: VecDeque::new(),
             answered: 0,
+            requests,
         };
         group.nodes[0].node.campaign(now);
         group.write(1);
@@ -107,11 +168,12 @@ impl Group {
     pub(super) fn write(&mut self, count: usize) {
         self.now += STEP;
         let goal = self.answered + count;
-        for _ in 0..count {
-            self.client
-                .submit(self.now, Kind::Write, Bytes::from_static(&[0x5a; 24]))
-                .expect("the client's window has room");
-        }
+        Role::Client.work(|| {
+            for number in self.answered..goal {
+                let body = self.requests[number % self.requests.len()].clone();
+                self.client.submit(self.now, Kind::Write, body).expect("the client's window has room");
+            }
+        });
         for _ in 0..PATIENCE {
             self.settle();
             if self.answered >= goal {
@@ -128,32 +190,35 @@ impl Group {
         if self.now >= self.client_timeout {
             self.client.handle_timeout(self.now);
         }
-        self.drain_client();
+        Role::Client.work(|| self.drain_client());
         for index in 0..self.nodes.len() {
             if self.now >= self.nodes[index].timeout {
                 self.nodes[index].node.handle_timeout(self.now);
             }
-            self.drain_node(index);
+            Role::of_node(index).work(|| self.drain_node(index));
         }
         while !self.wire.is_empty() {
             // All datagrams are delivered before any node produces output, as in the runtime.
             let mut touched = vec![false; self.nodes.len()];
             for datagram in std::mem::take(&mut self.wire) {
                 match datagram {
-                    Datagram::Answer { from, packet } => self.client.handle_datagram(self.now, from, &packet),
+                    Datagram::Answer { from, packet } => {
+                        Role::Client.work(|| self.client.handle_datagram(self.now, from, &packet))
+                    }
                     Datagram::Request { node, via, packet } => {
                         touched[node] = true;
-                        self.nodes[node].node.handle_client_packet(self.now, self.now, via, CLIENT, &packet);
+                        let (role, node) = (Role::of_node(node), &mut self.nodes[node].node);
+                        role.work(|| node.handle_client_packet(self.now, self.now, via, CLIENT, &packet));
                     }
                     Datagram::Internal { node, from, packet } => {
                         touched[node] = true;
-                        self.nodes[node].node.handle_peer_packet(self.now, from, &packet);
+                        Role::of_node(node).work(|| self.nodes[node].node.handle_peer_packet(self.now, from, &packet));
                     }
                 }
             }
-            self.drain_client();
+            Role::Client.work(|| self.drain_client());
             for index in (0..self.nodes.len()).filter(|index| touched[*index]) {
-                self.drain_node(index);
+                Role::of_node(index).work(|| self.drain_node(index));
             }
         }
     }
@@ -187,6 +252,9 @@ impl Group {
         let others = (0..self.nodes.len()).filter(|other| *other != index);
         let Self { nodes, wire, .. } = self;
         let Member { node, applier, timeout } = &mut nodes[index];
+        let answer = |wire: &mut VecDeque<_>, packet| {
+            wire.push_back(Datagram::Answer { from: requests_at(from), packet: r2p2::wire::stamp(now, packet) })
+        };
         loop {
             match node.poll_output(now) {
                 Output::Peers { to: Destination::Group, packet } => {
@@ -204,15 +272,10 @@ impl Group {
                     wire.push_back(Datagram::Answer { from: requests_at(from), packet });
                 }
                 Output::Apply(work @ (Work::Apply(_) | Work::Answer { .. } | Work::Epoch(_))) => {
-                    let mut answer = |_, packet| {
-                        wire.push_back(Datagram::Answer {
-                            from: requests_at(from),
-                            packet: r2p2::wire::stamp(now, packet),
-                        })
-                    };
-                    applier.handle(work, &mut answer).expect("the service does not panic");
+                    applier.handle(work, &mut |_, packet| answer(wire, packet)).expect("the service does not panic");
                 }
                 Output::Timeout(..) if applier.applied() > node.applied() => {
+                    applier.flush(&mut |_, packet| answer(wire, packet));
                     node.handle_applied(now, applier.applied());
                 }
                 Output::Timeout(at, _) => {

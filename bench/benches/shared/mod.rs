@@ -12,8 +12,9 @@ use hovercraft_bench::measure::latencies::Latencies;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message};
 use hovercraft_core::requests::unordered::{Arrival, UnorderedLimits, UnorderedSet};
-use hovercraft_core::service::Timers;
-use hovercraft_core::{GroupId, Incarnation, MemberId, Mode, NodeId};
+use hovercraft_core::service::{Timers, Typed, encode};
+use hovercraft_core::{GroupId, Incarnation, MemberId, Mode, NodeId, StateMachine};
+use hovercraft_kv::{Kv, Request};
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::reassembly::{Reassembler, ReassemblyLimits};
 use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy, Session};
@@ -21,6 +22,10 @@ use r2p2::{Address, Digest, DigestKey, Instant};
 
 /// Operations per batch.
 const BATCH: usize = 64;
+/// Operations in one repetition of a [load](LOADS).
+pub(crate) const BUNDLED: usize = 256;
+/// Number of keys that a load writes.
+const RECORDS: u64 = 10_000;
 /// Maximum length of a packet to or from a client.
 const PACKET_MAX: usize = 1472;
 const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 9);
@@ -55,6 +60,23 @@ pub(crate) const PIECES: &[Piece] = &[
     Piece { name: "hovercraft_3_1_write", make: || group_of_writes(Mode::Hovercraft, 3, 1) },
     Piece { name: "hovercraft_5_1_write", make: || group_of_writes(Mode::Hovercraft, 5, 1) },
 ];
+
+/// Writes in full bundles to three nodes. Each has a key of 16 bytes, and a value of 24.
+pub(crate) const LOADS: &[Piece] = &[
+    Piece {
+        name: "kv_set",
+        make: || load::<Kv>(|key, value| Request::Set { key: key.into(), value: value.into() }.encode()),
+    },
+    Piece { name: "typed_put", make: || load::<Typed<typed::Store>>(|key, value| encode(&(key, value))) },
+];
+
+fn load<M: StateMachine + Default>(write: fn(String, String) -> Bytes) -> Box<dyn FnMut()> {
+    // A prime step visits the keys out of their order.
+    let requests =
+        (0..RECORDS).map(|number| write(format!("user{:012}", number * 7919 % RECORDS), format!("{number:024}")));
+    let mut group = group::Group::with_bundles::<M>(requests.collect());
+    Box::new(move || group.write(BUNDLED))
+}
 
 fn head(rid: u16, seq: u64) -> MessageHead {
     let session = Some(Session { client: 7, seq, first_unacked: 1 });

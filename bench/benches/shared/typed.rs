@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::hint::black_box;
 
 use hovercraft_core::service::{Effects, Message, Typed, encode};
+use hovercraft_core::table::Table;
 use hovercraft_core::{Class, Context, IntoStateMachine, QueryContext, Reply, Service, StateMachine};
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +38,26 @@ pub(super) fn write() -> Box<dyn FnMut()> {
         black_box(Typed::<Echo>::classify(black_box(&request)));
         service.apply(&mut Context::new(QueryContext::at(1), &mut effects), black_box(&request), black_box(&mut reply));
     })
+}
+
+/// Puts each request into a table.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Store(Table<String, String>);
+
+impl Service for Store {
+    type Request = (String, String);
+    type Reply = ();
+    type Event = ();
+
+    fn classify(_: &(String, String)) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, (key, value): (String, String), _: &mut Context<'_>) {
+        self.0.put(&key, &value);
+    }
+
+    fn query(&self, _: (String, String), _: &QueryContext) {}
 }
 
 /// Jobs of the type `J`, in this version of their service.

@@ -48,6 +48,7 @@ pub mod operator;
 pub mod requests;
 pub mod service;
 pub mod session;
+mod small_bytes;
 pub mod snapshot;
 pub mod start;
 pub mod storage;

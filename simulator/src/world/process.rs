@@ -1,9 +1,10 @@
 //! The process of a node: its cores, and the execution of their outputs.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, RestoreError, StateDigest, Work};
+use hovercraft_core::applier::{Applier, ApplyPanic, Committed, Effect, RestoreError, SLICE, StateDigest, Work};
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::{ArchiveEvent, SnapshotInfo};
@@ -13,7 +14,7 @@ use r2p2::{Address, Instant};
 
 use super::addresses::PEER_PORT;
 use super::archive::{Archive, Job};
-use super::service_thread::ServiceThread;
+use super::service_thread::{ServiceThread, Waiting};
 use super::tally::{self, CounterTotals};
 use super::transit::Datagram;
 use crate::bundles;
@@ -26,10 +27,6 @@ use crate::checkers::self_check::SelfCheck;
 use crate::checkers::{self, Checkers};
 use crate::flight::{Party, message};
 use crate::twin::Twin;
-
-/// Time after which a busy service sends the answers that wait for others of their bundle, as in the
-/// runtime.
-const FLUSH_AFTER: Duration = Duration::from_micros(50);
 
 /// The collected outputs of a node.
 pub(super) struct Drained {
@@ -85,6 +82,8 @@ pub(super) struct Process {
     thread: ServiceThread,
     /// Time at which the applier was last flushed, or has got work after an idle time.
     batch_began: Instant,
+    /// The [slice](Work::slice) of the last work.
+    slice: Duration,
     /// Whether the applier has executed work since its last flush.
     is_unflushed: bool,
     /// That work with its digests, if there is a twin. The twin must not answer before the applier.
@@ -119,6 +118,7 @@ impl Process {
             applier,
             thread: ServiceThread::default(),
             batch_began: Instant::ZERO,
+            slice: SLICE,
             is_unflushed: false,
             for_twin: Vec::new(),
             twin,
@@ -219,9 +219,11 @@ impl Process {
         drained: &mut Drained,
     ) {
         let served = |applier: &Applier| applier.counters().writes_applied + applier.counters().reads_executed;
-        while let Some((work, due)) = self.thread.pop(now) {
+        while let Some((Waiting { work, pace }, due)) = self.thread.pop(now) {
             let before = served(&self.applier);
-            self.apply(now, work, archive, checkers, drained);
+            if let Some(work) = self.execute(now, (work, pace.pauses()), archive, checkers, drained) {
+                self.thread.resume(Waiting { work, pace }, self.node.me().node());
+            }
             if served(&self.applier) > before {
                 self.thread.served_until(due);
             }
@@ -231,7 +233,7 @@ impl Process {
     /// Ends a batch of work, unless the service goes on with a young one. The node must not learn of an
     /// applied entry before its answers have left.
     pub(super) fn end_batch(&mut self, now: Instant, drained: &mut Drained) {
-        if self.is_unflushed && (self.thread.is_idle() || self.owes_report() || now >= self.batch_began + FLUSH_AFTER) {
+        if self.is_unflushed && (self.thread.is_idle() || self.owes_report() || now >= self.batch_began + self.slice) {
             self.flush(now, drained);
         }
     }
@@ -253,8 +255,8 @@ impl Process {
         drained.judge(restored.and(twin).and(owed));
     }
 
-    /// Carries out work for the applier, and checks its results. An operation from a bundle leaves its
-    /// answer to [`end_batch`](Self::end_batch).
+    /// Carries out work for the applier, and checks its results. A bundle leaves its answers to
+    /// [`end_batch`](Self::end_batch).
     pub(super) fn apply(
         &mut self,
         now: Instant,
@@ -263,16 +265,32 @@ impl Process {
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) {
+        let mut rest = Some(work);
+        while let Some(work) = rest {
+            rest = self.execute(now, (work, false), archive, checkers, drained);
+        }
+    }
+
+    /// Like [`apply`](Self::apply), but returns the rest of a bundle. With `pauses` that is all behind
+    /// the first operation.
+    fn execute(
+        &mut self,
+        now: Instant,
+        (work, pauses): (Work, bool),
+        archive: &mut Archive,
+        checkers: &mut Checkers,
+        drained: &mut Drained,
+    ) -> Option<Work> {
         if self.is_unflushed && matches!(work, Work::Install(_) | Work::Reset | Work::Snapshot(_) | Work::Checkpoint(_))
         {
             self.flush(now, drained);
         }
         let is_bundled = is_from_bundle(&work);
         match work {
-            _ if self.has_lost_state => return,
-            Work::Install(info) => return drained.judge(self.install(now, info, archive, checkers)),
-            Work::Reset => return drained.judge(self.reset(checkers)),
-            _ if self.applier.halted().is_some() => return self.overtake_panic(work, checkers),
+            _ if self.has_lost_state => {}
+            Work::Install(info) => drained.judge(self.install(now, info, archive, checkers)),
+            Work::Reset => drained.judge(self.reset(checkers)),
+            _ if self.applier.halted().is_some() => self.overtake_panic(work, checkers),
             Work::Snapshot(ref wanted) | Work::Checkpoint(ref wanted) => {
                 if checkers.are_on() {
                     drained.judge(checkers.snapshots().taken(&self.node, wanted, &self.applier));
@@ -281,70 +299,103 @@ impl Process {
                 let job = if matches!(work, Work::Snapshot(_)) { Job::Take } else { Job::Save };
                 let wait = archive.push(job(wanted.clone(), Box::new(self.applier.freeze())));
                 drained.archive = drained.archive.or(wait);
-                return;
             }
-            Work::Query { ref request, .. } => {
-                drained.judge(checkers.read_directly(&self.node, self.applier.applied(), request))
-            }
-            _ => {}
-        }
-        let earlier = drained.replies.len();
-        self.applier.prefetch([&work]);
-        let handled = self.applier.handle(work.clone(), &mut |to, packet| drained.replies.push((to, packet)));
-        let calls = Observed::of(&self.applier).map(Observed::take_calls);
-        if let Some(Err(error)) = self.applier.store().map(|store| store.check()) {
-            drained.replies.truncate(earlier);
-            return self.lose_state(error);
-        }
-        if handled.is_err() && self.may_halt {
-            self.restored.iter_mut().for_each(Restored::lose_track);
-            self.flush(now, drained);
-            self.overtake_panic(work, checkers);
-            return self.node.handle_halted(self.applier.halt());
-        }
-        let effect = handled.expect("simulated services do not panic");
-
-        let digest = self.applier.take_digest();
-        if let Some(digest) = digest {
-            self.node.handle_digest(now, digest);
-        }
-        if let (Work::Apply(operation), true) = (&work, checkers.are_on()) {
-            drained.judge(checkers.applied(&self.node, operation, effect, &self.applier));
-            if let Some(calls) = &calls {
-                drained.judge(checkers.called(&self.node, (operation, effect), calls, &mut self.applier));
+            mut work => {
+                self.applier.prefetch([&work]);
+                self.slice = work.slice();
+                let handled = self.handle(now, (&mut work, pauses), checkers, drained);
+                if let Some(Err(error)) = self.applier.store().map(|store| store.check()) {
+                    self.lose_state(error);
+                    return None;
+                }
+                if handled.is_err() && self.may_halt {
+                    self.restored.iter_mut().for_each(Restored::lose_track);
+                    self.flush(now, drained);
+                    self.overtake_panic(work, checkers);
+                    self.node.handle_halted(self.applier.halt());
+                    return None;
+                }
+                self.is_unflushed = true;
+                if !is_bundled {
+                    self.flush(now, drained);
+                }
+                return (!handled.expect("simulated services do not panic")).then_some(work);
             }
         }
-        if checkers.are_on() && !matches!(work, Work::Pull { .. }) {
-            let answers = self.answers.get_or_insert_with(|| Answers::new(self.node.me().node()));
-            drained.judge(answers.handled(&work, effect, calls.as_deref(), &self.applier));
-            drained.judge(answers.sent(&drained.replies[earlier..]));
-        }
-        if Observed::is_damaged(&self.applier) {
-            // The copies have not met the fault.
-            (self.twin, self.restored) = (None, None);
-        }
-        if self.twin.is_some() || self.restored.is_some() {
-            let packets = &drained.replies[earlier..];
-            let restored =
-                self.restored.as_mut().map_or(Ok(()), |copy| copy.follow(&work, effect, packets, &self.applier));
-            if let Some(twin) = &mut self.twin {
-                twin.expect(if matches!(work, Work::Pull { .. }) { &[] } else { packets });
-                self.for_twin.push((work, digest));
-            }
-            drained.judge(restored);
-        }
-        self.is_unflushed = true;
-        if !is_bundled {
-            self.flush(now, drained);
-        }
+        None
     }
 
-    /// Gives the twin an entry on which the service has panicked, or a later one. Its workers may
+    /// Passes work to the applier, and checks each operation. Returns whether the work is complete.
+    ///
+    /// The applier takes a bundle whole, and its copies take the operations one by one.
+    fn handle(
+        &mut self,
+        now: Instant,
+        (work, pauses): (&mut Work, bool),
+        checkers: &mut Checkers,
+        drained: &mut Drained,
+    ) -> Result<bool, ApplyPanic> {
+        let Self { node, applier, for_twin, twin, restored, answers, .. } = self;
+        if let Work::Query { request, .. } = work {
+            drained.judge(checkers.read_directly(node, applier.applied(), request));
+        }
+        let sent = RefCell::new(Vec::new());
+        let send = &mut |to, packet| sent.borrow_mut().push((to, packet));
+        // Returns false if a table has failed. The node then stops, and sends nothing more.
+        let mut check = |applier: &mut Applier, work: Work, effect| {
+            let (packets, calls) = (sent.take(), Observed::of(applier).map(Observed::take_calls));
+            if applier.store().is_some_and(|store| store.check().is_err()) {
+                return false;
+            }
+            let digest = applier.take_digest();
+            digest.into_iter().for_each(|digest| node.handle_digest(now, digest));
+            if let (Work::Apply(operation), true) = (&work, checkers.are_on()) {
+                drained.judge(checkers.applied(node, operation, effect, applier));
+                if let Some(calls) = &calls {
+                    drained.judge(checkers.called(node, (operation, effect), calls, applier));
+                }
+            }
+            let is_pull = matches!(work, Work::Pull { .. });
+            if checkers.are_on() && !is_pull {
+                let answers = answers.get_or_insert_with(|| Answers::new(node.me().node()));
+                drained.judge(answers.handled(&work, effect, calls.as_deref(), applier));
+                drained.judge(answers.sent(&packets));
+            }
+            if Observed::is_damaged(applier) {
+                // The copies have not met the fault.
+                (*twin, *restored) = (None, None);
+            }
+            drained.judge(restored.as_mut().map_or(Ok(()), |copy| copy.follow(&work, effect, &packets, applier)));
+            if let Some(twin) = twin {
+                twin.expect(if is_pull { &[] } else { &packets });
+                for_twin.push((work, digest));
+            }
+            drained.replies.extend(packets);
+            true
+        };
+        let handled = if let Work::Apply(committed) = work {
+            let mut goes_on = |applier: &mut Applier, operation: &Committed, effect: Effect| {
+                check(applier, Work::Apply(operation.clone()), effect) && !pauses
+            };
+            applier.apply(committed, send, &mut goes_on)
+        } else {
+            applier.handle(work.clone(), send).map(|effect| _ = check(applier, work.clone(), effect)).map(|()| true)
+        };
+        // The calls of an operation that has panicked belong to no effect.
+        Observed::of(applier).map(Observed::take_calls);
+        handled
+    }
+
+    /// Gives the twin the operation on which the service has panicked, and later ones. Its workers may
     /// answer later requests, which must get the same answers when the entry is skipped.
     fn overtake_panic(&mut self, work: Work, checkers: &mut Checkers) {
-        let (Some(twin), Work::Apply(committed)) = (&mut self.twin, &work) else { return };
-        checkers.scheduled(committed);
-        twin.follow_halted(work);
+        let (Some(twin), Work::Apply(committed), Some(halt)) = (&mut self.twin, &work, self.applier.halt()) else {
+            return;
+        };
+        for operation in committed.split().filter(|of| (of.index, of.part.position) >= (halt.index, halt.position)) {
+            checkers.scheduled(&operation);
+            twin.follow_halted(Work::Apply(operation));
+        }
     }
 
     /// Lets the twin finish, and checks the answers that it has given behind a panic.
@@ -440,5 +491,5 @@ fn is_from_bundle(work: &Work) -> bool {
         Work::Query { request, .. } | Work::Answer { request } => request,
         _ => return false,
     };
-    request.bundling == Bundling::Member
+    request.bundling != Bundling::Alone
 }

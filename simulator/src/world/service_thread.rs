@@ -5,16 +5,37 @@ use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::applier::Work;
-use hovercraft_core::log::entry::EntryKind;
 use r2p2::Instant;
 
 /// Work that waits for the applier, in order. All times are those of the node's clock.
 #[derive(Default)]
 pub(super) struct ServiceThread {
-    /// Each piece of work, with the time of its arrival and its duration.
-    waiting: VecDeque<(Work, Instant, Duration)>,
+    waiting: VecDeque<Waiting>,
     /// Time at which the service finished its last request.
     free: Instant,
+}
+
+/// A piece of work in the thread. The service executes the operations of a bundle one at a time.
+pub(super) struct Waiting {
+    pub(super) work: Work,
+    pub(super) pace: Pace,
+}
+
+/// The times of a piece of work.
+#[derive(Clone, Copy)]
+pub(super) struct Pace {
+    arrived: Instant,
+    /// Time that the service needs for a request.
+    service_time: Duration,
+    /// Time that the work or its first operation needs.
+    takes: Duration,
+}
+
+impl Pace {
+    /// Returns whether time passes between the operations of a bundle.
+    pub(super) fn pauses(self) -> bool {
+        !self.service_time.is_zero()
+    }
 }
 
 impl ServiceThread {
@@ -30,15 +51,15 @@ impl ServiceThread {
         if service_time.is_zero() && delay.is_zero() && self.waiting.is_empty() {
             return Some(work);
         }
-        let is_request = match &work {
-            Work::Apply(committed) => {
-                let entry = &committed.entry;
-                entry.kind == EntryKind::Request && (!entry.read_only || entry.replier == me)
-            }
-            other => matches!(other, Work::Query { .. }),
-        };
-        self.waiting.push_back((work, now, if is_request { service_time + delay } else { delay }));
+        let takes = if is_request(&work, me) { service_time + delay } else { delay };
+        self.waiting.push_back(Waiting { work, pace: Pace { arrived: now, service_time, takes } });
         None
+    }
+
+    /// Returns the rest of a bundle to the front.
+    pub(super) fn resume(&mut self, mut rest: Waiting, me: NodeId) {
+        rest.pace.takes = if is_request(&rest.work, me) { rest.pace.service_time } else { Duration::ZERO };
+        self.waiting.push_front(rest);
     }
 
     /// Returns whether no work waits.
@@ -48,18 +69,26 @@ impl ServiceThread {
 
     /// Returns when the oldest work is finished, or `FAR_FUTURE` if there is none.
     pub(super) fn due(&self) -> Instant {
-        self.waiting.front().map_or(Instant::FAR_FUTURE, |(_, arrived, takes)| self.free.max(*arrived) + *takes)
+        self.waiting.front().map_or(Instant::FAR_FUTURE, |first| self.free.max(first.pace.arrived) + first.pace.takes)
     }
 
     /// Takes the oldest work if it is finished, together with the time at which it was.
-    pub(super) fn pop(&mut self, now: Instant) -> Option<(Work, Instant)> {
+    pub(super) fn pop(&mut self, now: Instant) -> Option<(Waiting, Instant)> {
         let due = Some(self.due()).filter(|due| *due <= now)?;
-        self.waiting.pop_front().map(|(work, ..)| (work, due))
+        self.waiting.pop_front().map(|first| (first, due))
     }
 
     /// Records that the service has executed a request until `at`. A duplicate never reaches the
     /// service, so it delays no later work.
     pub(super) fn served_until(&mut self, at: Instant) {
         self.free = at;
+    }
+}
+
+/// Returns whether the service of the node `me` executes the work, or its first operation.
+fn is_request(work: &Work, me: NodeId) -> bool {
+    match work {
+        Work::Apply(committed) => committed.operations().advance().is_some_and(|first| first.count_for(me) > 0),
+        other => matches!(other, Work::Query { .. }),
     }
 }

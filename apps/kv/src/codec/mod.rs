@@ -15,56 +15,56 @@ pub const PAGE_MAX: u64 = 10_000;
 
 /// A request of a client. Keys and values are arbitrary bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Request {
+pub enum Request<B = Bytes> {
     /// Returns the value of a key.
     Get {
         /// The key.
-        key: Bytes,
+        key: B,
     },
     /// Sets the value of a key.
     Set {
         /// The key.
-        key: Bytes,
+        key: B,
         /// The new value.
-        value: Bytes,
+        value: B,
     },
     /// Sets the value of a key, and deletes it after some time.
     SetFor {
         /// The key.
-        key: Bytes,
+        key: B,
         /// The new value.
-        value: Bytes,
+        value: B,
         /// Time until the store deletes the value, in whole milliseconds.
         ttl: Duration,
     },
     /// Deletes the value of a key.
     Del {
         /// The key.
-        key: Bytes,
+        key: B,
     },
     /// Sets the value of a key if it has the expected one (compare and swap).
     Cas {
         /// The key.
-        key: Bytes,
+        key: B,
         /// The expected value; `None` if the key must have no value.
-        expect: Option<Bytes>,
+        expect: Option<B>,
         /// The new value.
-        new: Bytes,
+        new: B,
     },
     /// Adds to the value of a key, which must be a decimal number in the form that this request
     /// writes ("+7" and "007" are rejected). A key without a value counts as 0.
     Incr {
         /// The key.
-        key: Bytes,
+        key: B,
         /// The number to add.
         delta: i64,
     },
     /// Returns the pairs in `start..end`, in key order.
     Scan {
         /// First key of the range.
-        start: Bytes,
+        start: B,
         /// First key after the range; `None` for an open end.
-        end: Option<Bytes>,
+        end: Option<B>,
         /// Maximum number of pairs, at least 1.
         limit: u64,
     },
@@ -72,7 +72,7 @@ pub enum Request {
     /// session ends. Each client watches one prefix: another request replaces it.
     Watch {
         /// The prefix; all keys if it is empty.
-        prefix: Bytes,
+        prefix: B,
     },
     /// Returns the [usage](Response::Usage) of the store, and may set its quota first.
     ///
@@ -200,7 +200,7 @@ impl Request {
             [GET, a, b, c, d, ref key @ ..] => {
                 key.len() == u32::from_be_bytes([a, b, c, d]) as usize && key.len() <= KEY_MAX
             }
-            [SCAN, ..] => Self::decode(&Bytes::copy_from_slice(bytes)).is_ok(),
+            [SCAN, ..] => Request::read(bytes).is_ok(),
             [GET_QUOTA] => true,
             _ => false,
         }
@@ -237,9 +237,9 @@ impl Request {
                 to.u8(SET_FOR).part(key).part(value).u64(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
             }
             Self::Del { key } => to.u8(DEL).part(key),
-            Self::Cas { key, expect, new } => to.u8(CAS).part(key).option(expect.as_ref()).part(new),
+            Self::Cas { key, expect, new } => to.u8(CAS).part(key).option(expect.as_deref()).part(new),
             Self::Incr { key, delta } => to.u8(INCR).part(key).u64(*delta as u64),
-            Self::Scan { start, end, limit } => to.u8(SCAN).part(start).option(end.as_ref()).u64(*limit),
+            Self::Scan { start, end, limit } => to.u8(SCAN).part(start).option(end.as_deref()).u64(*limit),
             Self::Watch { prefix } => to.u8(WATCH).part(prefix),
             Self::Quota { bytes: None } => to.u8(GET_QUOTA),
             Self::Quota { bytes: Some(bytes) } => to.u8(SET_QUOTA).u64(*bytes),
@@ -251,7 +251,17 @@ impl Request {
     /// # Errors
     /// The first invalid field, or a key or value that exceeds its limit.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        let mut from = bytes.clone();
+        Self::read(bytes.clone())
+    }
+}
+
+impl<B> Request<B> {
+    /// Decodes a request whose fields are parts of `from`.
+    #[inline]
+    pub(super) fn read(mut from: B) -> Result<Self, CodecError>
+    where
+        B: Field,
+    {
         let request = match from.try_get_u8()? {
             GET => Self::Get { key: take_key(&mut from)? },
             SET => Self::Set { key: take_key(&mut from)?, value: take_value(&mut from)? },
@@ -285,18 +295,23 @@ impl Response {
         collect(|to| self.write(to))
     }
 
+    /// Like [`write`](Self::write) for [`Value`](Self::Value), with a borrowed value.
+    pub(super) fn write_value(value: Option<&[u8]>, to: impl FnMut(&[u8])) {
+        Encoder(to).u8(VALUE).option(value);
+    }
+
     /// Passes the encoded response to `to`, in pieces.
     pub(super) fn write(&self, to: impl FnMut(&[u8])) {
         let to = Encoder(to);
         match self {
-            Self::Value(value) => to.u8(VALUE).option(value.as_ref()),
+            Self::Value(value) => to.u8(VALUE).option(value.as_deref()),
             Self::Stored => to.u8(STORED),
             Self::Deleted(existed) => to.u8(DELETED).u8(u8::from(*existed)),
             Self::Swapped => to.u8(SWAPPED),
-            Self::Mismatch(found) => to.u8(MISMATCH).option(found.as_ref()),
+            Self::Mismatch(found) => to.u8(MISMATCH).option(found.as_deref()),
             Self::Number(sum) => to.u8(NUMBER).u64(*sum as u64),
             Self::Page(Page { pairs, next }) => {
-                let head = to.u8(PAGE).option(next.as_ref()).u32(pairs.len() as u32);
+                let head = to.u8(PAGE).option(next.as_deref()).u32(pairs.len() as u32);
                 pairs.iter().fold(head, |encoder, (key, value)| encoder.part(key).part(value))
             }
             Self::Watching => to.u8(WATCHING),
@@ -421,7 +436,7 @@ impl<F: FnMut(&[u8])> Encoder<F> {
         self
     }
 
-    fn option(self, part: Option<&Bytes>) -> Self {
+    fn option(self, part: Option<&[u8]>) -> Self {
         match part {
             Some(part) => self.u8(1).part(part),
             None => self.u8(0),
@@ -435,7 +450,26 @@ impl From<TryGetError> for CodecError {
     }
 }
 
-fn take_flag(from: &mut Bytes) -> Result<bool, CodecError> {
+/// Bytes from which a field can be split off without a copy.
+pub(super) trait Field: Buf + Sized {
+    fn split_front(&mut self, len: usize) -> Self;
+}
+
+impl Field for Bytes {
+    fn split_front(&mut self, len: usize) -> Self {
+        self.split_to(len)
+    }
+}
+
+impl Field for &[u8] {
+    fn split_front(&mut self, len: usize) -> Self {
+        let front;
+        (front, *self) = self.split_at(len);
+        front
+    }
+}
+
+fn take_flag(from: &mut impl Buf) -> Result<bool, CodecError> {
     match from.try_get_u8()? {
         0 => Ok(false),
         1 => Ok(true),
@@ -443,29 +477,32 @@ fn take_flag(from: &mut Bytes) -> Result<bool, CodecError> {
     }
 }
 
-fn take(from: &mut Bytes) -> Result<Bytes, CodecError> {
+#[inline]
+fn take<B: Field>(from: &mut B) -> Result<B, CodecError> {
     let len = from.try_get_u32()? as usize;
     if len > from.remaining() {
         return Err(CodecError::Truncated);
     }
-    Ok(from.split_to(len))
+    Ok(from.split_front(len))
 }
 
-fn take_option(from: &mut Bytes) -> Result<Option<Bytes>, CodecError> {
+fn take_option<B: Field>(from: &mut B) -> Result<Option<B>, CodecError> {
     if take_flag(from)? { take(from).map(Some) } else { Ok(None) }
 }
 
-fn take_key(from: &mut Bytes) -> Result<Bytes, CodecError> {
+#[inline]
+fn take_key<B: Field>(from: &mut B) -> Result<B, CodecError> {
     let key = take(from)?;
-    if key.len() > KEY_MAX { Err(CodecError::KeyTooLong(key.len())) } else { Ok(key) }
+    if key.remaining() > KEY_MAX { Err(CodecError::KeyTooLong(key.remaining())) } else { Ok(key) }
 }
 
-fn take_value(from: &mut Bytes) -> Result<Bytes, CodecError> {
+#[inline]
+fn take_value<B: Field>(from: &mut B) -> Result<B, CodecError> {
     let value = take(from)?;
-    if value.len() > VALUE_MAX { Err(CodecError::ValueTooLong(value.len())) } else { Ok(value) }
+    if value.remaining() > VALUE_MAX { Err(CodecError::ValueTooLong(value.remaining())) } else { Ok(value) }
 }
 
-fn end(from: &Bytes) -> Result<(), CodecError> {
+fn end(from: &impl Buf) -> Result<(), CodecError> {
     if from.has_remaining() { Err(CodecError::TrailingBytes(from.remaining())) } else { Ok(()) }
 }
 

@@ -41,6 +41,8 @@ pub(super) struct Answering {
 struct Responder {
     alone: Responses,
     shared: SharedResponse,
+    /// Whether the last answer in `shared` is a reply of the present work.
+    is_continued: bool,
     /// An address that the present entry states, and the one at which this node reaches it.
     detour: Option<(Address, Address)>,
 }
@@ -124,6 +126,7 @@ impl Answering {
             responses: Responder {
                 alone: Responses::new(packet_max),
                 shared: SharedResponse::new(packet_max),
+                is_continued: false,
                 detour: None,
             },
             feedback: Outbox::new(config.feedback_epoch),
@@ -145,10 +148,10 @@ impl Answering {
         self.origin
     }
 
-    /// Sets the timing of the request that is answered next.
+    /// Begins work whose answers state this timing.
     #[inline]
     pub(super) fn set_timing(&mut self, timing: Option<Timing>) {
-        self.origin.timing = timing;
+        (self.origin.timing, self.responses.is_continued) = (timing, false);
     }
 
     /// Epoch of the membership that answers name.
@@ -173,11 +176,13 @@ impl Answering {
     }
 
     /// The address that [`translate`](Self::translate) has noted for the entry at `index`.
+    #[inline]
     pub(super) fn translation(&self, index: LogIndex) -> Option<Address> {
         (self.translated.0 == index).then_some(self.translated.1)
     }
 
     /// Sends the packets for the first address to the second one, until the next call.
+    #[inline]
     pub(super) fn set_detour(&mut self, detour: Option<(Address, Address)>) {
         self.responses.detour = detour;
     }
@@ -189,12 +194,14 @@ impl Answering {
     }
 
     /// Empties the buffer for the service's reply, and returns it.
+    #[inline]
     pub(super) fn new_reply(&mut self) -> &mut Reply {
         self.reply.clear();
         &mut self.reply
     }
 
     /// Answers `request` with the reply in the buffer. The entry at `index` has executed it.
+    #[inline]
     pub(super) fn send_reply(
         &mut self,
         request: &RequestHead,
@@ -202,7 +209,15 @@ impl Answering {
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        respond(&mut self.responses, self.origin, request, &Answer::of_reply(index, &self.reply), counters, send);
+        let (answer, responses) = (Answer::of_reply(index, &self.reply), &mut self.responses);
+        if responses.is_continued
+            && let Some(session) = request.session
+            && responses.shared.push_alike((request.rid, session.seq), answer.status, answer.body)
+        {
+            counters.replies_sent += 1;
+        } else {
+            responses.is_continued = respond(responses, self.origin, request, &answer, counters, send);
+        }
     }
 
     /// Sends an answer to the client of `request`.
@@ -227,6 +242,7 @@ impl Answering {
         send: &mut Transmit<'_>,
     ) {
         respond(&mut self.responses, origin, request, answer, counters, send);
+        self.responses.is_continued = false;
     }
 
     /// Sends the packets that a client has pulled, of the answer from the entry at `index`.
@@ -261,6 +277,7 @@ impl Answering {
 
     /// Records that the group has finished a request: it was answered, or has no answer. The
     /// gateway can then give its credit to another request (protocol.md §9).
+    #[inline]
     pub(super) fn finished(&mut self, request: &RequestHead) {
         if !self.forwarders.is_empty() {
             self.feedback.answered(Feedback { rid: request.rid, client: request.client });
@@ -294,7 +311,7 @@ impl Answering {
     }
 }
 
-/// Sends an answer to the client of `request`.
+/// Sends an answer to the client of `request`. Returns whether it waits for others of its bundle.
 ///
 /// A sessionless client gets the format of the C implementation, which cannot express a status.
 /// So it receives successful replies only. A DROP would tell it that its only copy was
@@ -306,11 +323,11 @@ fn respond(
     answer: &Answer<'_>,
     counters: &mut ApplierCounters,
     send: &mut Transmit<'_>,
-) {
+) -> bool {
     let extensions = match (request.session, answer.status) {
         (None, Some(_)) => {
             counters.replies_withheld += 1;
-            return;
+            return false;
         }
         (None, None) => request.name(),
         (Some(_), status) => Extensions {
@@ -327,21 +344,27 @@ fn respond(
     counters.replies_sent += 1;
     let (to, rid) = (responses.route(request.client), request.rid);
     if request.bundling == Bundling::Member && responses.shared.push((to, rid), &extensions, answer.body, send) {
-        return;
+        return true;
     }
     responses.alone.send(rid, extensions, answer.body, &mut |packet| send(to, packet)).expect(FITS);
     counters.replies_evicted = responses.alone.evicted();
+    false
 }
 
 /// Replaces a reply that the service has made too long by an error message, and counts refusals.
-#[inline]
+#[inline(always)]
 pub(super) fn finish_reply(reply: &mut Reply, counters: &mut ApplierCounters) {
     counters.requests_refused += u64::from(reply.refused());
     if reply.overflowed() {
-        // Not the status TOO LARGE, which says that the request was not executed.
-        counters.replies_too_long += 1;
-        reply.fail(&format!("executed, but the reply is longer than the limit of {} bytes", reply.remaining()));
+        fail_too_long(reply, counters);
     }
+}
+
+#[cold]
+fn fail_too_long(reply: &mut Reply, counters: &mut ApplierCounters) {
+    // Not the status TOO LARGE, which says that the request was not executed.
+    counters.replies_too_long += 1;
+    reply.fail(&format!("executed, but the reply is longer than the limit of {} bytes", reply.remaining()));
 }
 
 /// The status with which a reply is sent and cached; `None` for success.

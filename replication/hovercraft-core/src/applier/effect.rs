@@ -131,6 +131,7 @@ r2p2::counters! {
 }
 
 impl ApplierCounters {
+    #[inline(always)]
     pub(super) fn count(&mut self, effect: Effect) {
         let counter = match effect {
             Effect::TermStart | Effect::Membership | Effect::Settings | Effect::Upkeep => return,

@@ -36,12 +36,12 @@ use std::io::Read;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use r2p2::Address;
 use r2p2::wire::{ReplyStatus, Session};
+use r2p2::{Address, Handle};
 
 pub use crate::applier::digests::StateDigest;
 use crate::id::{LogIndex, NodeId};
-use crate::log::entry::{Entry, EntryKind, RequestHead};
+use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::log::upkeep::Upkeep;
 use crate::membership::Membership;
@@ -66,19 +66,23 @@ use replicated::{Replicated, Turn};
 pub use scheduler::{Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time};
 use scheduler::{Lender, Next, Retired, Scheduler, Started};
 pub use unacknowledged::MESSAGE_BYTES_MAX;
-pub use work::{Committed, Part, Work};
+pub use work::{Committed, Operations, Part, SLICE, Work};
 
 /// The driver's function that sends a packet to an address. The driver must
 /// [`stamp`](r2p2::wire::stamp) each packet when it leaves.
 pub type Transmit<'a> = dyn FnMut(Address, Bytes) + 'a;
+
+/// The driver's function that sees each executed operation with its effect, and returns whether the
+/// applier may go on with the bundle. It must not pass work to the applier.
+pub type GoesOn<'a> = dyn FnMut(&mut Applier, &Committed, Effect) -> bool + 'a;
 
 /// A service with its session table, at one index of the log.
 ///
 /// It takes the node core's [`Work`] in order. It never waits, reads no clock and opens no socket:
 /// it passes packets to the `send` function of each call.
 ///
-/// A driver without worker threads only calls [`handle`](Self::handle). One with workers repeats
-/// three things:
+/// A driver without worker threads only calls [`handle`](Self::handle), or [`apply`](Self::apply)
+/// if it wants to pause within bundles. One with workers repeats three things:
 ///
 /// - It asks [`route`](Self::route) about its oldest work, and obeys.
 /// - If it has no work, or the work must wait, it calls [`step`](Self::step). When that returns
@@ -101,6 +105,15 @@ pub struct Applier {
     table_growth: u64,
     /// See [`ApplierConfig::rounds_after`].
     rounds_after: Option<u64>,
+}
+
+/// The facts that all operations of a request share.
+struct Shared {
+    /// Whether this node answers them.
+    is_replier: bool,
+    /// Their session, if it is open.
+    session: Option<Handle>,
+    context: QueryContext,
 }
 
 impl Applier {
@@ -151,11 +164,11 @@ impl Applier {
     }
 
     /// Executes one piece of work. It calls `send(to, packet)` for every packet to a client, in
-    /// order.
+    /// order. The effect of a bundle is that of its last operation.
     ///
     /// # Errors
     /// The service panicked while it applied an entry. The entry does not count as applied, and no
-    /// reply of the service was sent for it. The service's state is unspecified, so the applier
+    /// reply of the service was sent for that operation. The service's state is unspecified, so the applier
     /// ignores all work until a [`Work::Reset`] or a snapshot (protocol.md §7.9).
     ///
     /// # Panics
@@ -169,8 +182,14 @@ impl Applier {
             return Ok(self.count(Effect::Halted));
         }
         Ok(match work {
-            Work::Apply(ref committed) => {
-                return self.apply(committed, self.answering.translation(committed.index), None, send);
+            Work::Apply(mut committed) => {
+                let mut last = Effect::Halted;
+                let mut note = |_: &mut Self, _: &Committed, effect| {
+                    last = effect;
+                    true
+                };
+                while !self.apply(&mut committed, send, &mut note)? {}
+                last
             }
             Work::Query { ref request, ref body, .. } => {
                 self.answering.set_timing(work.timing());
@@ -228,6 +247,33 @@ impl Applier {
         })
     }
 
+    /// Executes the operations of the next entry, until `goes_on` returns false or the service has
+    /// completed all requests that it has [begun](Self::look_ahead).
+    ///
+    /// Returns whether the work is complete. Otherwise `committed` is the rest of the bundle, which
+    /// must be the next work. A halted applier ignores the work.
+    ///
+    /// # Errors
+    /// As for [`handle`](Self::handle).
+    ///
+    /// # Panics
+    /// As for [`handle`](Self::handle).
+    pub fn apply(
+        &mut self,
+        committed: &mut Committed,
+        send: &mut Transmit<'_>,
+        goes_on: &mut GoesOn<'_>,
+    ) -> Result<bool, ApplyPanic> {
+        if !self.health.is_sound() {
+            assert!(!self.health.is_broken(), "an applier cannot go on after an error");
+            self.count(Effect::Halted);
+            return Ok(true);
+        }
+        let next = self.execute(committed, self.answering.translation(committed.index), None, send, goes_on)?;
+        committed.part.position = next.unwrap_or(committed.part.position);
+        Ok(next.is_none())
+    }
+
     /// Sends the answers that wait for others of their bundle, and the feedback to gateways and
     /// routers. The driver calls it after each batch of work, and before it reports the applied index.
     pub fn flush(&mut self, send: &mut Transmit<'_>) {
@@ -254,69 +300,134 @@ impl Applier {
         if !self.store().is_some_and(|store| store.is_cold()) || !self.health.is_sound() {
             return;
         }
-        let is_executed = |of: &Committed| !of.entry.read_only || of.entry.replier == self.me && !of.replayed;
         for work in upcoming {
-            let body = match work {
-                Work::Apply(of) if of.entry.kind == EntryKind::Request && is_executed(of) => &of.body,
-                Work::Query { body, .. } => body,
-                _ => continue,
-            };
-            _ = catch(|| self.service().prefetch(body));
+            match work {
+                Work::Apply(committed) if committed.entry.kind == EntryKind::Request => {
+                    let is_executed =
+                        |of: &Committed| !of.entry.read_only || of.entry.replier == self.me && !of.replayed;
+                    for operation in committed.split().filter(is_executed) {
+                        _ = catch(|| self.service().prefetch(&operation.body));
+                    }
+                }
+                Work::Query { body, .. } => _ = catch(|| self.service().prefetch(body)),
+                _ => {}
+            }
         }
     }
 
-    /// Applies the next entry, and halts if the service panics.
+    /// Executes operations of the next entry, and halts if the service panics. Returns the position of
+    /// the next one, if any is left.
     ///
     /// `translated` is the address at which this node reaches the entry's client, if the entry
-    /// states another. `started` is set if a job has already executed the entry's request.
-    fn apply(
+    /// states another. `started` is set if a job has already executed the only operation.
+    fn execute(
         &mut self,
         committed: &Committed,
         translated: Option<Address>,
         started: Option<Started>,
         send: &mut Transmit<'_>,
-    ) -> Result<Effect, ApplyPanic> {
-        let (stated, growth) = (committed.entry.request.client, scope::growth());
-        let executed = match translated {
-            None => self.execute_entry(committed, started, send),
-            Some(seen) => {
-                self.answering.set_detour(Some((stated, seen)));
-                let executed = self.execute_entry(committed, started, send);
-                self.answering.set_detour(None);
-                executed
-            }
-        };
-        self.table_growth += scope::growth() - growth;
-        executed.map_err(|panic| {
-            let is_in_timer = panic.cause == Cause::Timer;
-            self.health.panicked(Halt { index: committed.index, position: committed.part.position, is_in_timer });
-            ApplyPanic::new(committed, panic)
-        })
-    }
-
-    fn execute_entry(
-        &mut self,
-        committed: &Committed,
-        started: Option<Started>,
-        send: &mut Transmit<'_>,
-    ) -> Result<Effect, Panic> {
+        goes_on: &mut GoesOn<'_>,
+    ) -> Result<Option<u8>, ApplyPanic> {
         let Committed { index, ref entry, ref body, replayed, part, .. } = *committed;
-        let entry = if replayed { &Entry { replier: NodeId::NONE, ..*entry } } else { entry };
-        let is_replier = entry.replier == self.me;
-        if is_replier {
-            self.answering.set_timing(committed.timing());
-        }
-        let time = self.replicated.begin_entry(index, entry.time);
         if entry.is_request() {
             assert_eq!(body.len(), entry.request.body_len as usize, "entry {index} comes without its body");
         }
-        let turn = Turn { index, time, is_skipped: self.health.skips_callbacks(index) };
-        if part.position == 0 {
-            self.replicated.call_back(turn, &mut self.counters)?;
+        let (is_replier, growth) = (entry.replier == self.me && !replayed, scope::growth());
+        if is_replier {
+            self.answering.set_timing(committed.timing());
         }
-        let effect = match entry.kind {
-            EntryKind::Request => self.admit((turn, part), entry, body, started, send)?,
-            EntryKind::SessionOpen => self.open_session(turn, entry, body, send)?,
+        self.answering.set_detour(translated.map(|seen| (entry.request.client, seen)));
+        let time = self.replicated.begin_entry(index, entry.time);
+        let turn = Turn { index, time, is_skipped: self.health.skips_callbacks(index) };
+        let called = if part.position == 0 { self.replicated.call_back(turn, &mut self.counters) } else { Ok(()) };
+        let executed = match called {
+            Ok(()) if entry.kind == EntryKind::Request => {
+                let context = self.replicated.context(0, time, self.sessions().caller(&entry.request));
+                let shared = Shared { is_replier, session: self.replicated.enter(index, &entry.request), context };
+                self.execute_operations(shared, committed, started, send, goes_on)
+            }
+            called => match called.and_then(|()| self.execute_other(turn, is_replier, committed, send)) {
+                Ok(effect) => {
+                    self.conclude(is_replier, committed, effect, send);
+                    goes_on(self, committed, effect);
+                    Ok(None)
+                }
+                Err(panic) => Err(self.halt_at(committed, panic)),
+            },
+        };
+        self.answering.set_detour(None);
+        self.table_growth += scope::growth() - growth;
+        executed
+    }
+
+    /// The loop over the operations of a request. Returns the position of the next one, if any is left.
+    #[inline(never)]
+    fn execute_operations(
+        &mut self,
+        mut shared: Shared,
+        committed: &Committed,
+        mut started: Option<Started>,
+        send: &mut Transmit<'_>,
+        goes_on: &mut GoesOn<'_>,
+    ) -> Result<Option<u8>, ApplyPanic> {
+        let mut operations = committed.operations();
+        loop {
+            let operation = operations.advance().expect("an entry ends with its last operation");
+            let effect = match self.replicated.admit(shared.session, &operation.entry) {
+                Admission::Execute if !operation.entry.is_refused() => {
+                    self.execute_request(&mut shared, operation, &mut started, send)?
+                }
+                admission => {
+                    assert!(started.is_none(), "entry {} has started, but its session refuses it", operation.index);
+                    self.decline(admission, shared.is_replier, operation, send)
+                }
+            };
+            self.conclude(shared.is_replier, operation, effect, send);
+            let pauses = !goes_on(self, operation, effect);
+            if operation.part.is_last || committed.entry.request.bundling == Bundling::Member {
+                return Ok(None);
+            }
+            if pauses || self.pipeline.wants_requests(self.replicated.number()) {
+                return Ok(Some(operation.part.position + 1));
+            }
+        }
+    }
+
+    /// Posts the messages that an operation or another entry has caused, and counts it as executed.
+    #[inline(always)]
+    fn conclude(&mut self, is_replier: bool, done: &Committed, effect: Effect, send: &mut Transmit<'_>) {
+        if self.replicated.has_new_messages() {
+            let deliver: &mut replicated::Deliver<'_> =
+                &mut |message, to| self.answering.send_message(message, to, send);
+            self.replicated.post(done.index, &mut self.counters, is_replier.then_some(deliver));
+        }
+        if is_replier && done.entry.is_request() && !mutated!(FeedbackForgotten) {
+            self.answering.finished(&done.entry.request);
+        }
+        self.replicated.end_part(done.part);
+        self.count(effect);
+    }
+
+    /// Halts, because the service has panicked on an operation, or on the timers before it.
+    #[cold]
+    fn halt_at(&mut self, operation: &Committed, panic: Panic) -> ApplyPanic {
+        let is_in_timer = panic.cause == Cause::Timer;
+        self.health.panicked(Halt { index: operation.index, position: operation.part.position, is_in_timer });
+        ApplyPanic::new(operation, panic)
+    }
+
+    /// Executes an entry that is no request for the service.
+    #[inline(never)]
+    fn execute_other(
+        &mut self,
+        turn: Turn,
+        is_replier: bool,
+        Committed { entry, body, .. }: &Committed,
+        send: &mut Transmit<'_>,
+    ) -> Result<Effect, Panic> {
+        Ok(match entry.kind {
+            EntryKind::Request => unreachable!("the caller admits requests"),
+            EntryKind::SessionOpen => self.open_session(turn, is_replier, entry, body, send)?,
             EntryKind::Upkeep => self.update_clock_and_sessions(turn, is_replier, body, send)?,
             EntryKind::TermStart => Effect::TermStart,
             EntryKind::Membership => {
@@ -326,51 +437,28 @@ impl Applier {
             EntryKind::Settings => {
                 let settings = Settings::parse(body).expect("the node core has parsed the settings");
                 let former = Arc::clone(&self.settings().service);
-                self.replicated.change_settings(index, settings)?;
+                self.replicated.change_settings(turn.index, settings)?;
                 self.answering.follow(self.replicated.settings());
                 self.replicated.judge_sessions(turn, &former)?;
                 self.replicated.close_sessions(turn, &mut self.counters)?;
                 Effect::Settings
             }
-        };
-        if self.replicated.has_new_messages() {
-            let deliver: &mut replicated::Deliver<'_> =
-                &mut |message, to| self.answering.send_message(message, to, send);
-            self.replicated.post(index, &mut self.counters, is_replier.then_some(deliver));
-        }
-        if is_replier && entry.is_request() && !mutated!(FeedbackForgotten) {
-            self.answering.finished(&entry.request);
-        }
-        self.replicated.end_part(part);
-        Ok(self.count(effect))
+        })
     }
 
-    /// Executes the request of an entry, unless its session refuses it.
-    fn admit(
-        &mut self,
-        (turn, part): (Turn, Part),
-        entry: &Entry,
-        body: &Bytes,
-        started: Option<Started>,
-        send: &mut Transmit<'_>,
-    ) -> Result<Effect, Panic> {
-        let admission = match entry.request.session {
-            None => Admission::Execute,
-            Some(session) => self.replicated.admit(turn.index, entry, session),
-        };
-        let (request, is_replier) = (&entry.request, entry.replier == self.me);
-        let effect = match admission {
-            Admission::Execute if entry.is_refused() && request.is_refused => {
-                self.refuse(turn.index, entry, refusal::OF_PANIC, send)
-            }
-            Admission::Execute if entry.is_forbidden() => {
+    /// Answers a request that the service does not get.
+    #[cold]
+    fn decline(&mut self, admission: Admission, is_replier: bool, of: &Committed, send: &mut Transmit<'_>) -> Effect {
+        let (index, request) = (of.index, &of.entry.request);
+        match admission {
+            Admission::Execute if request.is_refused => self.refuse(is_replier, of, refusal::OF_PANIC, send),
+            Admission::Execute => {
                 self.counters.writes_forbidden += 1;
                 let standing = request.session.map(|session| self.sessions().standing(session.client));
                 let reason = refusal::of_reader(standing.unwrap_or_default(), &self.settings().service);
-                self.refuse(turn.index, entry, &reason, send)
+                self.refuse(is_replier, of, &reason, send)
             }
-            Admission::Refuse => self.refuse(turn.index, entry, &refusal::of_misfit(&self.settings().service), send),
-            Admission::Execute => return self.execute_request((turn, part), entry, body, started, send),
+            Admission::Refuse => self.refuse(is_replier, of, &refusal::of_misfit(&self.settings().service), send),
             Admission::Duplicate(remembered) => {
                 if is_replier {
                     let answer = Answer::of_duplicate(&remembered, &mut self.counters);
@@ -380,7 +468,7 @@ impl Applier {
             }
             Admission::Expired => {
                 if is_replier {
-                    let answer = Answer::empty(Some(turn.index), Some(ReplyStatus::Expired));
+                    let answer = Answer::empty(Some(index), Some(ReplyStatus::Expired));
                     self.answering.send(request, &answer, &mut self.counters, send);
                 }
                 Effect::Expired
@@ -392,19 +480,17 @@ impl Applier {
                 Effect::AboveWindow
             }
             Admission::BelowWindow => Effect::BelowWindow,
-        };
-        assert!(started.is_none(), "entry {} has started, but its session refuses it", turn.index);
-        Ok(effect)
+        }
     }
 
     /// Refuses an admitted request. The session keeps the refusal as the reply of the operation,
     /// so that no retransmission is executed after the cause is gone.
-    #[cold]
-    fn refuse(&mut self, index: LogIndex, entry: &Entry, reason: &str, send: &mut Transmit<'_>) -> Effect {
+    fn refuse(&mut self, is_replier: bool, of: &Committed, reason: &str, send: &mut Transmit<'_>) -> Effect {
+        let Committed { index, ref entry, .. } = *of;
         let reply = self.answering.new_reply();
         reply.refuse(reason);
         self.replicated.record_reply(index, entry.request.session, reply);
-        if entry.replier == self.me {
+        if is_replier {
             self.answering.send_reply(&entry.request, index, &mut self.counters, send);
         }
         Effect::Refused
@@ -412,41 +498,39 @@ impl Applier {
 
     /// Executes an admitted request, or takes its results from the job that has executed it. Caches
     /// the reply to a write, and answers the client if this node is the replier.
+    #[inline(always)]
     fn execute_request(
         &mut self,
-        (Turn { index, time, .. }, part): (Turn, Part),
-        entry: &Entry,
-        body: &Bytes,
-        started: Option<Started>,
+        Shared { is_replier, context, .. }: &mut Shared,
+        operation: &Committed,
+        started: &mut Option<Started>,
         send: &mut Transmit<'_>,
-    ) -> Result<Effect, Panic> {
-        let is_replier = entry.replier == self.me;
-        if entry.read_only && !is_replier {
+    ) -> Result<Effect, ApplyPanic> {
+        let Committed { index, ref entry, ref body, part, .. } = *operation;
+        if entry.read_only && !*is_replier {
             return Ok(Effect::ReadElsewhere);
         }
-        let context =
-            self.replicated.context(self.replicated.number() + 1, time, self.sessions().caller(&entry.request));
+        self.replicated.renumber(context);
         // A job has answered its client when it was complete.
-        let answers = is_replier && started.is_none();
+        let answers = *is_replier && started.is_none();
         let mut effect = if entry.read_only { Effect::Queried } else { Effect::Wrote };
         let reply = self.answering.new_reply();
-        match started {
-            Some(Started::Read) => {}
-            Some(Started::Write(mut job)) => {
+        if started.is_some() {
+            if let Some(Started::Write(mut job)) = started.take() {
                 self.table_growth += job.table_growth();
                 let executed = job.retire(&mut self.replicated, reply);
                 self.scheduler.recycle(job);
-                executed?;
+                if let Err(panic) = executed {
+                    return Err(self.halt_at(operation, panic));
+                }
             }
-            None if self.health.skips_operation(index, part.position) => {
-                tracing::warn!(index, identity = ?entry.request.identity, "entry skipped by decision of the operator");
-                reply.fail("the request was skipped by decision of the operator");
-                effect = Effect::Skipped;
-            }
-            None if entry.read_only => {
-                query(self.replicated.service(), (index, &context), body, reply, &mut self.counters)
-            }
-            None => self.replicated.write(context, body, reply)?,
+        } else if self.health.skips_operation(index, part.position) {
+            skip(operation, reply);
+            effect = Effect::Skipped;
+        } else if entry.read_only {
+            query(self.replicated.service(), (index, context), body, reply, &mut self.counters)
+        } else if let Err(panic) = self.replicated.write(*context, body, reply) {
+            return Err(self.halt_at(operation, panic));
         }
         answering::finish_reply(reply, &mut self.counters);
         if !entry.read_only || mutated!(ReadChangesState) {
@@ -463,6 +547,7 @@ impl Applier {
     fn open_session(
         &mut self,
         turn: Turn,
+        is_replier: bool,
         entry: &Entry,
         introduction: &[u8],
         send: &mut Transmit<'_>,
@@ -470,9 +555,7 @@ impl Applier {
         let (standing, difference) = Standing::of(introduction, &self.settings().service);
         let client = self.replicated.open_session(turn.index, entry, standing);
         self.counters.sessions_of_other_services += u64::from(!standing.fits());
-        if entry.replier == self.me
-            && let Some(nonce) = entry.request.session
-        {
+        if is_replier && let Some(nonce) = entry.request.session {
             let request = RequestHead { session: Some(Session { client, ..nonce }), ..entry.request };
             let Settings { ref service, reply_max, .. } = *self.settings();
             let objection =
@@ -558,6 +641,7 @@ impl Applier {
         self.count(Effect::AnsweredAgain)
     }
 
+    #[inline(always)]
     fn count(&mut self, effect: Effect) -> Effect {
         self.counters.count(effect);
         effect
@@ -619,10 +703,12 @@ impl Applier {
         let Retired { ticket, cost, work, translated, started } = self.scheduler.pop();
         let step = if started.is_some() { Step::Retired } else { Step::Executed(ticket, cost) };
         match work {
-            Work::Query { .. } if started.is_some() => self.count(Effect::Queried),
-            Work::Apply(committed) if self.health.is_sound() => self.apply(&committed, translated, started, send)?,
-            work => self.handle(work, send)?,
-        };
+            Work::Query { .. } if started.is_some() => _ = self.count(Effect::Queried),
+            Work::Apply(operation) if self.health.is_sound() => {
+                self.execute(&operation, translated, started, send, &mut |_, _, _| true)?;
+            }
+            work => _ = self.handle(work, send)?,
+        }
         Ok(step)
     }
 
@@ -850,6 +936,13 @@ impl Applier {
     pub fn sessions(&self) -> &SessionTable {
         self.replicated.sessions()
     }
+}
+
+/// Writes the reply to an operation that an operator has excluded.
+#[cold]
+fn skip(Committed { index, entry, .. }: &Committed, reply: &mut Reply) {
+    tracing::warn!(index, identity = ?entry.request.identity, "entry skipped by decision of the operator");
+    reply.fail("the request was skipped by decision of the operator");
 }
 
 /// Lets the service execute a read. A panic becomes an error reply.

@@ -65,8 +65,9 @@ impl Pipeline {
         let due = replicated.agenda().due;
         let mut time = replicated.sessions().time();
         let mut earlier: Vec<Session> = Vec::new();
-        for (work, number) in upcoming.take(self.depth).zip(replicated.number() + 1..) {
-            let &Work::Apply(Committed { index, ref entry, ref body, replayed, .. }) = work else { return };
+        let entries = upcoming.map_while(|work| if let Work::Apply(entry) = work { Some(entry) } else { None });
+        for (operation, number) in entries.flat_map(Committed::split).take(self.depth).zip(replicated.number() + 1..) {
+            let Committed { index, ref entry, ref body, replayed, .. } = operation;
             time = time.max(entry.time);
             if entry.kind != EntryKind::Request || entry.is_refused() || health.skips(index) || time >= due {
                 return;

@@ -4,7 +4,7 @@ use std::io::Read;
 
 use bytes::Bytes;
 use r2p2::wire::{Receipt, Session, SessionTerms};
-use r2p2::{Address, Instant};
+use r2p2::{Address, Handle, Instant};
 
 use super::answering::status_of;
 use super::digests::StateDigest;
@@ -197,8 +197,19 @@ impl Replicated {
     pub(super) fn context(&self, number: u64, now: Instant, caller: Caller) -> QueryContext {
         // Without a log (mode `unreplicated`) the version of the program is in force.
         let version = if self.has_log() { self.settings.service_version() } else { self.program };
-        let seed = mix(&[self.settings.seed, number]);
+        let seed = self.seed(number);
         QueryContext { index: number, now, version, seed, caller, clock: self.clock, history: self.numbering.history() }
+    }
+
+    /// Makes the context of an operation that of the next one in its bundle.
+    #[inline(always)]
+    pub(super) fn renumber(&self, context: &mut QueryContext) {
+        (context.index, context.seed) = (self.number() + 1, self.seed(self.number() + 1));
+    }
+
+    #[inline]
+    fn seed(&self, number: u64) -> u64 {
+        mix(&[self.settings.seed, number])
     }
 
     /// Whether a log entry has set the settings.
@@ -217,6 +228,7 @@ impl Replicated {
 
     /// Ends what [`begin_entry`](Self::begin_entry) has begun. The entry is applied with its last
     /// part.
+    #[inline]
     pub(super) fn end_part(&mut self, part: Part) {
         if part.is_last || !mutated!(BundleSharesIndex) {
             self.numbering.advance();
@@ -366,10 +378,20 @@ impl Replicated {
         self.settings_hash = if self.has_log() { mix_bytes(&self.settings.emit()) } else { 0 };
     }
 
-    /// Decides whether the request of the entry at `index` is executed, and marks it in its
-    /// session.
-    pub(super) fn admit(&mut self, index: LogIndex, entry: &Entry, session: Session) -> Admission {
-        self.sessions.admit(session, index, entry.time, entry.read_only, (entry.request.client, entry.request.key))
+    /// Marks the session of a request as used by the entry at `index`. Returns it, unless it is unknown.
+    pub(super) fn enter(&mut self, index: LogIndex, request: &RequestHead) -> Option<Handle> {
+        self.sessions.enter(request.session?, index, (request.client, request.key))
+    }
+
+    /// Decides whether an operation is executed, and marks it in the session that its entry has
+    /// [entered](Self::enter).
+    #[inline(always)]
+    pub(super) fn admit(&mut self, entered: Option<Handle>, entry: &Entry) -> Admission {
+        match (entry.request.session, entered) {
+            (Some(Session { seq, .. }), Some(session)) => self.sessions.admit_in(session, seq, entry.read_only),
+            (Some(_), None) => Admission::Expired,
+            (None, _) => Admission::Execute,
+        }
     }
 
     /// Lets the service begin a later operation, and returns whether it has done so.
@@ -380,6 +402,7 @@ impl Replicated {
     }
 
     /// Lets the service execute a write.
+    #[inline(always)]
     pub(super) fn write(&mut self, context: QueryContext, body: &Bytes, reply: &mut Reply) -> Result<(), Panic> {
         catch(|| self.service.apply(&mut Context::new(context, &mut self.effects), body, reply))
             .map_err(|message| Panic { cause: Cause::Write, message })
@@ -395,20 +418,23 @@ impl Replicated {
     }
 
     /// Caches the reply to the write at `index` for retransmissions, and adds it to the state hash.
+    #[inline(always)]
     pub(super) fn record_reply(&mut self, index: LogIndex, session: Option<Session>, reply: &Reply) {
         let (status, body) = (status_of(reply), reply.as_bytes());
         let cached = session.and_then(|of| self.sessions.record(of.client, of.seq, index, status, body));
-        let hash = cached.unwrap_or_else(|| mix(&[index, mix_bytes(body)]));
+        let hash = cached.unwrap_or_else(|| uncached_hash(index, body));
         self.replies_hash = self.replies_hash.wrapping_add(hash);
     }
 
     /// Whether the present entry has caused messages to clients that are not posted yet.
+    #[inline]
     pub(super) fn has_new_messages(&self) -> bool {
         !self.effects.messages.is_empty()
     }
 
     /// Numbers the messages that the entry at `index` has caused, and keeps them until their
     /// clients acknowledge them. Only the entry's replier passes `deliver` (protocol.md §5.10).
+    #[inline(never)]
     pub(super) fn post(
         &mut self,
         index: LogIndex,
@@ -562,6 +588,11 @@ impl Replicated {
         invariant!(are_open, "only open sessions have unacknowledged messages");
         Ok(())
     }
+}
+
+#[inline(never)]
+fn uncached_hash(index: LogIndex, reply: &[u8]) -> u64 {
+    mix(&[index, mix_bytes(reply)])
 }
 
 #[cfg(test)]

@@ -1,17 +1,25 @@
 //! Work that the node core hands to the applier.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use r2p2::Address;
 use r2p2::Instant;
-use r2p2::wire::{Mark, Pull, Receipt, Timing};
+use r2p2::wire::{Items, Mark, Pull, Receipt, Timing};
 
-use crate::id::LogIndex;
-use crate::log::entry::{Bundling, Entry, RequestHead};
+use crate::id::{LogIndex, NodeId};
+use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use crate::log::settings::Skip;
 use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 
-/// A committed entry with its body. A bundle becomes one of these for each of its operations, with
-/// the head and the body of that operation.
+/// Time after which a driver that has more work sends the waiting answers, and serves its network.
+pub const SLICE: Duration = Duration::from_micros(50);
+/// The same time for writes in bundles. Answers that leave together let the next bundles be larger.
+const SLICE_OF_BUNDLES: Duration = Duration::from_micros(500);
+
+/// A committed entry with its body, or the operations of a bundle that are not executed yet.
+///
+/// A single [operation](Self::operations) of a bundle has the same form, with its own head and body.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Committed {
     /// Index of the entry.
@@ -28,7 +36,7 @@ pub struct Committed {
     /// retransmitted the request, and a sessionless client may use the RPC id for another request
     /// by now.
     pub replayed: bool,
-    /// Place of the operation in its entry.
+    /// Place of the first operation that is left. A bundle always reaches to the end of its entry.
     pub part: Part,
 }
 
@@ -42,26 +50,60 @@ pub struct Part {
 }
 
 impl Part {
-    /// All of an entry that is no bundle.
+    /// All of an entry.
     pub const WHOLE: Self = Self { position: 0, is_last: true };
 }
 
 impl Committed {
-    /// Calls `each` for every operation of the entry, in order.
+    /// Number of the operations that are left. An entry that is no bundle counts as one.
     #[inline]
-    pub fn for_each_operation(self, mut each: impl FnMut(Self)) {
-        let Self { index, entry, received, replayed, .. } = self;
-        let Bundling::Bundle { count, reads, refused } = entry.request.bundling else { return each(self) };
-        let mut position = 0;
-        entry.request.for_each_operation(self.body, |request, body| {
-            let is_member = request.bundling == Bundling::Member;
-            let read_only =
-                entry.read_only || is_member && !mutated!(BundledReadsWritten) && reads >> position & 1 == 1;
-            let request = RequestHead { is_refused: refused >> position & 1 == 1, ..request };
-            let part = Part { position, is_last: !is_member || position + 1 == count };
-            each(Self { index, entry: Entry { request, read_only, ..entry }, body, received, replayed, part });
-            position += 1;
-        });
+    pub const fn count(&self) -> u8 {
+        if let Bundling::Bundle { count, .. } = self.entry.request.bundling { count - self.part.position } else { 1 }
+    }
+
+    /// Number of the operations that are left and that the service of `node` executes, unless their
+    /// session refuses them.
+    pub fn count_for(&self, node: NodeId) -> u8 {
+        match self.entry.request.bundling {
+            _ if self.entry.kind != EntryKind::Request => 0,
+            _ if self.entry.replier == node => self.count(),
+            _ if self.entry.read_only => 0,
+            Bundling::Bundle { reads, .. } => {
+                self.count().saturating_sub((reads >> self.part.position).count_ones() as u8)
+            }
+            Bundling::Alone | Bundling::Member => 1,
+        }
+    }
+
+    /// Returns a cursor before the first operation that is left.
+    #[inline]
+    pub fn operations(&self) -> Operations<'_> {
+        let (position, request) = (self.part.position, &self.entry.request);
+        let Bundling::Bundle { count, reads, refused } = request.bundling else {
+            return Operations { whole: self, position, bundle: None };
+        };
+        let reads = if self.entry.read_only { u32::MAX } else { reads * u32::from(!mutated!(BundledReadsWritten)) };
+        // An invalid bundle counts as one operation, which is the same on all replicas.
+        let valid = request.items(&self.body);
+        let (bundling, count) = if valid.is_some() { (Bundling::Member, count) } else { (Bundling::Alone, 1) };
+        let mut items = valid.unwrap_or(Items::new(&[], 0));
+        items.by_ref().take(position.into()).for_each(drop);
+        let entry = Entry { request: RequestHead { bundling, ..*request }, ..self.entry };
+        let (present, first_seq) = (Self { entry, ..self.clone() }, request.session.map_or(0, |first| first.seq));
+        Operations { whole: self, position, bundle: Some(Bundle { items, count, reads, refused, first_seq, present }) }
+    }
+
+    /// Returns the operations that are left, each as work of its own.
+    pub fn split(&self) -> impl Iterator<Item = Self> {
+        let mut operations = self.operations();
+        std::iter::from_fn(move || operations.advance().cloned())
+    }
+
+    /// Time after which a driver that has executed this sends the waiting answers, and serves its
+    /// network (protocol.md §3.8).
+    #[inline]
+    pub fn slice(&self) -> Duration {
+        if self.entry.read_only || self.entry.request.bundling == Bundling::Alone { SLICE } else { SLICE_OF_BUNDLES }
     }
 
     /// The timing that the answer to the entry's request states.
@@ -70,10 +112,56 @@ impl Committed {
     }
 }
 
+/// A cursor over the operations of an entry. It changes one [`Committed`] in place, because the
+/// operations of a bundle differ in a few fields only.
+#[derive(Debug)]
+pub struct Operations<'a> {
+    whole: &'a Committed,
+    /// Position of the next operation.
+    position: u8,
+    bundle: Option<Bundle<'a>>,
+}
+
+#[derive(Debug)]
+struct Bundle<'a> {
+    items: Items<'a>,
+    count: u8,
+    /// One bit for each operation that is a read.
+    reads: u32,
+    /// One bit for each operation that every replica refuses.
+    refused: u32,
+    first_seq: u64,
+    present: Committed,
+}
+
+impl Operations<'_> {
+    /// Moves to the next operation, and returns it.
+    #[inline(always)]
+    pub fn advance(&mut self) -> Option<&Committed> {
+        let (whole, position) = (self.whole, self.position);
+        self.position += 1;
+        let Some(Bundle { items, count, reads, refused, first_seq, present }) = &mut self.bundle else {
+            return (position == whole.part.position).then_some(whole);
+        };
+        if position >= *count {
+            return None;
+        }
+        let Entry { request, read_only, .. } = &mut present.entry;
+        (*read_only, request.is_refused) = (*reads >> position & 1 == 1, *refused >> position & 1 == 1);
+        present.part = Part { position, is_last: position + 1 == *count };
+        if let (Some(item), Some(session)) = (items.next(), &mut request.session) {
+            (request.rid, session.seq) = (item.rid, first_seq.wrapping_add(item.offset.into()));
+            request.body_len = item.body.len() as u32;
+            present.body = whole.body.slice(item.body);
+        }
+        Some(present)
+    }
+}
+
 /// A piece of work for the applier, or for the driver's snapshot archive.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Work {
-    /// Execute the next entry, or the next operation of a bundle.
+    /// Execute the next entry, or the next operations of a bundle.
     Apply(Committed),
     /// Do not execute these parts of the entry at this index, which comes next. The client of a
     /// skipped operation gets an error reply. This is how an operator gets a cluster past an entry
@@ -158,6 +246,12 @@ impl Work {
             self,
             Self::Answer { .. } | Self::Pull { .. } | Self::Query { .. } | Self::Probe { .. } | Self::Repair { .. }
         )
+    }
+
+    /// See [`Committed::slice`].
+    #[inline]
+    pub fn slice(&self) -> Duration {
+        if let Self::Apply(committed) = self { committed.slice() } else { SLICE }
     }
 
     /// The timing that the answer to this work states. An answer from the session's cache has none,

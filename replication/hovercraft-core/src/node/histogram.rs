@@ -33,14 +33,19 @@ impl Histogram {
     /// Adds a duration in nanoseconds.
     #[inline]
     pub fn record(&mut self, nanos: u64) {
+        self.record_many(nanos, 1);
+    }
+
+    /// Adds `count` equal durations in nanoseconds.
+    pub fn record_many(&mut self, nanos: u64, count: u8) {
         let micros = nanos.saturating_sub(1) / 1000;
         let shift = (micros | STEPS as u64).ilog2() - STEPS.ilog2();
         let bucket = (shift as usize * STEPS + (micros >> shift) as usize).min(LAST);
         if bucket >= self.counts.len() {
             self.counts.resize(bucket + 1, 0);
         }
-        self.counts[bucket] += 1;
-        self.sum_ns += nanos as f64;
+        self.counts[bucket] += u64::from(count);
+        self.sum_ns += nanos as f64 * f64::from(count);
     }
 
     /// Number of durations.

@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 use crate::flow::Queueing;
 use crate::id::{LogIndex, NodeId};
 
-/// Number of entries that the queue of a replier holds at first and at least, unless B is lower.
+/// Number of operations that the queue of a replier holds at first and at least, unless B is lower.
+/// A bundle with writes counts once here, because all nodes execute it anyway.
 pub const QUEUE_MIN: usize = 32;
 
 /// Maximum time that the service needs for the entries in one queue, beyond the time of a commit.
@@ -67,9 +68,12 @@ const RUN_MAX: usize = 8;
 #[derive(Debug)]
 struct Queue {
     node: NodeId,
-    /// Indices of the entries that the node has yet to answer, ascending. A bundle is listed once for
-    /// each of its operations.
-    owed: VecDeque<LogIndex>,
+    /// The entries that the node has yet to answer, ascending.
+    owed: VecDeque<Owed>,
+    /// Number of their operations.
+    operations: usize,
+    /// Sum of their weights.
+    weight: usize,
     applied: LogIndex,
     /// Number of the last choice that selected this node.
     last_chosen: u64,
@@ -87,6 +91,14 @@ struct Queue {
 }
 
 #[derive(Clone, Copy, Debug)]
+struct Owed {
+    index: LogIndex,
+    operations: u8,
+    /// The amount that counts against [`QUEUE_MIN`].
+    weight: u8,
+}
+
+#[derive(Clone, Copy, Debug)]
 struct Timed {
     index: LogIndex,
     ordered: Option<Instant>,
@@ -99,6 +111,8 @@ impl Queue {
         Self {
             node,
             owed: VecDeque::new(),
+            operations: 0,
+            weight: 0,
             applied: 0,
             last_chosen: 0,
             window: Window::new(WindowLimits { unit: min, initial: min, min, max: queue_max }),
@@ -110,16 +124,23 @@ impl Queue {
         }
     }
 
-    fn has_room(&self, work_max: usize) -> bool {
-        self.owed.len() < self.bound.min(work_max) || mutated!(QueueUnbounded)
+    /// Whether another entry fits. `operations_max` follows from B and the speed of the service.
+    fn has_room(&self, operations_max: usize) -> bool {
+        let is_within_bound = self.operations < self.bound || self.weight < QUEUE_MIN;
+        is_within_bound && self.operations < operations_max || mutated!(QueueUnbounded)
+    }
+
+    fn remove(&mut self, owed: Owed) {
+        self.operations -= usize::from(owed.operations);
+        self.weight -= usize::from(owed.weight);
     }
 
     /// Follows the timed entry, and adapts the window when the node has reported it.
     fn measure(&mut self, now: Instant, commit: LogIndex) {
         let Some(timed) = &mut self.timed else { return };
         let sent = *timed.ordered.get_or_insert(now);
-        if self.owed.len() >= self.bound {
-            self.window.admits(now, self.owed.len(), 1);
+        if self.operations >= self.bound {
+            self.window.admits(now, self.operations, 1);
         }
         if timed.index <= commit {
             timed.committed.get_or_insert(now);
@@ -181,7 +202,7 @@ impl Repliers {
         writer: Option<Address>,
         eligible: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let work_max = self.work_max;
+        let work_max = self.work_max.min(self.queue_max);
         let room = |queue: &Queue| queue.has_room(work_max) && eligible(queue.node);
         let idle = self.queues.iter().all(|queue| queue.owed.is_empty());
         let run = self.run.filter(|run| !idle && Some(run.client) == writer && run.len < RUN_MAX);
@@ -191,7 +212,7 @@ impl Repliers {
                     Some(at) => self.queues.get_mut(at),
                     None => self.queues.iter_mut().filter(|queue| room(queue)).min_by_key(|queue| {
                         let leader_first = idle && queue.node != leader;
-                        (queue.owed.len(), leader_first, queue.last_chosen)
+                        (queue.operations, leader_first, queue.last_chosen)
                     }),
                 }
             }
@@ -218,7 +239,7 @@ impl Repliers {
     /// An answer that waits for a full link has left its queue here. And the leader's queue is the
     /// shortest, because it needs no report. [The leader sends a third of the replies of five nodes.]
     pub fn choose_in_turn(&mut self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let work_max = self.work_max;
+        let work_max = self.work_max.min(self.queue_max);
         let able = self.queues.iter_mut().filter(|queue| queue.has_room(work_max) && eligible(queue.node));
         let picked = able.min_by_key(|queue| queue.last_chosen)?;
         self.chosen += 1;
@@ -228,14 +249,17 @@ impl Repliers {
 
     /// Adds an entry with so many `operations` to the queue of its replier. A bundle needs room only
     /// for its first one. A new leader also adds the entries it inherits, so that they count.
-    pub fn announce(&mut self, replier: NodeId, index: LogIndex, operations: u8) {
+    pub fn announce(&mut self, replier: NodeId, index: LogIndex, operations: u8, is_read: bool) {
         if let Some(run) = &mut self.run {
             run.len += usize::from(operations - 1);
         }
         if let Some(queue) = self.queue(replier)
             && index > queue.applied
         {
-            (0..operations).for_each(|_| queue.owed.push_back(index));
+            let weight = if is_read { operations } else { 1 };
+            queue.owed.push_back(Owed { index, operations, weight });
+            queue.operations += usize::from(operations);
+            queue.weight += usize::from(weight);
             queue.timed.get_or_insert(Timed { index, ordered: None, committed: None });
         }
     }
@@ -266,8 +290,9 @@ impl Repliers {
     /// Removes the entries from `index` on, because their proposal was dropped.
     pub fn retract(&mut self, index: LogIndex) {
         for queue in &mut self.queues {
-            while queue.owed.back().is_some_and(|owed| *owed >= index) {
+            while let Some(&owed) = queue.owed.back().filter(|owed| owed.index >= index) {
                 queue.owed.pop_back();
+                queue.remove(owed);
             }
             queue.timed.take_if(|timed| timed.index >= index);
         }
@@ -277,24 +302,25 @@ impl Repliers {
     pub fn applied(&mut self, node: NodeId, index: LogIndex) {
         if let Some(queue) = self.queue(node) {
             queue.applied = queue.applied.max(index);
-            while queue.owed.front().is_some_and(|owed| *owed <= queue.applied) {
+            while let Some(&owed) = queue.owed.front().filter(|owed| owed.index <= queue.applied) {
                 queue.owed.pop_front();
-                queue.reported += 1;
+                queue.remove(owed);
+                queue.reported += usize::from(owed.operations);
             }
         }
     }
 
     /// Number of operations that `node` has yet to answer.
     pub fn owed(&self, node: NodeId) -> usize {
-        self.queues.iter().find(|queue| queue.node == node).map_or(0, |queue| queue.owed.len())
+        self.queues.iter().find(|queue| queue.node == node).map_or(0, |queue| queue.operations)
     }
 
     /// Whether a node other than `me` has yet to answer one of the entries after `told`, up to
     /// `commit`.
     pub fn others_owe(&self, me: NodeId, told: LogIndex, commit: LogIndex) -> bool {
         let owes = |queue: &Queue| {
-            let first = queue.owed.partition_point(|owed| *owed <= told);
-            queue.owed.get(first).is_some_and(|owed| *owed <= commit)
+            let first = queue.owed.partition_point(|owed| owed.index <= told);
+            queue.owed.get(first).is_some_and(|owed| owed.index <= commit)
         };
         self.queues.iter().any(|queue| queue.node != me && owes(queue))
     }
@@ -313,7 +339,7 @@ mod tests {
         let mut repliers = Repliers::new([1, 2].map(NodeId), ReplierChoice::Jbsq, 32, 0);
         let chosen = [(1, 4), (2, 4), (3, 1)].map(|(index, operations)| {
             let node = repliers.choose(NodeId(1), Some(Address::NONE), |_| true).unwrap();
-            repliers.announce(node, index, operations);
+            repliers.announce(node, index, operations, true);
             node.0
         });
         assert_eq!(chosen, [1, 1, 2]);
@@ -322,8 +348,8 @@ mod tests {
     #[test]
     fn behind_a_full_link_the_nodes_take_turns_although_their_queues_differ() {
         let mut repliers = Repliers::new([1, 2, 3].map(NodeId), ReplierChoice::Jbsq, 2, 0);
-        repliers.announce(NodeId(2), 1, 1);
-        repliers.announce(NodeId(3), 2, 2);
+        repliers.announce(NodeId(2), 1, 1, true);
+        repliers.announce(NodeId(3), 2, 2, true);
         assert_eq!([(); 4].map(|()| repliers.choose_in_turn(|_| true).unwrap().0), [1, 2, 1, 2]);
     }
 
@@ -332,7 +358,7 @@ mod tests {
         let mut repliers = jbsq(4);
         for index in 1..=3 {
             assert_eq!(repliers.choose(NodeId(2), None, |_| true), Some(NodeId(2)));
-            repliers.announce(NodeId(2), index, 1);
+            repliers.announce(NodeId(2), index, 1, true);
             repliers.applied(NodeId(2), index);
         }
     }
@@ -343,7 +369,7 @@ mod tests {
         let mut counts = [0; 4];
         for index in 1..=12 {
             let node = repliers.choose(NodeId(1), None, |_| true).unwrap();
-            repliers.announce(node, index, 1);
+            repliers.announce(node, index, 1, true);
             counts[usize::from(node.0)] += 1;
         }
         assert_eq!(counts, [0, 4, 4, 4]);
@@ -359,7 +385,7 @@ mod tests {
             for _ in 0..count {
                 let node = repliers.choose(NodeId(1), writer, |_| true).unwrap();
                 index += 1;
-                repliers.announce(node, index, 1);
+                repliers.announce(node, index, 1, true);
                 chosen.push(node.0);
             }
             chosen
@@ -379,9 +405,9 @@ mod tests {
         let writer = Some(Address::v4([127, 0, 0, 1].into(), 7));
         let mut repliers = jbsq(2);
         assert_eq!(repliers.choose(NodeId(1), writer, |node| node == NodeId(3)), Some(NodeId(3)));
-        repliers.announce(NodeId(3), 1, 1);
+        repliers.announce(NodeId(3), 1, 1, true);
         assert_eq!(repliers.choose(NodeId(1), writer, |_| true), Some(NodeId(3)));
-        repliers.announce(NodeId(3), 2, 1);
+        repliers.announce(NodeId(3), 2, 1, true);
         assert_eq!(repliers.choose(NodeId(1), writer, |_| true), Some(NodeId(1)), "the queue of n3 is full");
         repliers.applied(NodeId(3), 2);
         assert_eq!(
@@ -397,7 +423,7 @@ mod tests {
         let only_two = |node| node == NodeId(2);
         for index in [5, 6] {
             assert_eq!(repliers.choose(NodeId(1), None, only_two), Some(NodeId(2)));
-            repliers.announce(NodeId(2), index, 1);
+            repliers.announce(NodeId(2), index, 1, true);
         }
         assert_eq!(repliers.choose(NodeId(1), None, only_two), None);
         repliers.applied(NodeId(2), 4);
@@ -410,9 +436,9 @@ mod tests {
     #[test]
     fn retracting_removes_exactly_the_dropped_entries() {
         let mut repliers = jbsq(4);
-        repliers.announce(NodeId(1), 7, 1);
-        repliers.announce(NodeId(1), 8, 1);
-        repliers.announce(NodeId(2), 9, 1);
+        repliers.announce(NodeId(1), 7, 1, true);
+        repliers.announce(NodeId(1), 8, 1, true);
+        repliers.announce(NodeId(2), 9, 1, true);
         repliers.retract(8);
         assert_eq!((repliers.owed(NodeId(1)), repliers.owed(NodeId(2))), (1, 0));
     }
@@ -440,7 +466,7 @@ mod tests {
             repliers.applied(node, applied);
             while repliers.choose(node, None, |other| other == node).is_some() {
                 last += 1;
-                repliers.announce(node, last, 1);
+                repliers.announce(node, last, 1, true);
             }
             lasts.push(last);
             repliers.measure(Instant::ZERO + Duration::from_millis(millis as u64), commit, 2);

@@ -23,7 +23,12 @@ impl<T: Serialize + DeserializeOwned + 'static> Message for T {}
 /// # Panics
 /// If the type's own `Serialize` implementation returns an error. Derived implementations never do.
 pub fn encode<T: Serialize>(value: &T) -> Bytes {
-    postcard::to_allocvec(value).expect("the Serialize implementation of this type returned an error").into()
+    encode_behind(Vec::new(), value).into()
+}
+
+/// Appends an encoded value to `bytes`. It panics like [`encode`].
+pub(crate) fn encode_behind<T: Serialize>(bytes: Vec<u8>, value: &T) -> Vec<u8> {
+    postcard::to_extend(value, bytes).expect("the Serialize implementation of this type returned an error")
 }
 
 /// Encodes a value as a reply. Short values need no allocation.

@@ -32,6 +32,7 @@ use std::io::{self, Read, Write};
 use bytes::Bytes;
 
 pub use adapter::Typed;
+pub(crate) use codec::encode_behind;
 pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode};
 pub(crate) use context::Caller;
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};

@@ -32,6 +32,7 @@ impl Reply {
     ///
     /// If they do not fit, the reply becomes empty, [`overflowed`](Self::overflowed) returns true,
     /// and later calls have no effect until [`clear`](Self::clear).
+    #[inline]
     pub fn write(&mut self, bytes: &[u8]) {
         if self.overflowed || bytes.len() > self.remaining() {
             self.overflowed = true;
@@ -50,6 +51,7 @@ impl Reply {
     }
 
     /// Returns whether the reply is an error message.
+    #[inline]
     pub fn failed(&self) -> bool {
         matches!(self.kind, Kind::Error | Kind::NoRead)
     }
@@ -63,6 +65,7 @@ impl Reply {
     }
 
     /// Returns whether the reply is the reason for a refusal.
+    #[inline]
     pub fn refused(&self) -> bool {
         self.kind == Kind::Refusal
     }
@@ -96,22 +99,26 @@ impl Reply {
 
     /// Returns how many more bytes fit. A service whose reply can have any length, such as a scan,
     /// stops when nothing more fits.
+    #[inline]
     pub fn remaining(&self) -> usize {
         self.limit - self.bytes.len()
     }
 
     /// Removes all bytes, so that the reply can be written again.
+    #[inline]
     pub fn clear(&mut self) {
         self.bytes.clear();
         (self.overflowed, self.kind) = (false, Kind::Success);
     }
 
     /// Returns whether the service has written more bytes than fit.
+    #[inline]
     pub fn overflowed(&self) -> bool {
         self.overflowed
     }
 
     /// Returns the bytes written so far.
+    #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }

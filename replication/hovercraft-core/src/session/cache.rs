@@ -1,22 +1,37 @@
 //! The replies that the sessions keep for retransmissions: [`ReplyCache`].
+//!
+//! The replies of one entry lie in one buffer, a *run*, which mostly leaves the cache as a whole.
+//! Replicas may cut their runs differently. So limits, evictions, hashes and snapshots know only single
+//! replies.
 
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, Bytes};
 use r2p2::wire::ReplyStatus;
 use r2p2::{Handle, OrderedSlab, Shares};
 
-use super::reply_body::ReplyBody;
 use super::{CachedReply, LOOKED_AT_MAX, SnapshotError, mix, mix_bytes};
 use crate::id::LogIndex;
+use crate::small_bytes::SmallBytes;
 
 /// Memory that a cached reply takes beside its body, in bytes.
 pub const REPLY_COST: usize = 128;
 
-const _: () = assert!(size_of::<Cached>() + size_of::<(u64, Handle)>() + 3 * size_of::<u32>() <= REPLY_COST);
+const _: () = assert!(size_of::<Run>() + size_of::<(u64, Handle)>() + 3 * size_of::<u32>() <= REPLY_COST);
+
+/// Bytes in front of each body in a run: the distance of its seq from the base u16, its status u8, and
+/// its length u32.
+const HEAD_LEN: usize = 7;
+
+/// Maximum length of a run with several replies, in bytes. The loss of some of them copies the others.
+const RUN_BYTES_MAX: usize = 2048;
 
 /// The cached replies of all sessions in log order, and the memory that each client key uses.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReplyCache {
-    replies: OrderedSlab<Cached>,
+    runs: OrderedSlab<Run>,
+    /// The newest run while it can grow. Its replies are in `buffer` until then.
+    open: Option<Handle>,
+    buffer: Vec<u8>,
+    len: usize,
     bytes: Shares,
     /// Sum of the hashes of all replies.
     sum: u64,
@@ -33,68 +48,178 @@ pub(super) struct Written {
     pub(super) status: Option<ReplyStatus>,
 }
 
+impl Written {
+    #[inline]
+    fn hash(&self, body: &[u8]) -> u64 {
+        mix(&[3, self.client, self.seq, self.index, status_code(self.status).into(), mix_bytes(body)])
+    }
+}
+
+/// Replies of one session and one entry, with rising seqs.
 #[derive(Clone, Debug)]
-struct Cached {
-    write: Written,
+struct Run {
+    client: u64,
+    index: LogIndex,
+    /// The seq from which those of the replies are counted.
+    base: u64,
+    /// Sum of the hashes of the replies.
+    sum: u64,
     /// Number of the client key that owns the session.
     owner: u32,
-    body: ReplyBody,
-    /// Hash of this reply. It is stored so that a long body is hashed only once.
-    hash: u64,
+    /// Distance of the last seq from the base.
+    last: u16,
+    count: u16,
+    replies: SmallBytes,
 }
 
 impl ReplyCache {
-    /// Adds the newest reply, of a session with the client key `owner`. Returns its handle and its
-    /// hash.
-    pub(super) fn push(&mut self, write: Written, owner: u32, body: &[u8]) -> (Handle, u64) {
-        let hash = mix(&[3, write.client, write.seq, write.index, status_code(write.status).into(), mix_bytes(body)]);
+    /// Adds the newest reply, of a session with the client key `owner`. Returns its hash, and the handle
+    /// of its run if that is new.
+    #[inline]
+    pub(super) fn push(&mut self, write: Written, owner: u32, body: &[u8]) -> (u64, Option<Handle>) {
+        let hash = write.hash(body);
         self.bytes.add(owner, cost(body));
-        self.sum = self.sum.wrapping_add(hash);
-        (self.replies.push_back(Cached { write, owner, body: ReplyBody::new(body), hash }), hash)
+        (self.sum, self.len) = (self.sum.wrapping_add(hash), self.len + 1);
+        let ([a, b, c, d], status) = ((body.len() as u32).to_le_bytes(), status_code(write.status));
+        let mut new = None;
+        let distance = match self.open.map(|open| self.runs.get_mut(open)) {
+            Some(run)
+                if (run.index, run.client) == (write.index, write.client)
+                    && self.buffer.len() + HEAD_LEN + body.len() <= RUN_BYTES_MAX
+                    && let Some(Ok(distance)) = write.seq.checked_sub(run.base).map(u16::try_from)
+                    && distance > run.last =>
+            {
+                (run.sum, run.last, run.count) = (run.sum.wrapping_add(hash), distance, run.count + 1);
+                distance
+            }
+            _ => {
+                new = Some(self.begin(write, owner, hash));
+                0
+            }
+        };
+        let [e, f] = distance.to_le_bytes();
+        self.buffer.extend_from_slice(&[e, f, status, a, b, c, d]);
+        self.buffer.extend_from_slice(body);
+        (hash, new)
     }
 
-    /// Removes a reply, and returns the write to which it belongs.
-    #[inline(always)]
-    pub(super) fn remove(&mut self, handle: Handle) -> Written {
-        let cached = self.replies.remove(handle);
-        self.bytes.remove(cached.owner, cost(&cached.body));
-        self.sum = self.sum.wrapping_sub(cached.hash);
-        cached.write
+    fn begin(&mut self, Written { client, seq, index, .. }: Written, owner: u32, sum: u64) -> Handle {
+        self.close();
+        let run = Run { client, index, base: seq, sum, owner, last: 0, count: 1, replies: SmallBytes::new(&[]) };
+        *self.open.insert(self.runs.push_back(run))
     }
 
-    pub(super) fn get(&self, handle: Handle) -> CachedReply {
-        let Cached { write, body, .. } = self.replies.get(handle);
-        CachedReply { index: write.index, status: write.status, body: body.to_bytes() }
+    /// Gives the newest run memory of its own, of the size that it needs.
+    fn close(&mut self) {
+        let Some(open) = self.open.take() else { return };
+        self.runs.get_mut(open).replies = match self.buffer.len() {
+            ..=RUN_BYTES_MAX => SmallBytes::new(&self.buffer),
+            _ => SmallBytes::Long(std::mem::take(&mut self.buffer).into_boxed_slice().into()),
+        };
+        self.buffer.clear();
     }
 
-    /// The write to which a reply belongs, and its client key.
-    pub(super) fn write_of(&self, handle: Handle) -> (Written, u32) {
-        let cached = self.replies.get(handle);
-        (cached.write, cached.owner)
+    /// Removes the replies of a run whose seqs are at most `seq`. Returns the first seq that is left.
+    #[inline]
+    pub(super) fn trim(&mut self, handle: Handle, seq: u64) -> Option<u64> {
+        let run = self.runs.get(handle);
+        if seq < run.base + u64::from(run.last) {
+            return Some(self.trim_part(handle, seq));
+        }
+        let len = self.bytes_of(handle).len();
+        let Run { owner, count, sum, .. } = self.runs.remove(handle);
+        if self.open.take_if(|open| *open == handle).is_some() {
+            self.buffer.clear();
+            self.buffer.shrink_to(2 * RUN_BYTES_MAX);
+        }
+        self.forget(owner, (count, len), sum);
+        None
+    }
+
+    fn trim_part(&mut self, handle: Handle, seq: u64) -> u64 {
+        self.close();
+        let (mut count, mut len, mut sum, mut first) = (0, 0, 0_u64, 0);
+        for (write, body) in self.replies_of(handle) {
+            first = write.seq;
+            if first > seq {
+                break;
+            }
+            (count, len, sum) = (count + 1, len + HEAD_LEN + body.len(), sum.wrapping_add(write.hash(body)));
+        }
+        let run = self.runs.get_mut(handle);
+        (run.count, run.sum) = (run.count - count, run.sum.wrapping_sub(sum));
+        run.replies = SmallBytes::new(&run.replies[len..]);
+        let owner = run.owner;
+        self.forget(owner, (count, len), sum);
+        first
+    }
+
+    /// Takes `count` replies out of the sums. They have `len` bytes in their run.
+    fn forget(&mut self, owner: u32, (count, len): (u16, usize), sum: u64) {
+        self.bytes.remove(owner, len + usize::from(count) * (REPLY_COST - HEAD_LEN));
+        (self.sum, self.len) = (self.sum.wrapping_sub(sum), self.len - usize::from(count));
+    }
+
+    /// Returns the reply to the write `seq`, if this run has it.
+    pub(super) fn get(&self, handle: Handle, seq: u64) -> Option<CachedReply> {
+        let run = Some(self.runs.get(handle)).filter(|run| seq <= run.base + u64::from(run.last))?;
+        let (Written { index, status, .. }, body) = self.replies_of(handle).find(|(write, _)| write.seq == seq)?;
+        let body = match &run.replies {
+            SmallBytes::Long(bytes) => bytes.slice_ref(body),
+            SmallBytes::Short { .. } => Bytes::copy_from_slice(body),
+        };
+        Some(CachedReply { index, status, body })
+    }
+
+    /// The writes of a run, each with the body of its reply.
+    pub(super) fn replies_of(&self, handle: Handle) -> impl Iterator<Item = (Written, &[u8])> {
+        let (&Run { client, index, base, .. }, mut rest) = (self.runs.get(handle), self.bytes_of(handle));
+        std::iter::from_fn(move || {
+            let (&[e, f, status, a, b, c, d], behind) = rest.split_first_chunk()?;
+            let body;
+            (body, rest) = behind.split_at(u32::from_le_bytes([a, b, c, d]) as usize);
+            let seq = base + u64::from(u16::from_le_bytes([e, f]));
+            Some((Written { client, seq, index, status: status_from(status)? }, body))
+        })
+    }
+
+    fn bytes_of(&self, handle: Handle) -> &[u8] {
+        if self.open == Some(handle) { &self.buffer } else { &self.runs.get(handle).replies }
+    }
+
+    /// The client key of a run.
+    pub(super) fn owner_of(&self, handle: Handle) -> u32 {
+        self.runs.get(handle).owner
     }
 
     pub(super) fn oldest(&self) -> Option<Handle> {
-        self.replies.front()
+        self.runs.front()
     }
 
-    /// The reply to evict for a new one of the client key `owner`, so that no key displaces another
-    /// (protocol.md §3.5).
+    /// The run whose first reply is evicted for a new one of the client key `owner`, so that no key
+    /// displaces another (protocol.md §3.5).
     ///
     /// A key is *heavy* if it uses at least the average amount of memory. The victim is the first
     /// reply of a heavy key among the oldest replies. If there is none, it is the oldest reply of
     /// all, unless `owner` is heavy itself. The result is then `None`: the new reply is not cached.
     pub(super) fn victim(&self, owner: u32) -> Option<Handle> {
-        let mut oldest = self.replies.handles().take(LOOKED_AT_MAX);
-        let heavy = oldest.find(|handle| self.bytes.is_heavy(self.replies.get(*handle).owner));
+        let mut seen = 0;
+        let mut oldest = self.runs.handles().take_while(|handle| {
+            let before = seen;
+            seen += usize::from(self.runs.get(*handle).count);
+            before < LOOKED_AT_MAX
+        });
+        let heavy = oldest.find(|handle| self.bytes.is_heavy(self.owner_of(*handle)));
         heavy.or_else(|| self.oldest().filter(|_| !self.bytes.is_heavy(owner)))
     }
 
     /// Number of cached replies.
     pub(super) fn len(&self) -> usize {
-        self.replies.len()
+        self.len
     }
 
     /// Memory that all replies take, in bytes.
+    #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.bytes.total()
     }
@@ -104,10 +229,14 @@ impl ReplyCache {
         self.sum
     }
 
+    fn replies(&self) -> impl Iterator<Item = (Written, &[u8])> {
+        self.runs.handles().flat_map(|handle| self.replies_of(handle))
+    }
+
     /// Encodes the number of replies, and then each reply as [`parse_reply`] decodes it.
     pub(super) fn emit(&self, to: &mut Vec<u8>) {
         to.put_u64(self.len() as u64);
-        for Cached { write, body, .. } in self.replies.iter() {
+        for (write, body) in self.replies() {
             [write.client, write.seq, write.index].into_iter().for_each(|number| to.put_u64(number));
             to.put_u8(status_code(write.status));
             to.put_u64(body.len() as u64);
@@ -117,18 +246,27 @@ impl ReplyCache {
 
     /// Checks the sums against the replies. Returns the violated invariant.
     pub(super) fn check(&self) -> Result<(), String> {
-        let sum = self.replies.iter().map(|cached| cached.hash).fold(0, u64::wrapping_add);
-        let bytes: usize = self.replies.iter().map(|cached| cost(&cached.body)).sum();
+        let (mut len, mut bytes, mut sum) = (0, 0, 0_u64);
+        for (handle, run) in self.runs.handles().zip(self.runs.iter()) {
+            let (before, mut last) = ((len, sum), None);
+            for (write, body) in self.replies_of(handle) {
+                invariant!(last.replace(write.seq) < Some(write.seq), "the seqs of a run rise");
+                (len, bytes, sum) = (len + 1, bytes + cost(body), sum.wrapping_add(write.hash(body)));
+            }
+            let stated = (usize::from(run.count), run.sum, Some(run.base + u64::from(run.last)));
+            invariant!((len - before.0, sum.wrapping_sub(before.1), last) == stated, "a run describes its replies");
+        }
         invariant!(
-            sum == self.sum && bytes == self.bytes(),
+            (len, bytes, sum) == (self.len, self.bytes(), self.sum),
             "the hash and the size of the reply cache are those of its contents"
         );
-        invariant!(self.replies.iter().map(|cached| cached.write.index).is_sorted(), "cached replies are in log order");
+        invariant!(self.runs.iter().map(|run| run.index).is_sorted(), "cached replies are in log order");
         Ok(())
     }
 }
 
 /// Memory that a cached reply with this body takes, in bytes.
+#[inline]
 pub(super) fn cost(body: &[u8]) -> usize {
     body.len() + REPLY_COST
 }
@@ -173,9 +311,10 @@ const fn status_from(code: u8) -> Option<Option<ReplyStatus>> {
 mod tests {
     use super::*;
 
-    fn push(cache: &mut ReplyCache, owner: u32, len: usize) -> Handle {
-        let index = cache.len() as u64;
-        cache.push(Written { client: owner.into(), seq: index, index, status: None }, owner, &vec![0; len]).0
+    /// Adds a reply. All replies of a key that follow each other have one entry.
+    fn push(cache: &mut ReplyCache, owner: u32, len: usize) -> Option<Handle> {
+        let write = Written { client: owner.into(), seq: cache.len() as u64, index: 1, status: None };
+        cache.push(write, owner, &vec![0; len]).1
     }
 
     #[test]
@@ -183,11 +322,21 @@ mod tests {
         let mut cache = ReplyCache::default();
         let light = push(&mut cache, 1, 0);
         let heavy = push(&mut cache, 2, 100_000);
-        assert_eq!([1, 2].map(|owner| cache.victim(owner)), [Some(heavy); 2]);
-        cache.remove(heavy);
+        assert_eq!([1, 2].map(|owner| cache.victim(owner)), [heavy; 2]);
+        cache.trim(heavy.unwrap(), 1);
         (1..LOOKED_AT_MAX).for_each(|_| _ = push(&mut cache, 1, 0));
         push(&mut cache, 2, 100_000);
-        assert_eq!([1, 2].map(|owner| cache.victim(owner)), [Some(light), None]);
+        assert_eq!([1, 2].map(|owner| cache.victim(owner)), [light, None]);
         assert_eq!(cache.check(), Ok(()));
+    }
+
+    #[test]
+    fn a_run_loses_its_front_and_keeps_the_rest() {
+        let mut cache = ReplyCache::default();
+        let [Some(run), None, None] = [5, 50, 7].map(|len| push(&mut cache, 1, len)) else { panic!("two runs") };
+        assert_eq!(cache.trim(run, 0), Some(1));
+        assert_eq!([0, 1, 2].map(|seq| cache.get(run, seq).map(|reply| reply.body.len())), [None, Some(50), Some(7)]);
+        assert_eq!((cache.bytes(), cache.check()), (57 + 2 * REPLY_COST, Ok(())));
+        assert_eq!((cache.trim(run, 2), cache.bytes(), cache.sum()), (None, 0, 0));
     }
 }

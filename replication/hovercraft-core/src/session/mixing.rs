@@ -10,6 +10,7 @@ const LANES: [u64; 4] = [0xa076_1d64_78bd_642f, 0xe703_7ed1_a0b4_28db, 0x8ebc_6a
 const BLOCK_LEN: usize = 16 * LANES.len();
 
 /// Hashes a short list of words.
+#[inline]
 pub(crate) fn mix(words: &[u64]) -> u64 {
     let mut state = ROUND;
     for &word in words {
@@ -19,7 +20,18 @@ pub(crate) fn mix(words: &[u64]) -> u64 {
 }
 
 /// Hashes bytes.
+#[inline(always)]
 pub(crate) fn mix_bytes(bytes: &[u8]) -> u64 {
+    if bytes.len() > size_of::<u64>() {
+        return mix_long(bytes);
+    }
+    // Most replies are this short. The block is then one word and zeros, which the compiler knows.
+    let mut block = [0; BLOCK_LEN];
+    block[..8].copy_from_slice(&bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)).to_le_bytes());
+    finish_bytes([ROUND; LANES.len()], &block, bytes.len())
+}
+
+fn mix_long(bytes: &[u8]) -> u64 {
     let mut lanes = [ROUND; LANES.len()];
     let (blocks, rest) = bytes.as_chunks();
     for block in blocks {
@@ -27,10 +39,16 @@ pub(crate) fn mix_bytes(bytes: &[u8]) -> u64 {
     }
     let mut last = [0; BLOCK_LEN];
     last[..rest.len()].copy_from_slice(rest);
-    mix_block(&mut lanes, &last);
-    mix(&[lanes[0], lanes[1], lanes[2], lanes[3], bytes.len() as u64])
+    finish_bytes(lanes, &last, bytes.len())
 }
 
+#[inline(always)]
+fn finish_bytes(mut lanes: [u64; LANES.len()], last: &[u8; BLOCK_LEN], len: usize) -> u64 {
+    mix_block(&mut lanes, last);
+    mix(&[lanes[0], lanes[1], lanes[2], lanes[3], len as u64])
+}
+
+#[inline(always)]
 fn mix_block(lanes: &mut [u64; LANES.len()], block: &[u8; BLOCK_LEN]) {
     let word = |at: usize| u64::from_le_bytes(block[at..at + 8].try_into().expect("eight bytes"));
     for (number, lane) in lanes.iter_mut().enumerate() {
@@ -68,6 +86,12 @@ mod tests {
         assert_eq!(mix_bytes(b""), FIXED[2]);
         assert_eq!(mix_bytes(b"HovercRaft"), FIXED[3]);
         assert_eq!(mix_bytes(&[7; 100]), FIXED[4]);
+    }
+
+    #[test]
+    fn short_bytes_hash_like_long_ones() {
+        let bytes = b"HovercRaft";
+        (0..bytes.len()).for_each(|len| assert_eq!(mix_bytes(&bytes[..len]), mix_long(&bytes[..len])));
     }
 
     #[test]

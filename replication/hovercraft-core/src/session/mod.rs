@@ -10,7 +10,6 @@ mod cache;
 mod mixing;
 mod own_expiries;
 mod owners;
-mod reply_body;
 mod snapshot_error;
 mod standing;
 #[cfg(test)]
@@ -137,8 +136,9 @@ struct SessionState {
     /// The seqs in `window` that were refused. The refusal may leave the cache, and the client must
     /// not take it for an executed write then. Most sessions never need this window.
     refused: Option<Box<Window>>,
-    /// Seqs and handles of the cached replies, ordered by seq.
-    replies: VecDeque<(u64, Handle)>,
+    /// The runs of cached replies, each with its first seq and ordered by that. The seqs of two runs may
+    /// alternate.
+    runs: VecDeque<(u64, Handle)>,
     /// Hash of the fields above, except the executed seqs and the replies.
     hash: u64,
     /// Whether the client fits the version in force. It has a hash of its own, so that requests do
@@ -323,28 +323,41 @@ impl SessionTable {
         index: LogIndex,
         time: Instant,
         read_only: bool,
-        (address, owner): (Address, u32),
+        sender: (Address, u32),
     ) -> Admission {
         self.advance(time);
-        let Some(handle) = self.find(request.client, owner) else {
-            return Admission::Expired;
-        };
-        // This comes first, because a request may be below the first unacknowledged seq that it
-        // carries itself.
-        self.touch(handle, index, request.first_unacked, address);
+        self.enter(request, index, sender)
+            .map_or(Admission::Expired, |session| self.admit_in(session, request.seq, read_only))
+    }
+
+    /// Does the part of [`admit`](Self::admit) that all operations of an entry share. Returns the
+    /// session, unless it is unknown.
+    ///
+    /// This comes first, because a request may be below the first unacknowledged seq that it carries
+    /// itself.
+    pub(crate) fn enter(
+        &mut self,
+        request: Session,
+        index: LogIndex,
+        (address, owner): (Address, u32),
+    ) -> Option<Handle> {
+        self.find(request.client, owner).inspect(|handle| self.touch(*handle, index, request.first_unacked, address))
+    }
+
+    /// Decides about one operation of the entry that has [entered](Self::enter) its session last.
+    #[inline(always)]
+    pub(crate) fn admit_in(&mut self, handle: Handle, seq: u64, read_only: bool) -> Admission {
         let session = self.sessions.get_mut(handle);
-        match session.window.place(request.seq) {
+        match session.window.place(seq) {
             Place::Below => Admission::BelowWindow,
             Place::Above => Admission::AboveWindow,
-            Place::Inside if session.window.contains(request.seq) => {
-                Admission::Duplicate(self.remembered(handle, request.seq))
-            }
+            Place::Inside if session.window.contains(seq) => Admission::Duplicate(self.remembered(handle, seq)),
             Place::Inside => {
                 // The bytes of a client that does not fit may be a write in its own version.
                 let fits = session.standing.fits();
                 if !read_only || !fits || mutated!(ReadChangesState) {
-                    session.window.insert(request.seq);
-                    self.sum = self.sum.wrapping_add(executed_hash(request.client, request.seq));
+                    session.window.insert(seq);
+                    self.sum = self.sum.wrapping_add(executed_hash(session.client, seq));
                 }
                 if fits { Admission::Execute } else { Admission::Refuse }
             }
@@ -358,7 +371,8 @@ impl SessionTable {
     /// hash the body again.
     ///
     /// # Panics
-    /// If the write was not admitted last, or if its reply was already recorded.
+    /// If the write was not admitted last.
+    #[inline(always)]
     pub fn record(
         &mut self,
         client: u64,
@@ -371,55 +385,53 @@ impl SessionTable {
         let handle = self.sessions.back().expect("a reply is recorded right after the write was admitted");
         let session = self.sessions.get(handle);
         assert!(session.client == client && session.window.contains(seq), "({client}, {seq}) has not been admitted");
+        verify!(session.cached(seq, &self.cache).is_none(), "the reply to ({client}, {seq}) is recorded once");
         let owner = session.owner;
         if status == Some(ReplyStatus::Refused) {
             self.sessions.get_mut(handle).note_refused(seq, self.limits.seq_window);
             self.sum = self.sum.wrapping_add(refused_hash(client, seq));
         }
-        if cost(body) > self.limits.cache_bytes_max {
-            self.counters.replies_evicted += 1;
-            return None;
+        if self.cache.bytes() + cost(body) > self.limits.cache_bytes_max {
+            self.make_room(owner, cost(body))?;
         }
-        while self.cache.bytes() + cost(body) > self.limits.cache_bytes_max {
+        Some(self.keep_reply((handle, owner), Written { client, seq, index, status }, body))
+    }
+
+    /// Evicts replies for a new one of the client key `owner`. Returns `None` if that is not cached.
+    #[cold]
+    fn make_room(&mut self, owner: u32, cost: usize) -> Option<()> {
+        while self.cache.bytes() + cost > self.limits.cache_bytes_max {
             self.counters.replies_evicted += 1;
-            self.evict_reply(self.cache.victim(owner)?);
+            self.evict_reply(self.cache.victim(owner).filter(|_| cost <= self.limits.cache_bytes_max)?);
         }
-        Some(self.keep_reply(handle, Written { client, seq, index, status }, body))
+        Some(())
     }
 
     /// Caches a reply, which must be the newest of all. Returns its hash.
-    fn keep_reply(&mut self, handle: Handle, write: Written, body: &[u8]) -> u64 {
-        let (session, seq) = (self.sessions.get_mut(handle), write.seq);
-        let (reply, hash) = self.cache.push(write, session.owner, body);
-        // A session's operations are mostly ordered by seq, so the place is nearly always the last
-        // one.
-        if session.replies.back().is_none_or(|&(last, _)| last < seq) {
-            session.replies.push_back((seq, reply));
-        } else {
-            let Err(place) = session.place_of_reply(seq) else {
-                panic!("({}, {seq}) has been recorded before", session.client)
-            };
-            session.replies.insert(place, (seq, reply));
+    #[inline(always)]
+    fn keep_reply(&mut self, (session, owner): (Handle, u32), write: Written, body: &[u8]) -> u64 {
+        let (hash, new) = self.cache.push(write, owner, body);
+        if let Some(run) = new {
+            self.sessions.get_mut(session).list(write.seq, run);
         }
         hash
     }
 
-    /// Evicts a reply from the cache. Its write still counts as executed.
-    fn evict_reply(&mut self, reply: Handle) {
-        let write = self.cache.remove(reply);
-        let session = self.sessions.get_mut(self.by_client[&write.client]);
-        let place = session.place_of_reply(write.seq).expect("a session lists all of its cached replies");
-        session.replies.remove(place);
+    /// Evicts the first reply of a run from the cache. Its write still counts as executed.
+    fn evict_reply(&mut self, run: Handle) {
+        let (Written { client, seq, .. }, _) = self.cache.replies_of(run).next().expect("no run is empty");
+        let session = self.sessions.get_mut(self.by_client[&client]);
+        let place = session.runs.binary_search_by_key(&seq, |(first, _)| *first).expect("a session lists its runs");
+        session.trim(place, seq, &mut self.cache);
     }
 
     /// The reply to a write that the session has executed.
+    #[cold]
     fn remembered(&self, handle: Handle, seq: u64) -> Remembered {
         let session = self.sessions.get(handle);
-        let Ok(place) = session.place_of_reply(seq) else {
-            let is_refused = session.refused.as_ref().is_some_and(|refused| refused.contains(seq));
-            return if is_refused { Remembered::Refused } else { Remembered::Gone };
-        };
-        Remembered::Reply(self.cache.get(session.replies[place].1))
+        let is_refused = session.refused.as_ref().is_some_and(|refused| refused.contains(seq));
+        let gone = if is_refused { Remembered::Refused } else { Remembered::Gone };
+        session.cached(seq, &self.cache).map_or(gone, Remembered::Reply)
     }
 
     /// Marks a session as used by the entry at `index`, which contains no request. Returns
@@ -622,10 +634,6 @@ impl SessionTable {
     fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, address: Address) {
         let session = self.sessions.get_mut(handle);
         verify!(session.used_index <= index, "entry {index} does not precede entry {}", session.used_index);
-        // The operations of a bundle all state the same.
-        if session.used_index == index && first_unacked <= session.window.first() && session.address == address {
-            return self.sessions.move_to_back(handle);
-        }
         let client = session.client;
         session.used_index = index;
         session.used_time = self.time;
@@ -637,11 +645,8 @@ impl SessionTable {
             refused.advance(first_unacked, |seq| self.sum = self.sum.wrapping_sub(refused_hash(client, seq)));
         }
         session.rehash(&mut self.sum);
-        while let Some(&(seq, reply)) = session.replies.front()
-            && seq < first_unacked
-        {
-            session.replies.pop_front();
-            self.cache.remove(reply);
+        while session.runs.front().is_some_and(|(first, _)| *first < first_unacked) {
+            session.trim(0, first_unacked - 1, &mut self.cache);
         }
         self.sessions.move_to_back(handle);
     }
@@ -658,8 +663,8 @@ impl SessionTable {
         self.owners.remove(session.owner, session.client);
         self.sum = self.sum.wrapping_sub(session.hash).wrapping_sub(session.standing.hash(session.client));
         self.sum = self.sum.wrapping_sub(session.hash_of_seqs());
-        for (_, reply) in session.replies {
-            self.cache.remove(reply);
+        for (_, run) in session.runs {
+            self.cache.trim(run, u64::MAX);
         }
     }
 
@@ -808,10 +813,11 @@ impl SessionTable {
         let Some(handle) = handle.filter(|&handle| self.sessions.get(handle).window.contains(seq)) else {
             return Err(SnapshotError::Damaged("a reply belongs to a write that was not executed"));
         };
-        if self.sessions.get(handle).place_of_reply(seq).is_ok() {
+        let session = self.sessions.get(handle);
+        if session.cached(seq, &self.cache).is_some() {
             return Err(SnapshotError::Damaged("a write has two replies"));
         }
-        self.keep_reply(handle, write, body);
+        self.keep_reply((handle, session.owner), write, body);
         Ok(index)
     }
 
@@ -828,7 +834,10 @@ impl SessionTable {
         invariant!(are_indexed, "each session is found by its id");
         let is_ordered = self.sessions.iter().map(|session| session.used_time).is_sorted();
         invariant!(is_ordered, "the sessions are ordered by their last use");
-        let replies = self.sessions.iter().flat_map(|of| of.replies.iter().filter(|(seq, _)| of.window.contains(*seq)));
+        let replies = self.sessions.iter().flat_map(|of| {
+            let replies = of.runs.iter().flat_map(|(_, run)| self.cache.replies_of(*run));
+            replies.filter(|(write, _)| of.window.contains(write.seq))
+        });
         let is_owned = replies.count() == self.cache.len();
         invariant!(is_owned, "each cached reply belongs to an executed, unacknowledged write of an open session");
         invariant!(self.sum == self.sum_from_scratch(), "the hash of the session table is that of its contents");
@@ -841,16 +850,19 @@ impl SessionTable {
     }
 
     fn check_session(&self, session: &SessionState) -> Result<(), String> {
-        let SessionState { client, owner, window, refused, replies, .. } = session;
+        let SessionState { client, owner, window, refused, runs, .. } = session;
         window.check()?;
         invariant!(self.owners.contains(*owner, *client), "session {client} counts for its client key");
         invariant!(session.refused().all(|seq| window.contains(seq)), "only admitted seqs are refused");
-        invariant!(replies.iter().is_sorted_by(|a, b| a.0 < b.0), "the replies of a session are ordered by seq");
-        for &(seq, reply) in replies {
-            let (write, of_key) = self.cache.write_of(reply);
-            invariant!((write.client, write.seq, of_key) == (*client, seq, *owner), "a session lists its own replies");
-            let is_refused = refused.as_ref().is_some_and(|refused| refused.contains(seq));
-            invariant!(is_refused == (write.status == Some(ReplyStatus::Refused)), "a refusal outlasts its reply");
+        invariant!(runs.iter().is_sorted_by(|a, b| a.0 < b.0), "the runs of a session are ordered by seq");
+        for &(first, run) in runs {
+            let mut writes = self.cache.replies_of(run).map(|(write, _)| write).peekable();
+            let found = (writes.peek().map(|write| (write.client, write.seq)), self.cache.owner_of(run));
+            invariant!(found == (Some((*client, first)), *owner), "a session lists its own replies");
+            for Written { seq, status, .. } in writes {
+                let is_refused = refused.as_ref().is_some_and(|refused| refused.contains(seq));
+                invariant!(is_refused == (status == Some(ReplyStatus::Refused)), "a refusal outlasts its reply");
+            }
         }
         Ok(())
     }
@@ -874,7 +886,7 @@ impl SessionState {
         opened: Instant,
         window: Window,
     ) -> Self {
-        let (own_expiry, replies, hash, standing) = (Duration::ZERO, VecDeque::new(), 0, Standing::default());
+        let (own_expiry, runs, hash, standing) = (Duration::ZERO, VecDeque::new(), 0, Standing::default());
         let mut session = Self {
             client,
             used_index,
@@ -885,7 +897,7 @@ impl SessionState {
             own_expiry,
             window,
             refused: None,
-            replies,
+            runs,
             hash,
             standing,
         };
@@ -912,10 +924,30 @@ impl SessionState {
         executed.chain(self.refused().map(|seq| refused_hash(self.client, seq))).fold(0, u64::wrapping_add)
     }
 
-    /// Position of the reply to the write `seq` in `replies`. The error is the position at which
-    /// that reply would belong.
-    fn place_of_reply(&self, seq: u64) -> Result<usize, usize> {
-        self.replies.binary_search_by_key(&seq, |&(seq, _)| seq)
+    /// The cached reply to the write `seq`.
+    fn cached(&self, seq: u64, cache: &ReplyCache) -> Option<CachedReply> {
+        let earlier = self.runs.range(..self.runs.partition_point(|(first, _)| *first <= seq));
+        earlier.rev().find_map(|(_, run)| cache.get(*run, seq))
+    }
+
+    /// Lists a run that begins with the seq `first`.
+    fn list(&mut self, first: u64, run: Handle) {
+        // A session's operations are mostly ordered by seq, so the place is nearly always the last
+        // one.
+        if self.runs.back().is_none_or(|(last, _)| *last < first) {
+            self.runs.push_back((first, run));
+        } else {
+            self.runs.insert(self.runs.partition_point(|(other, _)| *other < first), (first, run));
+        }
+    }
+
+    /// Removes the replies up to `seq` from the run at `place`.
+    #[inline]
+    fn trim(&mut self, place: usize, seq: u64, cache: &mut ReplyCache) {
+        let removed = if place == 0 { self.runs.pop_front() } else { self.runs.remove(place) };
+        if let Some((first, run)) = removed.and_then(|(_, run)| Some((cache.trim(run, seq)?, run))) {
+            self.list(first, run);
+        }
     }
 
     /// Updates `hash` after a change of the fields, and replaces the old hash in `sum`.
@@ -954,6 +986,7 @@ fn refused_hash(client: u64, seq: u64) -> u64 {
     mix(&[8, client, seq])
 }
 
+#[inline]
 fn executed_hash(client: u64, seq: u64) -> u64 {
     mix(&[2, client, seq])
 }

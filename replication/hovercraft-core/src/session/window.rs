@@ -39,12 +39,14 @@ impl Window {
         }
     }
 
+    #[inline(always)]
     pub(super) fn contains(&self, seq: u64) -> bool {
         let (word, bit) = self.bit(seq);
         self.place(seq) == Place::Inside && self.words[word] & bit != 0
     }
 
     /// Adds `seq`, which must lie inside the window and not be in it yet.
+    #[inline(always)]
     pub(super) fn insert(&mut self, seq: u64) {
         verify!(self.place(seq) == Place::Inside && !self.contains(seq), "seq {seq} is new and inside the window");
         let (word, bit) = self.bit(seq);
@@ -85,6 +87,7 @@ impl Window {
         Ok(())
     }
 
+    #[inline(always)]
     fn bit(&self, seq: u64) -> (usize, u64) {
         let at = seq as usize & (self.words.len() * 64 - 1);
         (at / 64, 1 << (at % 64))

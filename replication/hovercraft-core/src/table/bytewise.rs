@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Deref, RangeBounds};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::layers::Layers;
 use super::{Scan, scope};
+use crate::small_bytes::SmallBytes;
 
 /// Number of pairs that an iterator reads first. Most ranges are short, or are not read to the end.
 const PAGE_MIN: usize = 4;
@@ -25,13 +27,22 @@ const VIEW_DEPTH_MAX: usize = 4;
 /// within its `snapshot` or `view`, and gets them from [`decode`](crate::service::decode) within
 /// its `restore`. In these calls of a node a table takes a few bytes, and the node keeps the pairs.
 #[derive(Default)]
-pub struct ByteTable(Arc<RwLock<Layers>>);
+pub struct ByteTable(Arc<Shared>);
+
+/// The contents of a table, which its checkpoints refer to as well.
+#[derive(Default)]
+struct Shared {
+    layers: RwLock<Layers>,
+    /// Copies of two sums in `layers`, so that a service can check a quota without the lock.
+    len: AtomicU64,
+    size: AtomicU64,
+}
 
 /// The start or the end of a range of keys.
 type End = Bound<Vec<u8>>;
 
 /// Refers to a table without keeping it in memory.
-pub(super) struct WeakTable(Weak<RwLock<Layers>>);
+pub(super) struct WeakTable(Weak<Shared>);
 
 impl ByteTable {
     /// Creates an empty table.
@@ -41,17 +52,43 @@ impl ByteTable {
 
     /// Returns the value of a key.
     pub fn get(&self, key: &[u8]) -> Option<Bytes> {
+        self.read().get(key).as_ref().map(SmallBytes::to_bytes)
+    }
+
+    /// Like [`get`](Self::get), but needs no allocation for a value in memory. Later changes of the
+    /// table do not affect the result.
+    pub fn get_pinned(&self, key: &[u8]) -> Option<impl Deref<Target = [u8]> + use<>> {
         self.read().get(key)
+    }
+
+    /// Sets the value of a key. It overwrites the old value in place, unless a view, a checkpoint or a
+    /// caller still has that.
+    pub fn set(&mut self, key: &[u8], value: &[u8]) {
+        self.change(key, Some(value), |_| ());
     }
 
     /// Sets the value of a key, and returns the old one.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Option<Bytes> {
-        self.write().change(key, Some(Bytes::copy_from_slice(value)))
+        self.replace(key, Some(value))
     }
 
     /// Deletes the value of a key, and returns it.
     pub fn delete(&mut self, key: &[u8]) -> Option<Bytes> {
-        self.write().change(key, None)
+        self.replace(key, None)
+    }
+
+    fn replace(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<Bytes> {
+        let mut replaced = None;
+        self.change(key, value, |old| replaced = Some(old.to_bytes()));
+        replaced
+    }
+
+    #[inline(always)]
+    fn change(&mut self, key: &[u8], value: Option<&[u8]>, see_old: impl FnMut(&SmallBytes)) {
+        let mut layers = self.write();
+        layers.change(key, value, see_old);
+        self.0.len.store(layers.totals().len, Ordering::Relaxed);
+        self.0.size.store(layers.totals().bytes, Ordering::Relaxed);
     }
 
     /// Iterates over the pairs in a range of keys, such as `&b"a"[..]..&b"b"[..]`. A range that
@@ -73,19 +110,22 @@ impl ByteTable {
     }
 
     /// Number of pairs.
+    #[inline]
     pub fn len(&self) -> u64 {
-        self.read().totals().len
+        self.0.len.load(Ordering::Relaxed)
     }
 
     /// Whether there is no pair.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Length of all keys and values in bytes. It is equal on all replicas, so it can enforce a
     /// quota.
+    #[inline]
     pub fn size(&self) -> u64 {
-        self.read().totals().bytes
+        self.0.size.load(Ordering::Relaxed)
     }
 
     /// Hash of all pairs, for a [`state_hash`](crate::StateMachine::state_hash). It takes constant
@@ -117,7 +157,8 @@ impl ByteTable {
     }
 
     pub(super) fn of(layers: Layers) -> Self {
-        Self(Arc::new(RwLock::new(layers)))
+        let totals = layers.totals();
+        Self(Arc::new(Shared { layers: RwLock::new(layers), len: totals.len.into(), size: totals.bytes.into() }))
     }
 
     /// Returns another handle of this same table.
@@ -131,11 +172,12 @@ impl ByteTable {
 
     /// Only a failed read unwinds with the lock, and the node then stops. So poison means nothing.
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Layers> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.layers.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    #[inline]
     pub(super) fn write(&self) -> RwLockWriteGuard<'_, Layers> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.layers.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -175,7 +217,7 @@ impl Serialize for ByteTable {
 
 impl<'de> Deserialize<'de> for ByteTable {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        scope::deserialize(|table, key: Vec<u8>, value: Vec<u8>| _ = table.put(&key, &value), deserializer)
+        scope::deserialize(|table, key: Vec<u8>, value: Vec<u8>| table.set(&key, &value), deserializer)
     }
 }
 

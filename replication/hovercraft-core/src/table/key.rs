@@ -1,32 +1,112 @@
 //! [`Key`]: a key in memory that compares fast.
 
+use std::cmp::Ordering;
+
 /// Number of a key's first bytes that it keeps as numbers.
 const HEAD_LEN: usize = 16;
+/// Maximum number of further bytes that need no allocation.
+const TAIL_LEN: usize = 22;
 
 /// Bytes in their usual order, with their beginning as numbers.
 ///
 /// The numbers decide most comparisons, so a search reads only the nodes of its tree. PostgreSQL
-/// calls this an abbreviated key. A key of up to 16 bytes needs no allocation.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+/// calls this an abbreviated key. A key of up to 38 bytes needs no allocation.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Key {
     /// The first bytes, padded with zeros.
     head: (u64, u64),
-    head_len: u8,
-    tail: Box<[u8]>,
+    tail: Tail,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Tail {
+    /// The bytes are padded with zeros. `len` is that of the whole key.
+    Short {
+        len: u8,
+        bytes: [u8; TAIL_LEN],
+    },
+    Long(Box<[u8]>),
 }
 
 impl Key {
     #[inline]
     pub(super) fn new(bytes: &[u8]) -> Self {
-        let (head, tail) = bytes.split_at(bytes.len().min(HEAD_LEN));
-        let mut padded = [0; HEAD_LEN];
-        padded[..head.len()].copy_from_slice(head);
-        let number = u128::from_be_bytes(padded);
-        Self { head: ((number >> 64) as u64, number as u64), head_len: head.len() as u8, tail: tail.into() }
+        let (head, tail) = match bytes.split_first_chunk() {
+            Some((head, tail)) => (*head, tail),
+            None => (padded(bytes), &[][..]),
+        };
+        let number = u128::from_be_bytes(head);
+        let tail = match tail.len() {
+            0 => Tail::Short { len: bytes.len() as u8, bytes: [0; TAIL_LEN] },
+            1..=TAIL_LEN => Tail::Short { len: bytes.len() as u8, bytes: padded(tail) },
+            _ => Tail::Long(tail.into()),
+        };
+        Self { head: ((number >> 64) as u64, number as u64), tail }
     }
 
     pub(super) fn to_vec(&self) -> Vec<u8> {
-        let head = [self.head.0, self.head.1].map(u64::to_be_bytes);
-        [&head.as_flattened()[..self.head_len.into()], &self.tail].concat()
+        let (head, (head_len, tail)) = ([self.head.0, self.head.1].map(u64::to_be_bytes), self.rest());
+        [&head.as_flattened()[..head_len], tail].concat()
+    }
+
+    /// The number of bytes in the head, and the bytes behind them.
+    fn rest(&self) -> (usize, &[u8]) {
+        match &self.tail {
+            Tail::Short { len, bytes } => {
+                (HEAD_LEN.min((*len).into()), &bytes[..usize::from(*len).saturating_sub(HEAD_LEN)])
+            }
+            Tail::Long(bytes) => (HEAD_LEN, bytes),
+        }
+    }
+
+    #[inline(never)]
+    fn cmp_rest(&self, other: &Self) -> Ordering {
+        self.rest().cmp(&other.rest())
+    }
+}
+
+impl Ord for Key {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        let number = |key: &Self| u128::from(key.head.0) << 64 | u128::from(key.head.1);
+        if number(self) > number(other) {
+            Ordering::Greater
+        } else if self.head != other.head {
+            Ordering::Less
+        } else if let (Tail::Short { len: own, .. }, Tail::Short { len, .. }) = (&self.tail, &other.tail)
+            && usize::from(*own) <= HEAD_LEN
+        {
+            own.cmp(len)
+        } else {
+            self.cmp_rest(other)
+        }
+    }
+}
+
+impl PartialOrd for Key {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+fn padded<const LEN: usize>(bytes: &[u8]) -> [u8; LEN] {
+    let mut padded = [0; LEN];
+    padded[..bytes.len()].copy_from_slice(bytes);
+    padded
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn keys_sort_like_their_bytes(common in 0..45_usize, ends in any::<[([bool; 3], u8); 2]>()) {
+            let [a, b] = ends.map(|(end, len)| [&vec![0; common], &end.map(u8::from)[..usize::from(len % 4)]].concat());
+            prop_assert_eq!((Key::new(&a).cmp(&Key::new(&b)), Key::new(&a) == Key::new(&b)), (a.cmp(&b), a == b));
+            prop_assert_eq!(Key::new(&a).to_vec(), a);
+        }
     }
 }

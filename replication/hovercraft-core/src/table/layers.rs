@@ -16,6 +16,7 @@ use siphasher::sip::SipHasher13;
 use super::file::Base;
 use super::key::Key;
 use super::{Scan, scope};
+use crate::small_bytes::SmallBytes;
 
 /// Number of earlier changes that are merged with every further change. It must exceed 1, so that
 /// the merge catches up.
@@ -32,7 +33,14 @@ const CHANGE_OVERHEAD: usize = 128;
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Changes by key; `None` for a deleted key.
-type Layer = BTreeMap<Key, Option<Bytes>>;
+type Layer = BTreeMap<Key, Option<Value>>;
+
+/// A value with the hash of its pair, so that the next change need not hash it again.
+#[derive(Clone)]
+struct Value {
+    bytes: SmallBytes,
+    hash: u64,
+}
 
 /// Sums over all pairs of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -44,16 +52,19 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    pub(super) fn add(&mut self, key: &[u8], value: &[u8]) {
+    /// Adds a pair, and returns its hash.
+    pub(super) fn add(&mut self, key: &[u8], value: &[u8]) -> u64 {
+        let hash = pair_hash(key, value);
         self.len += 1;
         self.bytes += (key.len() + value.len()) as u64;
-        self.hash = self.hash.wrapping_add(pair_hash(key, value));
+        self.hash = self.hash.wrapping_add(hash);
+        hash
     }
 
-    fn remove(&mut self, key: &[u8], value: &[u8]) {
+    fn remove(&mut self, key: &[u8], value: &Value) {
         self.len -= 1;
-        self.bytes -= (key.len() + value.len()) as u64;
-        self.hash = self.hash.wrapping_sub(pair_hash(key, value));
+        self.bytes -= (key.len() + value.bytes.len()) as u64;
+        self.hash = self.hash.wrapping_sub(value.hash);
     }
 }
 
@@ -101,8 +112,11 @@ impl Layers {
         self.layers.len()
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Option<Bytes> {
-        find(&self.layers, self.base.as_ref(), &Key::new(key), key)
+    pub(super) fn get(&self, key: &[u8]) -> Option<SmallBytes> {
+        match find(&self.layers, &Key::new(key)) {
+            Some(change) => change.map(|value| value.bytes.clone()),
+            None => self.base.as_ref()?.get(key).map(SmallBytes::Long),
+        }
     }
 
     pub(super) fn prefetch(&self, bytes: &[u8]) {
@@ -112,38 +126,59 @@ impl Layers {
         }
     }
 
-    /// Sets or deletes the value of a key, and returns the old one.
-    pub(super) fn change(&mut self, bytes: &[u8], value: Option<Bytes>) -> Option<Bytes> {
+    /// Sets or deletes the value of a key. `see_old` gets the old one before it is overwritten.
+    #[inline(always)]
+    pub(super) fn change(&mut self, bytes: &[u8], value: Option<&[u8]>, mut see_old: impl FnMut(&SmallBytes)) {
         let (key, at) = (Key::new(bytes), self.writable());
         let (lower, own) = self.layers.split_at_mut(at);
         let (layer, upper) = own.split_first_mut().expect("there is a writable layer");
-        let above = upper.iter_mut().filter_map(|layer| unshared(layer).remove(&key)).reduce(|_, newer| newer);
+        let above = if upper.is_empty() { None } else { take_newest(upper, &key) };
         let is_bottom = lower.is_empty() && self.base.is_none();
-        let value_len = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
-        if let Some(value) = &value {
-            self.totals.add(bytes, value);
-        }
-        let here = match unshared(layer).entry(key) {
-            Entry::Occupied(entry) if is_bottom && value.is_none() => entry.remove(),
-            Entry::Occupied(mut entry) => {
-                scope::count_growth(value_len(&value).saturating_sub(value_len(entry.get())));
-                entry.insert(value)
-            }
-            Entry::Vacant(entry) => {
-                let below = find(lower, self.base.as_ref(), entry.key(), bytes);
-                if value.is_some() || below.is_some() {
-                    scope::count_growth(bytes.len() + value_len(&value) + CHANGE_OVERHEAD);
-                    entry.insert(value);
-                }
-                below
+        let (len, hash) = value.map_or((0, 0), |value| (value.len(), self.totals.add(bytes, value)));
+        let new = || value.map(|value| Value { bytes: SmallBytes::new(value), hash });
+        let mut replace = |here: Option<&Value>| {
+            if let Some(old) = above.as_ref().map_or(here, Option::as_ref) {
+                see_old(&old.bytes);
+                self.totals.remove(bytes, old);
             }
         };
-        above.unwrap_or(here).inspect(|old| self.totals.remove(bytes, old))
+        match unshared(layer).entry(key) {
+            Entry::Occupied(mut entry) => {
+                replace(entry.get().as_ref());
+                scope::count_growth(len.saturating_sub(entry.get().as_ref().map_or(0, |old| old.bytes.len())));
+                match (entry.get_mut(), value) {
+                    (Some(old), Some(value)) => {
+                        old.bytes.overwrite(value);
+                        old.hash = hash;
+                    }
+                    (_, None) if is_bottom => _ = entry.remove(),
+                    (change, _) => *change = new(),
+                }
+            }
+            Entry::Vacant(entry) => {
+                let in_layer = find(lower, entry.key());
+                let stored = self.base.as_ref().filter(|_| in_layer.is_none()).and_then(|base| base.get(bytes));
+                let stored = stored.map(|old| Value { hash: pair_hash(bytes, &old), bytes: SmallBytes::Long(old) });
+                let below = in_layer.unwrap_or(stored.as_ref());
+                replace(below);
+                if value.is_some() || below.is_some() {
+                    scope::count_growth(bytes.len() + len + CHANGE_OVERHEAD);
+                    entry.insert(new());
+                }
+            }
+        }
     }
 
     /// Returns the position of the lowest layer from which on none is shared, and merges a few
     /// changes into that layer.
+    #[inline]
     fn writable(&mut self) -> usize {
+        if matches!(&self.layers[..], [only] if Arc::strong_count(only) == 1) { 0 } else { self.merge() }
+    }
+
+    /// Like [`writable`](Self::writable), for any number of layers.
+    #[inline(never)]
+    fn merge(&mut self) -> usize {
         let at = self.layers.iter().rposition(|layer| Arc::strong_count(layer) > 1).map_or(0, |shared| shared + 1);
         let is_bottom = at == 0 && self.base.is_none();
         match &mut self.layers[at..] {
@@ -165,12 +200,12 @@ impl Layers {
     /// Returns the first pairs of a range, from at most `count` changes of each layer.
     pub(super) fn page(&self, scan: Scan<'_>, count: usize) -> Page {
         // Each source is cut off somewhere. The merged pairs are complete up to the first such key.
-        let (mut merged, mut cuts) = (Layer::new(), Vec::new());
+        let (mut merged, mut cuts) = (BTreeMap::new(), Vec::new());
         if let Some(base) = &self.base {
             let mut bytes = 0;
             base.scan(scan, &mut |key, value| {
                 bytes += key.len() + value.len();
-                merged.insert(Key::new(key), Some(Bytes::copy_from_slice(value)));
+                merged.insert(Key::new(key), Some(SmallBytes::new(value)));
                 let has_room = merged.len() < count && bytes < PAGE_BYTES_MAX;
                 cuts.extend((!has_room).then(|| Key::new(key)));
                 has_room
@@ -179,7 +214,7 @@ impl Layers {
         for layer in &self.layers {
             let changes = layer.range((scan.keys.0.map(Key::new), scan.keys.1.map(Key::new)));
             for (taken, (key, value)) in (1..=count).zip(scan.direct(changes)) {
-                merged.insert(key.clone(), value.clone());
+                merged.insert(key.clone(), value.as_ref().map(|value| value.bytes.clone()));
                 cuts.extend((taken == count).then(|| key.clone()));
             }
         }
@@ -187,7 +222,7 @@ impl Layers {
         let is_covered =
             |key: &Key| until.as_ref().is_none_or(|until| if scan.is_reversed { key >= until } else { key <= until });
         let covered = scan.direct(merged.into_iter()).take_while(|(key, _)| is_covered(key));
-        let pairs = covered.filter_map(|(key, value)| Some((key.to_vec().into(), value?))).collect();
+        let pairs = covered.filter_map(|(key, value)| Some((key.to_vec().into(), value?.to_bytes()))).collect();
         Page { pairs, until: until.as_ref().map(Key::to_vec) }
     }
 
@@ -213,7 +248,9 @@ impl Layers {
 
     /// The changes of each layer in the order of their keys, the oldest layer first.
     pub(super) fn changes(&self) -> impl Iterator<Item = impl Iterator<Item = (Vec<u8>, Option<Bytes>)>> {
-        self.layers.iter().map(|layer| layer.iter().map(|(key, value)| (key.to_vec(), value.clone())))
+        let change =
+            |(key, value): (&Key, &Option<Value>)| (key.to_vec(), value.as_ref().map(|of| of.bytes.to_bytes()));
+        self.layers.iter().map(move |layer| layer.iter().map(change))
     }
 
     /// Drops the layers that `saved` shares, because `base` now has the contents of `saved`.
@@ -224,13 +261,18 @@ impl Layers {
     }
 }
 
-fn find(layers: &[Arc<Layer>], base: Option<&Base>, key: &Key, bytes: &[u8]) -> Option<Bytes> {
-    match layers.iter().rev().find_map(|layer| layer.get(key)) {
-        Some(change) => change.clone(),
-        None => base?.get(bytes),
-    }
+/// Returns the newest change of a key, if a layer has one.
+fn find<'a>(layers: &'a [Arc<Layer>], key: &Key) -> Option<Option<&'a Value>> {
+    layers.iter().rev().find_map(|layer| layer.get(key)).map(Option::as_ref)
 }
 
+/// Removes all changes of a key from these layers, and returns the newest one.
+#[inline(never)]
+fn take_newest(layers: &mut [Arc<Layer>], key: &Key) -> Option<Option<Value>> {
+    layers.iter_mut().filter_map(|layer| unshared(layer).remove(key)).reduce(|_, newer| newer)
+}
+
+#[inline]
 fn unshared(layer: &mut Arc<Layer>) -> &mut Layer {
     Arc::get_mut(layer).expect("only the table itself can share a layer that no copy has")
 }

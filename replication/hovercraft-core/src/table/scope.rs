@@ -61,6 +61,7 @@ pub(crate) fn growth() -> u64 {
     GROWTH.get()
 }
 
+#[inline]
 pub(super) fn count_growth(bytes: usize) {
     GROWTH.set(GROWTH.get() + bytes as u64);
 }

@@ -67,7 +67,7 @@ pub(crate) fn read(from: &mut dyn Read, destination: &Destination) -> Result<Vec
             (Some(file), _) => table = read_into(file, len, from)?,
             (None, Destination::Nowhere) => read_pairs(len, from, |_, _| Ok(()))?,
             (None, _) => read_pairs(len, from, |key, value| {
-                table.write().change(&key, Some(value));
+                table.set(&key, &value);
                 Ok(())
             })?,
         }

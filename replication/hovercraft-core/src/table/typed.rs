@@ -1,5 +1,6 @@
 //! Tables of serde values: [`Table`].
 
+use std::cell::Cell;
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::RangeBounds;
@@ -8,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{ByteTable, scope};
-use crate::service::{Message, decode, encode};
+use crate::service::{Message, decode, encode_behind};
 
 /// An ordered map in the state of a service, which may be larger than memory (docs/tables.md).
 ///
@@ -47,22 +48,26 @@ impl<K: Message, V: Message> Table<K, V> {
 
     /// Returns a copy of the value of a key. To change the value, [`put`](Self::put) it back.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
-        self.pairs.get(&encode_key(key)).map(|value| decode_value(&value))
+        with_key(key, |key| self.pairs.get_pinned(key)).map(|value| decode_value(&value))
     }
 
     /// Whether a key has a value.
     pub fn contains<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> bool {
-        self.pairs.get(&encode_key(key)).is_some()
+        with_key(key, |key| self.pairs.get_pinned(key)).is_some()
     }
 
     /// Sets the value of a key.
     pub fn put<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q, value: &V) {
-        self.pairs.put(&encode_key(key), &encode(value));
+        with_key(key, |buffer| {
+            let key_len = buffer.len();
+            *buffer = encode_behind(std::mem::take(buffer), value);
+            self.pairs.set(&buffer[..key_len], &buffer[key_len..]);
+        });
     }
 
     /// Deletes the value of a key, and returns it.
     pub fn delete<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q) -> Option<V> {
-        self.pairs.delete(&encode_key(key)).map(|value| decode_value(&value))
+        with_key(key, |key| self.pairs.delete(key)).map(|value| decode_value(&value))
     }
 
     /// Iterates over the pairs in a range of keys. It reads only as many as are taken from it.
@@ -135,7 +140,25 @@ impl<K, V> Table<K, V> {
 }
 
 pub(super) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
-    memcomparable::to_vec(&key).unwrap_or_else(|error| panic!("this type cannot be the key of a table: {error}"))
+    with_key(key, |key| key.clone())
+}
+
+/// Calls `using` with an encoded key, in a buffer that the thread keeps for its next call.
+fn with_key<K: Serialize + ?Sized, R>(key: &K, using: impl FnOnce(&mut Vec<u8>) -> R) -> R {
+    /// Maximum size in bytes of a buffer that is kept.
+    const KEPT_MAX: usize = 64 << 10;
+    thread_local! {
+        static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    }
+    let mut buffer = BUFFER.take();
+    buffer.clear();
+    key.serialize(&mut memcomparable::Serializer::new(&mut buffer))
+        .unwrap_or_else(|error| panic!("this type cannot be the key of a table: {error}"));
+    let result = using(&mut buffer);
+    if buffer.capacity() <= KEPT_MAX {
+        BUFFER.set(buffer);
+    }
+    result
 }
 
 pub(super) fn decode_value<V: Message>(bytes: &[u8]) -> V {
@@ -184,7 +207,7 @@ impl<K: Message, V: Message> FromIterator<(K, V)> for Table<K, V> {
 }
 
 fn put<K: Message, V: Message>(table: &mut ByteTable, key: K, value: V) {
-    table.put(&encode_key(&key), &encode(&value));
+    table.set(&encode_key(&key), &encode_behind(Vec::new(), &value));
 }
 
 impl<K: Message, V: Message> Serialize for Table<K, V> {

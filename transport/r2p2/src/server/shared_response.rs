@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::response_head;
 use crate::Address;
 use crate::message::write_packets;
-use crate::wire::{BundleWriter, Extensions, ITEM_LEN, SEAL_GROWTH, Session};
+use crate::wire::{BundleWriter, Extensions, ITEM_LEN, ReplyStatus, SEAL_GROWTH, Session};
 
 /// The answers that wait to leave together.
 ///
@@ -38,7 +38,7 @@ impl SharedResponse {
         body: &[u8],
         send: &mut dyn FnMut(Address, Bytes),
     ) -> bool {
-        let room = self.packet_max.saturating_sub(Extensions::HEADER_LEN_MAX + SEAL_GROWTH);
+        let room = self.room();
         let Some(session) = extensions.session.filter(|_| ITEM_LEN + body.len() <= room) else { return false };
         let is_alike = self.first.as_ref().is_some_and(|(receiver, _, first)| {
             let session = first.session.map(|first| Session { seq: first.seq, ..session });
@@ -51,6 +51,18 @@ impl SharedResponse {
         let is_added = self.items.push((rid, session.seq), extensions.status, body, room);
         self.first = is_added.then_some((to, rid, *extensions));
         is_added
+    }
+
+    /// Adds an answer that the caller knows to be like the last one that it has pushed. Returns `false`
+    /// if that one has left, or if this one cannot join it.
+    #[inline]
+    pub fn push_alike(&mut self, (rid, seq): (u16, u64), status: Option<ReplyStatus>, body: &[u8]) -> bool {
+        self.first.is_some() && self.items.push((rid, seq), status, body, self.room())
+    }
+
+    #[inline]
+    const fn room(&self) -> usize {
+        self.packet_max.saturating_sub(Extensions::HEADER_LEN_MAX + SEAL_GROWTH)
     }
 
     /// Returns whether no answer waits.

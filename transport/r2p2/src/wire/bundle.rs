@@ -36,7 +36,7 @@ pub struct Item {
     pub body: Range<usize>,
 }
 
-/// Iterator over the items of a valid bundle.
+/// Iterator over the items of a bundle.
 #[derive(Clone, Debug)]
 pub struct Items<'a> {
     body: &'a [u8],
@@ -45,10 +45,17 @@ pub struct Items<'a> {
 }
 
 impl<'a> Items<'a> {
+    /// Returns the first `count` items without a check of the whole. Any bytes are safe: the items end
+    /// before the first one that is incomplete.
+    #[inline]
+    pub const fn new(body: &'a [u8], count: u8) -> Self {
+        Self { body, at: 0, left: count }
+    }
+
     /// Checks that `body` consists of `count` items, of which the first has `rid`. Any bytes are
     /// safe. Returns `None` if they are no valid bundle.
     pub fn parse(body: &'a [u8], rid: u16, count: u8) -> Option<Self> {
-        let items = Self { body, at: 0, left: count };
+        let items = Self::new(body, count);
         let mut rest = items.clone();
         let mut last = rest.next().filter(|first| (first.rid, first.offset) == (rid, 0))?.offset;
         for item in &mut rest {

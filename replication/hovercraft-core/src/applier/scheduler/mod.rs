@@ -23,7 +23,7 @@ mod slot;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use r2p2::wire::{Session, SessionTerms};
+use r2p2::wire::{Items, Session, SessionTerms};
 use r2p2::{Address, Instant};
 
 use super::answering::Origin;
@@ -31,7 +31,7 @@ use super::failure::catch;
 use super::health::Health;
 use super::{ApplierCounters, Committed, Work};
 use crate::id::{LogIndex, NodeId};
-use crate::log::entry::EntryKind;
+use crate::log::entry::{Bundling, EntryKind};
 use crate::log::upkeep::Upkeep;
 use crate::service::{Access, Class, ClientId, Partitions, QueryContext};
 use crate::session::SessionTable;
@@ -81,6 +81,9 @@ pub enum Route {
     Now,
     /// Pass the work to `schedule`, with this plan.
     Schedule(Plan),
+    /// Replace the bundle by its [operations](Committed::split), and ask again. Workers take them one by
+    /// one.
+    Split,
     /// Ask again after a step, or after a job is complete.
     Wait,
 }
@@ -241,8 +244,16 @@ impl Scheduler {
     /// Whether this work is too short for a worker, and nothing is in flight.
     #[inline]
     pub(super) fn is_bypassed(&self, service: &dyn Partitions, work: &Work) -> bool {
-        let is_short = |request: Request<'_>| cost(service, request.body) < self.cost_min;
-        self.is_idle() && Request::of(work, self.me).is_none_or(is_short)
+        let is_short = |body: &[u8]| cost(service, body) < self.cost_min;
+        self.is_idle()
+            && match work {
+                Work::Apply(bundle @ Committed { entry, body, part, .. }) if is_bundle(work) => {
+                    let items = Items::new(body, entry.request.operations());
+                    bundle.count_for(self.me) == 0
+                        || items.skip(part.position.into()).all(|of| is_short(&body[of.body]))
+                }
+                _ => Request::of(work, self.me).is_none_or(|request| is_short(request.body)),
+            }
     }
 
     /// Decides whether `work` enters the window, waits outside, or needs no window.
@@ -254,6 +265,9 @@ impl Scheduler {
     ) -> Route {
         if matches!(work, Work::AnswerAt(..) | Work::Pull { .. }) {
             return Route::Now;
+        }
+        if is_bundle(work) {
+            return Route::Split;
         }
         if self.outlives_view(work) {
             lender.counters.waits_for_old_views += u64::from(!std::mem::replace(&mut self.is_held_up, true));
@@ -385,7 +399,8 @@ impl Scheduler {
             return false;
         }
         let mut dependent = 0;
-        let plans = upcoming.take(SIGHT).map_while(|work| self.plan_request(service, work));
+        let plans =
+            upcoming.take(SIGHT).take_while(|work| !is_bundle(work)).map_while(|work| self.plan_request(service, work));
         for other in plans.filter(|other| other.cost >= self.cost_min) {
             if !other.claim.conflicts_with(plan.claim) {
                 return true;
@@ -563,6 +578,12 @@ impl Scheduler {
         lender.counters.requests_on_workers += u64::from(is_for_worker);
         if is_for_worker { Next::Dispatch(job) } else { Next::Run(job) }
     }
+}
+
+/// Whether work is a bundle. The window takes only single operations.
+#[inline]
+fn is_bundle(work: &Work) -> bool {
+    matches!(work, Work::Apply(of) if matches!(of.entry.request.bundling, Bundling::Bundle { .. }))
 }
 
 /// The service's estimate of the time for a request; zero if the service panics.

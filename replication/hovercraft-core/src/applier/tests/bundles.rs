@@ -1,6 +1,8 @@
 //! Entries with several operations (protocol.md §3.8).
 
 use r2p2::wire::{BundleWriter, Items};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::log::entry::Bundling;
@@ -9,8 +11,8 @@ use crate::log::entry::Bundling;
 type Answered = (u64, Option<ReplyStatus>, String);
 
 impl Group {
-    /// Returns the operations of the next entry: a bundle of the session 1, which node 1 answers.
-    fn bundle(&mut self, first_unacked: u64, operations: &[(u64, &str)]) -> Vec<Committed> {
+    /// Returns the next entry: a bundle of the session 1, which node 1 answers.
+    fn bundle(&mut self, first_unacked: u64, operations: &[(u64, &str)]) -> Committed {
         let mut writer = BundleWriter::default();
         for (at, (seq, body)) in operations.iter().enumerate() {
             assert!(writer.push((5 + at as u16, *seq), None, body.as_bytes(), usize::MAX));
@@ -23,29 +25,23 @@ impl Group {
         (entry.request.bundling, entry.request.body_len) =
             (Bundling::Bundle { count: writer.count(), reads, refused: 0 }, body.len() as u32);
         assert_eq!(Entry::parse(&entry.to_bytes()), Some(entry));
-        let whole =
-            Committed { index: self.index, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE };
-        let mut parts = Vec::new();
-        whole.for_each_operation(|part| parts.push(part));
-        parts
+        Committed { index: self.index, entry, body, received: Instant::ZERO, replayed: false, part: Part::WHOLE }
     }
 
     /// Applies a bundle on all nodes, and returns the answers by packet.
     fn apply_bundle(&mut self, first_unacked: u64, operations: &[(u64, &str)]) -> Vec<Vec<Answered>> {
-        let parts = self.bundle(first_unacked, operations);
-        let answers = self.nodes.iter_mut().flat_map(|node| execute(node, &parts)).collect();
+        let bundle = self.bundle(first_unacked, operations);
+        let answers = self.nodes.iter_mut().flat_map(|node| execute(node, &bundle)).collect();
         assert_eq!(self.nodes[0].state_hash().unwrap(), self.nodes[1].state_hash().unwrap());
         answers
     }
 }
 
-fn execute(node: &mut Applier, parts: &[Committed]) -> Vec<Vec<Answered>> {
+fn execute(node: &mut Applier, bundle: &Committed) -> Vec<Vec<Answered>> {
     let mut packets = Vec::new();
     let mut send = |to, packet: Bytes| packets.push(receive(1, to, &packet));
-    for part in parts {
-        _ = node.handle(Work::Apply(part.clone()), &mut send);
-        assert_eq!(node.check(), Ok(()));
-    }
+    _ = node.handle(Work::Apply(bundle.clone()), &mut send);
+    assert_eq!(node.check(), Ok(()));
     node.flush(&mut send);
     let answers = |Received { rid, extensions, body, .. }: Received| {
         let (first, text) = (extensions.session.unwrap().seq, |bytes: &[u8]| String::from_utf8_lossy(bytes).into());
@@ -107,19 +103,20 @@ fn each_write_has_its_own_index_token_and_seed_also_after_a_snapshot() {
 #[test]
 fn the_state_within_a_bundle_belongs_to_no_index() {
     let mut group = opened();
-    let parts = group.bundle(1, &[(1, "append a"), (2, "append b")]);
-    assert_eq!(execute(&mut group.nodes[0], &parts[..1]), [[ok(1, "a")]]);
-    assert_eq!((group.nodes[0].applied(), group.nodes[0].state_hash()), (1, None));
+    let (mut rest, node) = (group.bundle(1, &[(1, "append a"), (2, "append b")]), &mut group.nodes[0]);
+    assert_eq!(node.apply(&mut rest, &mut |_, _| (), &mut |_, _, _| false), Ok(false));
+    assert_eq!((node.applied(), node.state_hash(), rest.count()), (1, None, 1));
+    assert_eq!(execute(node, &rest), [[ok(1, "a"), ok(2, "ab")]]);
 }
 
 #[test]
 fn a_decision_skips_only_the_operation_that_has_panicked() {
     let mut group = opened();
     let (snapshot, mut skip) = (group.nodes[0].snapshot(), Skip::default());
-    let parts = group.bundle(1, &[(1, "append a"), (2, "boom"), (3, "append b"), (4, "boom"), (5, "append c")]);
+    let bundle = group.bundle(1, &[(1, "append a"), (2, "boom"), (3, "append b"), (4, "boom"), (5, "append c")]);
     let node = &mut group.nodes[0];
     for (position, answered) in [(1, 1), (3, 3)] {
-        assert_eq!(execute(node, &parts)[0].len(), answered);
+        assert_eq!(execute(node, &bundle)[0].len(), answered);
         assert_eq!(node.halt(), Some(Halt { index: 2, position, is_in_timer: false }));
         skip = skip.and(node.halt().unwrap().skip(false));
         node.handle(Work::Reset, &mut |_, _| ()).unwrap();
@@ -127,15 +124,93 @@ fn a_decision_skips_only_the_operation_that_has_panicked() {
         node.handle(Work::Skip(2, skip), &mut |_, _| ()).unwrap();
     }
     let succeeded: Vec<_> =
-        execute(node, &parts).concat().into_iter().filter(|(_, status, _)| status.is_none()).collect();
+        execute(node, &bundle).concat().into_iter().filter(|(_, status, _)| status.is_none()).collect();
     assert_eq!(succeeded, [ok(1, "a"), ok(3, "ab"), ok(5, "abc")]);
 }
 
 #[test]
 fn a_key_without_the_right_to_write_gets_only_its_reads_executed() {
     let mut group = opened();
-    let mut parts = group.bundle(1, &[(1, "append a"), (2, "read")]);
-    parts.iter_mut().for_each(|part| part.entry.request.only_reads = true);
-    let answers = execute(&mut group.nodes[0], &parts).concat();
+    let mut bundle = group.bundle(1, &[(1, "append a"), (2, "read")]);
+    bundle.entry.request.only_reads = true;
+    let answers = execute(&mut group.nodes[0], &bundle).concat();
     assert_eq!((answers[0].1, &answers[1]), (Some(ReplyStatus::Refused), &ok(2, "")));
+}
+
+/// Returns a log of two sessions with copies, dissolved bundles, long replies and panics.
+fn random_log(group: &mut Group, rng: &mut SmallRng) -> Vec<Committed> {
+    let (mut log, mut first_unacked) = (Vec::new(), [1_u64, 1]);
+    while log.len() < 60 {
+        let session = rng.random_range(0..2);
+        first_unacked[session] += rng.random_range(0..8);
+        let mut seq = first_unacked[session].saturating_sub(3) + rng.random_range(0..12);
+        let kinds = ["append a", "append bc", "append d", "context", "read", "long 39", "long 200", "long 241"];
+        let mut operation = || {
+            seq += rng.random_range(1..3);
+            (seq, if seq % 61 == 0 { "boom" } else { kinds[(seq * seq / 3) as usize % kinds.len()] })
+        };
+        let operations: Vec<_> = (0..2 + log.len() % 9).map(|_| operation()).collect();
+        let mut entry = group.bundle(1, &operations);
+        let named = entry.entry.request.session.as_mut().unwrap();
+        (named.client, named.first_unacked) = (1 + session as u64, first_unacked[session]);
+        entry.entry.request.only_reads = rng.random_ratio(1, 20);
+        if rng.random_ratio(1, 4) {
+            let request = RequestHead { bundling: Bundling::Alone, ..entry.entry.request };
+            entry.body = Bytes::copy_from_slice(operations[0].1.as_bytes());
+            entry.entry.request = RequestHead { body_len: entry.body.len() as u32, ..request };
+            entry.entry.read_only = operations[0].1 == "read";
+        }
+        log.push(entry);
+    }
+    log
+}
+
+/// Executes the log of a seed with `apply`, and skips what panics. Returns a hash of all packets, state
+/// hashes and snapshots.
+fn transcript(seed: u64, mut apply: impl FnMut(&mut Applier, Committed, &mut Transmit<'_>)) -> u64 {
+    let mut group = Group::with(|config| {
+        config.settings.reply_max = 240;
+        config.settings.sessions.cache_bytes_max = [300, 2000, 1 << 20][seed as usize % 3];
+        config.settings.sessions.seq_window = 24;
+    });
+    (0..2).for_each(|_| _ = group.open());
+    let (log, mut seen) = (random_log(&mut group, &mut SmallRng::seed_from_u64(seed)), Vec::new());
+    let node = &mut group.nodes[0];
+    for entry in log {
+        let (before, mut skip) = (node.snapshot(), Skip::default());
+        loop {
+            let send = &mut |_, packet: Bytes| seen.extend_from_slice(&packet);
+            apply(node, entry.clone(), send);
+            node.flush(send);
+            let Some(halt) = node.halt() else { break };
+            skip = skip.and(halt.skip(false));
+            node.handle(Work::Reset, send).unwrap();
+            node.restore(&mut &before[..]).unwrap();
+            node.handle(Work::Skip(entry.index, skip), send).unwrap();
+        }
+        assert_eq!(node.check(), Ok(()));
+        seen.extend(node.state_hash().unwrap().to_be_bytes().into_iter().chain(node.sessions().snapshot()));
+    }
+    mix_bytes(&seen)
+}
+
+#[test]
+fn a_bundle_has_the_same_results_whole_with_pauses_and_one_by_one() {
+    let mut sum = 0_u64;
+    for seed in 0..60 {
+        let one_by_one = transcript(seed, |node, entry, send| {
+            entry.split().for_each(|operation| _ = node.handle(Work::Apply(operation), send));
+        });
+        let whole = transcript(seed, |node, entry, send| _ = node.handle(Work::Apply(entry), send));
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let paused = transcript(
+            seed,
+            |node, mut rest, send| {
+                while node.apply(&mut rest, send, &mut |_, _, _| rng.random()) == Ok(false) {}
+            },
+        );
+        assert_eq!([whole, paused], [one_by_one; 2], "seed {seed}");
+        sum = sum.wrapping_add(whole);
+    }
+    assert_eq!(sum, 3_321_893_018_476_535_481, "the results of an earlier applier, which took only single operations");
 }

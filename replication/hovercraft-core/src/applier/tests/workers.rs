@@ -92,6 +92,7 @@ impl Driven {
         });
         match self.applier.route([&work].into_iter()) {
             Route::Wait => return false,
+            Route::Split => unreachable!("these tests have no bundles"),
             Route::Schedule(plan) => _ = self.applier.schedule(work, plan),
             Route::Now => _ = self.applier.handle(work, &mut collect(&mut self.answers)).unwrap(),
         }

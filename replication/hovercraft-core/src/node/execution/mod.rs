@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use r2p2::Instant;
-use r2p2::wire::{BUNDLE_MAX, Mark};
+use r2p2::wire::Mark;
 
 pub(super) use self::backlog::Backlog;
 use self::bundles::Bundles;
@@ -70,8 +70,8 @@ pub(super) struct Execution {
     /// Indexes of the snapshots that the applier was given since it last had none to install.
     installs: RangeInclusive<LogIndex>,
     /// Entries given to the applier and not reported applied yet, of which this node is the
-    /// replier. A bundle is listed once for each of its operations.
-    owed: VecDeque<LogIndex>,
+    /// replier, each with its number of operations.
+    owed: VecDeque<(LogIndex, u8)>,
     /// Index and body length of the unapplied entries that were read from the journal, and the sum
     /// of these lengths. The limits of the log do not cover them.
     recalled: (VecDeque<(LogIndex, usize)>, usize),
@@ -150,7 +150,7 @@ impl Execution {
     /// Ends a round of work for the applier, which has included this number of direct reads.
     pub(super) fn end_round(&mut self, now: Instant, reads: usize) {
         // The applier reports no reads. It executes them behind the entries that it has.
-        let answered = if reads > 0 { Some(self.dispatched) } else { self.owed.back().copied() };
+        let answered = if reads > 0 { Some(self.dispatched) } else { self.owed.back().map(|(index, _)| *index) };
         self.backlog.end_round(now, answered.filter(|index| *index > self.applied), reads as u64);
     }
 
@@ -214,9 +214,9 @@ impl Execution {
             self.recalled.1 -= len;
         }
         let mut answered = 0;
-        while self.owed.front().is_some_and(|owed| *owed <= index) {
+        while let Some(&(_, operations)) = self.owed.front().filter(|(owed, _)| *owed <= index) {
             self.owed.pop_front();
-            answered += 1;
+            answered += usize::from(operations);
         }
         answered
     }
@@ -266,7 +266,7 @@ impl Execution {
         let entries = self.dispatched - self.applied.max(self.installing.unwrap_or(0));
         [
             Queue::new("entries with the applier", entries as usize, window),
-            Queue::new("replies owed", self.owed.len(), window + usize::from(BUNDLE_MAX)),
+            Queue::new("replies owed", self.owed.len(), window),
         ]
     }
 
@@ -278,7 +278,7 @@ impl Execution {
         let is_committed = dispatched <= raft.commit() || self.config.mode == Mode::Unreplicated;
         invariant!(is_committed, "the applier has entry {dispatched}, which is not committed");
         invariant!(self.installing <= Some(dispatched), "the applier has a later snapshot than entry {dispatched}");
-        let is_ordered = self.owed.iter().is_sorted() && self.owed.front().is_none_or(|owed| *owed > applied);
+        let is_ordered = self.owed.iter().is_sorted() && self.owed.front().is_none_or(|(owed, _)| *owed > applied);
         invariant!(is_ordered, "answers are owed for {:?}, and entry {applied} is applied", self.owed);
         let rounds = self.backlog.len() as u64;
         invariant!(rounds <= self.reached.max(dispatched) - applied, "{rounds} rounds wait behind entry {applied}");
@@ -346,7 +346,7 @@ impl Execution {
             let is_mine = committed.entry.replier == self.config.me.node();
             let operations = committed.entry.request.operations();
             if is_mine && !replayed && is_new {
-                (0..operations).for_each(|_| self.owed.push_back(index));
+                self.owed.push_back((index, operations));
                 if let Some(seen) = bodies.take_return_path(index, &committed.entry.request) {
                     out.apply(Work::AnswerAt(index, seen));
                 }
@@ -384,20 +384,16 @@ impl Execution {
         }
     }
 
-    /// Gives the applier each operation of an entry.
+    /// Gives the applier an entry.
     #[inline]
     fn hand_over(&mut self, committed: Committed, out: &mut Outbox) {
-        let is_mine = committed.entry.replier == self.config.me.node();
         // An entry that is executed again after a panic is never reported as applied again.
-        if committed.entry.request.operations() > 1 && committed.index > self.applied {
-            self.bundles.add(committed.index, committed.entry.request.operations());
+        if committed.count() > 1 && committed.index > self.applied {
+            self.bundles.add(committed.index, committed.count());
         }
-        committed.for_each_operation(|operation| {
-            // Hundreds of requests for sessions would make a slow service look fast.
-            let is_for_service = operation.entry.kind == EntryKind::Request;
-            self.backlog.add(u64::from(is_for_service && (is_mine || !operation.entry.read_only)));
-            out.apply(Work::Apply(operation));
-        });
+        // Hundreds of requests for sessions would make a slow service look fast.
+        self.backlog.add(committed.count_for(self.config.me.node()).into());
+        out.apply(Work::Apply(committed));
     }
 
     /// Whether the applier can be given entries. If the service has panicked on an entry that is

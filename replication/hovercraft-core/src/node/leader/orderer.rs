@@ -92,7 +92,8 @@ impl Orderer {
         let log = raft.log();
         for index in log.first().max(applied + 1)..=log.last() {
             if let Some(record) = log.get(index) {
-                repliers.announce(record.entry.replier, index, record.entry.request.operations());
+                let entry = &record.entry;
+                repliers.announce(entry.replier, index, entry.request.operations(), entry.read_only);
             }
         }
         let mut pending = FairQueue::default();
@@ -275,7 +276,7 @@ impl Orderer {
             (false, false) => None,
         };
         let replier = preferred.or_else(|| self.repliers.choose(me, writer, can_reply))?;
-        self.repliers.announce(replier, at.last + 1, operations);
+        self.repliers.announce(replier, at.last + 1, operations, writer.is_none());
         Some(replier)
     }
 

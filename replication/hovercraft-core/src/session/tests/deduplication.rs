@@ -141,7 +141,7 @@ fn lookup_changes_nothing() {
 }
 
 #[test]
-#[should_panic(expected = "has been recorded before")]
+#[should_panic(expected = "is recorded once")]
 fn recording_a_reply_twice_panics() {
     let mut log = Log::new(limits());
     let client = log.open();

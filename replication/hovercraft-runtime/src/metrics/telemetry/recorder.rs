@@ -81,13 +81,13 @@ impl Recorder {
             }
             let nanos = |from: usize, to: usize| times[to].as_nanos().saturating_sub(times[from].as_nanos());
             for (stage, histogram) in self.stages.iter_mut().enumerate() {
-                histogram.record(nanos(stage, stage + 1));
+                histogram.record_many(nanos(stage, stage + 1), timeline.operations);
             }
-            self.total.record(nanos(0, 4));
+            self.total.record_many(nanos(0, 4), timeline.operations);
             if nanos(0, 4) < self.slow_ns {
                 continue;
             }
-            self.counters.slow += 1;
+            self.counters.slow += u64::from(timeline.operations);
             if now >= self.next_line {
                 self.next_line = now + LOG_INTERVAL;
                 tracing::warn!(

@@ -15,7 +15,7 @@ use super::trace::is_sampled;
 /// remembered time.
 const ENDS_MAX: usize = 4096;
 
-/// The times of an operation that is ready to be executed.
+/// The times of an operation that is ready to be executed, or of all operations of a bundle.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Timeline {
     pub(super) received: Instant,
@@ -24,10 +24,19 @@ pub(crate) struct Timeline {
     pub(super) cluster: u64,
     /// Log index of the operation's entry; 0 for a direct read.
     pub(super) index: LogIndex,
+    pub(super) operations: u8,
     pub(super) is_replier: bool,
     pub(super) is_traced: bool,
     /// Whether this node is the leader. Only set if the operation is traced.
     pub(super) is_leader: bool,
+}
+
+impl Timeline {
+    /// Returns the times of one operation of the bundle. The index names a trace, so only the last
+    /// operation has one.
+    pub(crate) fn of_operation(self, is_last: bool) -> Self {
+        Self { operations: 1, is_traced: self.is_traced && is_last, ..self }
+    }
 }
 
 /// Notes times on the network thread.
@@ -59,14 +68,13 @@ impl Stopwatch {
     /// Returns the times of work that the node core hands out, if this node answers or traces it.
     #[inline]
     pub(crate) fn time(&mut self, now: Instant, node: &Node, work: &Work) -> Option<Timeline> {
-        let base = Timeline { committed: now, is_replier: true, ..Timeline::default() };
+        let base = Timeline { committed: now, operations: 1, is_replier: true, ..Timeline::default() };
         match *work {
             Work::Query { received, .. } => Some(Timeline { received, ordered: received, ..base }),
-            Work::Apply(Committed { index, ref entry, replayed, part, .. }) => {
+            Work::Apply(Committed { index, ref entry, replayed, .. }) => {
                 let ordered = self.ordered(index).unwrap_or(now);
                 let is_replier = entry.replier == node.me().node();
-                // The index names a trace, so a bundle has only one.
-                let is_traced = part.is_last && is_sampled(index, self.trace_one_in);
+                let is_traced = is_sampled(index, self.trace_one_in);
                 if !(is_replier || is_traced) || replayed || entry.kind != EntryKind::Request {
                     return None;
                 }
@@ -75,7 +83,18 @@ impl Stopwatch {
                 let ordered = ordered.max(received);
                 let (cluster, is_leader) =
                     if is_traced { (node.cluster().0, node.role() == Role::Leader) } else { (0, false) };
-                Some(Timeline { received, ordered, cluster, index, is_replier, is_traced, is_leader, ..base })
+                let operations = entry.request.operations();
+                Some(Timeline {
+                    received,
+                    ordered,
+                    cluster,
+                    index,
+                    operations,
+                    is_replier,
+                    is_traced,
+                    is_leader,
+                    ..base
+                })
             }
             _ => None,
         }

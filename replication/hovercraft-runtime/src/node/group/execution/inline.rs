@@ -4,23 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, TryRecvError};
-use hovercraft_core::applier::{Agenda, Applier, Halt, RestoreError, Route, StateDigest, Work};
+use hovercraft_core::applier::{Agenda, Applier, Halt, RestoreError, Route, SLICE, StateDigest, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::node::StopReason;
 use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
 use super::workers::Workers;
-use super::{Backlog, Execution, Job, OnPanic, Report};
+use super::{Backlog, Execution, Job, OnPanic, Report, execute};
 use crate::metrics::telemetry::Recorder;
 use crate::node::NodeError;
 use crate::node::group::archive::ArchiveHandle;
 use crate::node::process::REQUESTS;
 
-/// Time after which execution pauses so that the thread can serve the network. A single operation
+/// Upper bound on one turn of execution, after which the thread serves the network. A single operation
 /// may take longer.
-const TURN_MIN: Duration = Duration::from_micros(50);
-/// Upper bound on one turn of execution. If work was left over, the next turn lasts as long as the
+///
+/// A turn lasts for a [slice](Work::slice). If work was left over, the next one lasts as long as the
 /// network has had the thread since. Otherwise a node that catches up would receive entries faster
 /// than it executes them.
 const TURN_MAX: Duration = Duration::from_millis(2);
@@ -109,8 +109,9 @@ impl Execution for Inline {
         if self.is_waiting {
             return Ok(());
         }
-        let mut now = self.clock.now();
-        let end = now + self.paused_at.map_or(TURN_MIN, |at| now.since(at).clamp(TURN_MIN, TURN_MAX));
+        let begun = self.clock.now();
+        let end_min = begun + self.paused_at.map_or(Duration::ZERO, |at| begun.since(at).min(TURN_MAX));
+        let (mut now, mut end) = (begun, end_min.max(begun + SLICE));
         while now < end
             && let Slot::Ready(applier) = &mut self.applier
         {
@@ -124,9 +125,14 @@ impl Execution for Inline {
                 now = self.clock.now();
                 continue;
             }
+            if route == Route::Split {
+                self.backlog.split_first();
+                continue;
+            }
             let job = self.backlog.pop().expect("only work has another route");
             let Some((work, timeline)) = self.workers.accept(applier, route, job) else { continue };
-            let timeline = timeline.filter(|_| applier.halted().is_none());
+            let mut timeline = timeline.filter(|_| applier.halted().is_none());
+            end = end_min.max(begun + work.slice());
             match work {
                 Work::Snapshot(_) | Work::Checkpoint(_) if applier.halted().is_some() => {}
                 Work::Snapshot(wanted) => self.archive.take(wanted, applier.freeze()),
@@ -139,8 +145,9 @@ impl Execution for Inline {
                 }
                 work => {
                     applier.look_ahead(std::iter::once(&work).chain(self.backlog.iter()));
-                    if let Err(panic) = applier.handle(work, &mut |to, packet| answers.push(REQUESTS, to, packet)) {
-                        self.on_panic.handle(panic)?;
+                    match execute(applier, work, (self.clock, begun), answers) {
+                        Ok(rest) => rest.into_iter().for_each(|rest| self.backlog.resume((rest, timeline.take()))),
+                        Err(panic) => self.on_panic.handle(panic)?,
                     }
                     self.applied = applier.applied();
                 }

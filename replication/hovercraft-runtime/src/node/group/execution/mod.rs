@@ -7,11 +7,12 @@ mod workers;
 
 use std::collections::VecDeque;
 
-use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Halt, StateDigest, Work};
+use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Committed, Effect, Halt, StateDigest, Work};
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::node::Histogram;
+use hovercraft_platform::machine::coarse_ticks;
 use r2p2::Instant;
-use r2p2_udp::TransmitBatch;
+use r2p2_udp::{Clock, TransmitBatch};
 
 pub(super) use inline::Inline;
 pub(super) use threaded::Threaded;
@@ -20,9 +21,41 @@ pub(super) use workers::default_count as default_workers;
 use crate::metrics::telemetry::{Recorder, Timeline};
 use crate::metrics::{QueueCounters, QueueGauges, of_part};
 use crate::node::NodeError;
+use crate::node::process::REQUESTS;
 
 /// A piece of work, with its times if it is an operation that this node measures.
 pub(super) type Job = (Work, Option<Timeline>);
+
+/// Replaces the bundle at the front of `jobs` by its operations.
+fn split_first(jobs: &mut VecDeque<Job>) {
+    let Some((Work::Apply(bundle), timeline)) = jobs.pop_front() else { unreachable!("only bundles are split") };
+    let operations: Vec<_> = bundle.split().collect();
+    for operation in operations.into_iter().rev() {
+        let timeline = timeline.map(|whole| whole.of_operation(operation.part.is_last));
+        jobs.push_front((Work::Apply(operation), timeline));
+    }
+}
+
+/// Executes work that needs no archive. Within a bundle it pauses when the [slice](Work::slice) that has
+/// `begun` then is over, and returns the rest.
+fn execute(
+    applier: &mut Applier,
+    work: Work,
+    (clock, begun): (Clock, Instant),
+    answers: &mut TransmitBatch,
+) -> Result<Option<Work>, ApplyPanic> {
+    let send = &mut |to, packet| answers.push(REQUESTS, to, packet);
+    let Work::Apply(mut committed) = work else { return applier.handle(work, send).map(|_| None) };
+    let mut tick = if committed.count() > 1 { coarse_ticks() } else { 0 };
+    let mut goes_on = |_: &mut Applier, operation: &Committed, effect| {
+        // The precise clock would cost a short write a tenth of its time. Slow reads must be answered in
+        // parts, because their client then spreads them over the nodes.
+        let mut has_ticked = || std::mem::replace(&mut tick, coarse_ticks()) != tick;
+        let looks = !operation.part.is_last && (effect == Effect::Queried || has_ticked());
+        !looks || clock.now() < begun + operation.slice()
+    };
+    Ok((!applier.apply(&mut committed, send, &mut goes_on)?).then_some(Work::Apply(committed)))
+}
 
 /// Executes committed entries and other work of the node core.
 pub(super) trait Execution: Send {
@@ -149,6 +182,16 @@ impl Backlog {
 
     pub(super) fn pop(&mut self) -> Option<Job> {
         self.work.pop_front()
+    }
+
+    /// Returns the rest of a bundle to the front of the queue.
+    pub(super) fn resume(&mut self, job: Job) {
+        self.work.push_front(job);
+    }
+
+    /// Replaces the bundle at the front by its operations.
+    pub(super) fn split_first(&mut self) {
+        split_first(&mut self.work);
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Work> {

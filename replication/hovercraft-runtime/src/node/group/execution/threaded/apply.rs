@@ -1,11 +1,12 @@
 //! The apply thread. It executes work, sends the replies itself and then publishes its progress.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded, select_biased};
-use hovercraft_core::applier::{Agenda, Applier, Route, StateDigest, Work};
+use hovercraft_core::applier::{Agenda, Applier, Route, SLICE, StateDigest, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::service::{AgreedClock, UnixTime};
@@ -16,12 +17,10 @@ use crate::metrics::telemetry::Recorder;
 use crate::node::error::NodeError;
 use crate::node::group::archive::ArchiveHandle;
 use crate::node::group::execution::workers::{Workers, polling};
-use crate::node::group::execution::{Job, OnPanic, Report};
+use crate::node::group::execution::{Job, OnPanic, Report, execute, split_first};
 use crate::node::handoff::{AppliedIndex, Returner, WakeFlag};
 use crate::node::process::{Answers, REQUESTS};
 
-/// Maximum time that replies wait to be sent in one batch, unless a single operation takes longer.
-const FLUSH_AFTER: Duration = Duration::from_micros(50);
 /// Maximum time that a new applied index waits to be published while no reply is pending, if the
 /// service has a pipeline. Each flush wakes the network thread.
 const PUBLISH_AFTER: Duration = Duration::from_millis(5);
@@ -208,12 +207,13 @@ impl ApplyThread {
                 Err(TryRecvError::Disconnected) => return Ok(()),
             };
             match item {
-                Item::Work(mut batch) => {
+                Item::Work(batch) => {
+                    let mut batch = VecDeque::from(batch);
                     if !self.execute_batch(&mut batch)? {
                         return Ok(());
                     }
                     // If the ring has no room, the buffer is dropped.
-                    let _ = returner.give(batch);
+                    let _ = returner.give(batch.into());
                 }
                 Item::Report => {
                     self.flush()?;
@@ -229,14 +229,13 @@ impl ApplyThread {
     }
 
     /// Executes or schedules all work of a batch. Returns false if the node stops.
-    fn execute_batch(&mut self, batch: &mut Vec<Job>) -> Result<bool, NodeError> {
+    fn execute_batch(&mut self, batch: &mut VecDeque<Job>) -> Result<bool, NodeError> {
         self.applier.prefetch(batch.iter().map(|(work, _)| work));
-        let mut upcoming = batch.drain(..);
-        while upcoming.len() > 0 {
+        while !batch.is_empty() {
             if self.shared.stop.load(Ordering::Relaxed) {
                 return Ok(false);
             }
-            let works = upcoming.as_slice().iter().map(|(work, _)| work);
+            let works = batch.iter().map(|(work, _)| work);
             self.applier.look_ahead(works.clone());
             let route = self.applier.route(works);
             if route == Route::Wait {
@@ -244,8 +243,11 @@ impl ApplyThread {
                     self.flush()?;
                     _ = self.wait(&crossbeam_channel::never());
                 }
-            } else if let Some(job) = upcoming.next().and_then(|job| self.workers.accept(&mut self.applier, route, job))
-                && !self.execute(job)?
+            } else if route == Route::Split {
+                split_first(batch);
+            } else if let Some(job) =
+                batch.pop_front().and_then(|job| self.workers.accept(&mut self.applier, route, job))
+                && !self.execute(job, batch)?
             {
                 return Ok(false);
             }
@@ -278,15 +280,20 @@ impl ApplyThread {
             return Ok(false);
         }
         self.is_unflushed = true;
-        if self.clock.now() >= self.last_flush + FLUSH_AFTER {
+        if self.clock.now() >= self.last_flush + SLICE {
             self.flush()?;
         }
         Ok(true)
     }
 
-    /// Executes one piece of work. Returns false if the thread must end because the node stops.
-    fn execute(&mut self, (work, timeline): Job) -> Result<bool, NodeError> {
-        let timeline = timeline.filter(|_| self.applier.halted().is_none());
+    /// Executes one piece of work, and returns the rest of a bundle to `upcoming`. Returns false if the
+    /// thread must end because the node stops.
+    fn execute(&mut self, (work, timeline): Job, upcoming: &mut VecDeque<Job>) -> Result<bool, NodeError> {
+        let (mut timeline, slice) = (timeline.filter(|_| self.applier.halted().is_none()), work.slice());
+        if !self.is_unflushed && slice > SLICE {
+            // The thread may have slept since its last flush, which must not split the first answer.
+            self.last_flush = self.clock.now();
+        }
         self.is_unflushed = true;
         match work {
             Work::Snapshot(_) | Work::Checkpoint(_) if self.applier.halted().is_some() => {}
@@ -300,17 +307,15 @@ impl ApplyThread {
                     return Ok(false);
                 }
             }
-            work => {
-                let answers = &mut self.batch;
-                if let Err(panic) = self.applier.handle(work, &mut |to, packet| answers.push(REQUESTS, to, packet)) {
-                    self.on_panic.handle(panic)?;
-                }
-            }
+            work => match execute(&mut self.applier, work, (self.clock, self.last_flush), &mut self.batch) {
+                Ok(rest) => rest.into_iter().for_each(|rest| upcoming.push_front((rest, timeline.take()))),
+                Err(panic) => self.on_panic.handle(panic)?,
+            },
         }
         let now = self.clock.now();
         self.recorder.executed(now, timeline);
         let is_lazy = self.applier.has_pipeline() && self.batch.is_empty() && !self.applier.has_waiting_answers();
-        if now >= self.last_flush + if is_lazy { PUBLISH_AFTER } else { FLUSH_AFTER } {
+        if now >= self.last_flush + if is_lazy { PUBLISH_AFTER } else { slice } {
             self.flush()?;
         }
         Ok(true)

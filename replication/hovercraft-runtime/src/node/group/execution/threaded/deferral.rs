@@ -14,7 +14,7 @@ use r2p2::Instant;
 
 /// Maximum time between two handovers of deferred entries to the apply thread.
 const INTERVAL: Duration = Duration::from_millis(25);
-/// Number of deferred entries at which they are handed over at once.
+/// Number of deferred operations at which they are handed over at once.
 const ENTRIES_MAX: usize = 32;
 /// Size of the deferred writes at which they are handed over at once, in bytes.
 const BYTES_MAX: usize = 64 << 10;
@@ -35,7 +35,7 @@ impl Deferral {
     pub(super) fn add(&mut self, work: &Work, me: NodeId) {
         match work {
             Work::Apply(it) if it.entry.kind == EntryKind::Request && it.entry.replier != me => {
-                self.entries += 1;
+                self.entries += usize::from(it.count());
                 self.bytes += if it.entry.read_only { 0 } else { it.body.len() };
             }
             _ => self.until = Instant::ZERO,
