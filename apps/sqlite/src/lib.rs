@@ -75,7 +75,7 @@ impl Service for Database {
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Self::Reply {
         let (rows, file) = self.execute(&request, context)?;
         for (number, page) in &file.written {
-            self.pages.put(&number.to_be_bytes(), page);
+            self.pages.set(&number.to_be_bytes(), page);
         }
         self.length = file.length;
         Ok(rows)

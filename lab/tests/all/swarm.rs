@@ -84,6 +84,10 @@ fn recent_seeds_are_clean() {
         705_352_948_293,
         // A backup from a halted leader lacked the writes that a follower had answered after the skip.
         44_079_103_669,
+        // False alarm: a router knew the worker only by a late registration of its predecessor.
+        835_422_442_998,
+        // False alarm: a removed node had stopped, and counted no ignored message.
+        500_166_193_830,
         // False alarm: a power loss with `os` had torn a snapshot, and the node knew that.
         571_039_568_210,
         // False alarms: a request for votes waited for the disk until its term had had a leader.

@@ -24,6 +24,9 @@ use crate::recording::{Recording, RecordingConfig};
 use crate::world::Program;
 use crate::{World, WorldConfig, panics};
 
+/// Time after the last fault by which the datagrams have arrived that the network has delayed.
+const STRAGGLERS_ARRIVED: Duration = Duration::from_millis(200);
+
 /// Phases that follow each clean run of a simulation, on clusters of their own.
 ///
 /// They test the protocol and not the service, so only the project's own swarm has any. Their options
@@ -182,6 +185,8 @@ fn recover(
     watch: &ErrorWatch,
 ) -> Option<String> {
     let (end, helps_from) = (world.now() + HEAL_BOUND, world.now() + damage::HELP_AFTER);
+    // A router may list a worker only because of a dead process, whose farewell is still on its way.
+    let looks_from = if options.router().is_some() { world.now() + STRAGGLERS_ARRIVED } else { world.now() };
     let (mut waits_for, mut steady) = (None, StableLeader::default());
     while goes_on(world, workload, watch) {
         injector.act(options, world);
@@ -193,7 +198,7 @@ fn recover(
             return Some(what);
         }
         waits_for = unfinished(options, world, workload, injector);
-        if waits_for.is_none() || world.now() >= end {
+        if waits_for.is_none() && world.now() >= looks_from || world.now() >= end {
             break;
         }
         let next = end.min(workload.next()).min(world.now() + LOOK_EVERY);

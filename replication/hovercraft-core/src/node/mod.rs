@@ -1794,6 +1794,11 @@ impl Node {
         self.report().misses_a_member(now)
     }
 
+    /// Whether the node has stopped, so that it ignores all input.
+    pub fn is_stopped(&self) -> bool {
+        self.out.is_stopped()
+    }
+
     /// The proof that this node continues from an old copy of its data, if there is one. The driver
     /// keeps it for the next process ([`NodeConfig::old_copy`](crate::NodeConfig::old_copy)).
     pub fn old_copy(&self) -> Option<OldCopy> {

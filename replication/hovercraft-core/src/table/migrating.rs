@@ -66,7 +66,7 @@ impl<K: Message, Old: Message, New: Message + From<Old>> MigratingTable<K, Old, 
             });
         for (key, value) in Vec::from_iter(pairs) {
             self.old.bytes_mut().delete(&key);
-            self.new.bytes_mut().put(&key, &encode(&New::from(decode_value(&value))));
+            self.new.bytes_mut().set(&key, &encode(&New::from(decode_value(&value))));
             self.last = Some(key.into());
         }
     }

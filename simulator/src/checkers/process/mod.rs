@@ -100,7 +100,7 @@ impl ProcessCheckers {
         require(may_commit || node.consensus().commit() == commit, node, rule, || format!("follows {message:?}"))?;
         self.reads.received(message);
         let is_of_member = envelope.from != node.me() && envelope.from.node() != NodeId::NONE;
-        if ignored(node) > before || node.old_copy().is_some() || !is_of_member {
+        if ignored(node) > before || node.is_stopped() || node.old_copy().is_some() || !is_of_member {
             return Ok(());
         }
         if envelope.term == node.consensus().term() {
