@@ -31,6 +31,7 @@ impl Expiries {
     }
 
     /// Forgets the deadline of a key.
+    #[inline]
     pub(super) fn remove(&mut self, key: &[u8], context: &mut Context<'_>) {
         if !self.deadlines.is_empty()
             && let Some(deadline) = self.deadlines.delete(key)

@@ -106,6 +106,7 @@ impl Partition {
     }
 
     /// Sets the value of a key, unless that adds bytes beyond the quota.
+    #[inline]
     fn set(&mut self, key: &[u8], value: &[u8], context: &mut Context<'_>) -> Result<(), String> {
         let (share, len) = (self.quota / Self::PARTITIONS as u64, (key.len() + value.len()) as u64);
         if self.size() + len > share {
@@ -163,10 +164,12 @@ impl ParallelMachine for Partition {
     const PARTITIONS: usize = 8;
 
     /// A write copies and hashes its bytes, and a scan merges and copies pairs.
+    #[inline]
     fn cost(request: &[u8]) -> Duration {
         Duration::from_nanos(request.len() as u64 / 4 + Request::limit_in(request) * 200)
     }
 
+    #[inline]
     fn needs(request: &[u8]) -> Needs {
         Request::key_in(request).map_or(Needs::ALL, |key| Needs::one(partition_of(key)))
     }

@@ -31,13 +31,19 @@ impl SmallBytes {
     }
 
     /// Replaces the bytes. It keeps their memory if that fits, and nothing else shares it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn overwrite(&mut self, from: &[u8]) {
         match self {
             Self::Short { len, bytes } if from.len() <= SHORT_MAX => {
                 bytes[..from.len()].copy_from_slice(from);
                 *len = from.len() as u8;
             }
+            _ => self.overwrite_long(from),
+        }
+    }
+
+    fn overwrite_long(&mut self, from: &[u8]) {
+        match self {
             Self::Long(bytes) if bytes.len() == from.len() && bytes.is_unique() => {
                 let mut own = BytesMut::from(std::mem::take(bytes));
                 own.copy_from_slice(from);

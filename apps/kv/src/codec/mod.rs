@@ -208,6 +208,7 @@ impl Request {
 
     /// The key of an encoded request; `None` if it concerns many keys. For a malformed request the
     /// result is arbitrary.
+    #[inline]
     pub(super) fn key_in(bytes: &[u8]) -> Option<&[u8]> {
         match *bytes {
             [SCAN | WATCH | GET_QUOTA | SET_QUOTA, ..] => None,
@@ -219,6 +220,7 @@ impl Request {
     }
 
     /// The maximum number of pairs in the reply to an encoded scan; 0 for other requests.
+    #[inline]
     pub(super) fn limit_in(bytes: &[u8]) -> u64 {
         bytes.last_chunk().filter(|_| bytes[0] == SCAN).map_or(0, |limit| u64::from_be_bytes(*limit).min(PAGE_MAX))
     }
@@ -257,7 +259,7 @@ impl Request {
 
 impl<B> Request<B> {
     /// Decodes a request whose fields are parts of `from`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn read(mut from: B) -> Result<Self, CodecError>
     where
         B: Field,

@@ -379,7 +379,7 @@ impl Applier {
                 }
                 admission => {
                     assert!(started.is_none(), "entry {} has started, but its session refuses it", operation.index);
-                    self.decline(admission, shared.is_replier, operation, send)
+                    self.decline(admission, &shared, operation, send)
                 }
             };
             self.conclude(shared.is_replier, operation, effect, send);
@@ -448,17 +448,17 @@ impl Applier {
 
     /// Answers a request that the service does not get.
     #[cold]
-    fn decline(&mut self, admission: Admission, is_replier: bool, of: &Committed, send: &mut Transmit<'_>) -> Effect {
-        let (index, request) = (of.index, &of.entry.request);
+    fn decline(&mut self, admission: Admission, shared: &Shared, of: &Committed, send: &mut Transmit<'_>) -> Effect {
+        let (index, request, is_replier) = (of.index, &of.entry.request, shared.is_replier);
         match admission {
-            Admission::Execute if request.is_refused => self.refuse(is_replier, of, refusal::OF_PANIC, send),
+            Admission::Execute if request.is_refused => self.refuse(shared, of, refusal::OF_PANIC, send),
             Admission::Execute => {
                 self.counters.writes_forbidden += 1;
                 let standing = request.session.map(|session| self.sessions().standing(session.client));
                 let reason = refusal::of_reader(standing.unwrap_or_default(), &self.settings().service);
-                self.refuse(is_replier, of, &reason, send)
+                self.refuse(shared, of, &reason, send)
             }
-            Admission::Refuse => self.refuse(is_replier, of, &refusal::of_misfit(&self.settings().service), send),
+            Admission::Refuse => self.refuse(shared, of, &refusal::of_misfit(&self.settings().service), send),
             Admission::Duplicate(remembered) => {
                 if is_replier {
                     let answer = Answer::of_duplicate(&remembered, &mut self.counters);
@@ -485,12 +485,12 @@ impl Applier {
 
     /// Refuses an admitted request. The session keeps the refusal as the reply of the operation,
     /// so that no retransmission is executed after the cause is gone.
-    fn refuse(&mut self, is_replier: bool, of: &Committed, reason: &str, send: &mut Transmit<'_>) -> Effect {
+    fn refuse(&mut self, shared: &Shared, of: &Committed, reason: &str, send: &mut Transmit<'_>) -> Effect {
         let Committed { index, ref entry, .. } = *of;
         let reply = self.answering.new_reply();
         reply.refuse(reason);
-        self.replicated.record_reply(index, entry.request.session, reply);
-        if is_replier {
+        self.replicated.record_reply(shared.session, of, reply);
+        if shared.is_replier {
             self.answering.send_reply(&entry.request, index, &mut self.counters, send);
         }
         Effect::Refused
@@ -501,7 +501,7 @@ impl Applier {
     #[inline(always)]
     fn execute_request(
         &mut self,
-        Shared { is_replier, context, .. }: &mut Shared,
+        Shared { is_replier, session, context }: &mut Shared,
         operation: &Committed,
         started: &mut Option<Started>,
         send: &mut Transmit<'_>,
@@ -510,7 +510,7 @@ impl Applier {
         if entry.read_only && !*is_replier {
             return Ok(Effect::ReadElsewhere);
         }
-        self.replicated.renumber(context);
+        context.index = self.replicated.number() + 1;
         // A job has answered its client when it was complete.
         let answers = *is_replier && started.is_none();
         let mut effect = if entry.read_only { Effect::Queried } else { Effect::Wrote };
@@ -534,7 +534,7 @@ impl Applier {
         }
         answering::finish_reply(reply, &mut self.counters);
         if !entry.read_only || mutated!(ReadChangesState) {
-            self.replicated.record_reply(index, entry.request.session, reply);
+            self.replicated.record_reply(*session, operation, reply);
         }
         if answers {
             self.answering.send_reply(&entry.request, index, &mut self.counters, send);

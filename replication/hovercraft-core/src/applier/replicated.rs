@@ -12,14 +12,14 @@ use super::failure::{Cause, Panic, RestoreError, catch};
 use super::frozen::{self, Frozen, Head, Sections};
 use super::numbering::Numbering;
 use super::unacknowledged::{Outgoing, Unacknowledged};
-use super::{ApplierCounters, Part};
+use super::{ApplierCounters, Committed, Part};
 use crate::Format;
 use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
 use crate::log::settings::Settings;
 use crate::log::upkeep::SessionUpdate;
 use crate::service::{
-    AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions, QueryContext, Reply,
+    AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions, QueryContext, Reply, Seed,
     Timers, UnixTime,
 };
 use crate::session::{Admission, SessionTable, Standing, mix, mix_bytes};
@@ -197,19 +197,8 @@ impl Replicated {
     pub(super) fn context(&self, number: u64, now: Instant, caller: Caller) -> QueryContext {
         // Without a log (mode `unreplicated`) the version of the program is in force.
         let version = if self.has_log() { self.settings.service_version() } else { self.program };
-        let seed = self.seed(number);
+        let seed = Seed::OfCluster(self.settings.seed);
         QueryContext { index: number, now, version, seed, caller, clock: self.clock, history: self.numbering.history() }
-    }
-
-    /// Makes the context of an operation that of the next one in its bundle.
-    #[inline(always)]
-    pub(super) fn renumber(&self, context: &mut QueryContext) {
-        (context.index, context.seed) = (self.number() + 1, self.seed(self.number() + 1));
-    }
-
-    #[inline]
-    fn seed(&self, number: u64) -> u64 {
-        mix(&[self.settings.seed, number])
     }
 
     /// Whether a log entry has set the settings.
@@ -417,11 +406,14 @@ impl Replicated {
         self.effects.messages.append(&mut effects.messages);
     }
 
-    /// Caches the reply to the write at `index` for retransmissions, and adds it to the state hash.
+    /// Caches the reply to a write for retransmissions, and adds it to the state hash.
     #[inline(always)]
-    pub(super) fn record_reply(&mut self, index: LogIndex, session: Option<Session>, reply: &Reply) {
-        let (status, body) = (status_of(reply), reply.as_bytes());
-        let cached = session.and_then(|of| self.sessions.record(of.client, of.seq, index, status, body));
+    pub(super) fn record_reply(&mut self, entered: Option<Handle>, operation: &Committed, reply: &Reply) {
+        let (index, status, body) = (operation.index, status_of(reply), reply.as_bytes());
+        let cached = match (entered, operation.entry.request.session) {
+            (Some(session), Some(Session { seq, .. })) => self.sessions.record_in(session, (seq, index), status, body),
+            _ => None,
+        };
         let hash = cached.unwrap_or_else(|| uncached_hash(index, body));
         self.replies_hash = self.replies_hash.wrapping_add(hash);
     }

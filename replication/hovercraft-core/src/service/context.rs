@@ -13,6 +13,7 @@ use super::codec::encode_event;
 use super::history::History;
 use super::timers::{Timers, TooManyTimers};
 use super::wall_clock::{AgreedClock, UnixTime};
+use crate::session::mix;
 
 /// A client, as a service sees it: one session of one client process.
 ///
@@ -38,6 +39,14 @@ pub(crate) struct Caller {
     pub(crate) is_operator: bool,
 }
 
+/// The source of [`QueryContext::seed`]. Most calls never ask for it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Seed {
+    Fixed(u64),
+    /// The seed of the cluster, which is mixed with the index.
+    OfCluster(u64),
+}
+
 impl Caller {
     /// The caller of timers and callbacks, which no client has sent.
     pub(crate) const NONE: Self = Self { client: None, key: 0, is_operator: false };
@@ -49,7 +58,7 @@ pub struct QueryContext {
     pub(crate) index: u64,
     pub(crate) now: Instant,
     pub(crate) version: u32,
-    pub(crate) seed: u64,
+    pub(crate) seed: Seed,
     pub(crate) caller: Caller,
     pub(crate) clock: AgreedClock,
     pub(crate) history: History,
@@ -63,7 +72,7 @@ impl QueryContext {
             index,
             now: Instant::ZERO,
             version: 1,
-            seed: 0,
+            seed: Seed::Fixed(0),
             caller: Caller::NONE,
             clock: AgreedClock { zero: UnixTime::EPOCH, floor: UnixTime::EPOCH },
             history: History::from_numbers([0; 5]),
@@ -103,7 +112,7 @@ impl QueryContext {
     /// Replaces the seed for random numbers.
     #[must_use]
     pub const fn with_seed(self, seed: u64) -> Self {
-        Self { seed, ..self }
+        Self { seed: Seed::Fixed(seed), ..self }
     }
 
     /// Place of the operation in the order of execution. Each write has its own, and later ones have
@@ -165,7 +174,10 @@ impl QueryContext {
 
     /// Seed for random numbers. It is different for every [`index`](Self::index).
     pub const fn seed(&self) -> u64 {
-        self.seed
+        match self.seed {
+            Seed::Fixed(seed) => seed,
+            Seed::OfCluster(seed) => mix(&[seed, self.index]),
+        }
     }
 
     /// The client that has sent the request. `None` if the caller has no session of its own: an

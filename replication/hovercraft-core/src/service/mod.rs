@@ -34,7 +34,7 @@ use bytes::Bytes;
 pub use adapter::Typed;
 pub(crate) use codec::encode_behind;
 pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode};
-pub(crate) use context::Caller;
+pub(crate) use context::{Caller, Seed};
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
 pub use history::History;
 pub use idempotency::{KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEY_REUSED, KEYS_MAX, with_key};

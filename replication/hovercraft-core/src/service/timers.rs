@@ -23,15 +23,24 @@ pub struct TooManyTimers;
 /// is the same on all replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Timers {
+    /// `None` while no timer is pending. A partition lends its timers to each call, which must be cheap.
+    pending: Option<Box<Pending>>,
+    /// The part of [`TIMERS_MAX`] that belongs to other partitions.
+    reserved: usize,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct Pending {
     by_time: BTreeSet<(Instant, u64)>,
     by_id: BTreeMap<u64, Instant>,
     /// The timers that need several partitions, by time and id, with one bit for each partition.
     across: BTreeMap<(Instant, u64), u64>,
     /// Sum of the hashes of all timers.
     sum: u64,
-    /// The part of [`TIMERS_MAX`] that belongs to other partitions.
-    reserved: usize,
 }
+
+static NO_TIMERS: Pending =
+    Pending { by_time: BTreeSet::new(), by_id: BTreeMap::new(), across: BTreeMap::new(), sum: 0 };
 
 impl Timers {
     /// Creates the timers of one partition, with an equal share of the limit.
@@ -53,98 +62,112 @@ impl Timers {
     /// # Errors
     /// [`TooManyTimers`] if there is no room for a new one.
     pub fn set(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
-        if self.by_id.len() + self.reserved >= TIMERS_MAX && !self.by_id.contains_key(&id) {
+        if self.len() + self.reserved >= TIMERS_MAX && self.get(id).is_none() {
             return Err(TooManyTimers);
         }
-        if let Some(before) = self.by_id.insert(id, at) {
-            self.by_time.remove(&(before, id));
-            self.forget(id, before);
+        let pending = self.pending.get_or_insert_default();
+        if let Some(before) = pending.by_id.insert(id, at) {
+            pending.forget(id, before);
         }
-        self.by_time.insert((at, id));
-        self.sum = self.sum.wrapping_add(hash(id, at, 0));
+        pending.by_time.insert((at, id));
+        pending.sum = pending.sum.wrapping_add(hash(id, at, 0));
         Ok(())
     }
 
     /// Makes a pending timer need these partitions, until it is set again.
     pub(crate) fn widen(&mut self, id: u64, partitions: u64) {
-        let at = self.by_id[&id];
-        let before = self.across.insert((at, id), partitions).unwrap_or(0);
-        self.sum = self.sum.wrapping_sub(hash(id, at, before)).wrapping_add(hash(id, at, partitions));
+        let pending = self.pending.as_mut().expect("the timer is pending");
+        let at = pending.by_id[&id];
+        let before = pending.across.insert((at, id), partitions).unwrap_or(0);
+        pending.sum = pending.sum.wrapping_sub(hash(id, at, before)).wrapping_add(hash(id, at, partitions));
     }
 
     /// Removes a timer. Returns whether it was pending.
     pub fn cancel(&mut self, id: u64) -> bool {
-        let Some(at) = self.by_id.remove(&id) else { return false };
-        self.by_time.remove(&(at, id));
-        self.forget(id, at);
+        let Some(pending) = &mut self.pending else { return false };
+        let Some(at) = pending.by_id.remove(&id) else { return false };
+        pending.forget(id, at);
+        self.pending.take_if(|pending| pending.by_id.is_empty());
         true
     }
 
     /// Removes and returns the next timer that is due at `now`.
     pub fn take_due(&mut self, now: Instant) -> Option<u64> {
-        let &(at, id) = self.by_time.first().filter(|(at, _)| *at <= now)?;
-        self.by_time.pop_first();
-        self.by_id.remove(&id);
-        self.forget(id, at);
-        Some(id)
+        let (_, id) = self.iter().next().filter(|(at, _)| *at <= now)?;
+        self.cancel(id).then_some(id)
     }
 
     /// Time of the next timer.
     #[inline]
     pub fn next(&self) -> Option<Instant> {
-        self.by_time.first().map(|(at, _)| *at)
+        self.pending.as_ref()?.by_time.first().map(|(at, _)| *at)
     }
 
     /// Time of the next timer that needs several partitions.
     pub(crate) fn next_across(&self) -> Option<Instant> {
-        self.across.first_key_value().map(|((at, _), _)| *at)
+        self.pending().across.first_key_value().map(|((at, _), _)| *at)
     }
 
     /// Time of the timer with this id, if it is pending.
     #[inline]
     pub fn get(&self, id: u64) -> Option<Instant> {
-        self.by_id.get(&id).copied()
+        self.pending.as_ref()?.by_id.get(&id).copied()
     }
 
     /// The times and ids of all timers, in the order in which they fire.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (Instant, u64)> {
-        self.by_time.iter().copied()
+        self.pending().by_time.iter().copied()
     }
 
     /// The time, the id and the partitions of all timers, in the order in which they fire. The
     /// partitions are a bit set, which is 0 for a timer that needs only its own partition.
     pub(crate) fn with_partitions(&self) -> impl Iterator<Item = (Instant, u64, u64)> {
-        self.iter().map(|(at, id)| (at, id, self.across.get(&(at, id)).copied().unwrap_or(0)))
+        self.iter().map(|(at, id)| (at, id, self.pending().across.get(&(at, id)).copied().unwrap_or(0)))
     }
 
     /// Number of pending timers.
     pub fn len(&self) -> usize {
-        self.by_id.len()
+        self.pending().by_id.len()
     }
 
     /// Whether no timer is pending.
+    #[inline]
     pub fn is_empty(&self) -> bool {
-        self.by_id.is_empty()
+        self.pending.is_none()
     }
 
     /// Hash of all timers; 0 if there are none.
     pub(crate) fn hash(&self) -> u64 {
-        self.sum
+        self.pending().sum
     }
 
     /// Checks that both indices and the hash describe the same timers. Returns the violated
     /// invariant.
     pub(crate) fn check(&self) -> Result<(), String> {
-        let is_listed = self.by_time.len() == self.by_id.len() && self.iter().all(|(at, id)| self.get(id) == Some(at));
+        let is_listed = self.pending().by_time.len() == self.pending().by_id.len()
+            && self.iter().all(|(at, id)| self.get(id) == Some(at));
         invariant!(is_listed, "each timer is listed by its time and by its id");
-        invariant!(self.across.keys().all(|timer| self.by_time.contains(timer)), "only pending timers have partitions");
+        invariant!(
+            self.pending().across.keys().all(|timer| self.pending().by_time.contains(timer)),
+            "only pending timers have partitions"
+        );
         let hashes = self.with_partitions().map(|(at, id, partitions)| hash(id, at, partitions));
-        invariant!(hashes.fold(0, u64::wrapping_add) == self.sum, "the hash of the timers is that of their contents");
+        invariant!(
+            hashes.fold(0, u64::wrapping_add) == self.pending().sum,
+            "the hash of the timers is that of their contents"
+        );
         Ok(())
     }
 
-    /// Removes the hash and the partitions of a timer that has ended or was moved.
+    fn pending(&self) -> &Pending {
+        self.pending.as_deref().unwrap_or(&NO_TIMERS)
+    }
+}
+
+impl Pending {
+    /// Removes the time, the hash and the partitions of a timer that has ended or was moved.
     fn forget(&mut self, id: u64, at: Instant) {
+        self.by_time.remove(&(at, id));
         let partitions = self.across.remove(&(at, id)).unwrap_or(0);
         self.sum = self.sum.wrapping_sub(hash(id, at, partitions));
     }

@@ -49,7 +49,7 @@ pub(super) struct Written {
 }
 
 impl Written {
-    #[inline]
+    #[inline(always)]
     fn hash(&self, body: &[u8]) -> u64 {
         mix(&[3, self.client, self.seq, self.index, status_code(self.status).into(), mix_bytes(body)])
     }
@@ -75,7 +75,7 @@ struct Run {
 impl ReplyCache {
     /// Adds the newest reply, of a session with the client key `owner`. Returns its hash, and the handle
     /// of its run if that is new.
-    #[inline]
+    #[inline(always)]
     pub(super) fn push(&mut self, write: Written, owner: u32, body: &[u8]) -> (u64, Option<Handle>) {
         let hash = write.hash(body);
         self.bytes.add(owner, cost(body));
@@ -103,6 +103,7 @@ impl ReplyCache {
         (hash, new)
     }
 
+    #[inline(never)]
     fn begin(&mut self, Written { client, seq, index, .. }: Written, owner: u32, sum: u64) -> Handle {
         self.close();
         let run = Run { client, index, base: seq, sum, owner, last: 0, count: 1, replies: SmallBytes::new(&[]) };

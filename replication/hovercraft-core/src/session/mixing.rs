@@ -11,10 +11,10 @@ const BLOCK_LEN: usize = 16 * LANES.len();
 
 /// Hashes a short list of words.
 #[inline]
-pub(crate) fn mix(words: &[u64]) -> u64 {
-    let mut state = ROUND;
-    for &word in words {
-        state = fold(state ^ word, ROUND) ^ word.rotate_left(32);
+pub(crate) const fn mix(words: &[u64]) -> u64 {
+    let (mut state, mut rest) = (ROUND, words);
+    while let [word, behind @ ..] = rest {
+        (state, rest) = (fold(state ^ *word, ROUND) ^ word.rotate_left(32), behind);
     }
     finish(state ^ words.len() as u64)
 }
@@ -58,12 +58,12 @@ fn mix_block(lanes: &mut [u64; LANES.len()], block: &[u8; BLOCK_LEN]) {
 
 /// Combines both halves of the product. Every bit of the result then depends on every bit of both
 /// factors.
-fn fold(a: u64, b: u64) -> u64 {
-    let product = u128::from(a) * u128::from(b);
+const fn fold(a: u64, b: u64) -> u64 {
+    let product = a as u128 * b as u128;
     product as u64 ^ (product >> 64) as u64
 }
 
-fn finish(mut word: u64) -> u64 {
+const fn finish(mut word: u64) -> u64 {
     word ^= word >> 30;
     word = word.wrapping_mul(0xbf58_476d_1ce4_e5b9);
     word ^= word >> 27;

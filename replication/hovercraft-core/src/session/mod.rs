@@ -372,7 +372,6 @@ impl SessionTable {
     ///
     /// # Panics
     /// If the write was not admitted last.
-    #[inline(always)]
     pub fn record(
         &mut self,
         client: u64,
@@ -383,8 +382,22 @@ impl SessionTable {
     ) -> Option<u64> {
         // `admit` has moved the session of the write to the end.
         let handle = self.sessions.back().expect("a reply is recorded right after the write was admitted");
+        assert_eq!(self.sessions.get(handle).client, client, "({client}, {seq}) has not been admitted");
+        self.record_in(handle, (seq, index), status, body)
+    }
+
+    /// Like [`record`](Self::record), for the session that the entry has [entered](Self::enter).
+    #[inline(always)]
+    pub(crate) fn record_in(
+        &mut self,
+        handle: Handle,
+        (seq, index): (u64, LogIndex),
+        status: Option<ReplyStatus>,
+        body: &[u8],
+    ) -> Option<u64> {
         let session = self.sessions.get(handle);
-        assert!(session.client == client && session.window.contains(seq), "({client}, {seq}) has not been admitted");
+        let client = session.client;
+        verify!(session.window.contains(seq), "({client}, {seq}) has not been admitted");
         verify!(session.cached(seq, &self.cache).is_none(), "the reply to ({client}, {seq}) is recorded once");
         let owner = session.owner;
         if status == Some(ReplyStatus::Refused) {

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use r2p2::message::Message;
 use r2p2::server::{IncomingRequest, Misdirected, Server, ServerConfig, ServerEvent, Via};
 use r2p2::wire::{
-    ClientKey, Extensions, Mark, MessageType, Packet, Policy, Pressure, Pull, ReplyStatus, Session, write_drop_for,
+    ClientKey, Extensions, Items, Mark, MessageType, Packet, Policy, Pressure, Pull, ReplyStatus, Session,
+    write_drop_for,
 };
 use r2p2::{Address, Instant};
 
@@ -238,13 +239,15 @@ impl Intake {
             Ok(class) => (u32::from(class == Class::Read) << position, 0),
             Err(_) => (0, 1 << position),
         };
-        match head.items(body) {
-            Some(items) => {
-                let each = items.zip(0..).map(|(item, position)| bits(&body[item.body], position));
+        match head.bundling {
+            // The node that has taken the bundle from its client has checked it.
+            Bundling::Bundle { count, .. } => {
+                let items = Items::new(body, count).zip(0..u32::BITS);
+                let each = items.map(|(item, position)| bits(&body[item.body], position));
                 each.fold((0, 0), |all, one| (all.0 | one.0, all.1 | one.1))
             }
-            None if head.opens_session() => (0, 0),
-            None => bits(body, 0),
+            _ if head.opens_session() => (0, 0),
+            _ => bits(body, 0),
         }
     }
 
