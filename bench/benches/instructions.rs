@@ -12,12 +12,15 @@
 
 mod shared;
 
+use std::alloc::{GlobalAlloc, Layout, System};
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
+use shared::group::ROLE_AT_WORK;
 use shared::{BUNDLED, LOADS, PIECES};
 
 /// Repetitions of the first run, and additional repetitions of the second.
@@ -29,6 +32,40 @@ const TOLERANCE_OTHER_COMPILER: f64 = 0.25;
 /// The roles in a load, each with its number of processes.
 const ROLES: [(&str, usize); 3] = [("leader", 1), ("follower", 2), ("client", 1)];
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/instructions.toml");
+
+/// Number of allocations, by the [role](ROLE_AT_WORK) that has made them.
+static ALLOCATIONS: [AtomicU64; 4] = [const { AtomicU64::new(0) }; 4];
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+struct Counting;
+
+impl Counting {
+    fn count() {
+        ALLOCATIONS[ROLE_AT_WORK.load(Ordering::Relaxed) % ALLOCATIONS.len()].fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+// SAFETY: each method passes its arguments on to the allocator of the system.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        Self::count();
+        // SAFETY: the caller's contract is the same.
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn realloc(&self, old: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        Self::count();
+        // SAFETY: the caller's contract is the same.
+        unsafe { System.realloc(old, layout, size) }
+    }
+
+    unsafe fn dealloc(&self, old: *mut u8, layout: Layout) {
+        // SAFETY: the caller's contract is the same.
+        unsafe { System.dealloc(old, layout) }
+    }
+}
 
 /// Recorded results, as stored in `instructions.toml`.
 #[derive(Default, Serialize, Deserialize)]
@@ -107,7 +144,7 @@ fn compiler() -> Result<String, Box<dyn Error>> {
     Ok(String::from_utf8(Command::new("rustc").arg("--version").output()?.stdout)?.trim().to_owned())
 }
 
-/// Repeats a piece. This is the part that runs under callgrind.
+/// Repeats a piece, and prints the allocations. This is the part that runs under callgrind.
 fn repeat(name: &str, count: u64) -> Result<ExitCode, Box<dyn Error>> {
     let piece = PIECES
         .iter()
@@ -118,14 +155,14 @@ fn repeat(name: &str, count: u64) -> Result<ExitCode, Box<dyn Error>> {
     for _ in 0..count {
         operation();
     }
+    println!("{}", serde_json::to_string(&ALLOCATIONS.each_ref().map(|count| count.load(Ordering::Relaxed)))?);
     Ok(ExitCode::SUCCESS)
 }
 
 /// Instructions and allocations of a whole run, including the setup. With a `role`, only its own count.
 fn count(name: &str, role: Option<&str>, repetitions: u64) -> Result<(u64, u64), Box<dyn Error>> {
-    let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/instructions.callgrind");
     let output = Command::new("valgrind")
-        .args(["--tool=callgrind", "--compress-strings=no", &format!("--callgrind-out-file={path}")])
+        .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
         .args(role.map(|role| format!("--toggle-collect=*::as_{role}")))
         .arg(std::env::current_exe()?)
         .args(["--piece", name, &repetitions.to_string()])
@@ -135,11 +172,7 @@ fn count(name: &str, role: Option<&str>, repetitions: u64) -> Result<(u64, u64),
     let instructions = collected
         .filter(|collected| *collected > 0 && output.status.success())
         .ok_or_else(|| format!("callgrind reported no instructions for {name}:\n{said}"))?;
-    // A line with the number of calls follows each line that names a called function.
-    let profile = std::fs::read_to_string(path)?;
-    let calls = profile.lines().zip(profile.lines().skip(1)).filter_map(|(callee, calls)| {
-        let allocates = matches!(callee.strip_prefix("cfn=")?, "malloc" | "calloc" | "realloc" | "posix_memalign");
-        calls.strip_prefix("calls=").filter(|_| allocates)?.split(' ').next()?.parse::<u64>().ok()
-    });
-    Ok((instructions, calls.sum()))
+    let allocations: [u64; 4] = serde_json::from_slice(&output.stdout)?;
+    let own = ROLES.iter().position(|(name, _)| Some(*name) == role).map(|at| allocations[at + 1]);
+    Ok((instructions, own.unwrap_or(allocations.iter().sum())))
 }

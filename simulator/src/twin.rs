@@ -165,6 +165,10 @@ impl Twin {
         let route = self.applier.route(self.backlog.iter());
         match (route, (route != Route::Wait).then(|| self.backlog.pop_front()).flatten()) {
             (Route::Schedule(plan), Some(work)) => _ = self.applier.schedule(work, plan),
+            (Route::Split, Some(Work::Apply(bundle))) => {
+                let operations: Vec<_> = bundle.split().map(Work::Apply).collect();
+                operations.into_iter().rev().for_each(|operation| self.backlog.push_front(operation));
+            }
             (_, Some(pull @ Work::Pull { .. })) => _ = self.applier.handle(pull, &mut |_, _| ())?,
             (_, Some(work)) => _ = self.applier.handle(work, send)?,
             (_, None) => match self.applier.step(send)? {

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::hint::black_box;
 use std::net::Ipv4Addr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -41,6 +42,9 @@ pub(super) struct Group {
     requests: Vec<Bytes>,
 }
 
+/// The role that is working: 1 for the leader, 2 for a follower, 3 for the client, and otherwise 0.
+pub(crate) static ROLE_AT_WORK: AtomicUsize = AtomicUsize::new(0);
+
 /// A part of a group whose instructions are counted alone.
 #[derive(Clone, Copy)]
 enum Role {
@@ -72,11 +76,13 @@ impl Role {
             work();
             black_box(3);
         }
+        ROLE_AT_WORK.store(self as usize + 1, Ordering::Relaxed);
         match self {
             Self::Leader => as_leader(&mut work),
             Self::Follower => as_follower(&mut work),
             Self::Client => as_client(&mut work),
         }
+        ROLE_AT_WORK.store(0, Ordering::Relaxed);
     }
 }
 
@@ -126,6 +132,10 @@ impl Group {
         while group.answered < group.requests.len() {
             group.write(super::BUNDLED);
         }
+        let sent = group.client.counters().packets_sent;
+        group.write(super::BUNDLED);
+        let packets = group.client.counters().packets_sent - sent;
+        assert!(packets <= super::BUNDLED as u64 / 16, "the bundles are not full: {packets} packets");
         group
     }
 

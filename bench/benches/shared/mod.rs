@@ -1,6 +1,6 @@
 //! The hot pieces of the system as repeatable operations in memory, without sockets or clocks.
 
-mod group;
+pub(crate) mod group;
 mod typed;
 
 use std::hint::black_box;

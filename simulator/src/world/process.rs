@@ -327,7 +327,8 @@ impl Process {
 
     /// Passes work to the applier, and checks each operation. Returns whether the work is complete.
     ///
-    /// The applier takes a bundle whole, and its copies take the operations one by one.
+    /// The applier takes a bundle whole, and its restored copy takes the operations one by one. So does
+    /// the twin, unless the applier has executed the whole rest of the bundle at once.
     fn handle(
         &mut self,
         now: Instant,
@@ -339,7 +340,7 @@ impl Process {
         if let Work::Query { request, .. } = work {
             drained.judge(checkers.read_directly(node, applier.applied(), request));
         }
-        let sent = RefCell::new(Vec::new());
+        let (sent, earlier) = (RefCell::new(Vec::new()), for_twin.len());
         let send = &mut |to, packet| sent.borrow_mut().push((to, packet));
         // Returns false if a table has failed. The node then stops, and sends nothing more.
         let mut check = |applier: &mut Applier, work: Work, effect| {
@@ -381,6 +382,9 @@ impl Process {
         } else {
             applier.handle(work.clone(), send).map(|effect| _ = check(applier, work.clone(), effect)).map(|()| true)
         };
+        if handled == Ok(true) && for_twin.len() > earlier + 1 {
+            for_twin.splice(earlier.., [(work.clone(), None)]);
+        }
         // The calls of an operation that has panicked belong to no effect.
         Observed::of(applier).map(Observed::take_calls);
         handled

@@ -272,6 +272,15 @@ impl Entry {
         }
     }
 
+    /// Number of the operations that are reads.
+    pub const fn reads(&self) -> u8 {
+        match self.request.bundling {
+            Bundling::Bundle { reads, .. } if !self.read_only => reads.count_ones() as u8,
+            _ if self.read_only => self.request.operations(),
+            _ => 0,
+        }
+    }
+
     /// Whether a client sent the request of this entry.
     pub fn is_request(&self) -> bool {
         matches!(self.kind, EntryKind::Request | EntryKind::SessionOpen)

@@ -20,7 +20,7 @@ use crate::flow::Queueing;
 use crate::id::{LogIndex, NodeId};
 
 /// Number of operations that the queue of a replier holds at first and at least, unless B is lower.
-/// A bundle with writes counts once here, because all nodes execute it anyway.
+/// The writes of a bundle count once here, because all nodes execute them anyway.
 pub const QUEUE_MIN: usize = 32;
 
 /// Maximum time that the service needs for the entries in one queue, beyond the time of a commit.
@@ -247,16 +247,16 @@ impl Repliers {
         Some(picked.node)
     }
 
-    /// Adds an entry with so many `operations` to the queue of its replier. A bundle needs room only
-    /// for its first one. A new leader also adds the entries it inherits, so that they count.
-    pub fn announce(&mut self, replier: NodeId, index: LogIndex, operations: u8, is_read: bool) {
+    /// Adds an entry to the queue of its replier. Of its `operations`, so many are `reads`. A bundle needs
+    /// room only for its first one. A new leader also adds the entries it inherits, so that they count.
+    pub fn announce(&mut self, replier: NodeId, index: LogIndex, operations: u8, reads: u8) {
         if let Some(run) = &mut self.run {
             run.len += usize::from(operations - 1);
         }
         if let Some(queue) = self.queue(replier)
             && index > queue.applied
         {
-            let weight = if is_read { operations } else { 1 };
+            let weight = operations.min(reads + 1);
             queue.owed.push_back(Owed { index, operations, weight });
             queue.operations += usize::from(operations);
             queue.weight += usize::from(weight);
@@ -335,11 +335,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_writes_of_a_bundle_count_once_for_the_least_size_of_a_queue() {
+        for (reads, queue_max, entries) in [(0, 1024, 32), (7, 1024, 4), (16, 1024, 2), (0, 100, 7)] {
+            let mut repliers = Repliers::new([NodeId(1)], ReplierChoice::Jbsq, queue_max, 0);
+            let announce = |index: &u64| {
+                let chosen = repliers.choose(NodeId(1), None, |_| true);
+                chosen.map(|node| repliers.announce(node, *index, 16, reads)).is_some()
+            };
+            assert_eq!((1..).take_while(announce).count(), entries);
+        }
+    }
+
+    #[test]
     fn a_bundle_counts_with_all_its_operations_in_a_run() {
         let mut repliers = Repliers::new([1, 2].map(NodeId), ReplierChoice::Jbsq, 32, 0);
         let chosen = [(1, 4), (2, 4), (3, 1)].map(|(index, operations)| {
             let node = repliers.choose(NodeId(1), Some(Address::NONE), |_| true).unwrap();
-            repliers.announce(node, index, operations, true);
+            repliers.announce(node, index, operations, operations);
             node.0
         });
         assert_eq!(chosen, [1, 1, 2]);
@@ -348,8 +360,8 @@ mod tests {
     #[test]
     fn behind_a_full_link_the_nodes_take_turns_although_their_queues_differ() {
         let mut repliers = Repliers::new([1, 2, 3].map(NodeId), ReplierChoice::Jbsq, 2, 0);
-        repliers.announce(NodeId(2), 1, 1, true);
-        repliers.announce(NodeId(3), 2, 2, true);
+        repliers.announce(NodeId(2), 1, 1, 1);
+        repliers.announce(NodeId(3), 2, 2, 2);
         assert_eq!([(); 4].map(|()| repliers.choose_in_turn(|_| true).unwrap().0), [1, 2, 1, 2]);
     }
 
@@ -358,7 +370,7 @@ mod tests {
         let mut repliers = jbsq(4);
         for index in 1..=3 {
             assert_eq!(repliers.choose(NodeId(2), None, |_| true), Some(NodeId(2)));
-            repliers.announce(NodeId(2), index, 1, true);
+            repliers.announce(NodeId(2), index, 1, 1);
             repliers.applied(NodeId(2), index);
         }
     }
@@ -369,7 +381,7 @@ mod tests {
         let mut counts = [0; 4];
         for index in 1..=12 {
             let node = repliers.choose(NodeId(1), None, |_| true).unwrap();
-            repliers.announce(node, index, 1, true);
+            repliers.announce(node, index, 1, 1);
             counts[usize::from(node.0)] += 1;
         }
         assert_eq!(counts, [0, 4, 4, 4]);
@@ -385,7 +397,7 @@ mod tests {
             for _ in 0..count {
                 let node = repliers.choose(NodeId(1), writer, |_| true).unwrap();
                 index += 1;
-                repliers.announce(node, index, 1, true);
+                repliers.announce(node, index, 1, 1);
                 chosen.push(node.0);
             }
             chosen
@@ -405,9 +417,9 @@ mod tests {
         let writer = Some(Address::v4([127, 0, 0, 1].into(), 7));
         let mut repliers = jbsq(2);
         assert_eq!(repliers.choose(NodeId(1), writer, |node| node == NodeId(3)), Some(NodeId(3)));
-        repliers.announce(NodeId(3), 1, 1, true);
+        repliers.announce(NodeId(3), 1, 1, 1);
         assert_eq!(repliers.choose(NodeId(1), writer, |_| true), Some(NodeId(3)));
-        repliers.announce(NodeId(3), 2, 1, true);
+        repliers.announce(NodeId(3), 2, 1, 1);
         assert_eq!(repliers.choose(NodeId(1), writer, |_| true), Some(NodeId(1)), "the queue of n3 is full");
         repliers.applied(NodeId(3), 2);
         assert_eq!(
@@ -423,7 +435,7 @@ mod tests {
         let only_two = |node| node == NodeId(2);
         for index in [5, 6] {
             assert_eq!(repliers.choose(NodeId(1), None, only_two), Some(NodeId(2)));
-            repliers.announce(NodeId(2), index, 1, true);
+            repliers.announce(NodeId(2), index, 1, 1);
         }
         assert_eq!(repliers.choose(NodeId(1), None, only_two), None);
         repliers.applied(NodeId(2), 4);
@@ -436,9 +448,9 @@ mod tests {
     #[test]
     fn retracting_removes_exactly_the_dropped_entries() {
         let mut repliers = jbsq(4);
-        repliers.announce(NodeId(1), 7, 1, true);
-        repliers.announce(NodeId(1), 8, 1, true);
-        repliers.announce(NodeId(2), 9, 1, true);
+        repliers.announce(NodeId(1), 7, 1, 1);
+        repliers.announce(NodeId(1), 8, 1, 1);
+        repliers.announce(NodeId(2), 9, 1, 1);
         repliers.retract(8);
         assert_eq!((repliers.owed(NodeId(1)), repliers.owed(NodeId(2))), (1, 0));
     }
@@ -466,7 +478,7 @@ mod tests {
             repliers.applied(node, applied);
             while repliers.choose(node, None, |other| other == node).is_some() {
                 last += 1;
-                repliers.announce(node, last, 1, true);
+                repliers.announce(node, last, 1, 1);
             }
             lasts.push(last);
             repliers.measure(Instant::ZERO + Duration::from_millis(millis as u64), commit, 2);

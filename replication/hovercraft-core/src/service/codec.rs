@@ -23,12 +23,33 @@ impl<T: Serialize + DeserializeOwned + 'static> Message for T {}
 /// # Panics
 /// If the type's own `Serialize` implementation returns an error. Derived implementations never do.
 pub fn encode<T: Serialize>(value: &T) -> Bytes {
-    encode_behind(Vec::new(), value).into()
+    postcard::to_allocvec(value).expect(SERIALIZES).into()
 }
 
+const SERIALIZES: &str = "the Serialize implementation of this type returned an error";
+
 /// Appends an encoded value to `bytes`. It panics like [`encode`].
-pub(crate) fn encode_behind<T: Serialize>(bytes: Vec<u8>, value: &T) -> Vec<u8> {
-    postcard::to_extend(value, bytes).expect("the Serialize implementation of this type returned an error")
+pub(crate) fn encode_behind<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
+    struct Behind<'a>(&'a mut Vec<u8>);
+    impl postcard::ser_flavors::Flavor for Behind<'_> {
+        type Output = ();
+
+        #[inline]
+        fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+            self.try_extend(&[byte])
+        }
+
+        #[inline]
+        fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+            self.0.extend_from_slice(bytes);
+            Ok(())
+        }
+
+        fn finalize(self) -> postcard::Result<()> {
+            Ok(())
+        }
+    }
+    postcard::serialize_with_flavor(value, Behind(bytes)).expect(SERIALIZES)
 }
 
 /// Encodes a value as a reply. Short values need no allocation.

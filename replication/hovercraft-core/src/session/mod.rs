@@ -741,9 +741,9 @@ impl SessionTable {
         for _ in 0..from.try_get_u64()? {
             newest = table.restore_session(&mut from, newest)?;
         }
-        let mut newest = 0;
+        let (mut newest, mut restored) = (0, BTreeSet::new());
         for _ in 0..from.try_get_u64()? {
-            newest = table.restore_reply(&mut from, newest)?;
+            newest = table.restore_reply(&mut from, newest, &mut restored)?;
         }
         // The hash detects all remaining inconsistencies.
         table.sum = table.sum_from_scratch();
@@ -813,8 +813,13 @@ impl SessionTable {
     }
 
     /// Decodes and caches a reply, and returns the index of its entry. That must reach `newest`,
-    /// the index of the previous reply in the snapshot.
-    fn restore_reply(&mut self, from: &mut &[u8], newest: LogIndex) -> Result<LogIndex, SnapshotError> {
+    /// the index of the previous reply in the snapshot. `restored` has session and seq of all earlier ones.
+    fn restore_reply(
+        &mut self,
+        from: &mut &[u8],
+        newest: LogIndex,
+        restored: &mut BTreeSet<(u64, u64)>,
+    ) -> Result<LogIndex, SnapshotError> {
         let (write @ Written { client, seq, index, .. }, body) = cache::parse_reply(from)?;
         if index < newest.max(1) {
             return Err(SnapshotError::Damaged("a reply is out of order"));
@@ -827,7 +832,7 @@ impl SessionTable {
             return Err(SnapshotError::Damaged("a reply belongs to a write that was not executed"));
         };
         let session = self.sessions.get(handle);
-        if session.cached(seq, &self.cache).is_some() {
+        if !restored.insert((client, seq)) {
             return Err(SnapshotError::Damaged("a write has two replies"));
         }
         self.keep_reply((handle, session.owner), write, body);
@@ -937,7 +942,8 @@ impl SessionState {
         executed.chain(self.refused().map(|seq| refused_hash(self.client, seq))).fold(0, u64::wrapping_add)
     }
 
-    /// The cached reply to the write `seq`.
+    /// The cached reply to the write `seq`. The search for an evicted one passes all earlier runs, of which
+    /// there are fewer than `seq_window`.
     fn cached(&self, seq: u64, cache: &ReplyCache) -> Option<CachedReply> {
         let earlier = self.runs.range(..self.runs.partition_point(|(first, _)| *first <= seq));
         earlier.rev().find_map(|(_, run)| cache.get(*run, seq))

@@ -28,6 +28,16 @@ enum Tail {
     Long(Box<[u8]>),
 }
 
+impl Tail {
+    /// Numbers that sort like a short tail. Equal padded bytes leave only the lengths to compare.
+    #[inline]
+    fn as_numbers(&self) -> Option<(u64, u64, u64)> {
+        let Self::Short { len, bytes } = self else { return None };
+        let word = |at: usize| u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+        Some((word(0), word(8), word(TAIL_LEN - 8) << 16 | u64::from(*len)))
+    }
+}
+
 impl Key {
     #[inline]
     pub(super) fn new(bytes: &[u8]) -> Self {
@@ -73,10 +83,8 @@ impl Ord for Key {
             Ordering::Greater
         } else if self.head != other.head {
             Ordering::Less
-        } else if let (Tail::Short { len: own, .. }, Tail::Short { len, .. }) = (&self.tail, &other.tail)
-            && usize::from(*own) <= HEAD_LEN
-        {
-            own.cmp(len)
+        } else if let (Some(own), Some(others)) = (self.tail.as_numbers(), other.tail.as_numbers()) {
+            own.cmp(&others)
         } else {
             self.cmp_rest(other)
         }

@@ -6,15 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::hash::Hasher;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use siphasher::sip::SipHasher13;
 
 use super::file::Base;
 use super::key::Key;
+use super::pair_hash::pair_hash;
 use super::{Scan, scope};
 use crate::small_bytes::SmallBytes;
 
@@ -66,23 +65,6 @@ impl Totals {
         self.bytes -= (key.len() + value.bytes.len()) as u64;
         self.hash = self.hash.wrapping_sub(value.hash);
     }
-}
-
-/// Replicas compare this hash, so it must not depend on the processor or on options of the build.
-fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
-    let mut hasher = SipHasher13::new_with_keys(key.len() as u64, 0);
-    // Whole words give the same hash as their bytes, and save short pairs a third of the time.
-    #[inline(always)]
-    fn write(hasher: &mut SipHasher13, bytes: &[u8]) {
-        let (words, rest) = bytes.as_chunks();
-        words.iter().for_each(|word| hasher.write_u64(u64::from_ne_bytes(*word)));
-        if !rest.is_empty() {
-            hasher.write(rest);
-        }
-    }
-    write(&mut hasher, key);
-    write(&mut hasher, value);
-    hasher.finish()
 }
 
 /// The pairs at one end of a range.
@@ -284,19 +266,4 @@ fn take_newest(layers: &mut [Arc<Layer>], key: &Key) -> Option<Option<Value>> {
 #[inline]
 fn unshared(layer: &mut Arc<Layer>) -> &mut Layer {
     Arc::get_mut(layer).expect("only the table itself can share a layer that no copy has")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Backups contain these hashes.
-    #[test]
-    fn the_hash_of_a_pair_is_the_siphash_of_its_bytes() {
-        let bytes: Vec<u8> = (0..40).collect();
-        for (key, value) in (0..=bytes.len()).map(|at| bytes[..at.max(29)].split_at(at)) {
-            let expected = SipHasher13::new_with_keys(key.len() as u64, 0).hash(&[key, value].concat());
-            assert_eq!(pair_hash(key, value), expected);
-        }
-    }
 }

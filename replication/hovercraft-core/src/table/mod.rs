@@ -32,6 +32,7 @@ mod file;
 mod key;
 mod layers;
 mod migrating;
+mod pair_hash;
 mod record;
 pub(crate) mod scope;
 mod store;

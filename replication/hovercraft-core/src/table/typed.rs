@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{ByteTable, scope};
-use crate::service::{Message, decode, encode_behind};
+use crate::service::{Message, decode, encode, encode_behind};
 
 /// An ordered map in the state of a service, which may be larger than memory (docs/tables.md).
 ///
@@ -60,7 +60,7 @@ impl<K: Message, V: Message> Table<K, V> {
     pub fn put<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q, value: &V) {
         with_key(key, |buffer| {
             let key_len = buffer.len();
-            *buffer = encode_behind(std::mem::take(buffer), value);
+            encode_behind(buffer, value);
             self.pairs.set(&buffer[..key_len], &buffer[key_len..]);
         });
     }
@@ -207,7 +207,7 @@ impl<K: Message, V: Message> FromIterator<(K, V)> for Table<K, V> {
 }
 
 fn put<K: Message, V: Message>(table: &mut ByteTable, key: K, value: V) {
-    table.set(&encode_key(&key), &encode_behind(Vec::new(), &value));
+    table.set(&encode_key(&key), &encode(&value));
 }
 
 impl<K: Message, V: Message> Serialize for Table<K, V> {

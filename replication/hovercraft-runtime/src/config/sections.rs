@@ -32,7 +32,7 @@ section! {
         /// Default: 1472 between machines, 16384 on one machine.
         pub packet_max: Option<usize> = None, range 512..=DATAGRAM_MAX, see "networks.md#mtu";
         /// Maximum number of replies that one node may have pending (B in protocol.md §5.3). More
-        /// than 32 are used only while commits take long, for example with a distant majority.
+        /// than 32 are used only for bundled writes, and while commits take long.
         pub replier_queue_max: usize = Limits::default().replier_queue_max, range 1..=1 << 20;
         /// Maximum size of the requests that a node has received and that its log does not contain
         /// yet, in bytes. At least `request_max`.

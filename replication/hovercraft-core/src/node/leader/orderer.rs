@@ -55,6 +55,7 @@ pub(super) struct Need {
     /// The client, if the entry is a write.
     writer: Option<Address>,
     operations: u8,
+    reads: u8,
     /// Whether the leader knows the request only by a Hint. It might not hear the client pull a long
     /// reply either, so it answers only when no follower can.
     is_unheard: bool,
@@ -63,7 +64,8 @@ pub(super) struct Need {
 
 impl Need {
     /// That of an upkeep entry.
-    pub(super) const UPKEEP: Self = Self { writer: None, operations: 1, is_unheard: false, is_link_full: false };
+    pub(super) const UPKEEP: Self =
+        Self { writer: None, operations: 1, reads: 0, is_unheard: false, is_link_full: false };
 }
 
 /// Reason why the leader must not order a waiting request.
@@ -93,7 +95,7 @@ impl Orderer {
         for index in log.first().max(applied + 1)..=log.last() {
             if let Some(record) = log.get(index) {
                 let entry = &record.entry;
-                repliers.announce(entry.replier, index, entry.request.operations(), entry.read_only);
+                repliers.announce(entry.replier, index, entry.request.operations(), entry.reads());
             }
         }
         let mut pending = FairQueue::default();
@@ -223,6 +225,7 @@ impl Orderer {
             let need = Need {
                 writer: (!entry.read_only).then_some(entry.request.client),
                 operations: entry.request.operations(),
+                reads: entry.reads(),
                 is_unheard: self.by_hint.contains(&identity),
                 is_link_full: waiting.arrival.is_link_full,
             };
@@ -261,7 +264,7 @@ impl Orderer {
     pub(super) fn announce(
         &mut self,
         now: Instant,
-        Need { writer, operations, is_unheard, is_link_full }: Need,
+        Need { writer, operations, reads, is_unheard, is_link_full }: Need,
         at: Position,
         replicator: &Replicator,
     ) -> Option<NodeId> {
@@ -276,7 +279,7 @@ impl Orderer {
             (false, false) => None,
         };
         let replier = preferred.or_else(|| self.repliers.choose(me, writer, can_reply))?;
-        self.repliers.announce(replier, at.last + 1, operations, writer.is_none());
+        self.repliers.announce(replier, at.last + 1, operations, reads);
         Some(replier)
     }
 

@@ -122,7 +122,8 @@ mod tests {
         for (slow_ms, slow) in [(15, 1), (16, 0)] {
             let mut recorder = Recorder::new(NodeId(1), Clock::new(), slow_ms);
             for is_replier in [true, false] {
-                let timeline = Timeline { received, ordered, committed, is_replier, ..Timeline::default() };
+                let timeline =
+                    Timeline { received, ordered, committed, operations: 1, is_replier, ..Timeline::default() };
                 recorder.executed(executed, Some(timeline));
                 recorder.answered(answered);
             }

@@ -18,7 +18,7 @@ use crate::node::group::archive::ArchiveHandle;
 use crate::node::process::REQUESTS;
 
 /// Upper bound on one turn of execution, after which the thread serves the network. A single operation
-/// may take longer.
+/// may take longer, and a bundle of writes may go on until a coarse clock ticks.
 ///
 /// A turn lasts for a [slice](Work::slice). If work was left over, the next one lasts as long as the
 /// network has had the thread since. Otherwise a node that catches up would receive entries faster

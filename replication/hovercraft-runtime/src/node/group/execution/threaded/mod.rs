@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
-use hovercraft_core::applier::{Agenda, Applier, Halt, StateDigest};
+use hovercraft_core::applier::{Agenda, Applier, Halt, StateDigest, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
 use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
@@ -25,7 +25,8 @@ use crate::node::group::archive::ArchiveHandle;
 use crate::node::handoff::{Returns, return_ring};
 use crate::node::process::Answers;
 
-/// Maximum number of work items in one batch.
+/// Number of operations and other work items at which a batch is complete. The applier prefetches the
+/// keys of one batch.
 const BATCH_MAX: usize = 64;
 /// Maximum number of batches in the channel to the apply thread. Further work waits on the network
 /// thread.
@@ -105,7 +106,7 @@ impl Threaded {
         })
     }
 
-    /// Makes the apply thread stop after its current operation, and waits for it.
+    /// Makes the apply thread stop after its current entry, or at its next pause, and waits for it.
     fn stop(&mut self) -> Result<(), NodeError> {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.to_apply = None;
@@ -133,7 +134,13 @@ impl Execution for Threaded {
         self.is_full = false;
         while self.has_work() {
             let mut batch = self.returns.take().unwrap_or_default();
-            batch.extend(std::iter::from_fn(|| self.backlog.pop()).take(BATCH_MAX));
+            let mut operations = 0;
+            while operations < BATCH_MAX
+                && let Some(job) = self.backlog.pop()
+            {
+                operations += if let Work::Apply(entry) = &job.0 { entry.count().into() } else { 1 };
+                batch.push(job);
+            }
             if let Err(item) = self.send(Item::Work(batch)) {
                 if let Item::Work(mut batch) = item {
                     self.backlog.put_back(&mut batch);

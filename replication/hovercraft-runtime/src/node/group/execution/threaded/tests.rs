@@ -3,16 +3,18 @@ use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use r2p2::wire::{BundleWriter, Session};
 use r2p2::{Address, Digest, Instant};
 
 use super::*;
 use crate::config::{ClusterConfig, LocalPorts};
 use crate::node::group::archive::ArchiveThread;
+use crate::node::group::execution::{execute, split_first};
 use crate::node::loopback_datapath;
 use crate::node::process::Sockets;
 use hovercraft_core::StateMachine;
-use hovercraft_core::applier::{ApplierConfig, Committed, Work};
-use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::applier::{ApplierConfig, Committed};
+use hovercraft_core::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{BoxError, Class, Context, QueryContext, Reply};
 use hovercraft_core::snapshot::MemoryArchive;
 
@@ -103,6 +105,57 @@ fn a_panic_outside_the_service_stops_the_node() {
     assert!(matches!(error, NodeError::Panicked { node: NodeId(1), thread: "apply" }), "{error}");
 }
 
+#[test]
+fn slow_writes_pause_their_bundle_and_the_rest_is_split_in_order() {
+    let (gate, clock) = (Arc::new(Gate::default()), Clock::new());
+    gate.open();
+    let mut applier = Applier::new(Gated { gate: Arc::clone(&gate) }, ApplierConfig::new(NodeId(1)));
+    let mut run = |work| execute(&mut applier, work, (clock, clock.now()), &mut TransmitBatch::new()).unwrap();
+    let [opening, bundle] = session_with_bundle();
+    assert_eq!(run(opening), None);
+    let mut jobs = [(run(bundle).expect("the coarse clock has ticked"), None), (Work::Digest, None)].into();
+    assert_eq!(*gate.seen.lock().unwrap(), [2]);
+    split_first(&mut jobs);
+    assert_eq!(jobs.into_iter().map(|(work, _)| run(work)).collect::<Vec<_>>(), [None, None, None]);
+    assert_eq!((&*gate.seen.lock().unwrap(), applier.take_digest().unwrap().index), (&vec![2, 3, 4], 2));
+}
+
+#[test]
+fn a_report_waits_for_the_end_of_a_paused_bundle() {
+    let gate = Arc::new(Gate::default());
+    gate.open();
+    let (sockets, mut execution) = spawn(Arc::clone(&gate));
+    session_with_bundle().into_iter().for_each(|work| execution.push((work, None)));
+    execution.advance(&mut TransmitBatch::new()).unwrap();
+    execution.request_report();
+    let end = sockets.clock().now() + GUARD;
+    let report = std::iter::repeat_with(|| {
+        assert!(sockets.clock().now() < end, "hangs");
+        std::thread::sleep(Duration::from_millis(1));
+        execution.advance(&mut TransmitBatch::new()).unwrap();
+        execution.take_report()
+    });
+    assert_eq!(report.flatten().next().map(|report| report.applied), Some(2));
+    assert_eq!(*gate.seen.lock().unwrap(), [2, 3, 4]);
+}
+
+/// Returns an entry that opens a session, and one with three slow writes of it.
+fn session_with_bundle() -> [Work; 2] {
+    let [mut opening, mut bundle] = [1, 2].map(committed);
+    (opening.entry.kind, opening.entry.request.body_len, opening.body) = (EntryKind::SessionOpen, 0, Bytes::new());
+    opening.entry.request.session = Some(Session { client: 0, seq: 7, first_unacked: 0 });
+    let mut writer = BundleWriter::default();
+    (1..=3).for_each(|seq| assert!(writer.push((1, seq), None, b"slow", usize::MAX)));
+    bundle.body = Bytes::copy_from_slice(writer.as_bytes());
+    bundle.entry.request = RequestHead {
+        session: Some(Session { client: 1, seq: 1, first_unacked: 1 }),
+        body_len: bundle.body.len() as u32,
+        bundling: Bundling::Bundle { count: 3, reads: 0, refused: 0 },
+        ..bundle.entry.request
+    };
+    [opening, bundle].map(Work::Apply)
+}
+
 fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
     let clock = Clock::new();
     let sockets = Sockets::plain(loopback_datapath(clock), clock);
@@ -169,7 +222,10 @@ impl StateMachine for Gated {
         Class::Write
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, _: &Bytes, _: &mut Reply) {
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, _: &mut Reply) {
+        if request == "slow" {
+            std::thread::sleep(Duration::from_millis(15));
+        }
         let open = self.gate.open.lock().unwrap();
         drop(self.gate.opened.wait_timeout_while(open, GUARD, |open| !*open).unwrap());
         self.gate.seen.lock().unwrap().push(context.index());

@@ -1,0 +1,71 @@
+//! The hash of a key with its value: SipHash-1-3 of both, keyed by the length of the key.
+//!
+//! Every replica computes it for every write. A library's hasher buffers its input between calls, and so
+//! needs half as many instructions again for a short pair.
+
+/// Replicas compare this hash and backups contain it, so it must never change.
+pub(super) fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
+    let k0 = key.len() as u64;
+    let mut state =
+        [k0 ^ 0x736f_6d65_7073_6575, 0x646f_7261_6e64_6f6d, k0 ^ 0x6c79_6765_6e65_7261, 0x7465_6462_7974_6573];
+    let mut last = ((key.len() + value.len()) as u64) << 56;
+    let (end, mut value) = (absorb_words(&mut state, key), value);
+    if !end.is_empty() {
+        // The value completes the last word of the key, if it is long enough.
+        let front;
+        (front, value) = value.split_at(value.len().min(8 - end.len()));
+        let word = word_of(end) | word_of(front) << (8 * end.len());
+        if end.len() + front.len() == 8 { absorb(&mut state, word) } else { last |= word }
+    }
+    last |= word_of(absorb_words(&mut state, value));
+    absorb(&mut state, last);
+    state[2] ^= 0xff;
+    (0..3).for_each(|_| round(&mut state));
+    state.into_iter().fold(0, |all, one| all ^ one)
+}
+
+/// Absorbs all whole words, and returns the bytes behind them.
+#[inline(always)]
+fn absorb_words<'a>(state: &mut [u64; 4], bytes: &'a [u8]) -> &'a [u8] {
+    let (words, rest) = bytes.as_chunks();
+    words.iter().for_each(|word| absorb(state, u64::from_le_bytes(*word)));
+    rest
+}
+
+#[inline(always)]
+fn absorb(state: &mut [u64; 4], word: u64) {
+    state[3] ^= word;
+    round(state);
+    state[0] ^= word;
+}
+
+#[inline(always)]
+fn round([a, b, c, d]: &mut [u64; 4]) {
+    (*a, *c) = (a.wrapping_add(*b), c.wrapping_add(*d));
+    (*b, *d) = (b.rotate_left(13) ^ *a, d.rotate_left(16) ^ *c);
+    (*a, *c) = (a.rotate_left(32).wrapping_add(*d), c.wrapping_add(*b));
+    (*b, *d) = (b.rotate_left(17) ^ *c, d.rotate_left(21) ^ *a);
+    *c = c.rotate_left(32);
+}
+
+/// Fewer than eight bytes as a number, the first one lowest.
+#[inline(always)]
+fn word_of(bytes: &[u8]) -> u64 {
+    bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use siphasher::sip::SipHasher13;
+
+    use super::*;
+
+    #[test]
+    fn it_is_the_siphash_of_the_bytes() {
+        let bytes: Vec<u8> = (0..=255).chain(0..20).collect();
+        for (key_len, len) in (0..20).flat_map(|key_len| (key_len..bytes.len()).map(move |len| (key_len, len))) {
+            let expected = SipHasher13::new_with_keys(key_len as u64, 0).hash(&bytes[..len]);
+            assert_eq!(pair_hash(&bytes[..key_len], &bytes[key_len..len]), expected);
+        }
+    }
+}
