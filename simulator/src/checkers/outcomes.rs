@@ -57,14 +57,14 @@ impl Outcomes {
         Ok(())
     }
 
-    /// Records a datagram for the client. `ticket_of` returns the operation in flight with a rid,
+    /// Records a datagram for the client. `ticket_of` returns the operation that a header names,
     /// and the client takes replies of at most `reply_max` bytes.
     pub fn receives(
         &mut self,
         from: Address,
         packet: &Bytes,
         reply_max: usize,
-        ticket_of: impl Fn(u16) -> Option<Ticket>,
+        ticket_of: impl Fn(&Header) -> Option<Ticket>,
     ) {
         for (answer, body) in bundles::operations(packet) {
             let (of, is_whole) = (&answer.extensions, answer.first && answer.last && body.len() <= reply_max);
@@ -76,7 +76,7 @@ impl Outcomes {
                     && of.session.is_some() == asked.session.is_some()
             };
             if answer.kind == MessageType::Response && is_whole && is_usual {
-                self.answered.extend(ticket_of(answer.rid).filter(|of| self.sent.get(of).is_some_and(is_named)));
+                self.answered.extend(ticket_of(&answer).filter(|of| self.sent.get(of).is_some_and(is_named)));
             }
         }
         self.arrived = Some((from, packet.clone()));

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use r2p2::Instant;
 use r2p2::client::{Kind, Ticket};
-use r2p2::wire::MessageType;
+use r2p2::wire::{Header, MessageType};
 
 use super::{Result, Violation, bound};
 use crate::bundles;
@@ -53,11 +53,11 @@ impl OwnFate {
         self.names.get(&ticket).copied()
     }
 
-    /// Checks a packet that the client sends. `ticket_of` returns the operation in flight with a rid.
+    /// Checks a packet that the client sends. `ticket_of` returns the operation that a header names.
     ///
     /// # Errors
     /// The packet has an operation that has ended or differs, or operations of both kinds.
-    pub fn sends(&mut self, packet: &[u8], ticket_of: impl Fn(u16) -> Option<Ticket>) -> Result {
+    pub fn sends(&mut self, packet: &[u8], ticket_of: impl Fn(&Header) -> Option<Ticket>) -> Result {
         let mut first_kind = None;
         for (header, payload) in bundles::operations(packet) {
             // Pulls and inquiries have an entry index.
@@ -65,7 +65,7 @@ impl OwnFate {
                 header.kind == MessageType::Request && header.first && header.extensions.entry_index.is_none();
             let session = header.extensions.session.filter(|of| is_copy && of.client != 0 && of.seq != 0);
             let Some(name @ (session, seq)) = session.map(|of| (of.client, of.seq)) else { continue };
-            let ticket = ticket_of(header.rid).filter(|ticket| *self.names.entry(*ticket).or_insert(name) == name);
+            let ticket = ticket_of(&header).filter(|ticket| *self.names.entry(*ticket).or_insert(name) == name);
             bound(&mut self.names);
             let what = match ticket.map(|ticket| self.open.get(&ticket)) {
                 None => "after its end",

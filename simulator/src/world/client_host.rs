@@ -181,7 +181,7 @@ impl ClientHost {
     /// Hands a datagram to the client, whose clock shows `local`, and checks its immediate effect.
     pub(super) fn receive_checked(&mut self, local: Instant, from: Address, packet: &Bytes) -> checkers::Result {
         let core = self.endpoint.core();
-        self.outcomes.receives(from, packet, core.config().reply_max, |rid| core.ticket_of(rid));
+        self.outcomes.receives(from, packet, core.config().reply_max, |header| core.ticket_of(header));
         self.endpoint.handle_datagram(local, from, packet);
         self.session_use.received(packet, self.endpoint.core())
     }
@@ -189,7 +189,7 @@ impl ClientHost {
     /// Checks a packet that the client sends when its clock shows `local`.
     pub(super) fn check_packet(&mut self, local: Instant, packet: &[u8]) -> checkers::Result {
         let core = self.endpoint.core();
-        self.own_fate.sends(packet, |rid| core.ticket_of(rid))?;
+        self.own_fate.sends(packet, |header| core.ticket_of(header))?;
         for (header, body) in bundles::operations(packet) {
             // Pulls and inquiries have a session and an entry index.
             if !header.first || header.extensions.session.is_some() && header.extensions.entry_index.is_some() {
@@ -197,7 +197,7 @@ impl ClientHost {
             }
             // Probes and session updates hold no rid, so an operation may have theirs by now.
             let is_operation = !header.extensions.admin && header.extensions.session.is_none_or(|of| of.seq != 0);
-            let ticket = core.ticket_of(header.rid).filter(|ticket| is_operation && self.own_fate.is_open(*ticket));
+            let ticket = core.ticket_of(&header).filter(|ticket| is_operation && self.own_fate.is_open(*ticket));
             let is_new = ticket.is_some_and(|ticket| self.outcomes.first_packet(ticket).is_none());
             ticket.map_or(Ok(()), |ticket| self.outcomes.sends(local, ticket, &header))?;
             self.session_use.sends(local, &header, body, is_new, core.config())?;

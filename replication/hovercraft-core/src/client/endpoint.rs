@@ -29,6 +29,8 @@ pub struct Endpoint {
     directory: Directory,
     search: Search,
     seen: Observations,
+    /// Whether the latest output was a completion. Further ones then leave without any other work.
+    is_completing: bool,
 }
 
 /// Initial knowledge of a client about its group.
@@ -93,7 +95,7 @@ impl Endpoint {
         let probing = config.sessions.then(|| Probing { request: AdminCommand::Members.encode(), delivery });
         let config = ClientConfig { nodes: directory.addresses(), probing, direct_reads, bundle_max, ..config };
         let search = Search::new(config.sessions);
-        Self { core: Client::new(config, seed), directory, search, seen: Observations::default() }
+        Self { core: Client::new(config, seed), directory, search, seen: Observations::default(), is_completing: false }
     }
 
     /// See [`Client::submit`].
@@ -235,6 +237,15 @@ impl Endpoint {
     /// See [`Client::poll_output`].
     pub fn poll_output(&mut self, now: Instant) -> EndpointOutput {
         loop {
+            if self.is_completing
+                && let Some(completion) = self.core.poll_completion()
+            {
+                match self.take(now, completion) {
+                    Some(other) => return EndpointOutput::Done(other),
+                    None => continue,
+                }
+            }
+            self.is_completing = false;
             // A new membership changes the receivers of operations, so the search runs before the
             // client core sends.
             let due = self.search.advance(now, &mut self.core, &self.directory);
@@ -246,9 +257,8 @@ impl Endpoint {
                     return EndpointOutput::Transmit { to: Recipient::Address(address), packet };
                 }
                 ClientOutput::Done(completion) => {
-                    if let Some(other) =
-                        self.search.take(now, completion, &mut self.core, &mut self.directory, &mut self.seen)
-                    {
+                    self.is_completing = true;
+                    if let Some(other) = self.take(now, completion) {
                         return EndpointOutput::Done(other);
                     }
                 }
@@ -307,5 +317,14 @@ impl Endpoint {
     /// Counters of the search for members.
     pub fn search_counters(&self) -> &SearchCounters {
         self.search.counters()
+    }
+
+    /// Returns a completion, unless it ends a question of the search.
+    #[inline]
+    fn take(&mut self, now: Instant, completion: Completion) -> Option<Completion> {
+        if self.search.outstanding() == 0 {
+            return Some(completion);
+        }
+        self.search.take(now, completion, &mut self.core, &mut self.directory, &mut self.seen)
     }
 }

@@ -1,20 +1,15 @@
 //! Decides which operations share a request (protocol.md §3.8).
 //!
-//! A bundle only carries the first copies of its operations. Each operation keeps its seq, its rid,
-//! its deadline and its room in the windows. The first one is the *carrier*, and has the bundle's
-//! timer. The others are *riders*. When anything concerns only some of them, the bundle dissolves,
-//! and they continue as if each had been sent alone.
+//! The client appends each short operation to the *open* request of its kind. That request takes
+//! operations until it is full, or until the caller asks for packets.
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-
 use super::config::ClientConfig;
 use super::congestion::Length;
-use super::operation::{Operation, Role};
-use super::operations::Operations;
-use super::outcome::{Kind, Ticket};
-use crate::wire::{BundleWriter, ITEM_LEN};
+use super::outcome::Kind;
+use super::requests::RequestId;
+use crate::wire::ITEM_LEN;
 
 /// Number of operations that a bundle may have at first, and at least.
 const LIMIT_MIN: usize = 2;
@@ -25,25 +20,20 @@ const ALONE_FOR: u8 = 32;
 /// Number of requests for which bundles stay smaller than one that got no answer.
 const CAPPED_FOR: u16 = 1024;
 
-/// The request of several operations.
-#[derive(Debug)]
-pub(super) struct Bundle {
-    /// The operations behind the carrier.
-    pub(super) riders: Vec<Ticket>,
-    /// The items of all operations.
-    pub(super) body: Bytes,
-}
-
-/// The operations that have a seq and wait for the end of the caller's turn, and the size of bundles.
+/// The requests that wait for the end of the caller's turn, and the size of bundles.
 ///
 /// A bundle pays only if its answers can share a packet too. Slow operations, long replies and
 /// requests on workers are answered one by one. Most of those go alone, and so spread over the
 /// nodes.
 #[derive(Debug)]
 pub(super) struct Bundles {
-    /// By [`Kind`], and oldest first.
-    gathered: [VecDeque<Ticket>; 2],
-    /// Bytes of the items for all gathered operations.
+    /// By [`Kind`], and oldest first. The last one is the open request.
+    unsent: [VecDeque<RequestId>; 2],
+    /// Number of operations and bytes for which the open request has room, by [`Kind`].
+    room: [(usize, usize); 2],
+    /// Number of operations in all unsent requests, by [`Kind`].
+    gathered: [usize; 2],
+    /// Bytes of the items for all those operations.
     len: usize,
     /// Number of operations that the next bundle may have, by [`Kind`].
     limits: [usize; 2],
@@ -51,26 +41,44 @@ pub(super) struct Bundles {
     alone: [u8; 2],
     /// A further limit on the operations of a bundle, and the number of requests for which it holds.
     cap: (usize, u16),
-    writer: BundleWriter,
 }
 
 impl Bundles {
     pub(super) fn new() -> Self {
         Self {
-            gathered: Default::default(),
+            unsent: Default::default(),
+            room: [(0, 0); 2],
+            gathered: [0; 2],
             len: 0,
             limits: [LIMIT_MIN; 2],
             alone: [0; 2],
             cap: (0, 0),
-            writer: BundleWriter::default(),
         }
     }
 
-    /// Keeps an operation until the caller asks for packets.
+    /// Returns the open request, if it has room for an operation of `len` bytes.
     #[inline]
-    pub(super) fn gather(&mut self, ticket: Ticket, kind: Kind, len: usize) {
+    pub(super) fn open_request(&self, kind: Kind, len: usize) -> Option<RequestId> {
+        let (operations, bytes) = self.room[kind as usize];
+        self.unsent[kind as usize].back().copied().filter(|_| operations > 0 && ITEM_LEN + len <= bytes)
+    }
+
+    /// Makes a new request the open one.
+    pub(super) fn open(&mut self, id: RequestId, kind: Kind, config: &ClientConfig) {
+        let kind = kind as usize;
+        self.cap.1 = self.cap.1.saturating_sub(1);
+        self.room[kind] = (if self.alone[kind] > 0 { 1 } else { self.limit(kind, config) }, bytes_max(config));
+        self.alone[kind] = self.alone[kind].saturating_sub(1);
+        self.unsent[kind].push_back(id);
+    }
+
+    /// Records that the open request has taken an operation of `len` bytes.
+    #[inline]
+    pub(super) const fn appended(&mut self, kind: Kind, len: usize) {
+        let (operations, bytes) = self.room[kind as usize];
+        self.room[kind as usize] = (operations - 1, bytes.saturating_sub(ITEM_LEN + len));
+        self.gathered[kind as usize] += 1;
         self.len += ITEM_LEN + len;
-        self.gathered[kind as usize].push_back(ticket);
     }
 
     /// Returns whether an operation of `len` bytes may leave with those that the windows have just
@@ -81,52 +89,28 @@ impl Bundles {
     #[inline]
     pub(super) fn has_seat(&self, kind: Kind, len: usize, config: &ClientConfig) -> bool {
         let kind = kind as usize;
-        self.has_gathered()
+        self.has_unsent()
             && self.alone[kind] == 0
-            && self.gathered[kind].len() < self.limit(kind, config)
-            && self.len + ITEM_LEN + len <= Length::short_max(config).min(config.request_max)
+            && self.gathered[kind] < self.limit(kind, config)
+            && self.len + ITEM_LEN + len <= bytes_max(config)
     }
 
-    /// Returns whether an operation waits for its first copy.
+    /// Returns whether any request waits for its first copy.
     #[inline]
-    pub(super) fn has_gathered(&self) -> bool {
-        self.gathered.iter().any(|gathered| !gathered.is_empty())
+    pub(super) fn has_unsent(&self) -> bool {
+        self.unsent.iter().any(|unsent| !unsent.is_empty())
     }
 
-    /// Returns whether this operation waits for its first copy.
-    pub(super) fn is_gathered(&self, ticket: Ticket) -> bool {
-        self.gathered.iter().any(|gathered| gathered.contains(&ticket))
+    /// Returns whether this request waits for its first copy.
+    pub(super) fn is_unsent(&self, id: RequestId) -> bool {
+        self.unsent.iter().any(|unsent| unsent.contains(&id))
     }
 
-    /// Takes the next request: an operation, and the bundle that it carries, if any.
+    /// Takes the next request that waits for its first copy. The caller takes all of them.
     #[inline]
-    pub(super) fn take(&mut self, operations: &Operations, config: &ClientConfig) -> Option<(Ticket, Option<Bundle>)> {
-        let kind = self.gathered.iter().position(|gathered| !gathered.is_empty())?;
-        (self.len, self.cap.1) = (0, self.cap.1.saturating_sub(1));
-        if self.gathered[kind].len() == 1 || self.alone[kind] > 0 {
-            self.alone[kind] = self.alone[kind].saturating_sub(1);
-            return Some((self.gathered[kind].pop_front()?, None));
-        }
-        let limit = self.limit(kind, config);
-        let (gathered, room) = (&mut self.gathered[kind], Length::short_max(config).min(config.request_max));
-        let carrier = operations.find(gathered[0]);
-        // The carrier's timer stands for all, so no rider may be due before it.
-        let mut adds = |operation: &Operation| match carrier.map(|first| (first, first.role(), operation.role())) {
-            Some((first, Role::Session { client: own, .. }, Role::Session { client, seq })) => {
-                client == own
-                    && operation.deadline() >= first.deadline()
-                    && self.writer.push((operation.rid(), seq), None, operation.body(), room)
-            }
-            _ => false,
-        };
-        let candidates = gathered.iter().take(limit);
-        let count = candidates.take_while(|ticket| operations.find(**ticket).is_some_and(&mut adds)).count();
-        let mut tickets = gathered.drain(..count.max(1));
-        let carrier = tickets.next()?;
-        let body = || Bytes::copy_from_slice(self.writer.as_bytes());
-        let bundle = (count > 1).then(|| Bundle { riders: tickets.collect(), body: body() });
-        self.writer.clear();
-        Some((carrier, bundle))
+    pub(super) fn take(&mut self) -> Option<RequestId> {
+        (self.gathered, self.len) = ([0; 2], 0);
+        self.unsent.iter_mut().find_map(VecDeque::pop_front)
     }
 
     fn limit(&self, kind: usize, config: &ClientConfig) -> usize {
@@ -150,6 +134,11 @@ impl Bundles {
             self.alone[kind as usize] = ALONE_FOR;
         }
     }
+}
+
+/// Returns the bytes that the items of a bundle may have.
+fn bytes_max(config: &ClientConfig) -> usize {
+    Length::short_max(config).min(config.request_max)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::operations::SLOTS_MAX;
+use super::requests::SLOTS_MAX;
 use super::rids::RIDS;
 use crate::Address;
 use crate::reassembly::ReassemblyLimits;
@@ -255,7 +255,7 @@ const HELD_CEILING: usize = 1 << 19;
 const ADMIN_CEILING: usize = 1 << 10;
 const PACKET_FLOOR: usize = 128;
 const UDP_PAYLOAD_CEILING: usize = 65_507;
-const _: () = assert!(RIDS / 2 + HELD_CEILING + ADMIN_CEILING < SLOTS_MAX);
+const _: () = assert!(RIDS / 2 + ADMIN_CEILING + 2 < SLOTS_MAX);
 const _: () = assert!(Extensions::HEADER_LEN_MAX < PACKET_FLOOR);
 
 #[cfg(test)]

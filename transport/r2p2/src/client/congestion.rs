@@ -74,7 +74,7 @@ impl Length {
     }
 }
 
-/// The room that an operation in flight has in the windows.
+/// The room that an operation in flight has in the windows, or all operations of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
     length: Length,
@@ -88,6 +88,18 @@ pub(super) struct Claim {
 impl Claim {
     pub(super) const fn length(self) -> Length {
         self.length
+    }
+
+    /// Adds the room of another operation of the same request.
+    pub(super) const fn add(&mut self, other: Self) {
+        self.bytes += other.bytes;
+    }
+
+    /// Takes the mean room of one operation out of that for so many `operations`.
+    pub(super) const fn take_share(&mut self, operations: usize) -> Self {
+        let bytes = self.bytes / operations;
+        self.bytes -= bytes;
+        Self { bytes, ..*self }
     }
 }
 
@@ -433,11 +445,11 @@ impl Congestion {
         self.gave_up >= Some(since)
     }
 
-    /// Checks that the windows count exactly these claims.
-    pub(super) fn check(&self, claims: impl Iterator<Item = Claim>) -> Result<(), String> {
+    /// Checks that the windows count exactly these claims, each for so many operations.
+    pub(super) fn check(&self, claims: impl Iterator<Item = (Claim, usize)>) -> Result<(), String> {
         let (mut operations, mut bytes) = (0, [0; 2]);
-        for claim in claims {
-            operations += 1;
+        for (claim, count) in claims {
+            operations += count;
             bytes[claim.length as usize] += claim.bytes;
         }
         let stated = (self.operations, self.bytes);

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::outcome::Ticket;
+use super::requests::RequestId;
 use crate::reassembly::Reassembler;
 use crate::wire::{Header, Mark, Pull, UNASKED_PACKETS};
 use crate::{Address, Instant};
@@ -20,7 +20,7 @@ const FRUITLESS_PASSES_MAX: u32 = 2;
 /// The downloads of a client. Older operations get their packets first.
 #[derive(Debug, Default)]
 pub(super) struct Downloads {
-    by_ticket: BTreeMap<Ticket, Download>,
+    by_request: BTreeMap<RequestId, Download>,
     /// Sum of [`Download::pulled`].
     pulled: usize,
 }
@@ -79,37 +79,37 @@ impl Downloads {
     /// Returns whether no response is incomplete.
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.by_ticket.is_empty()
+        self.by_request.is_empty()
     }
 
     /// Returns when the response to an operation has begun, if it has several packets.
     #[inline]
-    pub(super) fn began(&self, ticket: Ticket) -> Option<Instant> {
-        self.by_ticket.get(&ticket).map(|download| download.began)
+    pub(super) fn began(&self, id: RequestId) -> Option<Instant> {
+        self.by_request.get(&id).map(|download| download.began)
     }
 
     /// Returns whether the server of a download has a standing queue. Pulls wait in it too, and
     /// smaller pulls would not shorten it.
-    pub(super) fn is_marked(&self, ticket: Ticket) -> bool {
-        self.by_ticket.get(&ticket).is_some_and(|download| download.is_marked)
+    pub(super) fn is_marked(&self, id: RequestId) -> bool {
+        self.by_request.get(&id).is_some_and(|download| download.is_marked)
     }
 
     /// Records a new packet of an incomplete response with a session. Returns the flight that it
     /// ends, about once in a round trip.
-    pub(super) fn receive(&mut self, now: Instant, ticket: Ticket, from: Address, header: &Header) -> Option<Flight> {
+    pub(super) fn receive(&mut self, now: Instant, id: RequestId, from: Address, header: &Header) -> Option<Flight> {
         let is_same = |download: &Download| {
             (download.from, download.header.extensions.entry_index) == (from, header.extensions.entry_index)
         };
         // Several nodes may answer. The first one is followed for as long as it delivers.
-        match self.by_ticket.get(&ticket) {
+        match self.by_request.get(&id) {
             Some(download) if is_same(download) => {}
             Some(download) if download.fruitless == 0 => return None,
             _ => {
-                self.remove(ticket);
-                self.by_ticket.insert(ticket, Download::new(now, from, *header));
+                self.remove(id);
+                self.by_request.insert(id, Download::new(now, from, *header));
             }
         }
-        let download = self.by_ticket.get_mut(&ticket)?;
+        let download = self.by_request.get_mut(&id)?;
         (download.active, download.fruitless) = (now, 0);
         let packet = if header.first { 0 } else { header.order };
         download.is_marked |= header.extensions.timing.is_some_and(|timing| timing.mark != Mark::NONE);
@@ -130,7 +130,7 @@ impl Downloads {
         room: usize,
         reassembler: &Reassembler,
     ) -> Option<(Address, Header, Pull)> {
-        self.by_ticket.values_mut().find_map(|download| {
+        self.by_request.values_mut().find_map(|download| {
             let pull = Pull::of(download.missing(reassembler)?.take(room))?;
             let (first, last, count) = (pull.packets().next()?, pull.packets().next_back()?, pull.packets().count());
             // In the first round trip of a later pass, a packet may answer an earlier pull.
@@ -147,11 +147,11 @@ impl Downloads {
     pub(super) fn judge(
         &mut self,
         now: Instant,
-        ticket: Ticket,
+        id: RequestId,
         wait: Duration,
         reassembler: &mut Reassembler,
     ) -> Progress {
-        let Some(download) = self.by_ticket.get_mut(&ticket) else { return Progress::Ended };
+        let Some(download) = self.by_request.get_mut(&id) else { return Progress::Ended };
         reassembler.renew(now, download.from, &download.header);
         let (wait, idle) = (wait * (1 << download.fruitless), now.since(download.active));
         match download.missing(reassembler).map(|mut missing| missing.next().is_some()) {
@@ -172,21 +172,21 @@ impl Downloads {
             }
             _ => {}
         }
-        self.remove(ticket);
+        self.remove(id);
         Progress::Ended
     }
 
     /// Ends the download of an operation, if it has one.
     #[inline]
-    pub(super) fn remove(&mut self, ticket: Ticket) {
-        self.pulled -= self.by_ticket.remove(&ticket).map_or(0, |download| download.pulled);
+    pub(super) fn remove(&mut self, id: RequestId) {
+        self.pulled -= self.by_request.remove(&id).map_or(0, |download| download.pulled);
     }
 
     /// Checks the count of pulled packets, and that each download has an operation.
-    pub(super) fn check(&self, is_outstanding: impl Fn(Ticket) -> bool) -> Result<(), String> {
-        let pulled: usize = self.by_ticket.values().map(|download| download.pulled).sum();
+    pub(super) fn check(&self, is_outstanding: impl Fn(RequestId) -> bool) -> Result<(), String> {
+        let pulled: usize = self.by_request.values().map(|download| download.pulled).sum();
         invariant!(pulled == self.pulled, "{pulled} pulled packets count as {}", self.pulled);
-        invariant!(self.by_ticket.keys().all(|ticket| is_outstanding(*ticket)), "a download outlives its operation");
+        invariant!(self.by_request.keys().all(|id| is_outstanding(*id)), "a download outlives its operation");
         Ok(())
     }
 }

@@ -5,11 +5,12 @@
 //!
 //! | part | state |
 //! |---|---|
-//! | `Operations` | the outstanding requests, with their rids and timers |
+//! | `Held` | the operations that wait for a session or for room in a window |
+//! | `Requests` | the requests in flight, with their operations, rids and timers |
 //! | `Sessions` | the open session and its seqs |
 //! | `SessionUpdates` | keep-alives, and the service's messages with their acknowledgements |
 //! | `Congestion` | the windows that decide when an operation is sent |
-//! | `Bundles` | the operations that will share a request |
+//! | `Bundles` | the requests that still take operations, and the size of bundles |
 //! | `Downloads` | the incomplete responses, and the pulls for their packets |
 //! | `Routing` | the nodes to which first copies and direct reads go |
 //! | `Paths` | the nodes that multicast reaches |
@@ -22,15 +23,16 @@ mod contact;
 mod counters;
 mod downloads;
 mod group_loss;
+mod held;
 mod inbox;
 mod nonces;
-mod operation;
-mod operations;
 mod outcome;
 mod output;
 mod paths;
 mod readers;
 mod receipts;
+mod request;
+mod requests;
 mod rids;
 mod routing;
 mod session;
@@ -50,7 +52,9 @@ use crate::congestion::{PAUSE_MAX, Turns};
 use crate::message::{Message, MessageHead, write_packets};
 use crate::reassembly::{self, Reassembler, ReassemblyCounters};
 use crate::rtt::RttEstimator;
-use crate::wire::{self, Extensions, Header, Items, Lacking, Mark, MessageType, Packet, Policy, ReplyStatus, Timing};
+use crate::wire::{
+    self, BundleWriter, Extensions, Header, Items, Lacking, Mark, MessageType, Packet, Policy, ReplyStatus, Timing,
+};
 use crate::{Address, Instant};
 
 pub use config::{ActsFor, ClientConfig, Delivery, Probing, Route};
@@ -59,13 +63,14 @@ pub use inbox::Event;
 pub use outcome::{ClientOutput, Completion, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Target, Ticket};
 
 use bundles::Bundles;
-use congestion::{Congestion, Length, Sample};
+use congestion::{Claim, Congestion, Length, Sample};
 use downloads::{Downloads, Flight, Progress};
+use held::Held;
 use nonces::Nonces;
-use operation::{Operation, Path, Role};
-use operations::{Loose, Operations};
 use output::Output;
 use paths::Paths;
+use request::{Operation, Path, Request, Role};
+use requests::{RequestId, Requests};
 use routing::Routing;
 use session::{Current, Sessions};
 use session_updates::{COLLECTED_FOR, Fate, SessionUpdates};
@@ -149,20 +154,25 @@ const BUNDLE_REPEATS: u32 = 1;
 #[derive(Debug)]
 pub struct Client {
     config: ClientConfig,
-    operations: Operations,
+    /// Number of tickets so far. Requests about the session take one too.
+    tickets: u64,
+    held: Held,
+    requests: Requests,
     sessions: Sessions,
     updates: SessionUpdates,
     congestion: Congestion,
     bundles: Bundles,
+    /// Memory for the body of the bundle that is being sent.
+    items: BundleWriter,
     downloads: Downloads,
     /// The turns of short and long held operations.
     turns: Turns,
     /// Whether congestion control has ended the last attempt to send the held operations.
     is_held_back: bool,
-    /// The answered operation that was sent last: the time of the answered copy, and its ticket.
-    newest_answered: Option<(Instant, Ticket)>,
+    /// The answered request that was sent last: the time of the answered copy, and its id.
+    newest_answered: Option<(Instant, RequestId)>,
     /// Requests whose first packets the caller has not asked for yet.
-    fresh: Vec<Ticket>,
+    fresh: Vec<RequestId>,
     routing: Routing,
     paths: Paths,
     nonces: Nonces,
@@ -209,11 +219,14 @@ impl Client {
         let config = config.sanitized();
         let mut rng = SmallRng::seed_from_u64(seed);
         Self {
-            operations: Operations::new(rng.random(), config.rid_count),
+            tickets: 0,
+            held: Held::default(),
+            requests: Requests::new(rng.random(), config.rid_count),
             sessions: Sessions::new(),
             updates: SessionUpdates::new(config.session_expiry),
             congestion: Congestion::new(&config),
             bundles: Bundles::new(),
+            items: BundleWriter::default(),
             downloads: Downloads::default(),
             turns: Turns::default(),
             is_held_back: false,
@@ -268,29 +281,29 @@ impl Client {
         body: Bytes,
     ) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
-        if self.operations.held() >= self.config.held_max || self.output.is_neglected(&self.config) {
+        if self.held.len() >= self.config.held_max || self.output.is_neglected(&self.config) {
             self.counters.refused_full += 1;
             return Err(SubmitError::Full { limit: self.config.held_max });
         }
         let (len, length) = (body.len(), Length::of(body.len(), &self.config));
-        let operation = Operation::new(Role::Held, kind, body, since, since + self.config.give_up);
-        let is_old = since < now && now >= operation.half_time();
-        let is_next = !is_old && self.operations.held() == 0 && self.prepare_to_send(now);
+        let is_old = since < now && now.since(since) >= self.config.give_up / 2;
+        let is_next = !is_old && self.held.len() == 0 && self.prepare_to_send(now);
         if is_next {
             self.is_held_back =
                 !self.congestion.admits(now, length, len) && !self.bundles.has_seat(kind, len, &self.config);
         }
         self.counters.submitted += 1;
-        let ticket = self.operations.insert(operation);
+        let operation = self.new_operation(body, since, since + self.config.give_up);
+        let ticket = operation.ticket;
         if is_next && !self.is_held_back {
-            self.send_operation(now, ticket);
+            self.send_operation(now, kind, operation);
         } else {
-            self.operations.hold(ticket, length);
+            self.held.push(length, kind, operation);
         }
         if is_old {
             let reason = if self.is_overloaded(now, since) { NotExecuted::Overloaded } else { NotExecuted::NeverSent };
             self.counters.shed += 1;
-            self.end(ticket, Outcome::NotExecuted(reason), None, None);
+            self.end_held(ticket, reason);
         }
         Ok(ticket)
     }
@@ -306,26 +319,26 @@ impl Client {
     /// requests are never held.
     pub fn submit_admin(&mut self, now: Instant, node: Address, body: Bytes) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
-        if self.operations.admin_in_flight() >= self.config.admin_max || self.output.is_congested(&self.config) {
+        if self.requests.admin_in_flight() >= self.config.admin_max || self.output.is_congested(&self.config) {
             self.counters.refused_full += 1;
             return Err(SubmitError::Full { limit: self.config.admin_max });
         }
         self.counters.submitted += 1;
         let role = Role::Admin { node, nonce: self.nonces.take() };
-        let ticket = self.operations.insert(Operation::new(role, Kind::Read, body, now, now + self.config.give_up));
-        self.send_first(now, ticket, role);
-        Ok(ticket)
+        let operation = self.new_operation(body, now, now + self.config.give_up);
+        Ok(self.send_alone(now, role, Kind::Read, operation, None).ticket())
     }
 
     /// Gives up an operation. It completes as `Unknown`, or as `NotExecuted(NeverSent)` if it was
     /// still held. Returns whether the operation was outstanding.
     pub fn cancel(&mut self, now: Instant, ticket: Ticket) -> bool {
-        let known =
-            self.operations.find(ticket).is_some_and(|operation| !matches!(operation.role(), Role::Open { .. }));
-        if known {
-            self.give_up(now, ticket);
+        if self.end_held(ticket, NotExecuted::NeverSent) {
+            return true;
         }
-        known
+        let has_completion = |of: &Request| of.role().is_operation() || of.role().is_admin();
+        let found =
+            self.requests.find_ticket(ticket).filter(|(id, _)| self.requests.find(*id).is_some_and(has_completion));
+        found.map(|(id, at)| self.give_up(now, id, at)).is_some()
     }
 
     /// Replaces the addresses of the nodes. The caller must also send packets for [`Target::Group`]
@@ -338,7 +351,7 @@ impl Client {
         if self.config.nodes == nodes {
             return;
         }
-        tracing::debug!(?now, ?nodes, in_flight = self.operations.in_flight(), "node addresses changed");
+        tracing::debug!(?now, ?nodes, in_flight = self.requests.in_flight(), "node addresses changed");
         self.counters.nodes_changed += 1;
         self.config.nodes = nodes.to_vec();
         self.routing.set_nodes(nodes);
@@ -356,9 +369,9 @@ impl Client {
             return;
         }
         if before != 0 && !mutated!(SessionCarriedOver) {
-            tracing::debug!(?now, before, cluster, in_flight = self.operations.in_flight(), "another cluster");
-            for ticket in self.operations.select(|operation| operation.role().has_session()) {
-                self.end(ticket, Outcome::ClusterReplaced, None, None);
+            tracing::debug!(?now, before, cluster, in_flight = self.requests.in_flight(), "another cluster");
+            for id in self.requests.select(|request| request.role().has_session()) {
+                self.end_request(id, &Outcome::ClusterReplaced);
             }
             self.sessions = Sessions::new();
             self.updates.session_ended();
@@ -377,8 +390,8 @@ impl Client {
     pub fn refuse_key(&mut self, refusal: KeyRefusal) {
         self.refusal = Some(refusal);
         self.updates.set_renewal(None);
-        while let Some(ticket) = self.operations.oldest_held() {
-            self.end(ticket, Outcome::NotExecuted(NotExecuted::Key(refusal)), None, None);
+        while let Some(ticket) = self.held.oldest() {
+            self.end_held(ticket, NotExecuted::Key(refusal));
         }
         self.abandon_session();
     }
@@ -387,7 +400,7 @@ impl Client {
     /// to one key. Returns whether no operation is in flight any more.
     pub const fn begin_key_change(&mut self) -> bool {
         self.is_changing_key = true;
-        self.operations.in_flight() == 0
+        self.requests.in_flight() == 0
     }
 
     /// Continues under another key. Unless that key owns the same session, the session ends, and
@@ -464,11 +477,12 @@ impl Client {
     /// incomplete replies. The call has no effect if nothing is due.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.reassembler.expire(now);
-        self.send_gathered(now);
-        // This loop ends, because each operation is removed or gets a timer after `now`.
-        while let Some(ticket) = self.operations.due(now) {
-            self.handle_timer(now, ticket);
+        self.send_unsent(now);
+        // This loop ends, because each request is removed or gets a timer after `now`.
+        while let Some(id) = self.requests.due(now) {
+            self.handle_timer(now, id);
         }
+        self.shed(now);
         self.send_due_update(now);
         self.send_due_receipt(now);
         self.counters.contacts_lost += u64::from(self.updates.report_lost_contact(now, &self.sessions));
@@ -476,22 +490,22 @@ impl Client {
 
     /// Returns the next action for the caller; see the [contract](Self#contract).
     pub fn poll_output(&mut self, now: Instant) -> ClientOutput {
-        if self.output.packets() == 0 && self.operations.held() > 0 {
+        if self.output.packets() == 0 && self.held.len() > 0 {
             self.send_held(now);
         }
-        self.send_gathered(now);
+        self.send_unsent(now);
         if !self.downloads.is_empty() && self.output.packets() == 0 {
             self.send_pulls(now);
         }
-        self.output.release(now, |ticket| self.operations.find(ticket).is_some());
+        self.output.release(now, |id| self.requests.find(id).is_some());
         if self.updates.renewal().is_some() {
             self.pursue_renewal(now);
         }
         if self.updates.owes_acknowledgement() {
             self.send_due_update(now);
         }
-        while let Some(ticket) = self.fresh.pop() {
-            self.operations.find_mut(ticket).into_iter().for_each(|operation| operation.set_left(now));
+        while let Some(id) = self.fresh.pop() {
+            self.requests.find_mut(id).into_iter().for_each(|request| request.set_left(now));
         }
         if let Some(output) = self.output.take(&mut self.counters) {
             return output;
@@ -500,27 +514,38 @@ impl Client {
         ClientOutput::Timeout(at, why)
     }
 
+    /// Returns the next completion, unless a packet waits. This skips all other work of
+    /// [`poll_output`](Self::poll_output), which the caller must still call until `Timeout`.
+    #[inline]
+    pub fn poll_completion(&mut self) -> Option<Completion> {
+        self.output.take_completion()
+    }
+
     // Queries.
 
-    /// Returns the request in flight whose packets have this `rid`.
-    pub fn ticket_of(&self, rid: u16) -> Option<Ticket> {
-        self.operations.find_rid(rid).map(|(ticket, _)| ticket)
+    /// Returns the operation in flight that a packet names by its rid and, in a session, its seq.
+    pub fn ticket_of(&self, packet: &Header) -> Option<Ticket> {
+        let (id, at) = self.requests.find_rid(packet.rid, |request| match request.role() {
+            Role::Session { .. } => request.position_named(&packet.extensions),
+            _ => Some(0),
+        })?;
+        Some(self.requests.find(id)?.operations()[at].ticket)
     }
 
     /// Returns the number of operations and admin requests that have not completed.
     pub fn outstanding(&self) -> usize {
-        self.operations.len() - usize::from(self.sessions.opening().is_some()) - usize::from(self.is_updating())
+        self.held.len() + self.requests.in_flight() + self.requests.admin_in_flight()
     }
 
     /// Returns how many of the outstanding operations have not been sent.
     pub fn held(&self) -> usize {
-        self.operations.held()
+        self.held.len()
     }
 
     /// Returns whether congestion control holds operations, as of the last
     /// [`poll_output`](Self::poll_output). Further submissions would only wait behind them.
     pub fn is_held_back(&self) -> bool {
-        self.is_held_back && self.operations.held() > 0
+        self.is_held_back && self.held.len() > 0
     }
 
     /// Returns the number of operations that the servers' queues permit in flight. Below 1 the
@@ -579,7 +604,7 @@ impl Client {
 
     /// Returns whether operations are held because the cluster is not known.
     pub fn waits_for_cluster(&self) -> bool {
-        let is_waiting = self.operations.held() > 0 || self.is_renewing();
+        let is_waiting = self.held.len() > 0 || self.is_renewing();
         self.config.sessions && self.config.needs_cluster && self.cluster == 0 && is_waiting
     }
 
@@ -635,18 +660,19 @@ impl Client {
     ///
     /// A description of the first invariant that does not hold, which is a bug in the client.
     pub fn check(&self) -> Result<(), String> {
-        let (operations, config) = (&self.operations, &self.config);
-        operations.check(|ticket| self.bundles.is_gathered(ticket))?;
-        self.sessions.check(operations.roles(), config.seq_window)?;
-        self.updates.check(operations.roles())?;
-        self.congestion.check(operations.claims())?;
-        self.downloads.check(|ticket| operations.find(ticket).is_some())?;
+        let (requests, config) = (&self.requests, &self.config);
+        self.held.check()?;
+        requests.check(|id| self.bundles.is_unsent(id))?;
+        self.sessions.check(requests.roles(), config.seq_window)?;
+        self.updates.check(requests.roles())?;
+        self.congestion.check(requests.claims())?;
+        self.downloads.check(|id| requests.find(id).is_some_and(|request| request.operations().len() == 1))?;
         self.routing.check(config)?;
         self.paths.check(config)?;
         self.reassembler.check()?;
-        invariant!(operations.held() <= config.held_max, "{} operations are held", operations.held());
-        invariant!(operations.in_flight() <= config.outstanding_max, "{} are in flight", operations.in_flight());
-        invariant!(operations.admin_in_flight() <= config.admin_max, "{} admin requests", operations.admin_in_flight());
+        invariant!(self.held.len() <= config.held_max, "{} operations are held", self.held.len());
+        invariant!(requests.in_flight() <= config.outstanding_max, "{} are in flight", requests.in_flight());
+        invariant!(requests.admin_in_flight() <= config.admin_max, "{} admin requests", requests.admin_in_flight());
         Ok(())
     }
 
@@ -661,11 +687,17 @@ impl Client {
         Ok(())
     }
 
+    /// Creates an operation with the next ticket.
+    const fn new_operation(&mut self, body: Bytes, submitted: Instant, deadline: Instant) -> Operation {
+        self.tickets += 1;
+        Operation::new(Ticket(self.tickets), body, submitted, deadline)
+    }
+
     /// Returns whether another operation may be sent now. Requests a session if none is open, or if
     /// the open one has been idle for too long.
     fn prepare_to_send(&mut self, now: Instant) -> bool {
         let is_full =
-            self.operations.in_flight() >= self.config.outstanding_max || self.output.is_congested(&self.config);
+            self.requests.in_flight() >= self.config.outstanding_max || self.output.is_congested(&self.config);
         if is_full || self.is_changing_key {
             return false;
         }
@@ -704,12 +736,12 @@ impl Client {
     /// Sends held operations while the limits permit.
     fn send_held(&mut self, now: Instant) {
         self.is_held_back = false;
-        while self.operations.held() > 0 && self.prepare_to_send(now) {
-            let Some(ticket) = self.next_held(now) else {
+        while self.held.len() > 0 && self.prepare_to_send(now) {
+            let Some((kind, operation)) = self.next_held(now).and_then(|ticket| self.held.remove(ticket)) else {
                 self.is_held_back = true;
                 return;
             };
-            self.send_operation(now, ticket);
+            self.send_operation(now, kind, operation);
         }
     }
 
@@ -717,10 +749,10 @@ impl Client {
     /// unless a short one may pass a long one.
     fn next_held(&mut self, now: Instant) -> Option<Ticket> {
         let [short, long] = [Length::Short, Length::Long].map(|length| {
-            let (ticket, operation) = self.operations.oldest_held_of(length)?;
-            let (kind, len) = (operation.kind(), operation.len());
+            let (kind, operation) = self.held.oldest_of(length)?;
+            let len = operation.body.len();
             (self.congestion.admits(now, length, len) || self.bundles.has_seat(kind, len, &self.config))
-                .then_some((ticket, len))
+                .then_some((operation.ticket, len))
         });
         let Some((long, len)) = long else { return short.map(|(short, _)| short) };
         match short {
@@ -737,52 +769,69 @@ impl Client {
         }
     }
 
-    /// Sends the first copy of an operation of the application, with the next seq or nonce.
-    fn send_operation(&mut self, now: Instant, ticket: Ticket) {
+    /// Puts an operation of the application in flight, with the next seq or nonce. A short one
+    /// joins the open request, which leaves when the caller asks for packets.
+    #[inline]
+    fn send_operation(&mut self, now: Instant, kind: Kind, mut operation: Operation) {
         let role = self.sessions.take_seq().unwrap_or_else(|| Role::Plain {
             nonce: self.config.nonce_seed.map(|_| self.nonces.take()),
             handshake: false,
         });
-        let Some(operation) = self.operations.find_mut(ticket) else { return };
-        let (kind, len, left) = (operation.kind(), operation.len(), operation.deadline().since(now));
+        if let Role::Session { seq, .. } = role {
+            operation.seq = seq;
+        }
+        let (len, left) = (operation.body.len(), operation.deadline.since(now));
         let length = Length::of(len, &self.config);
         self.congestion.note_wait(left, self.config.give_up);
-        operation.set_claim(self.congestion.claim(now, length, len, left));
-        if self.config.bundle_max > 1 && length == Length::Short && role.has_session() {
-            self.start(now, ticket, role);
-            self.bundles.gather(ticket, kind, len);
-        } else {
-            self.send_first(now, ticket, role);
+        let claim = self.congestion.claim(now, length, len, left);
+        if self.config.bundle_max == 1 || length == Length::Long || !role.has_session() {
+            self.send_alone(now, role, kind, operation, claim);
+            return;
         }
+        let open = self.bundles.open_request(kind, len);
+        let id =
+            open.filter(|id| self.requests.find(*id).is_some_and(|open| open.can_name(role))).unwrap_or_else(|| {
+                let id = self.start(now, operation.ticket, role, kind);
+                self.bundles.open(id, kind, &self.config);
+                id
+            });
+        self.bundles.appended(kind, len);
+        self.requests.append(id, operation, claim);
     }
 
-    /// Sends the first copies of the operations that were gathered for bundles.
+    /// Sends the first copies of the requests that have taken operations in this turn.
     #[inline]
-    fn send_gathered(&mut self, now: Instant) {
-        while self.bundles.has_gathered()
-            && let Some((ticket, bundle)) = self.bundles.take(&self.operations, &self.config)
+    fn send_unsent(&mut self, now: Instant) {
+        while self.bundles.has_unsent()
+            && let Some(id) = self.bundles.take()
         {
-            if let Some(bundle) = bundle {
+            if let Some(count @ 2..) = self.requests.find(id).map(|request| request.operations().len()) {
                 self.counters.bundles_sent += 1;
-                self.counters.bundled += 1 + bundle.riders.len() as u64;
-                self.operations.bundle(ticket, bundle);
+                self.counters.bundled += count as u64;
             }
-            self.fresh.push(ticket);
-            self.send_copy(now, ticket, Part::Whole);
+            self.fresh.push(id);
+            self.send_copy(now, id, Part::Whole);
         }
     }
 
-    /// Puts a request in flight with `role`, and sends its first copy.
-    #[inline]
-    fn send_first(&mut self, now: Instant, ticket: Ticket, role: Role) {
-        self.start(now, ticket, role);
-        self.fresh.push(ticket);
-        self.send_copy(now, ticket, Part::Whole);
+    /// Sends the first copy of a request that takes no further operations.
+    fn send_alone(
+        &mut self,
+        now: Instant,
+        role: Role,
+        kind: Kind,
+        operation: Operation,
+        claim: Option<Claim>,
+    ) -> RequestId {
+        let id = self.start(now, operation.ticket, role, kind);
+        self.requests.append(id, operation, claim);
+        self.fresh.push(id);
+        self.send_copy(now, id, Part::Whole);
+        id
     }
 
-    /// Puts a request in flight with `role`.
-    #[inline]
-    fn start(&mut self, now: Instant, ticket: Ticket, role: Role) {
+    /// Begins a request, whose first operation will be `ticket`.
+    fn start(&mut self, now: Instant, ticket: Ticket, role: Role, kind: Kind) -> RequestId {
         if !self.awaits_answers() {
             self.heard = now;
         }
@@ -792,44 +841,49 @@ impl Client {
         } else if role.is_admin() {
             wait = wait.max(self.admin_wait);
         }
-        self.operations.start(now, ticket, role, wait);
+        self.requests.start(now, ticket, role, kind, wait)
     }
 
     /// Sends a part of a request to the destinations that are due, and sets its timer.
-    fn send_copy(&mut self, now: Instant, ticket: Ticket, part: Part) {
-        let is_alone = self.operations.in_flight() == 1;
-        let Some(operation) = self.operations.find_mut(ticket) else { return };
+    fn send_copy(&mut self, now: Instant, id: RequestId, part: Part) {
+        let is_alone = self.requests.in_flight() == 1;
+        let Some(request) = self.requests.find_mut(id) else { return };
         let is_direct = self.config.direct_reads
-            && operation.attempts() == 0
-            && operation.kind() == Kind::Read
+            && request.attempts() == 0
+            && request.kind() == Kind::Read
             && !(self.config.orders_lone_reads && is_alone && !self.congestion.sees_overload(now))
-            && self.sessions.may_skip_log(now, operation.role(), self.config.session_idle);
-        let to = match (part, operation.path()) {
+            && self.sessions.may_skip_log(now, request.role(), self.config.session_idle);
+        let to = match (part, request.path()) {
             (Part::Round(_), Path::Reader(node)) => routing::Destinations::reader(node),
-            _ => self.routing.choose(now, ticket, operation, is_direct, self.paths.unreached(), &self.config),
+            _ => self.routing.choose(now, id.ticket(), request, is_direct, self.paths.unreached(), &self.config),
         };
-        let session = self.sessions.extension(operation.role(), &self.config);
-        let (left, earlier) = (operation.deadline().since(now), self.output.packets());
-        let timing = matches!(operation.role(), Role::Session { .. })
+        let session = self.sessions.extension(request.role(), &self.config);
+        let (left, earlier) = (request.deadline().since(now), self.output.packets());
+        let timing = matches!(request.role(), Role::Session { .. })
             .then(|| Timing::of_request(left, self.congestion.pressure(now)));
         let mut emit = |packet| self.output.send_to_all(&to, packet);
-        operation.write_copy((now, part, to.path), (session, timing), self.cluster, &self.config, &mut emit);
-        let claim = operation.claim().filter(|_| part == Part::Whole);
+        request.write_copy(
+            (now, part, to.path),
+            (session, timing),
+            self.cluster,
+            (&self.config, &mut self.items),
+            &mut emit,
+        );
+        let claim = request.claim().filter(|_| part == Part::Whole);
         let paced = claim.map_or(Duration::ZERO, |claim| self.congestion.pacing(claim, left));
         if !paced.is_zero() {
             self.counters.copies_paced += 1;
-            self.output.pace(now, ticket, &to, earlier, paced);
+            self.output.pace(now, id, &to, earlier, paced);
         }
-        self.counters.retransmissions += u64::from(operation.attempts() > 0);
-        operation.sent(to.path, to.to_each);
-        operation.set_last_sent(now);
-        let (wait, is_to_group) = (operation.wait() + paced, to.target == Target::Group);
-        self.wake_after(now, ticket, wait);
+        self.counters.retransmissions += u64::from(request.attempts() > 0);
+        request.sent(now, to.path, to.to_each);
+        let (wait, is_to_group) = (request.wait() + paced, to.target == Target::Group);
+        self.wake_after(now, id, wait);
         if is_to_group && self.paths.is_probing(&self.config) {
-            let request = earlier..self.output.packets();
+            let packets = earlier..self.output.packets();
             self.send_due_probes(now);
             // [The packets of a long request fill a queue, which drops every probe behind them.]
-            self.output.send_last(request);
+            self.output.send_last(packets);
         }
     }
 
@@ -871,7 +925,7 @@ impl Client {
         let cluster = Some(self.cluster).filter(|cluster| *cluster != 0);
         let entry_index = self.config.nonce_seed.map(|_| self.nonces.take());
         let extensions = Extensions { admin: true, cluster, entry_index, ..Extensions::default() };
-        let rid = self.operations.spare_rid()?;
+        let rid = self.requests.spare_rid()?;
         let head = MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid, extensions };
         write_packets(&head, request, self.config.packet_max, &mut |packet| self.output.send(target, packet)).ok()?;
         self.counters.probes_sent += 1;
@@ -881,86 +935,91 @@ impl Client {
     /// Resends the requests in flight, oldest first, because the nodes have changed.
     fn redirect(&mut self, now: Instant) {
         let wait = self.rtt.timeout();
-        // Riders and gathered operations have sent no copy of their own.
-        let is_sent = |operation: &Operation| operation.role().has_session() && operation.attempts() > 0;
-        for ticket in self.operations.select(|operation| is_sent(operation) && !operation.is_backing_off()) {
-            let Some(operation) = self.operations.find_mut(ticket) else { continue };
+        let is_sent = |request: &Request| request.role().has_session() && request.attempts() > 0;
+        for id in self.requests.select(|request| is_sent(request) && !request.is_backing_off()) {
+            let Some(request) = self.requests.find_mut(id) else { continue };
             // The increased wait applied to nodes that may be gone.
-            operation.limit_wait(wait);
-            self.counters.redirected += u64::from(self.retransmit(now, ticket, Part::Whole, wait));
+            request.limit_wait(wait);
+            self.counters.redirected += u64::from(self.retransmit(now, id, Part::Whole, wait));
         }
     }
 
     /// Sends another copy of a request. If too many packets wait for the caller, it tries again after
     /// `wait` and returns `false`.
-    fn retransmit(&mut self, now: Instant, ticket: Ticket, part: Part, wait: Duration) -> bool {
+    fn retransmit(&mut self, now: Instant, id: RequestId, part: Part, wait: Duration) -> bool {
         if self.output.is_congested(&self.config) {
             self.counters.retransmissions_skipped += 1;
-            self.wake_after(now, ticket, wait);
+            self.wake_after(now, id, wait);
             return false;
         }
-        self.send_copy(now, ticket, part);
+        self.send_copy(now, id, part);
         true
     }
 
     // Timers.
 
-    /// Sets the timer of a request to `wait` plus jitter, or to its deadline if that is earlier.
-    fn wake_after(&mut self, now: Instant, ticket: Ticket, wait: Duration) {
-        let Some(operation) = self.operations.find(ticket) else { return };
-        let wait = if operation.role().is_update() { wait.min(self.updates.wait_max()) } else { wait };
-        let at = operation.wake_time(now, wait, &mut self.rng);
-        self.operations.arm(ticket, at);
+    /// Sets the timer of a request to `wait` plus jitter, or to a deadline if that is earlier.
+    fn wake_after(&mut self, now: Instant, id: RequestId, wait: Duration) {
+        let Some(request) = self.requests.find_mut(id) else { return };
+        let wait = if request.role().is_update() { wait.min(self.updates.wait_max()) } else { wait };
+        request.retry_after(now, wait, &mut self.rng);
+        self.requests.arm(id);
     }
 
-    /// Retransmits or gives up the request whose timer has fired.
-    fn handle_timer(&mut self, now: Instant, ticket: Ticket) {
-        let Some(operation) = self.operations.find_mut(ticket) else { return };
-        if now >= operation.deadline() {
-            if let Some(claim) = operation.claim() {
-                self.congestion.gave_up(now, claim, operation.left(), &mut self.rng);
+    /// Gives up the operations of a request that have reached their deadlines, and retransmits the
+    /// others if that is due.
+    fn handle_timer(&mut self, now: Instant, id: RequestId) {
+        while let Some(request) = self.requests.find(id)
+            && let Some(at) = request.operations().iter().position(|operation| now >= operation.deadline)
+        {
+            if let Some(claim) = request.claim() {
+                self.congestion.gave_up(now, claim, request.left(), &mut self.rng);
             }
-            return self.give_up(now, ticket);
+            self.give_up(now, id, at);
         }
-        if operation.role() == Role::Held {
-            return self.shed(now, ticket);
+        let Some(request) = self.requests.find(id) else { return };
+        if now < request.wake_time() {
+            return self.requests.arm(id);
         }
-        match self.downloads.judge(now, ticket, self.rtt.timeout(), &mut self.reassembler) {
-            Progress::Moving(wait) => return self.wake_after(now, ticket, wait.min(self.config.retransmit_max)),
+        match self.downloads.judge(now, id, self.rtt.timeout(), &mut self.reassembler) {
+            Progress::Moving(wait) => return self.wake_after(now, id, wait.min(self.config.retransmit_max)),
             Progress::Stalled { pass, lost, wait } => {
                 self.counters.pulls_repeated += 1;
-                operation.claim().into_iter().for_each(|claim| self.congestion.packets_lost(now, claim, pass, lost));
-                return self.wake_after(now, ticket, wait.min(self.config.retransmit_max));
+                request.claim().into_iter().for_each(|claim| self.congestion.packets_lost(now, claim, pass, lost));
+                return self.wake_after(now, id, wait.min(self.config.retransmit_max));
             }
             Progress::Ended => {}
         }
-        if operation.is_backing_off() {
-            let wait = operation.wait();
-            self.retransmit(now, ticket, Part::Whole, wait);
+        if request.is_backing_off() {
+            let wait = request.wait();
+            self.retransmit(now, id, Part::Whole, wait);
         } else {
-            self.handle_missing_answer(now, ticket);
+            self.handle_missing_answer(now, id);
         }
     }
 
     /// Repeats a request, asks about it, or sends its next round, if the windows permit.
-    fn handle_missing_answer(&mut self, now: Instant, ticket: Ticket) {
-        let Some(operation) = self.operations.find_mut(ticket) else { return };
+    fn handle_missing_answer(&mut self, now: Instant, id: RequestId) {
+        let Some(request) = self.requests.find_mut(id) else { return };
         // As in TCP's RACK, only the answer to a later operation shows a loss. [Each operation in a
         // long queue is repeated seven times, and keep-alives expire behind the copies.]
-        let is_overtaken = self.newest_answered > Some((operation.last_sent(), ticket));
-        let session = self.sessions.extension(operation.role(), &self.config);
+        let is_overtaken = self.newest_answered > Some((request.last_sent(), id));
+        let session = self.sessions.extension(request.role(), &self.config);
         let is_oldest = session.is_none_or(|session| session.seq == session.first_unacked);
-        if operation.claim().is_some_and(|claim| self.congestion.is_overfull(claim)) && !is_overtaken && !is_oldest {
+        if request.claim().is_some_and(|claim| self.congestion.is_overfull(claim)) && !is_overtaken && !is_oldest {
             self.counters.retransmissions_deferred += 1;
-            return self.wake_after(now, ticket, self.rtt.timeout());
+            return self.wake_after(now, id, self.rtt.timeout());
         }
         // The servers may be unable to take the bundle, for example because it exceeds their limit.
-        if operation.operations() > 1 && operation.timeouts() >= BUNDLE_REPEATS {
-            self.bundles.unanswered(operation.operations());
-            self.operations.dissolve(ticket);
+        let count = request.operations().len();
+        if count > 1 && request.timeouts() >= BUNDLE_REPEATS {
+            if !request.was_answered() {
+                self.bundles.unanswered(count);
+            }
+            (1..count).rev().for_each(|at| _ = self.requests.detach(id, at));
         }
-        let Some(operation) = self.operations.find_mut(ticket) else { return };
-        let part = match operation.upload() {
+        let Some(request) = self.requests.find_mut(id) else { return };
+        let part = match request.upload() {
             Some(upload) if upload.is_round_due() => Part::Round(self.congestion.room_for_round(now)),
             Some(_) => Part::Inquiry,
             None => Part::Whole,
@@ -970,31 +1029,37 @@ impl Client {
             // An inquiry finds out whether a packet was lost, so only its own timeout counts. [Every
             // answer of a distant replier takes half of a small window.]
             let excused = matches!(part, Part::Inquiry).into();
-            if let Some(claim) = operation.claim().filter(|_| operation.timeouts() == excused) {
-                self.congestion.timed_out(now, claim, operation.left(), self.heard <= operation.left());
+            if let Some(claim) = request.claim().filter(|_| request.timeouts() == excused) {
+                self.congestion.timed_out(now, claim, request.left(), self.heard <= request.left());
             }
-            operation.timed_out(&mut self.rtt);
-            self.routing.timed_out(now, operation);
+            request.timed_out(&mut self.rtt);
+            self.routing.timed_out(now, request);
             if !self.congestion.sees_overload(now) {
                 self.paths.reopen();
             }
         }
-        let wait = operation.wait();
-        self.retransmit(now, ticket, part, wait);
+        let wait = request.wait();
+        self.retransmit(now, id, part, wait);
     }
 
-    /// Ends an operation that has been held for half of its time. During an outage it waits until
-    /// its deadline, unless the client has given up others.
-    fn shed(&mut self, now: Instant, ticket: Ticket) {
-        let Some(operation) = self.operations.find(ticket) else { return };
-        let (since, deadline) = (operation.submitted() - self.config.give_up, operation.deadline());
-        let reason = match self.congestion.is_enabled() {
-            true if self.is_overloaded(now, since) => NotExecuted::Overloaded,
-            true if self.congestion.has_given_up(since) => NotExecuted::NeverSent,
-            _ => return self.operations.arm(ticket, deadline),
-        };
-        self.counters.shed += 1;
-        self.end(ticket, Outcome::NotExecuted(reason), None, None);
+    /// Ends the operations that have been held for half of their time. During an outage they wait
+    /// until their deadlines, unless the client has given up others.
+    fn shed(&mut self, now: Instant) {
+        while let Some((_, operation)) = self.held.next_timer().filter(|(at, _)| *at <= now) {
+            let (ticket, since) = (operation.ticket, operation.submitted - self.config.give_up);
+            let is_early = now < operation.deadline;
+            let reason = match self.congestion.is_enabled() {
+                _ if !is_early => NotExecuted::NeverSent,
+                true if self.is_overloaded(now, since) => NotExecuted::Overloaded,
+                true if self.congestion.has_given_up(since) => NotExecuted::NeverSent,
+                _ => {
+                    self.held.postpone_next();
+                    continue;
+                }
+            };
+            self.counters.shed += u64::from(is_early);
+            self.end_held(ticket, reason);
+        }
     }
 
     /// Returns whether operations wait because they are too many: the client has seen a queue
@@ -1007,10 +1072,13 @@ impl Client {
 
     fn next_timeout(&self, now: Instant) -> (Instant, &'static str) {
         let partial = self.reassembler.next_expiry().map(|at| (at, "forget partial reply"));
-        let mut next = match (self.operations.next_timer(), partial) {
-            (Some(operation), Some(partial)) => operation.min(partial),
+        let mut next = match (self.requests.next_timer(), partial) {
+            (Some(request), Some(partial)) => request.min(partial),
             (one, other) => one.or(other).unwrap_or((Instant::FAR_FUTURE, "nothing outstanding")),
         };
+        if let Some((at, _)) = self.held.next_timer().filter(|(at, _)| *at < next.0) {
+            next = (at, "give up held operation");
+        }
         if let Some(at) = self.updates.contact_lost_at(&self.sessions).filter(|at| *at < next.0) {
             next = (at, "report lost contact");
         }
@@ -1027,7 +1095,7 @@ impl Client {
         if self.is_held_back {
             for length in [Length::Short, Length::Long] {
                 let at = self.congestion.resume(length);
-                if now < at && at < next.0 && self.operations.oldest_held_of(length).is_some() {
+                if now < at && at < next.0 && self.held.oldest_of(length).is_some() {
                     next = (at, "end the pause");
                 }
             }
@@ -1037,27 +1105,26 @@ impl Client {
 
     /// Returns whether any operation or session request is in flight. Admin requests do not count.
     const fn awaits_answers(&self) -> bool {
-        self.operations.in_flight() > 0 || self.sessions.opening().is_some() || self.is_updating()
+        self.requests.in_flight() > 0 || self.sessions.opening().is_some() || self.is_updating()
     }
 
     // Receiving.
 
     fn handle_response(&mut self, now: Instant, arrived: Instant, from: Address, header: &Header, payload: &[u8]) {
-        let (found, extensions) = (self.operations.find_rid(header.rid), &header.extensions);
+        let extensions = &header.extensions;
         let is_of_cluster = extensions.session.is_none() || self.is_of_cluster(extensions);
         if extensions.bundle.is_some() {
             match Items::of_packet(header, payload).filter(|_| is_of_cluster) {
                 Some(items) => self.handle_shared_answer((now, arrived), from, extensions, items, payload),
                 None => self.counters.responses_mismatched += 1,
             }
-        } else if let Some((ticket, role)) = found
-            && is_of_cluster
-            && role.is_named_in(extensions)
+        } else if is_of_cluster
+            && let Some((id, at)) = self.requests.find_rid(header.rid, |request| request.position_named(extensions))
         {
-            if let Some(loose) = self.loosen_answered(ticket, 1) {
-                self.operations.arm_riders(loose);
-            }
-            let began = self.operations.find_mut(ticket).map_or(arrived, |operation| operation.note_answer(arrived));
+            self.note_answered(id, 1);
+            // The packets of a long reply need a timer of their own.
+            let id = self.requests.detach(id, at);
+            let began = self.requests.find_mut(id).map_or(arrived, |request| request.note_answer(arrived));
             let progress = if header.first && header.last {
                 let body = self.reassembler.pass_through(header, payload);
                 body.map(|body| reassembly::Progress::Complete(Message::of(header, body), now))
@@ -1065,16 +1132,16 @@ impl Client {
                 self.reassembler.assemble(now, from, header, payload)
             };
             match progress {
-                Ok(reassembly::Progress::Complete(answer, _)) => self.handle_answer(now, began, from, ticket, answer),
-                Ok(reassembly::Progress::Copy) if self.downloads.began(ticket).is_some() => {}
-                Ok(_) => self.handle_part(now, arrived, from, ticket, header),
+                Ok(reassembly::Progress::Complete(answer, _)) => self.handle_answer(now, began, from, id, answer),
+                Ok(reassembly::Progress::Copy) if self.downloads.began(id).is_some() => {}
+                Ok(_) => self.handle_part(now, arrived, from, id, header),
                 Err(reject) => self.counters.rejected.count(&reject),
             }
         } else if !(extensions.admin && self.paths.probe_answered(header, from)) {
             let was_sent =
                 |named: wire::Session| self.sessions.get(named.client).is_some_and(|s| s.has_taken(named.seq));
-            match found {
-                None if self.operations.was_issued(header.rid) => self.counters.responses_late += 1,
+            match self.requests.find_rid(header.rid, |_| Some(0)) {
+                None if self.requests.was_issued(header.rid) => self.counters.responses_late += 1,
                 None => self.counters.responses_unknown += 1,
                 Some(_) if extensions.session.is_some_and(was_sent) => self.counters.responses_late += 1,
                 Some(_) => self.counters.responses_mismatched += 1,
@@ -1092,46 +1159,46 @@ impl Client {
         payload: &[u8],
     ) {
         let (Some(session), Some(count)) = (extensions.session, extensions.bundle.map(usize::from)) else { return };
-        let (body, mut loose, mut is_first) = (Bytes::copy_from_slice(payload), None, true);
+        let (body, mut latest) = (Bytes::copy_from_slice(payload), None);
         for (item, left) in items.zip((1..=count).rev()) {
-            let named = Role::Session { client: session.client, seq: session.seq + u64::from(item.offset) };
-            let found = self.operations.find_rid(item.rid).filter(|(_, role)| *role == named);
-            let Some((ticket, _)) = found.filter(|_| item.body.len() <= self.config.reply_max) else {
+            let seq = session.seq + u64::from(item.offset);
+            let found = self.requests.find_rid(item.rid, |request| request.position_of(session.client, seq));
+            let Some((id, at)) = found.filter(|_| item.body.len() <= self.config.reply_max) else {
                 self.counters.responses_late += 1;
                 continue;
             };
             // Direct reads of several bundles may share the packet.
-            if let Some(earlier) = self.loosen_answered(ticket, left).and_then(|next| loose.replace(next)) {
-                self.operations.arm_riders(earlier);
+            if latest != Some(id) {
+                self.note_answered(id, left);
+                if latest.replace(id).is_none() {
+                    self.take_signals((now, arrived), from, id, extensions, (count, item.body.len()));
+                }
             }
-            if std::mem::take(&mut is_first) {
-                self.take_signals((now, arrived), from, ticket, extensions, (count, item.body.len()));
-            }
-            self.conclude(now, from, ticket, (item.status, extensions.entry_index), body.slice(item.body));
-        }
-        if let Some(loose) = loose {
-            self.operations.arm_riders(loose);
+            self.conclude(now, from, (id, at), (item.status, extensions.entry_index), body.slice(item.body));
         }
     }
 
-    /// Dissolves the bundle of `ticket`, of which a packet has `answered` so many operations.
+    /// Records that a packet has `answered` so many operations of a request. The first answer to a
+    /// bundle determines the size of later ones.
     #[inline]
-    fn loosen_answered(&mut self, ticket: Ticket, answered: usize) -> Option<Loose> {
-        let loose = self.operations.loosen(ticket)?;
-        self.bundles.answered(self.operations.find(ticket)?.kind(), loose.operations(), answered);
-        Some(loose)
+    fn note_answered(&mut self, id: RequestId, answered: usize) {
+        let Some(request) = self.requests.find_mut(id) else { return };
+        if request.operations().len() > 1 && !request.was_answered() {
+            self.bundles.answered(request.kind(), request.operations().len(), answered);
+        }
+        request.set_answered();
     }
 
     /// Processes a packet of a response that is still incomplete. A copy of an earlier packet can only
     /// begin a download again.
-    fn handle_part(&mut self, now: Instant, arrived: Instant, from: Address, ticket: Ticket, header: &Header) {
+    fn handle_part(&mut self, now: Instant, arrived: Instant, from: Address, id: RequestId, header: &Header) {
         if header.extensions.session.is_none() || header.extensions.entry_index.is_none() {
             return;
         }
         self.heard = now;
-        if let Some(flight) = self.downloads.receive(now, ticket, from, header) {
+        if let Some(flight) = self.downloads.receive(now, id, from, header) {
             self.rtt.sample(now.since(flight.sent));
-            let arrived = (!self.downloads.is_marked(ticket)).then_some(arrived);
+            let arrived = (!self.downloads.is_marked(id)).then_some(arrived);
             self.congestion.flight_ended(now, from, (flight, arrived), self.downloads.pulled());
         }
     }
@@ -1142,19 +1209,19 @@ impl Client {
         self.cluster == 0 || message.cluster.map_or(self.config.nonce_seed.is_none(), |cluster| cluster == self.cluster)
     }
 
-    /// Processes a complete answer to the request `ticket`. Its first packet has `arrived` then.
-    fn handle_answer(&mut self, now: Instant, arrived: Instant, from: Address, ticket: Ticket, answer: Message) {
+    /// Processes a complete answer to the request `id`. Its first packet has `arrived` then.
+    fn handle_answer(&mut self, now: Instant, arrived: Instant, from: Address, id: RequestId, answer: Message) {
         let Extensions { status, entry_index, .. } = answer.extensions;
         if status == Some(ReplyStatus::NotLeader) {
             self.note_epoch(now, from, &answer.extensions);
-            return self.handle_not_leader(now, ticket);
+            return self.handle_not_leader(now, id);
         }
-        self.take_signals((now, arrived), from, ticket, &answer.extensions, (1, answer.body.len()));
-        match self.operations.find(ticket) {
-            Some(operation) if matches!(operation.role(), Role::Open { .. }) => {
-                self.handle_session_opened(ticket, operation.first_sent(), &answer);
+        self.take_signals((now, arrived), from, id, &answer.extensions, (1, answer.body.len()));
+        match self.requests.find(id) {
+            Some(request) if matches!(request.role(), Role::Open { .. }) => {
+                self.handle_session_opened(id, request.first_sent(), &answer);
             }
-            _ => self.conclude(now, from, ticket, (status, entry_index), answer.body),
+            _ => self.conclude(now, from, (id, 0), (status, entry_index), answer.body),
         }
     }
 
@@ -1167,50 +1234,49 @@ impl Client {
         }
     }
 
-    /// Learns about nodes and paths from the answer to `ticket`. It ends so many `operations`, with
+    /// Learns about nodes and paths from the answer to `id`. It ends so many `operations`, with
     /// replies of about `len` bytes.
     #[inline]
     fn take_signals(
         &mut self,
         (now, arrived): (Instant, Instant),
         from: Address,
-        ticket: Ticket,
+        id: RequestId,
         answer: &Extensions,
         (operations, len): (usize, usize),
     ) {
         self.note_epoch(now, from, answer);
-        let Some(operation) = self.operations.find(ticket) else { return };
-        let (role, sent) = (operation.role(), operation.first_sent());
-        if let Some(round_trip) = operation.round_trip(self.downloads.began(ticket).unwrap_or(now)) {
+        let Some(request) = self.requests.find(id) else { return };
+        let (role, sent) = (request.role(), request.first_sent());
+        if let Some(round_trip) = request.round_trip(self.downloads.began(id).unwrap_or(now)) {
             self.rtt.sample(round_trip);
         }
-        if operation.claim().is_some() || self.congestion.is_enabled() && matches!(role, Role::Open { .. }) {
-            let (timing, was_repeated) = (answer.timing, operation.attempts() > 1);
+        if request.claim().is_some() || self.congestion.is_enabled() && matches!(role, Role::Open { .. }) {
+            let (timing, was_repeated) = (answer.timing, request.attempts() > 1);
             if timing.is_some_and(|timing| timing.mark != Mark::NONE) {
                 self.counters.answers_marked += 1;
             }
-            let copies = if operation.path() == Path::Full { self.paths.copies(&self.config) } else { 0 };
-            let sample =
-                Sample { from, sent: operation.left(), arrived, timing, operations, len, was_repeated, copies };
-            self.congestion.answered(now, operation.claim(), sample, &mut self.rng);
+            let copies = if request.path() == Path::Full { self.paths.copies(&self.config) } else { 0 };
+            let sample = Sample { from, sent: request.left(), arrived, timing, operations, len, was_repeated, copies };
+            self.congestion.answered(now, request.claim(), sample, &mut self.rng);
             // The servers may have held the request since before its latest copy. [The oldest operation
             // is repeated and then answered, and all that wait behind it look overtaken.]
-            let is_earlier_copy = timing.is_some_and(|timing| arrived - timing.duration() < operation.last_sent());
-            let copy = if was_repeated && is_earlier_copy { sent } else { operation.last_sent() };
-            self.newest_answered = self.newest_answered.max(Some((copy, ticket)));
+            let is_earlier_copy = timing.is_some_and(|timing| arrived - timing.duration() < request.last_sent());
+            let copy = if was_repeated && is_earlier_copy { sent } else { request.last_sent() };
+            self.newest_answered = self.newest_answered.max(Some((copy, id)));
         }
         if !role.is_admin() {
             (self.heard, self.refusal) = (now, None);
             self.updates.heard();
-            self.routing.answered(now, from, operation, &self.config);
+            self.routing.answered(now, from, request, &self.config);
             self.paths.heard(from);
-            let needed_unicast = operation.timeouts() >= self.config.unicast_after;
+            let needed_unicast = request.timeouts() >= self.config.unicast_after;
             if !needed_unicast || !self.congestion.sees_overload(now) {
-                if matches!(role, Role::Session { .. } | Role::Plain { .. }) {
-                    self.routing.completed(operation, &self.config);
+                if role.is_operation() {
+                    self.routing.completed(request, &self.config);
                 }
                 // A full link loses long requests first. Probes show whether multicast works.
-                let is_long = operation.claim().is_some_and(|claim| claim.length() == Length::Long);
+                let is_long = request.claim().is_some_and(|claim| claim.length() == Length::Long);
                 if needed_unicast && !(is_long && self.config.remote) {
                     self.paths.doubt(&self.config);
                 }
@@ -1218,18 +1284,19 @@ impl Client {
         }
     }
 
-    /// Ends a request with the status, the entry index and the body of its answer.
+    /// Ends the operation at a position of a request with the status, the entry index and the body of
+    /// its answer.
     #[inline]
     fn conclude(
         &mut self,
         now: Instant,
         from: Address,
-        ticket: Ticket,
+        (id, at): (RequestId, usize),
         (status, entry_index): (Option<ReplyStatus>, Option<u64>),
         body: Bytes,
     ) {
-        let Some(operation) = self.operations.find(ticket) else { return };
-        let (role, sent) = (operation.role(), operation.first_sent());
+        let Some(request) = self.requests.find(id) else { return };
+        let (role, sent) = (request.role().of(&request.operations()[at]), request.first_sent());
         match role {
             Role::Update { client, closes: false, .. } if status == Some(ReplyStatus::Expired) => {
                 self.counters.sessions_expired += 1;
@@ -1242,7 +1309,7 @@ impl Client {
             Role::Session { client, seq } => {
                 self.answered = Some(now);
                 // The answer to a direct read may arrive after its retransmission to all nodes.
-                if !operation.was_direct() && status != Some(ReplyStatus::TooLarge) {
+                if !request.was_direct() && status != Some(ReplyStatus::TooLarge) {
                     self.sessions.ordered(client, seq, sent);
                 }
                 if status == Some(ReplyStatus::Expired) && self.session() == Some(client) {
@@ -1251,80 +1318,72 @@ impl Client {
                     self.lose_session(client);
                 }
             }
-            Role::Held | Role::Open { .. } | Role::Update { .. } | Role::Plain { .. } | Role::Admin { .. } => {}
+            Role::Open { .. } | Role::Update { .. } | Role::Plain { .. } | Role::Admin { .. } => {}
         }
         let entry_index = entry_index.filter(|_| role.nonce().is_none());
         // The servers keep no details for each session, so only the first answer has them.
         let has_details = status == Some(ReplyStatus::Refused) && self.objection.starts_with(&body);
         let body = if has_details { self.objection.clone() } else { body };
         if let Some(outcome) = Outcome::of_reply(status, body, self.config.request_max) {
-            self.end(ticket, outcome, entry_index, Some(from));
+            self.end((id, at), outcome, entry_index, Some(from));
         }
     }
 
-    fn handle_not_leader(&mut self, now: Instant, ticket: Ticket) {
-        let Some(node) = self.operations.find_mut(ticket).and_then(Operation::missed_leader) else {
+    fn handle_not_leader(&mut self, now: Instant, id: RequestId) {
+        let Some(node) = self.requests.find_mut(id).and_then(Request::missed_leader) else {
             self.counters.not_leader_ignored += 1;
             return;
         };
         self.counters.not_leader += 1;
         self.routing.not_leader(node);
-        self.wake_after(now, ticket, self.config.retransmit_min);
+        self.wake_after(now, id, self.config.retransmit_min);
     }
 
-    /// Returns the request to which an ACK or a DROP belongs. Without a seal, those have only a rid.
-    fn addressee(&self, header: &Header) -> Option<Ticket> {
-        let (ticket, role) = self.operations.find_rid(header.rid)?;
-        (self.config.nonce_seed.is_none() || role.is_named_in(&header.extensions)).then_some(ticket)
+    /// Returns the operation to which an ACK or a DROP belongs. Without a seal, those have only a
+    /// rid. Each DROP then stands for one of the requests that share it.
+    fn addressee(&self, header: &Header) -> Option<(RequestId, usize)> {
+        let named = self.requests.find_rid(header.rid, |request| request.position_named(&header.extensions));
+        let is_unsealed = self.config.nonce_seed.is_none();
+        named.or_else(|| self.requests.find_rid(header.rid, |of| (is_unsealed && !of.is_backing_off()).then_some(0)))
     }
 
     fn handle_drop(&mut self, now: Instant, header: &Header) {
-        let ticket = self.addressee(header);
-        // A DROP that names the carrier may be about the whole bundle, which then waits as one.
-        if let Some(rider) = ticket.filter(|ticket| self.operations.find(*ticket).is_some_and(Operation::is_rider)) {
-            self.operations.dissolve(rider);
-        }
-        let found = ticket.and_then(|ticket| Some((ticket, self.operations.find_mut(ticket)?)));
-        let Some((ticket, operation)) = found.filter(|(_, operation)| !operation.is_backing_off()) else {
+        // A DROP that names the first operation may be about the whole bundle, which then waits as one.
+        let id = self.addressee(header).map(|(id, at)| if at == 0 { id } else { self.requests.detach(id, at) });
+        let found = id.and_then(|id| Some((id, self.requests.find_mut(id)?)));
+        let Some((id, request)) = found.filter(|(_, request)| !request.is_backing_off()) else {
             self.counters.drops_ignored += 1;
             return;
         };
         self.counters.drops += 1;
         self.heard = now;
-        if matches!(operation.role(), Role::Plain { .. }) {
-            return self.end(ticket, Outcome::NotExecuted(NotExecuted::Dropped), None, None);
+        if matches!(request.role(), Role::Plain { .. }) {
+            return self.end_request(id, &Outcome::NotExecuted(NotExecuted::Dropped));
         }
-        if operation.claim().is_some() {
-            self.congestion.dropped(now, operation.left());
+        if request.claim().is_some() {
+            self.congestion.dropped(now, request.left());
         }
-        operation.dropped(&self.rtt);
-        let wait = operation.wait();
-        self.wake_after(now, ticket, wait);
+        request.dropped(&self.rtt);
+        let wait = request.wait();
+        self.wake_after(now, id, wait);
     }
 
     /// Sends the packets of a request that a server asks for. Without a session those are all but the
     /// first, and they go to that server.
     fn handle_ack(&mut self, times: (Instant, Instant), from: Address, header: &Header, payload: &[u8]) {
-        let is_used = self.addressee(header).is_some_and(|ticket| {
+        let is_used = self.addressee(header).is_some_and(|(id, _)| {
             let mut emit = |packet| self.output.send(Target::Address(from), packet);
-            self.operations.find_mut(ticket).is_some_and(|operation| operation.write_remainder(&self.config, &mut emit))
-                || Lacking::parse(header, payload).and_then(|ack| self.repair(times, from, ticket, ack)).is_some()
+            self.requests.find_mut(id).is_some_and(|request| request.write_remainder(&self.config, &mut emit))
+                || Lacking::parse(header, payload).and_then(|ack| self.repair(times, from, id, ack)).is_some()
         });
         *if is_used { &mut self.counters.acks } else { &mut self.counters.acks_ignored } += 1;
     }
 
     /// Follows an ACK that names the missing packets of a request. Returns `None` if it is unusable.
-    fn repair(
-        &mut self,
-        (now, arrived): (Instant, Instant),
-        from: Address,
-        ticket: Ticket,
-        ack: Lacking,
-    ) -> Option<()> {
-        let operation = self.operations.find_mut(ticket).filter(|operation| !operation.is_backing_off())?;
-        let (claim, wait, first_sent) = (operation.claim(), operation.wait(), operation.first_sent());
-        let upload =
-            operation.upload_mut().filter(|_| ack.inquired.is_none_or(|at| (first_sent..=now).contains(&at)))?;
+    fn repair(&mut self, (now, arrived): (Instant, Instant), from: Address, id: RequestId, ack: Lacking) -> Option<()> {
+        let request = self.requests.find_mut(id).filter(|request| !request.is_backing_off())?;
+        let (claim, wait, first_sent) = (request.claim(), request.wait(), request.first_sent());
+        let upload = request.upload_mut().filter(|_| ack.inquired.is_none_or(|at| (first_sent..=now).contains(&at)))?;
         let (sent, packets) = upload.round();
         let Report { inquired, lost, next } = upload.acknowledged(ack.inquired, &ack.missing, ack.end);
         let pause_min = if upload.is_stuck() { wait.min(ROUND_PAUSE_MAX / 2) } else { Duration::ZERO };
@@ -1346,9 +1405,9 @@ impl Client {
         };
         if pause.is_zero() {
             let room = self.congestion.room_for_round(now);
-            self.retransmit(now, ticket, Part::Round(room), wait);
+            self.retransmit(now, id, Part::Round(room), wait);
         } else {
-            self.wake_after(now, ticket, pause);
+            self.wake_after(now, id, pause);
         }
         Some(())
     }
@@ -1381,39 +1440,59 @@ impl Client {
 
     // The end of requests.
 
-    fn give_up(&mut self, now: Instant, ticket: Ticket) {
-        let Some(operation) = self.operations.find(ticket) else { return };
-        let role = operation.role();
-        tracing::debug!(?now, ?ticket, ?role, attempts = operation.attempts(), "gave up an operation");
+    /// Gives up the operation at a position of a request.
+    fn give_up(&mut self, now: Instant, id: RequestId, at: usize) {
+        let Some(request) = self.requests.find(id) else { return };
+        let operation = &request.operations()[at];
+        let (ticket, role) = (operation.ticket, request.role().of(operation));
+        tracing::debug!(?now, ?ticket, ?role, attempts = request.attempts(), "gave up an operation");
         if let Role::Session { client, seq } = role {
             self.sessions.gave_up(client, seq);
         }
-        let is_unsent = role == Role::Held || mutated!(SentNotExecuted);
-        let outcome = if is_unsent { Outcome::NotExecuted(NotExecuted::NeverSent) } else { Outcome::Unknown };
-        self.end(ticket, outcome, None, None);
+        let outcome =
+            if mutated!(SentNotExecuted) { Outcome::NotExecuted(NotExecuted::NeverSent) } else { Outcome::Unknown };
+        self.end((id, at), outcome, None, None);
     }
 
-    /// Removes a request from all parts. Unless it is a session request, the caller gets `outcome`.
-    fn end(&mut self, ticket: Ticket, outcome: Outcome, entry_index: Option<u64>, from: Option<Address>) {
-        // No further copy may have an operation that was given up.
-        self.operations.dissolve(ticket);
-        let Some(operation) = self.operations.remove(ticket) else { return };
-        self.downloads.remove(ticket);
-        match operation.role() {
-            Role::Held => {
-                if let Some(opening) = self.sessions.opening().filter(|_| self.operations.held() == 0) {
-                    self.end(opening, Outcome::Unknown, None, None);
-                }
-            }
-            Role::Open { .. } => return self.sessions.request_ended(ticket),
+    /// Ends all operations of a request without an answer.
+    fn end_request(&mut self, id: RequestId, outcome: &Outcome) {
+        while self.requests.find(id).is_some() {
+            self.end((id, 0), outcome.clone(), None, None);
+        }
+    }
+
+    /// Removes the operation at a position of a request from all parts. Unless the request is about
+    /// the session, the caller gets `outcome`.
+    #[inline]
+    fn end(&mut self, (id, at): (RequestId, usize), outcome: Outcome, entry_index: Option<u64>, from: Option<Address>) {
+        let Some((role, attempts)) = self.requests.find(id).map(|of| (of.role(), of.attempts())) else { return };
+        let Some((Operation { ticket, seq, submitted, .. }, claim)) = self.requests.take(id, at) else { return };
+        if !self.downloads.is_empty() {
+            self.downloads.remove(id);
+        }
+        match role {
+            Role::Open { .. } => return self.sessions.request_ended(id),
             Role::Update { .. } => return self.updates.ended(),
-            Role::Session { client, seq } => self.sessions.end(client, seq),
+            Role::Session { client, .. } => self.sessions.end(client, seq),
             Role::Plain { .. } | Role::Admin { .. } => {}
         }
-        if let Some(claim) = operation.claim() {
+        if let Some(claim) = claim {
             self.congestion.release(claim);
         }
-        self.output.complete(operation.completion(ticket, outcome, entry_index, from), &mut self.counters);
+        self.output
+            .complete(Completion { ticket, outcome, entry_index, from, attempts, submitted }, &mut self.counters);
+    }
+
+    /// Ends an operation if it is held, and returns whether it was.
+    fn end_held(&mut self, ticket: Ticket, reason: NotExecuted) -> bool {
+        let Some((_, Operation { submitted, .. })) = self.held.remove(ticket) else { return false };
+        if let Some(opening) = self.sessions.opening().filter(|_| self.held.len() == 0) {
+            self.end_request(opening, &Outcome::Unknown);
+        }
+        let outcome = Outcome::NotExecuted(reason);
+        let completion = Completion { ticket, outcome, entry_index: None, from: None, attempts: 0, submitted };
+        self.output.complete(completion, &mut self.counters);
+        true
     }
 
     // The life of a session.
@@ -1424,25 +1503,24 @@ impl Client {
         }
         // A caller may give two clients the same seed, to repeat a run.
         let role = Role::Open { nonce: self.rng.random::<u64>() ^ self.config.nonce_seed.unwrap_or(0) };
-        // The request ends when no held operation needs the session any longer; see `end`.
-        let body = self.config.introduction.clone();
-        let ticket = self.operations.insert(Operation::new(role, Kind::Write, body, now, Instant::FAR_FUTURE));
-        self.send_first(now, ticket, role);
-        self.sessions.requested(ticket);
+        // The request ends when no held operation needs the session any longer; see `end_held`.
+        let operation = self.new_operation(self.config.introduction.clone(), now, Instant::FAR_FUTURE);
+        let id = self.send_alone(now, role, Kind::Write, operation, None);
+        self.sessions.requested(id);
     }
 
-    /// Processes the answer to the request `ticket` for a session, which was first sent at `sent`.
-    fn handle_session_opened(&mut self, ticket: Ticket, sent: Instant, answer: &Message) {
+    /// Processes the answer to the request `id` for a session, which was first sent at `sent`.
+    fn handle_session_opened(&mut self, id: RequestId, sent: Instant, answer: &Message) {
         let client = answer.extensions.session.map_or(0, |session| session.client);
         if answer.extensions.status.is_some() || !self.sessions.open(client, sent) {
             self.counters.responses_mismatched += 1;
             return;
         }
-        tracing::debug!(client, attempts = self.operations.find(ticket).map(Operation::attempts), "session opened");
+        tracing::debug!(client, attempts = self.requests.find(id).map(Request::attempts), "session opened");
         self.counters.sessions_opened += 1;
         self.objection = answer.body.clone();
         self.updates.session_opened();
-        self.end(ticket, Outcome::Unknown, None, None);
+        self.end_request(id, &Outcome::Unknown);
     }
 
     /// Sends a keep-alive or an acknowledgement if the open session needs one. No pause delays that, or
@@ -1458,7 +1536,7 @@ impl Client {
     /// Tells the leader which messages are missing, if that is due.
     fn send_due_receipt(&mut self, now: Instant) {
         let Some((number, receipt)) = self.updates.take_receipt(now, || self.nonces.take_update()) else { return };
-        let (Some(client), Some(rid)) = (self.session(), self.operations.spare_rid()) else { return };
+        let (Some(client), Some(rid)) = (self.session(), self.requests.spare_rid()) else { return };
         let session = Some(wire::Session { client, seq: 0, first_unacked: number.into() });
         let cluster = Some(self.cluster).filter(|cluster| *cluster != 0);
         let extensions = Extensions { session, cluster, ..Extensions::default() };
@@ -1485,10 +1563,10 @@ impl Client {
 
     fn send_update(&mut self, now: Instant, client: u64, fate: Fate) {
         let (role, body) = self.updates.compose(client, self.nonces.take_update(), fate);
-        let ticket = self.operations.insert(Operation::new(role, Kind::Write, body, now, now + self.config.give_up));
+        let operation = self.new_operation(body, now, now + self.config.give_up);
         self.counters.session_updates += 1;
-        self.send_first(now, ticket, role);
-        self.updates.sent(now, ticket, fate);
+        let id = self.send_alone(now, role, Kind::Write, operation, None);
+        self.updates.sent(now, id, fate);
     }
 
     /// Asks the servers to end the open session.
@@ -1496,9 +1574,9 @@ impl Client {
         self.updates.set_renewal(None);
         let Some(client) = self.session() else { return };
         // The end of the session must not overtake operations that were submitted before it.
-        self.send_gathered(now);
-        if let Some(ticket) = self.updates.in_flight() {
-            self.end(ticket, Outcome::Unknown, None, None);
+        self.send_unsent(now);
+        if let Some(id) = self.updates.in_flight() {
+            self.end_request(id, &Outcome::Unknown);
         }
         self.sessions.leave(client);
         self.send_update(now, client, fate);
@@ -1506,8 +1584,8 @@ impl Client {
 
     /// Gives up the session and everything in flight, except admin requests.
     fn abandon_session(&mut self) {
-        for ticket in self.operations.select(|operation| !matches!(operation.role(), Role::Held | Role::Admin { .. })) {
-            self.end(ticket, Outcome::Unknown, None, None);
+        for id in self.requests.select(|request| !request.role().is_admin()) {
+            self.end_request(id, &Outcome::Unknown);
         }
         if let Some(client) = self.session() {
             self.lose_session(client);

@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 use super::config::ClientConfig;
 use super::counters::ClientCounters;
-use super::outcome::{ClientOutput, Completion, Outcome, Target, Ticket};
+use super::outcome::{ClientOutput, Completion, Outcome, Target};
+use super::requests::RequestId;
 use super::routing::Destinations;
 use crate::Instant;
 
@@ -17,7 +18,7 @@ use crate::Instant;
 pub(super) struct Output {
     transmits: VecDeque<(Target, Bytes)>,
     /// Packets of long requests that are not due yet, by their time and their position in the copy.
-    paced: BTreeMap<(Instant, Ticket, usize), (Target, Bytes)>,
+    paced: BTreeMap<(Instant, RequestId, usize), (Target, Bytes)>,
     completions: VecDeque<Completion>,
 }
 
@@ -58,14 +59,13 @@ impl Output {
     }
 
     /// Spreads the packets behind the first `skipped` evenly over the time from `now` to
-    /// `now + over`. They are a copy of the request `ticket`, and each has gone `to` all destinations.
-    pub(super) fn pace(&mut self, now: Instant, ticket: Ticket, to: &Destinations<'_>, skipped: usize, over: Duration) {
+    /// `now + over`. They are a copy of the request `id`, and each has gone `to` all destinations.
+    pub(super) fn pace(&mut self, now: Instant, id: RequestId, to: &Destinations<'_>, skipped: usize, over: Duration) {
         let (packets, each) =
             (self.transmits.drain(skipped..), 1 + to.copies.len() + usize::from(to.in_turn.is_some()));
         let gaps = (packets.len() / each).saturating_sub(1).max(1) as u32;
-        self.paced.extend(
-            packets.enumerate().map(|(at, packet)| ((now + over * (at / each) as u32 / gaps, ticket, at), packet)),
-        );
+        self.paced
+            .extend(packets.enumerate().map(|(at, packet)| ((now + over * (at / each) as u32 / gaps, id, at), packet)));
     }
 
     /// Moves the waiting packets at these positions behind all others.
@@ -82,10 +82,10 @@ impl Output {
 
     /// Queues the paced packets that are due, unless their request has ended.
     #[inline]
-    pub(super) fn release(&mut self, now: Instant, is_outstanding: impl Fn(Ticket) -> bool) {
+    pub(super) fn release(&mut self, now: Instant, is_outstanding: impl Fn(RequestId) -> bool) {
         while let Some(first) = self.paced.first_entry().filter(|first| first.key().0 <= now) {
-            let ((_, ticket, _), packet) = first.remove_entry();
-            self.transmits.extend(is_outstanding(ticket).then_some(packet));
+            let ((_, id, _), packet) = first.remove_entry();
+            self.transmits.extend(is_outstanding(id).then_some(packet));
         }
     }
 
@@ -112,7 +112,13 @@ impl Output {
             counters.packets_sent += 1;
             return Some(ClientOutput::Transmit { target, packet });
         }
-        self.completions.pop_front().map(ClientOutput::Done)
+        self.take_completion().map(ClientOutput::Done)
+    }
+
+    /// Takes the next completion, unless a packet waits.
+    #[inline]
+    pub(super) fn take_completion(&mut self) -> Option<Completion> {
+        if self.transmits.is_empty() { self.completions.pop_front() } else { None }
     }
 }
 
@@ -120,7 +126,7 @@ impl Output {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use super::super::operation::Path;
+    use super::super::request::Path;
     use super::*;
     use crate::Address;
 

@@ -1,8 +1,8 @@
-//! Assignment of rids to operations.
+//! Assignment of rids to requests.
 
 use std::collections::VecDeque;
 
-use super::outcome::Ticket;
+use super::requests::RequestId;
 
 /// Number of different rids on the wire.
 pub(super) const RIDS: usize = 1 << 16;
@@ -18,7 +18,7 @@ pub(super) struct Rids {
     next: u16,
     issued: u64,
     /// The owners of the rids before `next`, from the oldest rid in flight on. A free rid has none.
-    recent: VecDeque<Option<Ticket>>,
+    recent: VecDeque<Option<RequestId>>,
     in_flight: usize,
 }
 
@@ -29,21 +29,26 @@ impl Rids {
         Self { last, next: first & last, issued: 0, recent: VecDeque::new(), in_flight: 0 }
     }
 
-    /// Assigns the next free rid to `ticket`. Returns `None` if all rids are in flight.
+    /// Assigns the next free rid to `id`. Returns `None` if all rids are in flight.
     ///
     /// The counter passes each long-lived rid once per cycle. At most half of all rids are in
     /// flight (`outstanding_max`), so an allocation checks fewer than two rids on average.
-    pub(super) fn allocate(&mut self, ticket: Ticket) -> Option<u16> {
-        let rid = self.take(Some(ticket))?;
+    pub(super) fn allocate(&mut self, id: RequestId) -> Option<u16> {
+        let rid = self.take(Some(id))?;
         self.in_flight += 1;
         Some(rid)
     }
 
-    /// Takes the next free rid for a request that belongs to no operation.
+    /// Takes the next free rid for a packet that no request owns.
     pub(super) fn skip(&mut self) -> Option<u16> {
         let rid = self.take(None);
         self.trim();
         rid
+    }
+
+    /// Gives a rid in flight to another request.
+    pub(super) fn transfer(&mut self, rid: u16, id: RequestId) {
+        self.place(rid).into_iter().for_each(|at| self.recent[at] = Some(id));
     }
 
     pub(super) fn release(&mut self, rid: u16) {
@@ -57,8 +62,8 @@ impl Rids {
         self.in_flight
     }
 
-    /// Returns the operation for which `rid` is in flight.
-    pub(super) fn find(&self, rid: u16) -> Option<Ticket> {
+    /// Returns the request for which `rid` is in flight.
+    pub(super) fn find(&self, rid: u16) -> Option<RequestId> {
         self.recent[self.place(rid)?]
     }
 
@@ -68,7 +73,7 @@ impl Rids {
     }
 
     /// Gives the next free rid to `owner`.
-    fn take(&mut self, owner: Option<Ticket>) -> Option<u16> {
+    fn take(&mut self, owner: Option<RequestId>) -> Option<u16> {
         let count = usize::from(self.last) + 1;
         if self.in_flight == count {
             return None;
@@ -112,29 +117,29 @@ impl Rids {
 mod tests {
     use super::*;
 
-    const TICKET: Ticket = Ticket(7);
+    const ID: RequestId = RequestId(7);
 
     #[test]
     fn a_rid_is_reused_only_after_all_others() {
         let mut rids = Rids::new(65_530, RIDS);
         for i in 0..65_536u32 {
-            let rid = rids.allocate(TICKET).unwrap();
+            let rid = rids.allocate(ID).unwrap();
             assert_eq!(rid, 65_530u16.wrapping_add(i as u16));
             rids.release(rid);
         }
-        assert_eq!(rids.allocate(TICKET), Some(65_530));
+        assert_eq!(rids.allocate(ID), Some(65_530));
     }
 
     #[test]
     fn rids_in_flight_are_skipped() {
         let mut rids = Rids::new(0, RIDS);
-        let kept: Vec<u16> = (0..1000).map(|i| rids.allocate(Ticket(i)).unwrap()).collect();
+        let kept: Vec<u16> = (0..1000).map(|i| rids.allocate(RequestId(i)).unwrap()).collect();
         for _ in 0..200_000 {
-            let rid = rids.allocate(TICKET).unwrap();
+            let rid = rids.allocate(ID).unwrap();
             assert!(!kept.contains(&rid));
             rids.release(rid);
         }
-        assert_eq!(rids.find(999), Some(Ticket(999)));
+        assert_eq!(rids.find(999), Some(RequestId(999)));
         rids.release(999);
         assert_eq!(rids.find(999), None);
     }
@@ -143,26 +148,26 @@ mod tests {
     fn allocation_fails_if_all_rids_are_in_flight() {
         let mut rids = Rids::new(3, RIDS);
         for _ in 0..65_536u32 {
-            assert!(rids.allocate(TICKET).is_some());
+            assert!(rids.allocate(ID).is_some());
         }
-        assert_eq!(rids.allocate(TICKET), None);
+        assert_eq!(rids.allocate(ID), None);
         rids.release(9);
-        assert_eq!(rids.allocate(TICKET), Some(9));
+        assert_eq!(rids.allocate(ID), Some(9));
     }
 
     #[test]
     fn fewer_rids_recur_sooner_and_no_other_rid_is_found() {
         let mut rids = Rids::new(7, 4);
-        assert_eq!([(); 5].map(|()| rids.allocate(TICKET)), [Some(3), Some(0), Some(1), Some(2), None]);
-        assert_eq!([rids.find(3), rids.find(7)], [Some(TICKET), None]);
+        assert_eq!([(); 5].map(|()| rids.allocate(ID)), [Some(3), Some(0), Some(1), Some(2), None]);
+        assert_eq!([rids.find(3), rids.find(7)], [Some(ID), None]);
     }
 
     #[test]
     fn remembers_which_rids_were_issued() {
         let mut rids = Rids::new(u16::MAX, RIDS);
         assert!(!rids.was_issued(u16::MAX));
-        rids.allocate(TICKET);
-        rids.allocate(TICKET);
+        rids.allocate(ID);
+        rids.allocate(ID);
         assert!(rids.was_issued(u16::MAX));
         assert!(rids.was_issued(0));
         assert!(!rids.was_issued(1));

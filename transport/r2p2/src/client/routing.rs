@@ -2,10 +2,9 @@
 
 use super::config::{ClientConfig, Route};
 use super::group_loss::GroupLoss;
-use super::operation::{Operation, Path, Role};
-use super::operations::serial_of;
 use super::outcome::{Kind, Target, Ticket};
 use super::readers::Readers;
+use super::request::{Path, Request, Role};
 use crate::{Address, Instant};
 
 /// The destinations of one copy of a request.
@@ -49,25 +48,25 @@ impl Routing {
         Self { sticky: None, readers: Readers::new(nodes, first_reader), group_loss: GroupLoss::new() }
     }
 
-    /// Chooses the destinations of the next copy of `operation`. `unreached` are the nodes that
+    /// Chooses the destinations of the next copy of `request`. `unreached` are the nodes that
     /// multicast does not reach. `is_direct`: the copy is a read for a single node.
     #[inline]
     pub(super) fn choose<'a>(
         &mut self,
         now: Instant,
         ticket: Ticket,
-        operation: &Operation,
+        request: &Request,
         is_direct: bool,
         unreached: &'a [Address],
         config: &'a ClientConfig,
     ) -> Destinations<'a> {
-        let (role, is_first) = (operation.role(), operation.attempts() == 0);
+        let (role, is_first) = (request.role(), request.attempts() == 0);
         if let Role::Admin { node, .. } = role {
             let target = Target::Address(node);
             return Destinations { target, path: Path::Full, copies: &[], to_each: false, in_turn: None };
         }
-        let reader = if is_direct { self.readers.next(now, operation.operations()) } else { None };
-        let sticky = self.sticky.filter(|_| config.fan_out == Route::Sticky && !operation.needs_group());
+        let reader = if is_direct { self.readers.next(now, request.operations().len()) } else { None };
+        let sticky = self.sticky.filter(|_| config.fan_out == Route::Sticky && !request.needs_group());
         let (target, path) = match (reader, sticky) {
             (Some(node), _) => (Target::Address(node), Path::Reader(node)),
             (None, Some(node)) => (Target::Address(node), Path::Sticky(node)),
@@ -83,40 +82,40 @@ impl Routing {
         };
         // The ticket varies the first node, so that operations that time out together do not all go
         // to the same one.
-        let in_turn = (operation.timeouts().checked_sub(config.unicast_after))
-            .and_then(|turn| (serial_of(ticket) as usize).wrapping_add(turn as usize).checked_rem(nodes.len()))
+        let in_turn = (request.timeouts().checked_sub(config.unicast_after))
+            .and_then(|turn| (ticket.0 as usize).wrapping_add(turn as usize).checked_rem(nodes.len()))
             .map(|turn| nodes[turn])
             .filter(|node| !copies.contains(node));
         Destinations { target, path, copies, to_each, in_turn }
     }
 
-    /// Records that the node `from` has answered `operation`.
-    pub(super) fn answered(&mut self, now: Instant, from: Address, operation: &Operation, config: &ClientConfig) {
+    /// Records that the node `from` has answered `request`.
+    pub(super) fn answered(&mut self, now: Instant, from: Address, request: &Request, config: &ClientConfig) {
         if config.direct_reads {
-            let took = (operation.path() == Path::Reader(from)).then(|| now.since(operation.first_sent()));
+            let took = (request.path() == Path::Reader(from)).then(|| now.since(request.first_sent()));
             self.readers.answered(now, from, took);
         }
         // The node that answers a direct read need not be the leader, so it does not become the
         // sticky node.
-        if !config.direct_reads || operation.kind() == Kind::Write {
+        if !config.direct_reads || request.kind() == Kind::Write {
             // No seal covers the source address. A stranger whose copy of an answer arrives first
             // must not get the next requests.
             self.sticky = Some(from).filter(|from| config.nodes.is_empty() || config.nodes.contains(from));
         }
     }
 
-    /// Records that `operation` has ended with an answer, which shows whether the group has worked.
-    pub(super) fn completed(&mut self, operation: &Operation, config: &ClientConfig) {
-        if config.may_have_forwarder() && !operation.went_to_each() {
-            self.group_loss.answered(operation.timeouts() >= config.unicast_after);
+    /// Records that `request` has ended with an answer, which shows whether the group has worked.
+    pub(super) fn completed(&mut self, request: &Request, config: &ClientConfig) {
+        if config.may_have_forwarder() && !request.went_to_each() {
+            self.group_loss.answered(request.timeouts() >= config.unicast_after);
         }
     }
 
-    /// Records that the latest copy of `operation` got no answer in time.
-    pub(super) fn timed_out(&mut self, now: Instant, operation: &Operation) {
-        match operation.path() {
+    /// Records that the latest copy of `request` got no answer in time.
+    pub(super) fn timed_out(&mut self, now: Instant, request: &Request) {
+        match request.path() {
             Path::Sticky(node) => self.not_leader(node),
-            Path::Reader(node) => self.readers.timed_out(now, node, operation.first_sent()),
+            Path::Reader(node) => self.readers.timed_out(now, node, request.first_sent()),
             Path::Full => {}
         }
     }
@@ -160,19 +159,19 @@ mod tests {
     const NODES: [Address; 2] = [Address::v4(Ipv4Addr::LOCALHOST, 1), Address::v4(Ipv4Addr::LOCALHOST, 2)];
     const NOW: Instant = Instant::ZERO;
 
-    fn write() -> Operation {
-        Operation::new(Role::Session { client: 1, seq: 1 }, Kind::Write, "a".into(), NOW, Instant::FAR_FUTURE)
+    fn write() -> Request {
+        Request::new(NOW, Role::Session { client: 1, seq: 1 }, Kind::Write, 0, std::time::Duration::ZERO, [].into())
     }
 
     #[test]
     fn first_copies_follow_the_latest_answer_until_that_node_is_silent() {
         let config = ClientConfig { nodes: NODES.to_vec(), fan_out: Route::Sticky, ..ClientConfig::default() };
-        let (mut routing, mut operation) = (Routing::new(&NODES, 0), write());
+        let (mut routing, mut request) = (Routing::new(&NODES, 0), write());
         routing.answered(NOW, NODES[1], &write(), &config);
-        let to = routing.choose(NOW, Ticket(0), &operation, false, &NODES[..1], &config);
+        let to = routing.choose(NOW, Ticket(0), &request, false, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Address(NODES[1]), &[][..]));
-        operation.sent(to.path, to.to_each);
-        routing.timed_out(NOW, &operation);
+        request.sent(NOW, to.path, to.to_each);
+        routing.timed_out(NOW, &request);
         let to = routing.choose(NOW, Ticket(0), &write(), false, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Group, &NODES[..1]));
     }
@@ -188,11 +187,11 @@ mod tests {
     #[test]
     fn retransmissions_go_to_the_nodes_in_turn_unless_those_get_a_copy_anyway() {
         let config = ClientConfig { nodes: NODES.to_vec(), unicast_after: 1, ..ClientConfig::default() };
-        let (mut routing, mut operation) = (Routing::new(&NODES, 0), write());
+        let (mut routing, mut request) = (Routing::new(&NODES, 0), write());
         let mut rtt = RttEstimator::new(config.retransmit_initial, config.retransmit_min, config.retransmit_max);
         let turns = [(); 4].map(|()| {
-            let to = routing.choose(NOW, Ticket(0), &operation, false, &NODES[1..], &config);
-            operation.timed_out(&mut rtt);
+            let to = routing.choose(NOW, Ticket(0), &request, false, &NODES[1..], &config);
+            request.timed_out(&mut rtt);
             to.in_turn
         });
         assert_eq!(turns, [None, Some(NODES[0]), None, Some(NODES[0])]);

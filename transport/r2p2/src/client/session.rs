@@ -1,11 +1,11 @@
 //! Sessions: their seqs, their fencing of given-up operations, and which one new operations use.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::config::{ActsFor, ClientConfig};
-use super::operation::Role;
-use super::outcome::Ticket;
+use super::request::Role;
+use super::requests::RequestId;
 use crate::{Instant, wire};
 
 /// State of the session for new operations.
@@ -13,8 +13,8 @@ use crate::{Instant, wire};
 pub(super) enum Current {
     /// No session, and no request for one.
     Closed,
-    /// The operation with this ticket is requesting a session for the held operations.
-    Opening(Ticket),
+    /// This request asks for a session for the held operations.
+    Opening(RequestId),
     /// The session with this id is open.
     Open(u64),
 }
@@ -142,13 +142,14 @@ impl Session {
 /// The current session of a client, and earlier ones that still have outstanding operations.
 #[derive(Debug)]
 pub(super) struct Sessions {
-    by_id: BTreeMap<u64, Session>,
+    /// Oldest first. There is nearly always only one.
+    all: Vec<Session>,
     current: Current,
 }
 
 impl Sessions {
     pub(super) const fn new() -> Self {
-        Self { by_id: BTreeMap::new(), current: Current::Closed }
+        Self { all: Vec::new(), current: Current::Closed }
     }
 
     /// Returns the state of the session for new operations.
@@ -164,17 +165,23 @@ impl Sessions {
         }
     }
 
-    /// Returns the ticket of the request for a session, while that request is in flight.
-    pub(super) const fn opening(&self) -> Option<Ticket> {
+    /// Returns the id of the request for a session, while that request is in flight.
+    pub(super) const fn opening(&self) -> Option<RequestId> {
         match self.current {
-            Current::Opening(ticket) => Some(ticket),
+            Current::Opening(id) => Some(id),
             Current::Closed | Current::Open(_) => None,
         }
     }
 
     /// Returns the session `client`, if it is open or has outstanding operations.
+    #[inline]
     pub(super) fn get(&self, client: u64) -> Option<&Session> {
-        self.by_id.get(&client)
+        self.all.iter().rfind(|session| session.client == client)
+    }
+
+    #[inline]
+    fn get_mut(&mut self, client: u64) -> Option<&mut Session> {
+        self.all.iter_mut().rfind(|session| session.client == client)
     }
 
     /// Returns the latest time at which the servers certainly counted the open session as used.
@@ -182,14 +189,14 @@ impl Sessions {
         Some(self.get(self.id()?)?.used)
     }
 
-    /// Records that the request `ticket` asks the servers for a session.
-    pub(super) const fn requested(&mut self, ticket: Ticket) {
-        self.current = Current::Opening(ticket);
+    /// Records that the request `id` asks the servers for a session.
+    pub(super) const fn requested(&mut self, id: RequestId) {
+        self.current = Current::Opening(id);
     }
 
-    /// Records that the request `ticket` for a session has ended, with or without success.
-    pub(super) fn request_ended(&mut self, ticket: Ticket) {
-        if self.current == Current::Opening(ticket) {
+    /// Records that the request `id` for a session has ended, with or without success.
+    pub(super) fn request_ended(&mut self, id: RequestId) {
+        if self.current == Current::Opening(id) {
             self.current = Current::Closed;
         }
     }
@@ -197,9 +204,9 @@ impl Sessions {
     /// Makes `client`, which was requested at `asked`, the session for new operations. Returns
     /// `false` if that id is 0 or belongs to an earlier session.
     pub(super) fn open(&mut self, client: u64, asked: Instant) -> bool {
-        let is_new = client != 0 && !self.by_id.contains_key(&client);
+        let is_new = client != 0 && self.get(client).is_none();
         if is_new {
-            self.by_id.insert(client, Session::new(client, asked));
+            self.all.push(Session::new(client, asked));
             self.current = Current::Open(client);
         }
         is_new
@@ -212,7 +219,7 @@ impl Sessions {
         if is_open {
             self.current = Current::Closed;
             if self.get(client).is_some_and(|session| session.outstanding == 0) {
-                self.by_id.remove(&client);
+                self.all.retain(|session| session.client != client);
             }
         }
         is_open
@@ -221,20 +228,20 @@ impl Sessions {
     /// Takes the next seq of the open session, and returns the role of the operation with that seq.
     pub(super) fn take_seq(&mut self) -> Option<Role> {
         let client = self.id()?;
-        Some(Role::Session { client, seq: self.by_id.get_mut(&client)?.take_seq() })
+        Some(Role::Session { client, seq: self.get_mut(client)?.take_seq() })
     }
 
     /// Records that the servers have ordered and answered a request of the session `client` that was
     /// first sent at `sent`. `seq` is 0 for an update.
     pub(super) fn ordered(&mut self, client: u64, seq: u64, sent: Instant) {
-        if let Some(session) = self.by_id.get_mut(&client) {
+        if let Some(session) = self.get_mut(client) {
             session.ordered(seq, sent);
         }
     }
 
     /// Records that the operation `seq` of the session `client` was given up.
     pub(super) fn gave_up(&mut self, client: u64, seq: u64) {
-        if let Some(session) = self.by_id.get_mut(&client) {
+        if let Some(session) = self.get_mut(client) {
             session.gave_up(seq);
         }
     }
@@ -242,10 +249,10 @@ impl Sessions {
     /// Records the end of the operation `seq` of the session `client`. An earlier session is
     /// forgotten with its last operation.
     pub(super) fn end(&mut self, client: u64, seq: u64) {
-        let Some(session) = self.by_id.get_mut(&client) else { return };
+        let Some(session) = self.get_mut(client) else { return };
         session.end(seq);
         if session.outstanding == 0 && self.current != Current::Open(client) {
-            self.by_id.remove(&client);
+            self.all.retain(|session| session.client != client);
         }
     }
 
@@ -259,7 +266,7 @@ impl Sessions {
             }
             Role::Update { client, number, .. } => Some(wire::Session { client, seq: 0, first_unacked: number.into() }),
             Role::Session { client, seq } => Some(self.get(client)?.extension(seq)),
-            Role::Held | Role::Plain { .. } | Role::Admin { .. } => None,
+            Role::Plain { .. } | Role::Admin { .. } => None,
         }
     }
 
@@ -291,11 +298,11 @@ impl Sessions {
             self.current
         );
         invariant!(self.id().is_none_or(|client| self.get(client).is_some()), "{:?} has no state", self.current);
-        for (&client, session) in &self.by_id {
+        for session @ &Session { client, .. } in &self.all {
             session.check(window)?;
             invariant!(session.outstanding > 0 || self.id() == Some(client), "the unused session {client} is kept");
         }
-        let outstanding: usize = self.by_id.values().map(|session| session.outstanding).sum();
+        let outstanding: usize = self.all.iter().map(|session| session.outstanding).sum();
         invariant!(outstanding == operations, "{outstanding} seqs are outstanding for {operations} operations");
         Ok(())
     }

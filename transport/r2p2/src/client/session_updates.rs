@@ -10,9 +10,9 @@ use bytes::Bytes;
 
 use super::contact::Contact;
 use super::inbox::{Event, Inbox};
-use super::operation::Role;
-use super::outcome::Ticket;
 use super::receipts::Receipts;
+use super::request::Role;
+use super::requests::RequestId;
 use super::session::Sessions;
 use crate::Instant;
 use crate::wire::{Receipt, Session};
@@ -42,7 +42,7 @@ pub(super) struct SessionUpdates {
     receipts: Receipts,
     contact: Contact,
     /// The update in flight, and its effect on the session.
-    in_flight: Option<(Ticket, Fate)>,
+    in_flight: Option<(RequestId, Fate)>,
     /// Highest message number whose acknowledgement the servers have confirmed.
     confirmed: u64,
     /// Whether the servers have sent a probe for messages that the application has taken, which
@@ -109,10 +109,10 @@ impl SessionUpdates {
         self.inbox.is_ready() || self.contact.has_report()
     }
 
-    /// Returns the ticket of the update in flight.
-    pub(super) const fn in_flight(&self) -> Option<Ticket> {
+    /// Returns the id of the update in flight.
+    pub(super) const fn in_flight(&self) -> Option<RequestId> {
         match self.in_flight {
-            Some((ticket, _)) => Some(ticket),
+            Some((id, _)) => Some(id),
             None => None,
         }
     }
@@ -160,9 +160,9 @@ impl SessionUpdates {
         (Role::Update { client, number, acknowledged, closes: fate != Fate::Lives }, body.into())
     }
 
-    /// Records that the update `ticket` is sent.
-    pub(super) fn sent(&mut self, now: Instant, ticket: Ticket, fate: Fate) {
-        (self.in_flight, self.is_asked_again) = (Some((ticket, fate)), false);
+    /// Records that the update `id` is sent.
+    pub(super) fn sent(&mut self, now: Instant, id: RequestId, fate: Fate) {
+        (self.in_flight, self.is_asked_again) = (Some((id, fate)), false);
         self.contact.ask(now);
         // The application has taken messages, and the leader may be waiting for that room.
         if self.inbox.taken() > self.confirmed {
@@ -265,7 +265,7 @@ mod tests {
         let (role, body) = updates.compose(7, 1, Fate::Lives);
         assert_eq!(body[..], [0, 0, 0, 0, 0, 0, 0, 1, 0]);
         assert!(updates.check([role].into_iter()).is_err(), "an update that was not sent");
-        updates.sent(at(0), Ticket(1), Fate::Lives);
+        updates.sent(at(0), RequestId(1), Fate::Lives);
         assert_eq!((updates.owes_acknowledgement(), updates.check([role].into_iter())), (false, Ok(())));
         updates.confirm(1);
         updates.ended();
@@ -278,7 +278,7 @@ mod tests {
     fn an_unanswered_keep_alive_is_reported_after_the_expiry_time() {
         let (mut updates, sessions) = open();
         assert_eq!([0, 1].map(|now| updates.is_due(at(now), &sessions)), [false, true]);
-        updates.sent(at(1), Ticket(1), Fate::Lives);
+        updates.sent(at(1), RequestId(1), Fate::Lives);
         assert_eq!((updates.keep_alive_at(&sessions), updates.contact_lost_at(&sessions)), (None, Some(at(4))));
         assert_eq!([3, 4].map(|now| updates.report_lost_contact(at(now), &sessions)), [false, true]);
         assert_eq!(updates.take_event(), Some(Event::ContactLost { silence: EXPIRY }));
@@ -287,7 +287,7 @@ mod tests {
     #[test]
     fn the_application_learns_of_the_end_when_the_closing_update_ends() {
         let (mut updates, _) = open();
-        updates.sent(at(0), Ticket(1), Fate::Closed);
+        updates.sent(at(0), RequestId(1), Fate::Closed);
         assert!(updates.is_closing() && !updates.has_event());
         updates.ended();
         assert_eq!((updates.is_closing(), updates.take_event()), (false, Some(Event::SessionEnded)));

@@ -26,7 +26,7 @@ pub const ITEM_LEN: usize = 7;
 /// The request of one operation in a bundle, or its answer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Item {
-    /// The client's number for the operation.
+    /// Rid of the request in which the operation was first sent.
     pub rid: u16,
     /// Distance of the operation's seq from that of the first item.
     pub offset: u16,

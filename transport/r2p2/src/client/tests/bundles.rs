@@ -160,12 +160,12 @@ fn only_the_unanswered_operations_of_a_bundle_are_repeated() {
     let request = world.only_sent();
     world.answer_some(&request, 1..3);
     world.fire("retransmit request");
-    assert_eq!(world.seqs_sent(), [[1], [4]]);
+    assert_eq!(world.only_sent().operations(), [1, 4].map(|seq| (request.head.rid, seq)));
 }
 
 #[test]
 fn an_operation_that_was_given_up_is_never_sent_again() {
-    for (position, rest, first_unacked) in [(0, [[2], [3]], 2), (1, [[1], [3]], 1)] {
+    for (position, rest, first_unacked) in [(0, [[2, 3]], 2), (1, [[1, 3]], 1)] {
         let mut world = World::bundling(3);
         let tickets = world.submit_all(&[Kind::Write; 3]);
         world.only_sent();
@@ -192,7 +192,8 @@ fn each_operation_of_a_bundle_ends_at_its_own_deadline() {
     let (now, give_up) = (world.now, config().give_up);
     let since = [now - ms(20), now, now - ms(40)];
     let tickets = since.map(|since| world.client.submit_since(now, since, Kind::Write, "x".into()).unwrap());
-    assert_eq!(world.seqs_sent(), [vec![1, 2], vec![3]]);
+    let request = world.only_sent();
+    assert_eq!(request.head.extensions.timing.unwrap().duration(), give_up - ms(40));
     for at in [2, 0, 1] {
         world.run_to(since[at] + give_up);
         assert_eq!(world.only_done().ticket, tickets[at]);
@@ -200,12 +201,46 @@ fn each_operation_of_a_bundle_ends_at_its_own_deadline() {
 }
 
 #[test]
-fn a_drop_delays_the_whole_bundle_or_only_the_rider_that_it_names() {
+fn a_deadline_neither_hastens_the_next_copy_nor_leaves_its_operation_in_it() {
+    let mut world = World::bundling(3);
+    let give_up = config().give_up;
+    for give_up in [give_up, ms(1), give_up] {
+        world.client.config.give_up = give_up;
+        world.client.submit(world.now, Kind::Write, "x".into()).unwrap();
+    }
+    assert_eq!(world.seqs_sent(), [[1, 2, 3]]);
+    world.fire("give up operation");
+    assert_eq!((world.only_done().outcome, world.sent().len()), (Outcome::Unknown, 0));
+    world.fire("retransmit request");
+    assert_eq!(world.seqs_sent(), [[1, 3]]);
+}
+
+#[test]
+fn long_replies_to_one_bundle_share_its_rid_and_do_not_mix() {
+    let mut world = World::bundling(3);
+    let tickets = world.submit_all(&[Kind::Write; 3]);
+    let request = world.only_sent();
+    let [first, third] = [1, 3].map(|seq| {
+        let mut head = reply(&request);
+        (head.extensions.session, head.extensions.entry_index) = (Some(session(SESSION, seq, 1)), Some(7));
+        packets_of(&head, &[seq as u8; 2000])
+    });
+    [&first[0], &third[1], &third[0], &first[1]].into_iter().for_each(|packet| world.receive(NODES[0], packet));
+    let done: Vec<_> = world.done().into_iter().map(|done| (done.ticket, done.outcome)).collect();
+    assert_eq!(done, [2, 0].map(|at| (tickets[at], Outcome::Ok(vec![at as u8 + 1; 2000].into()))));
+    world.fire("retransmit request");
+    assert_eq!(world.only_sent().operations(), [(request.head.rid, 2)]);
+}
+
+#[test]
+fn a_drop_delays_the_whole_bundle_or_only_the_later_operation_that_it_names() {
     for (position, expected) in [(0, vec![vec![1, 2]]), (1, vec![vec![1]])] {
         let mut world = World::bundling(2);
         world.submit_all(&[Kind::Write; 2]);
-        let (rid, _) = world.only_sent().operations()[position];
-        world.receive(NODES[0], &control_packet(MessageType::Drop, rid, b"DROP"));
+        let request = world.only_sent();
+        let mut head = MessageHead { kind: MessageType::Drop, ..reply(&request) };
+        head.extensions.session = Some(session(SESSION, position + 1, 1));
+        world.receive_message(NODES[0], &head, b"DROP");
         world.fire(if position == 0 { "retry after refusal" } else { "retransmit request" });
         assert_eq!(world.seqs_sent(), expected);
     }

@@ -75,7 +75,7 @@ fn a_session_request_cannot_be_cancelled() {
     let mut world = World::new(config());
     world.submit("a");
     let opening = world.client.sessions.opening().unwrap();
-    assert!(!world.client.cancel(world.now, opening));
+    assert!(!world.client.cancel(world.now, opening.ticket()));
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn waiting_packets_hold_operations_and_skip_retransmissions() {
     world.client.handle_timeout(world.now);
     assert_eq!(world.client.output.packets(), 2);
     assert_eq!(world.client.counters().retransmissions_skipped, 2);
-    assert!(world.client.operations.next_timer().unwrap().0 > world.now);
+    assert!(world.client.requests.next_timer().unwrap().0 > world.now);
 }
 
 #[test]

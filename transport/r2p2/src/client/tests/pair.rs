@@ -208,9 +208,9 @@ impl Pair {
         }
         assert_eq!(self.done.len(), self.submitted.len());
         self.check_fencing();
-        assert_eq!((self.client.outstanding(), self.client.operations.in_flight(), self.client.held()), (0, 0, 0));
+        assert_eq!((self.client.outstanding(), self.client.requests.in_flight(), self.client.held()), (0, 0, 0));
         // Without operations, the invariants permit no timer and no session but the open one.
-        assert_eq!((self.client.operations.len(), self.client.check()), (0, Ok(())));
+        assert_eq!((self.client.requests.len(), self.client.check()), (0, Ok(())));
         // Giving up advances first-unacknowledged like completing does. Without outstanding
         // operations it equals the next seq.
         if let Some(session) = self.client.session().and_then(|client| self.client.sessions.get(client)) {

@@ -1,38 +1,73 @@
-//! One outstanding request: its packets, and the state of its retransmission.
+//! One request in flight: its operations, its packets, and the state of its retransmission.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
 use rand::Rng;
 
-use super::bundles::Bundle;
 use super::config::ClientConfig;
 use super::congestion::Claim;
-use super::outcome::{Completion, Kind, Outcome, Ticket};
+use super::outcome::{Kind, Ticket};
 use super::upload::{Part, Upload};
 use crate::message::{MessageHead, write_chosen_packets, write_first_packet, write_later_packets};
 use crate::rtt::RttEstimator;
-use crate::wire::{self, Digest, DigestKey, Extensions, MessageType, Policy, Timing, digest, write_inquiry};
+use crate::wire::{
+    self, BundleWriter, Digest, DigestKey, Extensions, MessageType, Policy, Timing, digest, write_inquiry,
+};
 use crate::{Address, Instant};
 
-/// Kind and state of an operation.
+/// One call of the application, or the content of a request about the session.
+#[derive(Debug)]
+pub(super) struct Operation {
+    pub(super) ticket: Ticket,
+    /// Seq in the session of its request; 0 without one.
+    pub(super) seq: u64,
+    pub(super) submitted: Instant,
+    /// Time at which the client gives the operation up.
+    pub(super) deadline: Instant,
+    pub(super) body: Bytes,
+}
+
+impl Operation {
+    /// Creates an operation without a seq.
+    pub(super) const fn new(ticket: Ticket, body: Bytes, submitted: Instant, deadline: Instant) -> Self {
+        Self { ticket, seq: 0, submitted, deadline, body }
+    }
+
+    /// Returns the time after which a held operation is too old to be sent into an overload. [Each
+    /// operation is sent just before its deadline, and none is answered in time.]
+    pub(super) const fn half_time(&self) -> Instant {
+        Instant::from_nanos(self.submitted.as_nanos().midpoint(self.deadline.as_nanos()))
+    }
+}
+
+/// Purpose and name of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Role {
-    /// Not sent yet. The operation has neither rid nor seq.
-    Held,
     /// Request for a session. It has no completion.
     Open { nonce: u64 },
     /// Update of a session. It has no completion. `number` tells it from the other updates.
     Update { client: u64, number: u32, acknowledged: u64, closes: bool },
-    /// In flight within a session.
+    /// Operations within a session. `seq` is that of the first one that has not ended.
     Session { client: u64, seq: u64 },
-    /// In flight without a session. `handshake`: the first packet waits for an ACK.
+    /// An operation without a session. `handshake`: the first packet waits for an ACK.
     Plain { nonce: Option<u64>, handshake: bool },
     /// Admin request to a single node. The node repeats the nonce in place of an entry index.
     Admin { node: Address, nonce: u64 },
 }
 
 impl Role {
+    /// Returns the role that an operation of a request with this role would have alone.
+    pub(super) const fn of(self, operation: &Operation) -> Self {
+        if let Self::Session { client, .. } = self { Self::Session { client, seq: operation.seq } } else { self }
+    }
+
+    /// Returns whether the request has operations for the service.
+    pub(super) const fn is_operation(self) -> bool {
+        matches!(self, Self::Session { .. } | Self::Plain { .. })
+    }
+
     /// Returns whether this is an admin request.
     pub(super) const fn is_admin(self) -> bool {
         matches!(self, Self::Admin { .. })
@@ -53,27 +88,7 @@ impl Role {
         match self {
             Self::Plain { nonce, .. } => nonce,
             Self::Admin { nonce, .. } => Some(nonce),
-            Self::Held | Self::Open { .. } | Self::Update { .. } | Self::Session { .. } => None,
-        }
-    }
-
-    /// Returns whether a packet with these extensions names this request. A matching rid is not
-    /// enough: rids recur, so an attacker can have recorded an answer for each rid.
-    #[inline]
-    pub(super) fn is_named_in(self, answer: &Extensions) -> bool {
-        let Some(session) = answer.session else {
-            return match self {
-                Self::Plain { nonce: None, .. } => true,
-                _ => self.nonce().is_some_and(|nonce| answer.entry_index == Some(nonce)),
-            };
-        };
-        match self {
-            Self::Open { nonce } => session.seq == nonce,
-            Self::Session { client, seq } => (session.client, session.seq) == (client, seq),
-            Self::Update { client, number, .. } => {
-                (session.client, session.seq) == (client, 0) && session.first_unacked == u64::from(number)
-            }
-            Self::Held | Self::Plain { .. } | Self::Admin { .. } => false,
+            Self::Open { .. } | Self::Update { .. } | Self::Session { .. } => None,
         }
     }
 }
@@ -89,46 +104,39 @@ pub(super) enum Path {
     Full,
 }
 
-/// The part that an operation has in a bundle.
+/// A request that waits for its answers. A lone operation is a request of one.
+///
+/// Each copy is written from the operations that have not ended. So no copy has an operation that
+/// was given up, and copies have the same bytes until an operation ends.
 #[derive(Debug)]
-enum Bundling {
-    Alone,
-    /// The operation's copies and its timer are those of the bundle.
-    Carrier(Box<Bundle>),
-    /// The operation has no timer, and its copies are those of this carrier.
-    Rider(Ticket),
-}
-
-/// An operation, admin request or session request that waits for an answer.
-#[derive(Debug)]
-pub(super) struct Operation {
+pub(super) struct Request {
     role: Role,
     kind: Kind,
-    body: Bytes,
-    submitted: Instant,
-    /// Time at which the client gives the operation up.
-    deadline: Instant,
-    /// Rid of the operation. Undefined while the operation is held.
     rid: u16,
+    /// The operations that have not ended, by rising ticket and seq.
+    operations: VecDeque<Operation>,
+    /// Whether any operation of the request was answered.
+    was_answered: bool,
     /// Digest of the body, computed for the first multi-packet copy.
     digest: Option<Digest>,
     upload: Option<Box<Upload>>,
     /// Time at which the first packet of an answer has arrived.
     answer_began: Option<Instant>,
-    /// The room in the congestion windows, if the operation needs any.
+    /// The room of all operations in the congestion windows, if they need any.
     claim: Option<Claim>,
-    bundling: Bundling,
     copies: Copies,
 }
 
 /// When and where the copies of a request were sent.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Copies {
+struct Copies {
     first_sent: Instant,
     /// Time at which the caller has taken the first packet, which may be long after `first_sent`.
     left: Instant,
     /// Time at which the latest copy was sent.
     last_sent: Instant,
+    /// Time at which the next copy is due.
+    retry_at: Instant,
     attempts: u32,
     timeouts: u32,
     /// Current retransmission timeout, without jitter.
@@ -141,28 +149,34 @@ pub(super) struct Copies {
     is_backing_off: bool,
 }
 
-impl Operation {
-    /// Creates an operation that has not been sent, and that is given up at `deadline`.
-    pub(super) fn new(role: Role, kind: Kind, body: Bytes, now: Instant, deadline: Instant) -> Self {
+impl Request {
+    /// Creates a request whose first retransmission timeout is `wait`. `operations` is empty.
+    pub(super) const fn new(
+        now: Instant,
+        role: Role,
+        kind: Kind,
+        rid: u16,
+        wait: Duration,
+        operations: VecDeque<Operation>,
+    ) -> Self {
         Self {
             role,
             kind,
-            body,
-            submitted: now,
-            deadline,
-            rid: 0,
+            rid,
+            operations,
+            was_answered: false,
             digest: None,
             upload: None,
             answer_began: None,
             claim: None,
-            bundling: Bundling::Alone,
             copies: Copies {
                 first_sent: now,
                 left: now,
                 last_sent: now,
+                retry_at: Instant::FAR_FUTURE,
                 attempts: 0,
                 timeouts: 0,
-                wait: Duration::ZERO,
+                wait,
                 path: Path::Full,
                 to_each: false,
                 to_group: false,
@@ -180,14 +194,86 @@ impl Operation {
         self.kind
     }
 
-    /// Returns the rid. It is undefined while the operation is held.
     pub(super) const fn rid(&self) -> u16 {
         self.rid
     }
 
-    /// Returns the time at which the client gives the operation up.
-    pub(super) const fn deadline(&self) -> Instant {
-        self.deadline
+    /// Returns the operations that have not ended.
+    pub(super) const fn operations(&self) -> &VecDeque<Operation> {
+        &self.operations
+    }
+
+    pub(super) fn into_operations(self) -> VecDeque<Operation> {
+        self.operations
+    }
+
+    /// Returns whether the items of a bundle can state a later operation with `role`.
+    #[inline]
+    pub(super) fn can_name(&self, role: Role) -> bool {
+        matches!((self.role, role), (Role::Session { client: own, seq: first }, Role::Session { client, seq })
+            if client == own && seq - first <= u16::MAX.into())
+    }
+
+    /// Adds an operation, and its room in the windows.
+    #[inline]
+    pub(super) fn append(&mut self, operation: Operation, claim: Option<Claim>) {
+        self.operations.push_back(operation);
+        match (&mut self.claim, claim) {
+            (Some(whole), Some(claim)) => whole.add(claim),
+            _ => self.claim = claim,
+        }
+    }
+
+    /// Removes the operation at a position, with its share of the room in the windows.
+    #[inline]
+    pub(super) fn take(&mut self, at: usize) -> Option<(Operation, Option<Claim>)> {
+        let count = self.operations.len();
+        let operation = if at == 0 { self.operations.pop_front() } else { self.operations.remove(at) }?;
+        if let (Role::Session { seq, .. }, Some(first)) = (&mut self.role, self.operations.front()) {
+            *seq = first.seq;
+        }
+        Some((operation, self.claim.as_mut().map(|whole| whole.take_share(count))))
+    }
+
+    /// Moves the operation at a position into a request of its own, which continues after the copies
+    /// of this one. `operations` is empty.
+    pub(super) fn detach(&mut self, at: usize, operations: VecDeque<Operation>) -> Self {
+        let role = self.role.of(&self.operations[at]);
+        let mut own = Self::new(Instant::ZERO, role, self.kind, self.rid, Duration::ZERO, operations);
+        own.copies = self.copies;
+        self.take(at).into_iter().for_each(|(operation, claim)| own.append(operation, claim));
+        own
+    }
+
+    /// Returns the position of the operation `seq` of the session `client`.
+    #[inline]
+    pub(super) fn position_of(&self, client: u64, seq: u64) -> Option<usize> {
+        match self.role {
+            Role::Session { client: own, seq: first } if (own, first) == (client, seq) => Some(0),
+            Role::Session { client: own, .. } if own == client => self.operations.iter().position(|of| of.seq == seq),
+            _ => None,
+        }
+    }
+
+    /// Returns the position of the operation that a packet with these extensions names. A matching
+    /// rid is not enough: rids recur, so an attacker can have recorded an answer for each rid.
+    #[inline]
+    pub(super) fn position_named(&self, packet: &Extensions) -> Option<usize> {
+        let is_named = match (self.role, packet.session) {
+            (Role::Plain { nonce: None, .. }, None) => true,
+            (role, None) => role.nonce().is_some_and(|nonce| packet.entry_index == Some(nonce)),
+            (Role::Open { nonce }, Some(session)) => session.seq == nonce,
+            (Role::Update { client, number, .. }, Some(session)) => {
+                session == wire::Session { client, seq: 0, first_unacked: number.into() }
+            }
+            (_, Some(session)) => return self.position_of(session.client, session.seq),
+        };
+        is_named.then_some(0)
+    }
+
+    /// Returns the earliest deadline of the operations.
+    pub(super) fn deadline(&self) -> Instant {
+        self.operations.iter().fold(Instant::FAR_FUTURE, |earliest, operation| earliest.min(operation.deadline))
     }
 
     /// Returns the time at which the first copy was sent.
@@ -195,75 +281,23 @@ impl Operation {
         self.copies.first_sent
     }
 
-    /// Returns the time at which the operation was submitted.
-    pub(super) const fn submitted(&self) -> Instant {
-        self.submitted
+    /// Returns the mean room of an operation in the congestion windows.
+    pub(super) fn claim(&self) -> Option<Claim> {
+        self.claim.map(|mut whole| whole.take_share(self.operations.len()))
     }
 
-    /// Returns the time after which a held operation is too old to be sent into an overload. [Each
-    /// operation is sent just before its deadline, and none is answered in time.]
-    pub(super) fn half_time(&self) -> Instant {
-        self.submitted + self.deadline.since(self.submitted) / 2
-    }
-
-    /// Returns the length of the body in bytes.
-    pub(super) fn len(&self) -> usize {
-        self.body.len()
-    }
-
-    /// Returns the body of the operation itself, also if it carries a bundle.
-    pub(super) fn body(&self) -> &[u8] {
-        &self.body
-    }
-
-    /// Returns the number of operations in the copies that this one sends.
-    pub(super) const fn operations(&self) -> usize {
-        if let Bundling::Carrier(bundle) = &self.bundling { 1 + bundle.riders.len() } else { 1 }
-    }
-
-    /// Returns the carrier of the bundle in which this operation is, whose own ticket is `ticket`.
-    #[inline]
-    pub(super) const fn carrier(&self, ticket: Ticket) -> Option<Ticket> {
-        match self.bundling {
-            Bundling::Alone => None,
-            Bundling::Carrier(_) => Some(ticket),
-            Bundling::Rider(carrier) => Some(carrier),
-        }
-    }
-
-    /// Returns whether the operation is in the bundle of another one.
-    pub(super) const fn is_rider(&self) -> bool {
-        matches!(self.bundling, Bundling::Rider(_))
-    }
-
-    /// Lets this operation send `bundle` in place of its own body.
-    pub(super) fn carry(&mut self, bundle: Bundle) {
-        self.bundling = Bundling::Carrier(Box::new(bundle));
-    }
-
-    /// Leaves the copies of this operation to `carrier`.
-    pub(super) fn ride(&mut self, carrier: Ticket) {
-        self.bundling = Bundling::Rider(carrier);
-    }
-
-    /// Ends the bundle that this operation carries. Returns its riders, and the copies so far.
-    pub(super) fn unload(&mut self) -> Option<(Vec<Ticket>, Copies)> {
-        let Bundling::Carrier(bundle) = std::mem::replace(&mut self.bundling, Bundling::Alone) else { return None };
-        Some((bundle.riders, self.copies))
-    }
-
-    /// Lets a rider continue alone, after the `copies` of its bundle.
-    pub(super) fn alight(&mut self, copies: Copies) {
-        (self.bundling, self.copies) = (Bundling::Alone, copies);
-    }
-
-    /// Returns the operation's room in the congestion windows.
-    pub(super) const fn claim(&self) -> Option<Claim> {
+    /// Returns the room of all operations in the congestion windows.
+    pub(super) const fn whole_claim(&self) -> Option<Claim> {
         self.claim
     }
 
-    pub(super) const fn set_claim(&mut self, claim: Option<Claim>) {
-        self.claim = claim;
+    /// Returns whether any operation of the request was answered.
+    pub(super) const fn was_answered(&self) -> bool {
+        self.was_answered
+    }
+
+    pub(super) const fn set_answered(&mut self) {
+        self.was_answered = true;
     }
 
     /// Returns the time at which the caller has taken the first packet.
@@ -278,10 +312,6 @@ impl Operation {
     /// Returns the time at which the latest copy was sent.
     pub(super) const fn last_sent(&self) -> Instant {
         self.copies.last_sent
-    }
-
-    pub(super) const fn set_last_sent(&mut self, now: Instant) {
-        self.copies.last_sent = now;
     }
 
     /// Records the arrival of a packet of an answer, and returns the arrival of the first one.
@@ -323,7 +353,7 @@ impl Operation {
         self.copies.to_each
     }
 
-    /// Returns whether further copies must go to the group, because the operation has timed out or
+    /// Returns whether further copies must go to the group, because the request has timed out or
     /// got a NOT LEADER reply.
     pub(super) const fn needs_group(&self) -> bool {
         self.copies.to_group
@@ -334,7 +364,7 @@ impl Operation {
         self.copies.was_direct
     }
 
-    /// Returns whether a DROP or NOT LEADER reply arrived after the latest copy. The operation's
+    /// Returns whether a DROP or NOT LEADER reply arrived after the latest copy. The request's
     /// timer then means a retry, not a missing answer.
     pub(super) const fn is_backing_off(&self) -> bool {
         self.copies.is_backing_off
@@ -351,11 +381,6 @@ impl Operation {
         is_sample.then(|| now.since(self.copies.first_sent))
     }
 
-    /// Prepares the first copy, whose retransmission timeout is `wait`.
-    pub(super) const fn start(&mut self, now: Instant, role: Role, rid: u16, wait: Duration) {
-        (self.role, self.rid, self.copies.first_sent, self.copies.left, self.copies.wait) = (role, rid, now, now, wait);
-    }
-
     /// Emits the packets of a copy. `cluster` is 0 while the id of the cluster is not known.
     ///
     /// Of a multi-packet request without a session only the first packet is emitted. The others
@@ -366,7 +391,7 @@ impl Operation {
         (now, part, path): (Instant, Part, Path),
         (session, timing): (Option<wire::Session>, Option<Timing>),
         cluster: u64,
-        config: &ClientConfig,
+        (config, items): (&ClientConfig, &mut BundleWriter),
         emit: &mut impl FnMut(Bytes),
     ) {
         let admin = self.role.is_admin();
@@ -378,36 +403,40 @@ impl Operation {
             rid: self.rid,
             extensions: Extensions { session, timing, entry_index, admin, cluster, ..Extensions::default() },
         };
-        if let Bundling::Carrier(bundle) = &self.bundling {
-            head.extensions.bundle = Some(self.operations() as u8);
-            let written = write_chosen_packets(&head, &bundle.body, config.packet_max, 0..1, emit);
-            verify!(written == Ok(1), "a bundle fits one packet: {written:?}");
-            return;
-        }
-        let has_several_packets = head.extensions.header_len() + self.body.len() > config.packet_max;
+        let body = if self.operations.len() == 1 {
+            &self.operations[0].body[..]
+        } else {
+            items.clear();
+            let has_all = self.operations.iter().all(|of| items.push((self.rid, of.seq), None, &of.body, usize::MAX));
+            head.extensions.bundle = Some(items.count());
+            let len = head.extensions.header_len() + items.as_bytes().len();
+            verify!(has_all && len <= config.packet_max, "a bundle fits one packet, and has {len} bytes");
+            items.as_bytes()
+        };
+        let has_several_packets = head.extensions.header_len() + body.len() > config.packet_max;
         let written = match &mut self.role {
             Role::Plain { handshake, .. } if has_several_packets => {
                 *handshake = true;
-                write_first_packet(&head, &self.body, config.packet_max, emit)
+                write_first_packet(&head, body, config.packet_max, emit)
             }
             _ => {
                 if has_several_packets {
                     let name = session.map(|session| (session.client, session.seq));
                     head.extensions.no_handshake = true;
                     head.extensions.digest =
-                        Some(*self.digest.get_or_insert_with(|| digest(&DigestKey::default(), name, &self.body)));
+                        Some(*self.digest.get_or_insert_with(|| digest(&DigestKey::default(), name, body)));
                 }
                 let packet_max = config.packet_max;
                 match &mut self.upload {
                     Some(upload) => {
                         let (chosen, inquires) = upload.take(now, part);
-                        let written = write_chosen_packets(&head, &self.body, packet_max, chosen.iter().copied(), emit);
+                        let written = write_chosen_packets(&head, body, packet_max, chosen.iter().copied(), emit);
                         if inquires {
                             emit(write_inquiry(&head, now, upload.packets()));
                         }
                         written.map(drop)
                     }
-                    None => write_chosen_packets(&head, &self.body, packet_max, 0..u16::MAX, emit).map(|packets| {
+                    None => write_chosen_packets(&head, body, packet_max, 0..u16::MAX, emit).map(|packets| {
                         if packets > 1 && matches!(self.role, Role::Session { .. }) {
                             self.upload = Some(Box::new(Upload::new(now, packets)));
                         }
@@ -419,13 +448,13 @@ impl Operation {
     }
 
     /// Emits all packets but the first, after a server has acknowledged the first. Returns `false`
-    /// if the operation waits for no ACK.
+    /// if the request waits for no ACK.
     pub(super) fn write_remainder(&mut self, config: &ClientConfig, emit: &mut impl FnMut(Bytes)) -> bool {
         let Role::Plain { nonce, handshake: true } = self.role else { return false };
         self.role = Role::Plain { nonce, handshake: false };
         let extensions = Extensions { entry_index: nonce, ..Extensions::default() };
         let head = MessageHead { kind: MessageType::Request, policy: self.policy(config), rid: self.rid, extensions };
-        let written = write_later_packets(&head, &self.body, config.packet_max, emit);
+        let written = write_later_packets(&head, &self.operations[0].body, config.packet_max, emit);
         verify!(written.is_ok(), "the first packet was written with the same limits: {written:?}");
         true
     }
@@ -435,8 +464,8 @@ impl Operation {
     }
 
     /// Records that a copy was sent on `path`, and whether it also went to each node.
-    pub(super) const fn sent(&mut self, path: Path, to_each: bool) {
-        self.copies.path = path;
+    pub(super) const fn sent(&mut self, now: Instant, path: Path, to_each: bool) {
+        (self.copies.last_sent, self.copies.path) = (now, path);
         self.copies.to_each |= to_each;
         self.copies.was_direct |= matches!(path, Path::Reader(_));
         self.copies.is_backing_off = false;
@@ -460,7 +489,7 @@ impl Operation {
     }
 
     /// Records a NOT LEADER reply. Returns the node that was wrongly taken for the leader, or `None`
-    /// if the reply changes nothing, because the group has the operation or a retry is scheduled.
+    /// if the reply changes nothing, because the group has the request or a retry is scheduled.
     pub(super) const fn missed_leader(&mut self) -> Option<Address> {
         self.answer_began = None;
         let (Path::Sticky(node), false) = (self.copies.path, self.copies.is_backing_off) else { return None };
@@ -473,45 +502,28 @@ impl Operation {
         self.copies.wait = self.copies.wait.min(wait);
     }
 
-    /// Returns the time for the operation's timer: after `wait` and a jitter of up to a quarter of
-    /// it, but not after the deadline. A request without a session is never retransmitted, so its timer
-    /// fires at the deadline.
-    pub(super) fn wake_time(&self, now: Instant, wait: Duration, rng: &mut impl Rng) -> Instant {
+    /// Makes the next copy due after `wait` and a jitter of up to a quarter of it. A request without a
+    /// session is never retransmitted.
+    pub(super) fn retry_after(&mut self, now: Instant, wait: Duration, rng: &mut impl Rng) {
         let jitter = wait / 4 * rng.random_range(0..1024) / 1024;
-        if matches!(self.role, Role::Plain { .. }) { self.deadline } else { self.deadline.min(now + wait + jitter) }
+        if !matches!(self.role, Role::Plain { .. }) {
+            self.copies.retry_at = now + wait + jitter;
+        }
     }
 
-    /// Says what the client does when the operation's timer fires at `at`.
+    /// Returns the time for the request's timer: that of the next copy, or an earlier deadline.
+    pub(super) fn wake_time(&self) -> Instant {
+        self.copies.retry_at.min(self.deadline())
+    }
+
+    /// Says what the client does when the request's timer fires at `at`.
     pub(super) fn timer_reason(&self, at: Instant) -> &'static str {
         match self.role {
-            Role::Held => "give up held operation",
-            _ if at == self.deadline => "give up operation",
+            _ if at < self.copies.retry_at => "give up operation",
             _ if self.copies.is_backing_off => "retry after refusal",
             Role::Open { .. } | Role::Update { .. } => "retransmit session request",
             Role::Session { .. } | Role::Plain { .. } | Role::Admin { .. } => "retransmit request",
         }
-    }
-
-    /// Returns the completion of the operation. `from` is the node that has answered, if any.
-    pub(super) fn completion(
-        &self,
-        ticket: Ticket,
-        outcome: Outcome,
-        entry_index: Option<u64>,
-        from: Option<Address>,
-    ) -> Completion {
-        Completion { ticket, outcome, entry_index, from, attempts: self.copies.attempts, submitted: self.submitted }
-    }
-
-    /// Checks that exactly the held operations, the gathered ones and riders have sent no copy.
-    pub(super) fn check(&self, is_gathered: bool) -> Result<(), String> {
-        invariant!(
-            (self.role == Role::Held || is_gathered || self.is_rider()) == (self.copies.attempts == 0),
-            "{:?} was sent {} times",
-            self.role,
-            self.copies.attempts
-        );
-        Ok(())
     }
 }
 
@@ -529,61 +541,67 @@ mod tests {
     const PLAIN: Role = Role::Plain { nonce: None, handshake: false };
     const IN_SESSION: Role = Role::Session { client: 1, seq: 1 };
 
-    fn started(role: Role, len: usize) -> Operation {
-        let mut operation =
-            Operation::new(Role::Held, Kind::Write, vec![0; len].into(), Instant::ZERO, Instant::ZERO + 10 * WAIT);
-        operation.start(Instant::ZERO, role, 7, WAIT);
-        operation
+    fn started(role: Role, len: usize) -> Request {
+        let mut request = Request::new(Instant::ZERO, role, Kind::Write, 7, WAIT, VecDeque::new());
+        request.append(Operation::new(Ticket(1), vec![0; len].into(), Instant::ZERO, Instant::ZERO + 10 * WAIT), None);
+        request
     }
 
     #[test]
     fn only_the_answer_to_a_single_copy_gives_a_round_trip() {
-        let (mut operation, now) = (started(IN_SESSION, 1), Instant::ZERO + WAIT);
-        assert!(operation.check(false).is_err(), "in flight without a copy");
-        operation.sent(Path::Full, false);
-        assert_eq!((operation.round_trip(now), operation.check(false)), (Some(WAIT), Ok(())));
-        operation.dropped(&RttEstimator::new(WAIT, WAIT, 10 * WAIT));
-        assert_eq!((operation.round_trip(now), operation.wait()), (None, 2 * WAIT));
-        operation.sent(Path::Full, false);
-        assert_eq!(operation.round_trip(now), None);
+        let (mut request, now) = (started(IN_SESSION, 1), Instant::ZERO + WAIT);
+        request.sent(Instant::ZERO, Path::Full, false);
+        assert_eq!(request.round_trip(now), Some(WAIT));
+        request.dropped(&RttEstimator::new(WAIT, WAIT, 10 * WAIT));
+        assert_eq!((request.round_trip(now), request.wait()), (None, 2 * WAIT));
+        request.sent(Instant::ZERO, Path::Full, false);
+        assert_eq!(request.round_trip(now), None);
     }
 
     #[test]
     fn packets_that_an_ack_has_asked_for_leave_the_round_trip_measurable() {
-        let (mut operation, now) = (started(IN_SESSION, 4000), Instant::ZERO + WAIT);
-        operation.upload = Some(Box::new(Upload::new(Instant::ZERO, 3)));
-        (0..2).for_each(|_| operation.sent(Path::Full, false));
-        assert_eq!(operation.round_trip(now), Some(WAIT));
-        operation.timed_out(&mut RttEstimator::new(WAIT, WAIT, 10 * WAIT));
-        assert_eq!(operation.round_trip(now), None);
+        let (mut request, now) = (started(IN_SESSION, 4000), Instant::ZERO + WAIT);
+        request.upload = Some(Box::new(Upload::new(Instant::ZERO, 3)));
+        (0..2).for_each(|_| request.sent(Instant::ZERO, Path::Full, false));
+        assert_eq!(request.round_trip(now), Some(WAIT));
+        request.timed_out(&mut RttEstimator::new(WAIT, WAIT, 10 * WAIT));
+        assert_eq!(request.round_trip(now), None);
     }
 
     #[test]
     fn not_leader_counts_once_and_only_for_a_copy_to_a_single_node() {
-        let mut operation = started(IN_SESSION, 1);
-        operation.sent(Path::Sticky(NODE), false);
-        assert_eq!([operation.missed_leader(), operation.missed_leader()], [Some(NODE), None]);
-        assert!(operation.needs_group());
-        operation.sent(Path::Full, false);
-        assert_eq!(operation.missed_leader(), None);
+        let mut request = started(IN_SESSION, 1);
+        request.sent(Instant::ZERO, Path::Sticky(NODE), false);
+        assert_eq!([request.missed_leader(), request.missed_leader()], [Some(NODE), None]);
+        assert!(request.needs_group());
+        request.sent(Instant::ZERO, Path::Full, false);
+        assert_eq!(request.missed_leader(), None);
     }
 
     #[test]
     fn a_long_request_without_a_session_waits_for_one_ack() {
-        let (mut operation, config, mut packets) = (started(PLAIN, 4000), ClientConfig::default(), Vec::new());
-        operation.write_copy((Instant::ZERO, Part::Whole, Path::Full), (None, None), 0, &config, &mut |packet| {
-            packets.push(packet)
-        });
+        let (mut request, config, mut packets) = (started(PLAIN, 4000), ClientConfig::default(), Vec::new());
+        request.write_copy(
+            (Instant::ZERO, Part::Whole, Path::Full),
+            (None, None),
+            0,
+            (&config, &mut BundleWriter::default()),
+            &mut |packet| packets.push(packet),
+        );
         assert_eq!(packets.len(), 1);
-        assert!(operation.write_remainder(&config, &mut |packet| packets.push(packet)));
+        assert!(request.write_remainder(&config, &mut |packet| packets.push(packet)));
         assert!(packets.iter().map(Bytes::len).sum::<usize>() > 4000);
-        assert!(!operation.write_remainder(&config, &mut |_| panic!("the packets were sent twice")));
+        assert!(!request.write_remainder(&config, &mut |_| panic!("the packets were sent twice")));
     }
 
     #[test]
     fn the_timer_fires_by_the_deadline() {
         let mut rng = SmallRng::seed_from_u64(1);
-        let mut wake = |role, wait| started(role, 1).wake_time(Instant::ZERO, wait, &mut rng).since(Instant::ZERO);
+        let mut wake = |role, wait| {
+            let mut request = started(role, 1);
+            request.retry_after(Instant::ZERO, wait, &mut rng);
+            request.wake_time().since(Instant::ZERO)
+        };
         assert!((WAIT..WAIT * 5 / 4).contains(&wake(IN_SESSION, WAIT)));
         assert_eq!(wake(IN_SESSION, 20 * WAIT), 10 * WAIT);
         assert_eq!(wake(PLAIN, WAIT), 10 * WAIT, "a request without a session is not retransmitted");

@@ -1,0 +1,337 @@
+//! Table of the requests in flight, with its indexes by rid and by timer.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use super::congestion::Claim;
+use super::outcome::{Kind, Ticket};
+use super::request::{Operation, Request, Role};
+use super::rids::Rids;
+use crate::Instant;
+
+/// Limit on the number of requests that exist at the same time.
+pub(super) const SLOTS_MAX: usize = 1 << SLOT_BITS;
+const SLOT_BITS: u32 = 16;
+
+/// Names a request. It has the ticket of the request's first operation in its high bits, so older
+/// requests have smaller ids. The low bits are the index of a slot.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct RequestId(pub(super) u64);
+
+impl RequestId {
+    /// Returns the ticket of the operation with which the request has begun.
+    pub(super) const fn ticket(self) -> Ticket {
+        Ticket(self.0 >> SLOT_BITS)
+    }
+
+    const fn slot(self) -> usize {
+        self.0 as usize & (SLOTS_MAX - 1)
+    }
+}
+
+/// The requests in flight. Each has a rid, and one timer from its first copy on.
+///
+/// An operation keeps its rid for all copies. So a request that was [detached](Self::detach) from a
+/// bundle shares the bundle's rid, and only the seqs tell their answers apart.
+#[derive(Debug)]
+pub(super) struct Requests {
+    slots: Vec<Slot>,
+    vacant: Vec<u32>,
+    /// Empty lists of operations, whose memory the next requests use.
+    spare: Vec<VecDeque<Operation>>,
+    /// Number of operations with [`Role::Session`] or [`Role::Plain`].
+    in_flight: usize,
+    /// Number of requests with [`Role::Admin`].
+    admin_in_flight: usize,
+    rids: Rids,
+    /// The requests that share a rid with its owner in `rids`.
+    detached: BTreeSet<(u16, RequestId)>,
+    /// Timers of the requests, as ([`Slot::wake`], id).
+    timers: BTreeSet<(Instant, RequestId)>,
+}
+
+#[derive(Debug)]
+struct Slot {
+    id: RequestId,
+    /// Time at which the request's timer fires. It may be the deadline of an operation that has ended.
+    wake: Option<Instant>,
+    request: Option<Request>,
+}
+
+impl Requests {
+    /// Creates an empty table whose `rid_count` rids begin with `first_rid`.
+    pub(super) const fn new(first_rid: u16, rid_count: usize) -> Self {
+        Self {
+            slots: Vec::new(),
+            vacant: Vec::new(),
+            spare: Vec::new(),
+            in_flight: 0,
+            admin_in_flight: 0,
+            rids: Rids::new(first_rid, rid_count),
+            detached: BTreeSet::new(),
+            timers: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the number of requests, including those about the session.
+    pub(super) fn len(&self) -> usize {
+        self.slots.len() - self.vacant.len()
+    }
+
+    /// Returns the number of operations in flight, without admin requests and session requests.
+    pub(super) const fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+
+    /// Returns the number of admin requests in flight.
+    pub(super) const fn admin_in_flight(&self) -> usize {
+        self.admin_in_flight
+    }
+
+    /// Stores an empty request for the operation `ticket`, which the caller then
+    /// [appends](Self::append). `wait` is the first retransmission timeout.
+    #[inline]
+    pub(super) fn start(&mut self, now: Instant, ticket: Ticket, role: Role, kind: Kind, wait: Duration) -> RequestId {
+        let (id, operations) = self.reserve(ticket);
+        let rid = self.rids.allocate(id);
+        verify!(rid.is_some(), "at most half of all rids are in flight");
+        self.slots[id.slot()].request = Some(Request::new(now, role, kind, rid.unwrap_or(0), wait, operations));
+        id
+    }
+
+    /// Adds an operation and its room in the windows to a request that has sent no copy.
+    #[inline]
+    pub(super) fn append(&mut self, id: RequestId, operation: Operation, claim: Option<Claim>) {
+        let Some(request) = self.find_mut(id) else { return };
+        request.append(operation, claim);
+        let role = request.role();
+        self.count_of(role).into_iter().for_each(|count| *count += 1);
+    }
+
+    #[inline]
+    pub(super) fn find(&self, id: RequestId) -> Option<&Request> {
+        self.slots.get(id.slot()).filter(|slot| slot.id == id)?.request.as_ref()
+    }
+
+    #[inline]
+    pub(super) fn find_mut(&mut self, id: RequestId) -> Option<&mut Request> {
+        self.slots.get_mut(id.slot()).filter(|slot| slot.id == id)?.request.as_mut()
+    }
+
+    /// Returns a request that was sent with `rid` and in which `position` finds an operation, and that
+    /// position.
+    #[inline]
+    pub(super) fn find_rid(
+        &self,
+        rid: u16,
+        position: impl Fn(&Request) -> Option<usize>,
+    ) -> Option<(RequestId, usize)> {
+        let look = |id| Some((id, position(self.find(id).filter(|request| request.attempts() > 0)?)?));
+        look(self.rids.find(rid)?).or_else(|| self.detached_with(rid).find_map(look))
+    }
+
+    /// Returns the request of an operation, and its position there. Only a cancellation needs this,
+    /// so it searches all requests, and no operation pays for an index.
+    pub(super) fn find_ticket(&self, ticket: Ticket) -> Option<(RequestId, usize)> {
+        let mut older = self.iter().filter(|(slot, _)| slot.id.ticket() <= ticket);
+        older
+            .find_map(|(slot, of)| Some((slot.id, of.operations().binary_search_by_key(&ticket, |of| of.ticket).ok()?)))
+    }
+
+    /// Returns whether `rid` was ever assigned, in flight or not.
+    pub(super) fn was_issued(&self, rid: u16) -> bool {
+        self.rids.was_issued(rid)
+    }
+
+    /// Takes a free rid for a packet that belongs to no request in the table.
+    pub(super) fn spare_rid(&mut self) -> Option<u16> {
+        self.rids.skip()
+    }
+
+    /// Returns the requests for which `wanted` holds, oldest first.
+    pub(super) fn select(&self, wanted: impl Fn(&Request) -> bool) -> Vec<RequestId> {
+        let mut ids: Vec<_> = self.iter().filter(|(_, request)| wanted(request)).map(|(slot, _)| slot.id).collect();
+        ids.sort_unstable();
+        ids
+    }
+
+    /// Returns the roles of all operations, in no particular order.
+    pub(super) fn roles(&self) -> impl Iterator<Item = Role> {
+        self.iter().flat_map(|(_, request)| request.operations().iter().map(|of| request.role().of(of)))
+    }
+
+    /// Returns the room of all requests in the congestion windows, with the number of their operations.
+    pub(super) fn claims(&self) -> impl Iterator<Item = (Claim, usize)> {
+        self.iter().filter_map(|(_, request)| Some((request.whole_claim()?, request.operations().len())))
+    }
+
+    /// Takes the operation at a position out of its request, with its room in the windows. The
+    /// request ends with its last operation.
+    #[inline]
+    pub(super) fn take(&mut self, id: RequestId, at: usize) -> Option<(Operation, Option<Claim>)> {
+        let request = self.find_mut(id)?;
+        let (role, is_last, taken) = (request.role(), request.operations().len() == 1, request.take(at)?);
+        self.count_of(role).into_iter().for_each(|count| *count -= 1);
+        if is_last {
+            self.remove(id);
+        }
+        Some(taken)
+    }
+
+    /// Returns a request that has only the operation at this position. An operation of a bundle
+    /// continues as if it had been sent alone, with the bundle's rid and timer.
+    #[inline]
+    pub(super) fn detach(&mut self, id: RequestId, at: usize) -> RequestId {
+        let bundle = self.find(id).filter(|request| request.operations().len() > 1);
+        let Some(ticket) = bundle.map(|bundle| bundle.operations()[at].ticket) else { return id };
+        let (own, operations) = self.reserve(ticket);
+        let request = self.find_mut(id).map(|bundle| bundle.detach(at, operations));
+        self.detached.extend(request.as_ref().map(|request| (request.rid(), own)));
+        self.slots[own.slot()].request = request;
+        self.arm(own);
+        own
+    }
+
+    /// Sets the timer of a request to its [wake time](Request::wake_time).
+    pub(super) fn arm(&mut self, id: RequestId) {
+        let Some(at) = self.find(id).map(Request::wake_time) else { return };
+        if let Some(before) = self.slots[id.slot()].wake.replace(at) {
+            self.timers.remove(&(before, id));
+        }
+        self.timers.insert((at, id));
+    }
+
+    /// Returns the request with the earliest timer, if that timer is due.
+    pub(super) fn due(&self, now: Instant) -> Option<RequestId> {
+        self.timers.first().filter(|(at, _)| *at <= now).map(|(_, id)| *id)
+    }
+
+    /// Returns the time of the earliest timer, and what the client does then.
+    pub(super) fn next_timer(&self) -> Option<(Instant, &'static str)> {
+        let &(at, id) = self.timers.first()?;
+        Some((at, self.find(id)?.timer_reason(at)))
+    }
+
+    /// Checks that the timers, the rids and the counts describe exactly the stored requests.
+    /// `is_unsent` tells those that wait for their first copy.
+    pub(super) fn check(&self, is_unsent: impl Fn(RequestId) -> bool) -> Result<(), String> {
+        let (mut timers, mut in_flight, mut admin) = (0, 0, 0);
+        for (&Slot { id, wake, .. }, request) in self.iter() {
+            let (rid, operations) = (request.rid(), request.operations().len());
+            invariant!(operations > 0, "{id:?} has no operation");
+            invariant!(is_unsent(id) == (request.attempts() == 0), "{id:?} was sent {} times", request.attempts());
+            let has_timer = wake.is_some_and(|at| at <= request.wake_time() && self.timers.contains(&(at, id)));
+            invariant!(has_timer || is_unsent(id), "{id:?} has no timer by its wake time");
+            let owner = self.rids.find(rid);
+            invariant!(owner == Some(id) || owner.is_some() && self.detached.contains(&(rid, id)), "{id:?} has no rid");
+            timers += usize::from(wake.is_some());
+            in_flight += if request.role().is_operation() { operations } else { 0 };
+            admin += usize::from(request.role().is_admin());
+        }
+        let stated = [self.timers.len(), self.rids.len() + self.detached.len(), self.in_flight, self.admin_in_flight];
+        let counted = [timers, self.len(), in_flight, admin];
+        invariant!(stated == counted, "timers, rids, in flight and admin are {stated:?}, not {counted:?}");
+        Ok(())
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (&Slot, &Request)> {
+        self.slots.iter().filter_map(|slot| Some((slot, slot.request.as_ref()?)))
+    }
+
+    fn detached_with(&self, rid: u16) -> impl Iterator<Item = RequestId> {
+        self.detached.range((rid, RequestId(0))..=(rid, RequestId(u64::MAX))).map(|(_, id)| *id)
+    }
+
+    /// Returns the counter of the operations with `role`, if they have one.
+    const fn count_of(&mut self, role: Role) -> Option<&mut usize> {
+        match role {
+            Role::Session { .. } | Role::Plain { .. } => Some(&mut self.in_flight),
+            Role::Admin { .. } => Some(&mut self.admin_in_flight),
+            Role::Open { .. } | Role::Update { .. } => None,
+        }
+    }
+
+    /// Takes a slot and an empty list of operations for a request that begins with `ticket`.
+    #[inline]
+    fn reserve(&mut self, ticket: Ticket) -> (RequestId, VecDeque<Operation>) {
+        let slot = self.vacant.pop().unwrap_or(self.slots.len() as u32);
+        verify!((slot as usize) < SLOTS_MAX, "the limits of the configuration bound the slots");
+        let id = RequestId(ticket.0 << SLOT_BITS | u64::from(slot));
+        match self.slots.get_mut(slot as usize) {
+            Some(slot) => slot.id = id,
+            None => self.slots.push(Slot { id, wake: None, request: None }),
+        }
+        (id, self.spare.pop().unwrap_or_default())
+    }
+
+    /// Removes a request without operations, and its timer. Its rid passes to a request that shares
+    /// it, or becomes free.
+    fn remove(&mut self, id: RequestId) {
+        let slot = &mut self.slots[id.slot()];
+        let Some(request) = slot.request.take() else { return };
+        if let Some(wake) = slot.wake.take() {
+            self.timers.remove(&(wake, id));
+        }
+        let rid = request.rid();
+        self.vacant.push(id.slot() as u32);
+        self.spare.push(request.into_operations());
+        if self.detached.is_empty() {
+            self.rids.release(rid);
+        } else if !self.detached.remove(&(rid, id)) {
+            let heir = self.detached_with(rid).next();
+            match heir.filter(|heir| self.detached.remove(&(rid, *heir))) {
+                Some(heir) => self.rids.transfer(rid, heir),
+                None => self.rids.release(rid),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::request::Path;
+    use super::*;
+
+    /// Sends a request whose operations have these numbers as ticket, seq and deadline.
+    fn send(requests: &mut Requests, seqs: &[u64]) -> RequestId {
+        let role = Role::Session { client: 1, seq: seqs[0] };
+        let id = requests.start(Instant::ZERO, Ticket(seqs[0]), role, Kind::Read, Duration::ZERO);
+        for &seq in seqs {
+            let operation = Operation::new(Ticket(seq), "".into(), Instant::ZERO, Instant::from_nanos(seq));
+            requests.append(id, Operation { seq, ..operation }, None);
+        }
+        assert!(requests.check(|_| false).is_err(), "in flight without a copy");
+        requests.find_mut(id).unwrap().sent(Instant::ZERO, Path::Full, false);
+        requests.arm(id);
+        id
+    }
+
+    #[test]
+    fn an_old_id_does_not_match_a_reused_slot() {
+        let mut requests = Requests::new(0, 1 << 16);
+        let (first, second) = (send(&mut requests, &[1]), send(&mut requests, &[2]));
+        assert!(requests.take(first, 0).is_some() && requests.take(first, 0).is_none());
+        let third = send(&mut requests, &[3]);
+        assert!(requests.find(first).is_none() && requests.find_mut(first).is_none());
+        assert!(requests.find(RequestId(u64::MAX)).is_none() && requests.find_ticket(Ticket(1)).is_none());
+        assert_eq!((requests.len(), requests.select(|_| true)), (2, vec![second, third]));
+    }
+
+    #[test]
+    fn a_rid_stays_in_flight_until_the_last_operation_of_its_bundle_ends() {
+        for order in [[1, 2, 3], [2, 1, 3], [3, 2, 1]] {
+            let mut requests = Requests::new(5, 1 << 16);
+            let bundle = send(&mut requests, &[1, 2, 3]);
+            let ids = [2, 1, 0].map(|at| requests.detach(bundle, at));
+            assert_eq!((ids[2], requests.len(), requests.in_flight()), (bundle, 3, 3));
+            assert_eq!([0, 1].map(|now| requests.due(Instant::from_nanos(now))), [None, Some(bundle)]);
+            for seq in order {
+                let found = requests.find_rid(5, |request| request.position_of(1, seq));
+                assert_eq!([found, requests.find_ticket(Ticket(seq))], [Some((ids[3 - seq as usize], 0)); 2]);
+                requests.take(found.unwrap().0, 0);
+                assert_eq!(requests.check(|_| false), Ok(()));
+            }
+            assert_eq!((requests.find_rid(5, |_| Some(0)), requests.next_timer()), (None, None));
+        }
+    }
+}
