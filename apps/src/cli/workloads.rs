@@ -1,5 +1,6 @@
 //! Workloads of `hovercraft bench`.
 
+use std::ops::Range;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use rand::{Rng, RngCore, SeedableRng};
 
 use crate::{kv, synthetic};
 
+/// Key of the record 0.
+const KEY: [u8; 16] = *b"user000000000000";
 /// Lifetime of a value of the workload `kv-expiring`.
 const TTL: Duration = Duration::from_secs(5);
 /// Number of the first record of `kv-expiring`. Its keys are behind those of the other workloads,
@@ -152,14 +155,16 @@ impl Workload for KvLoad {
             KvMix::Expiring => (own, Popularity::Uniform),
         };
         let operations = Operations::new(mix, popularity, options.records, part.seed, part.number, part.parts);
-        Box::new(Kv { operations, value_len: self.value_len(options), expires: matches!(self.mix, KvMix::Expiring) })
+        let expires = matches!(self.mix, KvMix::Expiring);
+        let first = if expires { FIRST_EXPIRING } else { 0 };
+        Box::new(Kv { operations, first, sets: Sets::new(self.value_len(options), expires) })
     }
 
     fn fill(&self, options: &WorkloadOptions, part: Part) -> Option<Box<dyn Requests>> {
         if matches!(self.mix, KvMix::Expiring) {
             return None;
         }
-        Some(Box::new(Fill { next: part.number, step: part.parts, value_len: self.value_len(options) }))
+        Some(Box::new(Fill { next: part.number, step: part.parts, sets: Sets::new(self.value_len(options), false) }))
     }
 
     fn describe(&self, options: &WorkloadOptions) -> String {
@@ -215,13 +220,14 @@ fn units_per_us() -> f64 {
 /// Requests to the service [`kv`].
 struct Kv {
     operations: Operations,
-    value_len: usize,
-    expires: bool,
+    /// Number of the first record.
+    first: u64,
+    sets: Sets,
 }
 
 impl Requests for Kv {
     fn draw(&mut self) -> Request {
-        let first = if self.expires { FIRST_EXPIRING } else { 0 };
+        let first = self.first;
         let get = |record| (Kind::Read, kv::Request::Get { key: key(first + record) }.encode());
         let (kind, body) = match self.operations.draw() {
             Operation::Read(record) => get(record),
@@ -240,14 +246,36 @@ impl Requests for Kv {
 
 impl Kv {
     fn set(&mut self, record: u64) -> (Kind, Bytes) {
-        let mut value = vec![0; self.value_len];
-        self.operations.rng().fill_bytes(&mut value);
-        let set = if self.expires {
-            kv::Request::SetFor { key: key(FIRST_EXPIRING + record), value: value.into(), ttl: TTL }
-        } else {
-            kv::Request::Set { key: key(record), value: value.into() }
+        (Kind::Write, self.sets.encode(self.first + record, |value| self.operations.rng().fill_bytes(value)))
+    }
+}
+
+/// Encodes sets by overwriting key and value in a copy of one request. That takes one allocation in
+/// place of three, and the generator may share its cores with the nodes.
+struct Sets {
+    template: Bytes,
+    key_at: usize,
+    value: Range<usize>,
+}
+
+impl Sets {
+    fn new(value_len: usize, expires: bool) -> Self {
+        let encode = |key: Bytes, byte| {
+            let value = vec![byte; value_len].into();
+            if expires { kv::Request::SetFor { key, value, ttl: TTL } } else { kv::Request::Set { key, value } }
+                .encode()
         };
-        (Kind::Write, set.encode())
+        let template = encode(key(0), 0);
+        let difference = |other: Bytes| template.iter().zip(other).take_while(|(own, other)| *own == other).count();
+        let (key_at, value_at) = (difference(encode(vec![0; KEY.len()].into(), 0)), difference(encode(key(0), 1)));
+        Self { template, key_at, value: value_at..value_at + value_len }
+    }
+
+    fn encode(&self, record: u64, fill: impl FnOnce(&mut [u8])) -> Bytes {
+        let mut set = self.template.to_vec();
+        number(&mut set[self.key_at..][..KEY.len()], record);
+        fill(&mut set[self.value.clone()]);
+        set.into()
     }
 }
 
@@ -255,23 +283,46 @@ impl Kv {
 struct Fill {
     next: u64,
     step: u64,
-    value_len: usize,
+    sets: Sets,
 }
 
 impl Requests for Fill {
     fn draw(&mut self) -> Request {
-        let set = kv::Request::Set { key: key(self.next), value: vec![0x5a; self.value_len].into() };
+        let body = self.sets.encode(self.next, |value| value.fill(0x5a));
         self.next += self.step;
-        Request { kind: Kind::Write, body: set.encode(), then: None }
+        Request { kind: Kind::Write, body, then: None }
     }
 }
 
 /// Key of a record. Keys sort by record number, so that a scan finds neighbouring records.
 fn key(record: u64) -> Bytes {
-    // `format!` would cost the generator as much as the client core does.
-    let (mut key, mut rest) = (*b"user000000000000", record);
-    for digit in key[4..].iter_mut().rev() {
-        (*digit, rest) = (b'0' + (rest % 10) as u8, rest / 10);
-    }
+    let mut key = KEY;
+    number(&mut key, record);
     Bytes::copy_from_slice(&key)
+}
+
+/// Turns a copy of [`KEY`] into the key of `record`. `format!` would cost the generator as much as the
+/// client core does.
+fn number(key: &mut [u8], mut record: u64) {
+    for digit in key[4..].iter_mut().rev() {
+        (*digit, record) = (b'0' + (record % 10) as u8, record / 10);
+        if record == 0 {
+            break;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_set_from_the_template_equals_an_encoded_one() {
+        for len in [0, 1, 300] {
+            let (key, value) = (Bytes::from("user000000010203"), Bytes::from(vec![7; len]));
+            let encode = |expires| Sets::new(len, expires).encode(10_203, |value| value.fill(7));
+            assert_eq!(encode(false), kv::Request::Set { key: key.clone(), value: value.clone() }.encode());
+            assert_eq!(encode(true), kv::Request::SetFor { key, value, ttl: TTL }.encode());
+        }
+    }
 }

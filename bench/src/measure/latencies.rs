@@ -41,8 +41,13 @@ impl Default for Latencies {
 impl Latencies {
     /// Adds a duration.
     pub fn record(&mut self, latency: Duration) {
+        self.record_times(latency, 1);
+    }
+
+    /// Adds a duration so many `times`.
+    fn record_times(&mut self, latency: Duration, times: u64) {
         let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
-        self.0.record(nanos).expect("the histogram grows as needed");
+        self.0.record_n(nanos, times).expect("the histogram grows as needed");
     }
 
     /// Adds all durations of another histogram.
@@ -81,6 +86,32 @@ impl Latencies {
             .iter_recorded()
             .map(|bucket| (bucket.value_iterated_to() as f64 / 1e3, bucket.count_at_value()))
             .collect()
+    }
+}
+
+/// Equal durations in a row, which wait to be recorded together. The operations of a bundle begin
+/// and end at the same time.
+#[derive(Debug, Default)]
+pub(super) struct Run {
+    latency: Duration,
+    times: u64,
+}
+
+impl Run {
+    /// Adds a duration. If it differs from the waiting ones, `latencies` gets those.
+    #[inline]
+    pub(super) fn record(&mut self, latency: Duration, latencies: &mut Latencies) {
+        if latency != self.latency {
+            self.flush(latencies);
+        }
+        (self.latency, self.times) = (latency, self.times + 1);
+    }
+
+    /// Moves the waiting durations to `latencies`.
+    pub(super) fn flush(&mut self, latencies: &mut Latencies) {
+        if self.times > 0 {
+            latencies.record_times(self.latency, std::mem::take(&mut self.times));
+        }
     }
 }
 

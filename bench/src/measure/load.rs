@@ -24,7 +24,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::measure::arrivals::{Arrivals, Process};
-use crate::measure::latencies::Latencies;
+use crate::measure::latencies::{Latencies, Run};
 use crate::measure::samples::{Sample, Samples};
 
 /// Event that makes the next operation due.
@@ -178,6 +178,10 @@ pub struct Load {
     measured_from: Instant,
     measured_until: Instant,
     part: Part,
+    /// The latest values for the histograms of these names in `part`.
+    from_due: Run,
+    from_sent: Run,
+    lag: Run,
 }
 
 impl Load {
@@ -207,6 +211,9 @@ impl Load {
             measured_from,
             measured_until: measured_from + plan.duration,
             part: Part::default(),
+            from_due: Run::default(),
+            from_sent: Run::default(),
+            lag: Run::default(),
             plan,
         }
     }
@@ -242,7 +249,7 @@ impl Load {
     pub fn submitted(&mut self, due: Due, now: Instant) -> InFlight {
         self.in_flight += 1;
         if self.counts(due.at) {
-            self.part.lag.record(now.since(due.at));
+            self.lag.record(now.since(due.at), &mut self.part.lag);
         }
         if let Some(arrivals) = &self.arrivals {
             let gap = arrivals.mean_gap().as_nanos() as f64 * self.plan.clients as f64;
@@ -276,11 +283,11 @@ impl Load {
             End::Failed => self.part.failed += 1,
         }
         let latency = now.since(due);
-        self.part.from_due.record(latency);
+        self.from_due.record(latency, &mut self.part.from_due);
         if let Some(class) = operation.class {
             self.part.classes.entry(class).or_default().record(latency);
         }
-        self.part.from_sent.record(now.since(operation.sent));
+        self.from_sent.record(now.since(operation.sent), &mut self.part.from_sent);
         self.part.samples.push(Sample { due, nanos: u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX) });
     }
 
@@ -298,7 +305,10 @@ impl Load {
     }
 
     /// Results of this thread.
-    pub fn into_part(self) -> Part {
+    pub fn into_part(mut self) -> Part {
+        self.from_due.flush(&mut self.part.from_due);
+        self.from_sent.flush(&mut self.part.from_sent);
+        self.lag.flush(&mut self.part.lag);
         self.part
     }
 
