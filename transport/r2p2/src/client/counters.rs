@@ -75,7 +75,7 @@ crate::counters! {
     redirected,
     /// Copies not sent because `transmits_max` packets were waiting for the caller.
     retransmissions_skipped,
-    /// Copies not sent, because the operation probably still waited in a queue.
+    /// Copies not sent, because the request probably still waited in a queue or for a stalled process.
     retransmissions_deferred,
     /// Packets sent.
     packets_sent,

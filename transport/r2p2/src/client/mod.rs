@@ -82,7 +82,7 @@ const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
 /// Longest pause between two rounds of a long request. The servers forget its packets after 1 s.
 const ROUND_PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// Number of timeouts after which a bundle is repeated as a whole.
+/// Number of times that a bundle is retransmitted as a whole after a timeout.
 const BUNDLE_REPEATS: u32 = 1;
 
 /// Client endpoint without I/O.
@@ -847,6 +847,7 @@ impl Client {
     /// Sends a part of a request to the destinations that are due, and sets its timer.
     fn send_copy(&mut self, now: Instant, id: RequestId, part: Part) {
         let is_alone = self.requests.in_flight() == 1;
+        self.requests.set_withheld(id, false);
         let Some(request) = self.requests.find_mut(id) else { return };
         let is_direct = self.config.direct_reads
             && request.attempts() == 0
@@ -990,7 +991,7 @@ impl Client {
             }
             Progress::Ended => {}
         }
-        if request.is_backing_off() {
+        if request.is_backing_off() || request.is_released() {
             let wait = request.wait();
             self.retransmit(now, id, Part::Whole, wait);
         } else {
@@ -1010,9 +1011,13 @@ impl Client {
             self.counters.retransmissions_deferred += 1;
             return self.wake_after(now, id, self.rtt.timeout());
         }
+        // One stall of a process times out all requests at once. The copy of the oldest one finds out
+        // whether any is lost.
+        let is_short = request.claim().is_some_and(|claim| claim.length() == Length::Short);
+        let is_withheld = is_short && request.timeouts() == 0 && !is_overtaken && !is_oldest;
         // The servers may be unable to take the bundle, for example because it exceeds their limit.
         let count = request.operations().len();
-        if count > 1 && request.timeouts() >= BUNDLE_REPEATS {
+        if count > 1 && request.timeouts() >= BUNDLE_REPEATS && request.attempts() > BUNDLE_REPEATS {
             if !request.was_answered() {
                 self.bundles.unanswered(count);
             }
@@ -1039,6 +1044,11 @@ impl Client {
             }
         }
         let wait = request.wait();
+        if is_withheld && part == Part::Whole {
+            self.counters.retransmissions_deferred += 1;
+            self.requests.set_withheld(id, true);
+            return self.wake_after(now, id, wait);
+        }
         self.retransmit(now, id, part, wait);
     }
 
@@ -1281,6 +1291,9 @@ impl Client {
                     self.paths.doubt(&self.config);
                 }
             }
+        }
+        if let Some(answered) = self.newest_answered {
+            self.requests.release_overtaken(now, answered);
         }
     }
 

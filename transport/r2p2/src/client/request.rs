@@ -147,6 +147,7 @@ struct Copies {
     to_group: bool,
     was_direct: bool,
     is_backing_off: bool,
+    is_released: bool,
 }
 
 impl Request {
@@ -182,6 +183,7 @@ impl Request {
                 to_group: false,
                 was_direct: false,
                 is_backing_off: false,
+                is_released: false,
             },
         }
     }
@@ -370,6 +372,18 @@ impl Request {
         self.copies.is_backing_off
     }
 
+    /// Returns whether the request's timer means a copy that was withheld at the latest timeout.
+    pub(super) const fn is_released(&self) -> bool {
+        self.copies.is_released
+    }
+
+    /// Makes the copy that was withheld due at `now`, unless a DROP has delayed it since.
+    pub(super) const fn release(&mut self, now: Instant) {
+        if !self.copies.is_backing_off {
+            (self.copies.is_released, self.copies.retry_at) = (true, now);
+        }
+    }
+
     /// Returns the round-trip time that an answer at `now` shows. There is none if the answer may
     /// belong to another copy (Karn's algorithm), or if the request is no ordinary one.
     ///
@@ -468,7 +482,7 @@ impl Request {
         (self.copies.last_sent, self.copies.path) = (now, path);
         self.copies.to_each |= to_each;
         self.copies.was_direct |= matches!(path, Path::Reader(_));
-        self.copies.is_backing_off = false;
+        (self.copies.is_backing_off, self.copies.is_released) = (false, false);
         self.copies.attempts = self.copies.attempts.saturating_add(1);
     }
 

@@ -48,6 +48,8 @@ pub(super) struct Requests {
     detached: BTreeSet<(u16, RequestId)>,
     /// Timers of the requests, as ([`Slot::wake`], id).
     timers: BTreeSet<(Instant, RequestId)>,
+    /// The requests whose retransmission is withheld, by the time of their latest copy.
+    withheld: BTreeSet<(Instant, RequestId)>,
 }
 
 #[derive(Debug)]
@@ -70,6 +72,7 @@ impl Requests {
             rids: Rids::new(first_rid, rid_count),
             detached: BTreeSet::new(),
             timers: BTreeSet::new(),
+            withheld: BTreeSet::new(),
         }
     }
 
@@ -186,7 +189,12 @@ impl Requests {
         let Some(ticket) = bundle.map(|bundle| bundle.operations()[at].ticket) else { return id };
         let (own, operations) = self.reserve(ticket);
         let request = self.find_mut(id).map(|bundle| bundle.detach(at, operations));
-        self.detached.extend(request.as_ref().map(|request| (request.rid(), own)));
+        if let Some(request) = &request {
+            self.detached.insert((request.rid(), own));
+            if self.withheld.contains(&(request.last_sent(), id)) {
+                self.withheld.insert((request.last_sent(), own));
+            }
+        }
         self.slots[own.slot()].request = request;
         self.arm(own);
         own
@@ -199,6 +207,27 @@ impl Requests {
             self.timers.remove(&(before, id));
         }
         self.timers.insert((at, id));
+    }
+
+    /// Records whether the retransmission of a request is withheld. Each copy must first end that.
+    #[inline]
+    pub(super) fn set_withheld(&mut self, id: RequestId, is_withheld: bool) {
+        if (is_withheld || !self.withheld.is_empty())
+            && let Some(copy) = self.find(id).map(|request| (request.last_sent(), id))
+        {
+            _ = if is_withheld { self.withheld.insert(copy) } else { self.withheld.remove(&copy) };
+        }
+    }
+
+    /// Makes the withheld retransmissions due of all requests that the `answered` copy has overtaken.
+    #[inline]
+    pub(super) fn release_overtaken(&mut self, now: Instant, answered: (Instant, RequestId)) {
+        while self.withheld.first().is_some_and(|copy| *copy < answered)
+            && let Some((_, id)) = self.withheld.pop_first()
+        {
+            self.find_mut(id).into_iter().for_each(|request| request.release(now));
+            self.arm(id);
+        }
     }
 
     /// Returns the request with the earliest timer, if that timer is due.
@@ -228,6 +257,8 @@ impl Requests {
             in_flight += if request.role().is_operation() { operations } else { 0 };
             admin += usize::from(request.role().is_admin());
         }
+        let is_latest = |&(sent, id): &(Instant, RequestId)| self.find(id).is_some_and(|of| of.last_sent() == sent);
+        invariant!(self.withheld.iter().all(is_latest), "a withheld request has ended, or was sent again");
         let stated = [self.timers.len(), self.rids.len() + self.detached.len(), self.in_flight, self.admin_in_flight];
         let counted = [timers, self.len(), in_flight, admin];
         invariant!(stated == counted, "timers, rids, in flight and admin are {stated:?}, not {counted:?}");
@@ -267,6 +298,7 @@ impl Requests {
     /// Removes a request without operations, and its timer. Its rid passes to a request that shares
     /// it, or becomes free.
     fn remove(&mut self, id: RequestId) {
+        self.set_withheld(id, false);
         let slot = &mut self.slots[id.slot()];
         let Some(request) = slot.request.take() else { return };
         if let Some(wake) = slot.wake.take() {

@@ -154,6 +154,17 @@ fn a_bundle_is_repeated_once_and_then_dissolves() {
 }
 
 #[test]
+fn a_bundle_whose_copy_was_withheld_is_still_retransmitted_as_a_whole() {
+    let mut world = World::bundling(2);
+    world.submit_all(&[Kind::Write; 4]);
+    world.submit_all(&[Kind::Write; 2]);
+    world.run_to(world.now + ms(7));
+    world.pass(ms(13));
+    world.client.handle_timeout(world.now);
+    assert!(world.seqs_sent().contains(&vec![5, 6]));
+}
+
+#[test]
 fn only_the_unanswered_operations_of_a_bundle_are_repeated() {
     let mut world = World::bundling(4);
     world.submit_all(&[Kind::Write; 4]);

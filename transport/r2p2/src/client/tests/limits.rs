@@ -90,7 +90,7 @@ fn request_length_at_the_limit_and_one_past_it() {
 
 #[test]
 fn waiting_packets_hold_operations_and_skip_retransmissions() {
-    let mut world = World::open(ClientConfig { transmits_max: 2, ..config() });
+    let mut world = World::open(ClientConfig { transmits_max: 2, congestion_control: false, ..config() });
     for _ in 0..4 {
         world.client.submit(world.now, Kind::Write, "x".into()).unwrap();
     }

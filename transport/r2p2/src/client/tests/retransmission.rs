@@ -18,6 +18,68 @@ fn a_copy_keeps_rid_and_seq_but_updates_first_unacked() {
     assert_eq!(world.done().last().unwrap().attempts, 2);
 }
 
+/// Sends four requests, and lets their first timeouts pass. Returns the first copies, and the seqs of
+/// the retransmissions.
+fn stall(world: &mut World) -> (Vec<Sent>, Vec<u64>) {
+    (0..4).for_each(|_| _ = world.submit("a"));
+    let flight = world.sent();
+    (flight, seqs_after(world, config().retransmit_min * 5 / 4))
+}
+
+/// Returns the sorted seqs of the requests that the client sends to the group after this time.
+fn seqs_after(world: &mut World, time: Duration) -> Vec<u64> {
+    world.pass(time);
+    world.client.handle_timeout(world.now);
+    let to_group = world.sent().into_iter().filter(|sent| sent.target == Target::Group);
+    let mut seqs: Vec<_> = to_group.map(|sent| sent.session().seq).collect();
+    seqs.sort_unstable();
+    seqs
+}
+
+#[test]
+fn a_stall_costs_one_copy() {
+    let mut world = World::open(config());
+    let (flight, copies) = stall(&mut world);
+    assert_eq!(copies, [1]);
+    world.pass(ms(1));
+    for request in &flight {
+        // The node has held the first copy all the time.
+        let mut head = reply(request);
+        head.extensions.timing = Some(Timing { micros: 7250, mark: Mark::NONE });
+        world.answer_with(request, NODES[0], head, b"");
+        assert_eq!(seqs_after(&mut world, Duration::ZERO), []);
+    }
+    assert_eq!((world.done().len(), world.client.counters().retransmissions), (4, 1));
+}
+
+#[test]
+fn the_answer_to_a_later_copy_releases_the_overtaken_requests_at_once() {
+    for (answered, released) in [(0, vec![2, 3, 4]), (2, vec![2])] {
+        let mut world = World::open(config());
+        let (flight, _) = stall(&mut world);
+        world.answer(&flight[answered], NODES[0], b"");
+        assert_eq!(seqs_after(&mut world, Duration::ZERO), released);
+        assert_eq!(world.client.counters().timeouts, 4, "a released copy is no second timeout");
+    }
+}
+
+#[test]
+fn the_second_timeout_retransmits_all_requests_on_time() {
+    let mut world = World::open(config());
+    stall(&mut world);
+    assert_eq!(seqs_after(&mut world, config().retransmit_min * 5 / 2), [1, 2, 3, 4]);
+}
+
+#[test]
+fn a_keep_alive_is_retransmitted_at_its_first_timeout() {
+    let mut world = World::open(config());
+    world.pass(ms(1));
+    world.submit("a");
+    world.client.renew(world.now);
+    world.sent();
+    assert_eq!(seqs_after(&mut world, (config().retransmit_min + COLLECTED_FOR) * 5 / 4), [0, 1]);
+}
+
 #[test]
 fn the_timeout_doubles_up_to_its_limit_plus_jitter() {
     let mut world = World::open(config());
