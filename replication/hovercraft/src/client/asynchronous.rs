@@ -305,7 +305,8 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     connection: Connection,
-    waiting: BTreeMap<Ticket, oneshot::Sender<Outcome>>,
+    /// The callers of the outstanding operations, sorted by ticket.
+    waiting: VecDeque<(Ticket, oneshot::Sender<Outcome>)>,
     /// Callers that wait for the end of the session.
     closing: Vec<oneshot::Sender<()>>,
     /// Callers that wait for a renewal of the session, with the time at which each has asked.
@@ -328,7 +329,7 @@ impl Driver {
         let room = Semaphore::new(connection.core().core().config().outstanding_max);
         let state = State {
             connection,
-            waiting: BTreeMap::new(),
+            waiting: VecDeque::new(),
             closing: Vec::new(),
             renewing: Vec::new(),
             feeds: BTreeMap::new(),
@@ -402,7 +403,7 @@ impl Drop for EndOnDrop {
         let mut state = self.0.state();
         state.has_ended = true;
         // The core knows which operations were never sent.
-        let tickets: Vec<Ticket> = state.waiting.keys().copied().collect();
+        let tickets: Vec<Ticket> = state.waiting.iter().map(|(ticket, _)| *ticket).collect();
         let completions = state.connection.give_up(tickets);
         state.complete(completions);
         state.waiting.clear();
@@ -419,7 +420,7 @@ impl State {
     fn turn(&mut self) -> Duration {
         let completions = self.connection.poll().unwrap_or_else(|error| {
             tracing::warn!(%error, "the client's socket has failed");
-            self.connection.give_up(self.waiting.keys().copied())
+            self.connection.give_up(self.waiting.iter().map(|(ticket, _)| *ticket))
         });
         self.complete(completions);
         if !self.feeds.is_empty() && self.deliver_events() {
@@ -449,9 +450,16 @@ impl State {
         has_any
     }
 
+    /// Removes the caller of an operation. Most operations end in the order of their tickets.
+    fn take_caller(&mut self, ticket: Ticket) -> Option<oneshot::Sender<Outcome>> {
+        let is_first = self.waiting.front()?.0 == ticket;
+        let at = if is_first { 0 } else { self.waiting.binary_search_by_key(&ticket, |(of, _)| *of).ok()? };
+        self.waiting.remove(at).map(|(_, caller)| caller)
+    }
+
     fn complete(&mut self, completions: Vec<Completion>) {
         for completion in completions {
-            if let Some(caller) = self.waiting.remove(&completion.ticket) {
+            if let Some(caller) = self.take_caller(completion.ticket) {
                 // The caller may have dropped its future.
                 _ = caller.send(completion.outcome);
             }
@@ -483,7 +491,7 @@ impl<'a> Operation<'a> {
             Err(SubmitError::Full { .. }) => unreachable!("the semaphore has as many permits as the client has room"),
         };
         let (caller, answer) = oneshot::channel();
-        state.waiting.insert(ticket, caller);
+        state.waiting.push_back((ticket, caller));
         shared.changed.notify_one();
         Ok(Self { shared, ticket, answer, has_ended: false })
     }
@@ -495,7 +503,7 @@ impl Drop for Operation<'_> {
             return;
         }
         let mut state = self.shared.state();
-        if state.waiting.remove(&self.ticket).is_some() {
+        if state.take_caller(self.ticket).is_some() {
             let completions = state.connection.give_up([self.ticket]);
             state.complete(completions);
             // The room may have let another operation go, which has a timer now.
