@@ -29,7 +29,8 @@ pub struct Endpoint {
     directory: Directory,
     search: Search,
     seen: Observations,
-    /// Whether the latest output was a completion. Further ones then leave without any other work.
+    /// Whether the latest output was a completion, and no question of the search is in flight. Further
+    /// completions then leave without any other work.
     is_completing: bool,
 }
 
@@ -235,17 +236,18 @@ impl Endpoint {
     }
 
     /// See [`Client::poll_output`].
+    #[inline]
     pub fn poll_output(&mut self, now: Instant) -> EndpointOutput {
+        match self.is_completing.then(|| self.core.poll_completion()).flatten() {
+            Some(completion) => EndpointOutput::Done(completion),
+            None => self.advance(now),
+        }
+    }
+
+    /// Runs the search and the client core until there is an output.
+    fn advance(&mut self, now: Instant) -> EndpointOutput {
+        self.is_completing = false;
         loop {
-            if self.is_completing
-                && let Some(completion) = self.core.poll_completion()
-            {
-                match self.take(now, completion) {
-                    Some(other) => return EndpointOutput::Done(other),
-                    None => continue,
-                }
-            }
-            self.is_completing = false;
             // A new membership changes the receivers of operations, so the search runs before the
             // client core sends.
             let due = self.search.advance(now, &mut self.core, &self.directory);
@@ -257,8 +259,10 @@ impl Endpoint {
                     return EndpointOutput::Transmit { to: Recipient::Address(address), packet };
                 }
                 ClientOutput::Done(completion) => {
-                    self.is_completing = true;
-                    if let Some(other) = self.take(now, completion) {
+                    if let Some(other) =
+                        self.search.take(now, completion, &mut self.core, &mut self.directory, &mut self.seen)
+                    {
+                        self.is_completing = self.search.outstanding() == 0;
                         return EndpointOutput::Done(other);
                     }
                 }
@@ -317,14 +321,5 @@ impl Endpoint {
     /// Counters of the search for members.
     pub fn search_counters(&self) -> &SearchCounters {
         self.search.counters()
-    }
-
-    /// Returns a completion, unless it ends a question of the search.
-    #[inline]
-    fn take(&mut self, now: Instant, completion: Completion) -> Option<Completion> {
-        if self.search.outstanding() == 0 {
-            return Some(completion);
-        }
-        self.search.take(now, completion, &mut self.core, &mut self.directory, &mut self.seen)
     }
 }

@@ -95,9 +95,9 @@ impl Claim {
         self.bytes += other.bytes;
     }
 
-    /// Takes the mean room of one operation out of that for so many `operations`.
-    pub(super) const fn take_share(&mut self, operations: usize) -> Self {
-        let bytes = self.bytes / operations;
+    /// Takes the mean room of so many `operations` out of that for `all`.
+    pub(super) const fn take_share(&mut self, operations: usize, all: usize) -> Self {
+        let bytes = self.bytes * operations / all;
         self.bytes -= bytes;
         Self { bytes, ..*self }
     }
@@ -239,9 +239,9 @@ impl Congestion {
         self.resume[length as usize]
     }
 
-    /// Gives room to a request that is sent now, and whose client waits for `left`.
+    /// Gives room to a request that is sent now, and whose client waits until `deadline`.
     #[inline]
-    pub(super) fn claim(&mut self, now: Instant, length: Length, len: usize, left: Duration) -> Option<Claim> {
+    pub(super) fn claim(&mut self, now: Instant, length: Length, len: usize, deadline: Instant) -> Option<Claim> {
         if !self.is_enabled {
             return None;
         }
@@ -250,7 +250,9 @@ impl Congestion {
             self.burst_ends = now + BURST;
         }
         let mut claim = Claim { length, bytes: self.cost(len), paced: Duration::ZERO, follows };
-        claim.paced = self.pacing(claim, left);
+        if length == Length::Long {
+            claim.paced = self.pacing(claim, deadline.since(now));
+        }
         self.operations += 1;
         self.bytes[length as usize] += claim.bytes;
         Some(claim)
@@ -392,10 +394,10 @@ impl Congestion {
         }
     }
 
-    /// Takes back the room of an operation that has ended.
+    /// Takes back the room of so many `operations` that have ended.
     #[inline]
-    pub(super) const fn release(&mut self, claim: Claim) {
-        self.operations -= 1;
+    pub(super) const fn release(&mut self, claim: Claim, operations: usize) {
+        self.operations -= operations;
         self.bytes[claim.length as usize] -= claim.bytes;
     }
 
@@ -416,10 +418,10 @@ impl Congestion {
         }
     }
 
-    /// Notes that an operation is sent which has `left` of its `timeout`.
+    /// Notes that an operation is sent which was `submitted` with this `timeout`.
     #[inline]
-    pub(super) fn note_wait(&mut self, left: Duration, timeout: Duration) {
-        self.has_held_long = timeout.saturating_sub(left) >= HELD_LONG.min(timeout / 4);
+    pub(super) fn note_wait(&mut self, now: Instant, submitted: Instant, timeout: Duration) {
+        self.has_held_long = submitted < now && now.since(submitted) >= HELD_LONG.min(timeout / 4);
     }
 
     /// Returns the signs of an overload that this client reports to the servers. Windows that work

@@ -53,7 +53,8 @@ use crate::message::{Message, MessageHead, write_packets};
 use crate::reassembly::{self, Reassembler, ReassemblyCounters};
 use crate::rtt::RttEstimator;
 use crate::wire::{
-    self, BundleWriter, Extensions, Header, Items, Lacking, Mark, MessageType, Packet, Policy, ReplyStatus, Timing,
+    self, BundleWriter, Extensions, Header, Item, Items, Lacking, Mark, MessageType, Packet, Policy, ReplyStatus,
+    Timing,
 };
 use crate::{Address, Instant};
 
@@ -335,7 +336,7 @@ impl Client {
         if self.end_held(ticket, NotExecuted::NeverSent) {
             return true;
         }
-        let has_completion = |of: &Request| of.role().is_operation() || of.role().is_admin();
+        let has_completion = |request: &Request| request.role().has_completion();
         let found =
             self.requests.find_ticket(ticket).filter(|(id, _)| self.requests.find(*id).is_some_and(has_completion));
         found.map(|(id, at)| self.give_up(now, id, at)).is_some()
@@ -695,6 +696,7 @@ impl Client {
 
     /// Returns whether another operation may be sent now. Requests a session if none is open, or if
     /// the open one has been idle for too long.
+    #[inline(always)]
     fn prepare_to_send(&mut self, now: Instant) -> bool {
         let is_full =
             self.requests.in_flight() >= self.config.outstanding_max || self.output.is_congested(&self.config);
@@ -707,30 +709,13 @@ impl Client {
         if self.config.needs_cluster && self.cluster == 0 {
             return false;
         }
-        match self.sessions.current() {
-            Current::Opening(_) => return false,
-            // The end of the last session empties the inbox, which must not hit the next session.
-            Current::Closed if self.updates.is_closing() => return false,
-            Current::Closed => {}
-            Current::Open(client) => {
-                let Some(session) = self.sessions.get(client) else { return false };
-                if !session.is_idle(now, &self.config) {
-                    return session.has_room(self.config.seq_window);
-                }
-                // Leases may depend on the session, and only the servers know whether it has ended.
-                // [Keep-alives take effect and their answers are lost, and the client drops its locks.]
-                if self.config.session_expiry.is_some() {
-                    if !self.is_updating() {
-                        self.send_update(now, client, Fate::Lives);
-                    }
-                    return false;
-                }
-                self.counters.sessions_idle += 1;
-                self.lose_session(client);
+        match self.session().and_then(|client| self.sessions.get(client)) {
+            Some(session) if !session.is_idle(now, &self.config) => session.has_room(self.config.seq_window),
+            _ => {
+                self.obtain_session(now);
+                false
             }
         }
-        self.request_session(now);
-        false
     }
 
     /// Sends held operations while the limits permit.
@@ -771,7 +756,7 @@ impl Client {
 
     /// Puts an operation of the application in flight, with the next seq or nonce. A short one
     /// joins the open request, which leaves when the caller asks for packets.
-    #[inline]
+    #[inline(always)]
     fn send_operation(&mut self, now: Instant, kind: Kind, mut operation: Operation) {
         let role = self.sessions.take_seq().unwrap_or_else(|| Role::Plain {
             nonce: self.config.nonce_seed.map(|_| self.nonces.take()),
@@ -780,10 +765,10 @@ impl Client {
         if let Role::Session { seq, .. } = role {
             operation.seq = seq;
         }
-        let (len, left) = (operation.body.len(), operation.deadline.since(now));
+        let len = operation.body.len();
         let length = Length::of(len, &self.config);
-        self.congestion.note_wait(left, self.config.give_up);
-        let claim = self.congestion.claim(now, length, len, left);
+        self.congestion.note_wait(now, operation.submitted, self.config.give_up);
+        let claim = self.congestion.claim(now, length, len, operation.deadline);
         if self.config.bundle_max == 1 || length == Length::Long || !role.has_session() {
             self.send_alone(now, role, kind, operation, claim);
             return;
@@ -1165,26 +1150,32 @@ impl Client {
         (now, arrived): (Instant, Instant),
         from: Address,
         extensions: &Extensions,
-        items: Items<'_>,
+        mut items: Items<'_>,
         payload: &[u8],
     ) {
         let (Some(session), Some(count)) = (extensions.session, extensions.bundle.map(usize::from)) else { return };
-        let (body, mut latest) = (Bytes::copy_from_slice(payload), None);
-        for (item, left) in items.zip((1..=count).rev()) {
-            let seq = session.seq + u64::from(item.offset);
-            let found = self.requests.find_rid(item.rid, |request| request.position_of(session.client, seq));
-            let Some((id, at)) = found.filter(|_| item.body.len() <= self.config.reply_max) else {
+        let (body, reply_max) = (Bytes::copy_from_slice(payload), self.config.reply_max);
+        let position = |request: &Request, item: &Item| {
+            let is_usable = item.rid == request.rid() && item.body.len() <= reply_max;
+            request.position_of(session.client, session.seq + u64::from(item.offset)).filter(|_| is_usable)
+        };
+        let (mut next, mut left, mut is_first) = (items.next(), count, true);
+        // Direct reads of several bundles may share the packet.
+        while let Some(item) = &next {
+            let Some((id, _)) = self.requests.find_rid(item.rid, |request| position(request, item)) else {
                 self.counters.responses_late += 1;
+                (next, left) = (items.next(), left - 1);
                 continue;
             };
-            // Direct reads of several bundles may share the packet.
-            if latest != Some(id) {
-                self.note_answered(id, left);
-                if latest.replace(id).is_none() {
-                    self.take_signals((now, arrived), from, id, extensions, (count, item.body.len()));
-                }
+            self.note_answered(id, left);
+            if std::mem::take(&mut is_first) {
+                self.take_signals((now, arrived), from, id, extensions, (count, item.body.len()));
             }
-            self.conclude(now, from, (id, at), (item.status, extensions.entry_index), body.slice(item.body));
+            self.conclude(now, from, id, extensions.entry_index, |request| {
+                let at = position(request, next.as_ref()?)?;
+                left -= 1;
+                std::mem::replace(&mut next, items.next()).map(|item| (at, item.status, body.slice(item.body)))
+            });
         }
     }
 
@@ -1231,7 +1222,10 @@ impl Client {
             Some(request) if matches!(request.role(), Role::Open { .. }) => {
                 self.handle_session_opened(id, request.first_sent(), &answer);
             }
-            _ => self.conclude(now, from, (id, 0), (status, entry_index), answer.body),
+            _ => {
+                let mut reply = Some((0, status, answer.body));
+                self.conclude(now, from, id, entry_index, |_| reply.take());
+            }
         }
     }
 
@@ -1297,21 +1291,35 @@ impl Client {
         }
     }
 
-    /// Ends the operation at a position of a request with the status, the entry index and the body of
-    /// its answer.
+    /// Ends the operations of a request that an answer has. `next` returns the position of each in
+    /// the request, with the status and the body of its reply.
     #[inline]
     fn conclude(
         &mut self,
         now: Instant,
         from: Address,
-        (id, at): (RequestId, usize),
-        (status, entry_index): (Option<ReplyStatus>, Option<u64>),
-        body: Bytes,
+        id: RequestId,
+        entry_index: Option<u64>,
+        mut next: impl FnMut(&Request) -> Option<(usize, Option<ReplyStatus>, Bytes)>,
     ) {
         let Some(request) = self.requests.find(id) else { return };
-        let (role, sent) = (request.role().of(&request.operations()[at]), request.first_sent());
+        let (role, sent, was_direct) = (request.role(), request.first_sent(), request.was_direct());
+        let (objection, request_max) = (std::mem::take(&mut self.objection), self.config.request_max);
+        let (mut ordered, mut has_expired) = (None, false);
+        self.end(id, entry_index.filter(|_| role.nonce().is_none()), Some(from), |request| {
+            let (at, status, body) = next(request)?;
+            has_expired |= status == Some(ReplyStatus::Expired);
+            if !matches!(status, Some(ReplyStatus::TooLarge | ReplyStatus::NotLeader)) {
+                ordered = Some(request.operations()[at].seq);
+            }
+            // The servers keep no details for each session, so only the first answer has them.
+            let has_details = status == Some(ReplyStatus::Refused) && objection.starts_with(&body);
+            let body = if has_details { objection.clone() } else { body };
+            Some((at, Outcome::of_reply(status, body, request_max)?))
+        });
+        self.objection = objection;
         match role {
-            Role::Update { client, closes: false, .. } if status == Some(ReplyStatus::Expired) => {
+            Role::Update { client, closes: false, .. } if has_expired => {
                 self.counters.sessions_expired += 1;
                 self.lose_session(client);
             }
@@ -1319,26 +1327,19 @@ impl Client {
                 self.updates.confirm(acknowledged);
                 self.sessions.ordered(client, 0, sent);
             }
-            Role::Session { client, seq } => {
+            Role::Session { client, .. } => {
                 self.answered = Some(now);
                 // The answer to a direct read may arrive after its retransmission to all nodes.
-                if !request.was_direct() && status != Some(ReplyStatus::TooLarge) {
+                if let Some(seq) = ordered.filter(|_| !was_direct) {
                     self.sessions.ordered(client, seq, sent);
                 }
-                if status == Some(ReplyStatus::Expired) && self.session() == Some(client) {
+                if has_expired && self.session() == Some(client) {
                     tracing::debug!(?now, client, "the session has expired on the servers");
                     self.counters.sessions_expired += 1;
                     self.lose_session(client);
                 }
             }
             Role::Open { .. } | Role::Update { .. } | Role::Plain { .. } | Role::Admin { .. } => {}
-        }
-        let entry_index = entry_index.filter(|_| role.nonce().is_none());
-        // The servers keep no details for each session, so only the first answer has them.
-        let has_details = status == Some(ReplyStatus::Refused) && self.objection.starts_with(&body);
-        let body = if has_details { self.objection.clone() } else { body };
-        if let Some(outcome) = Outcome::of_reply(status, body, self.config.request_max) {
-            self.end((id, at), outcome, entry_index, Some(from));
         }
     }
 
@@ -1464,36 +1465,54 @@ impl Client {
         }
         let outcome =
             if mutated!(SentNotExecuted) { Outcome::NotExecuted(NotExecuted::NeverSent) } else { Outcome::Unknown };
-        self.end((id, at), outcome, None, None);
+        let mut end = Some((at, outcome));
+        self.end(id, None, None, |_| end.take());
     }
 
     /// Ends all operations of a request without an answer.
     fn end_request(&mut self, id: RequestId, outcome: &Outcome) {
-        while self.requests.find(id).is_some() {
-            self.end((id, 0), outcome.clone(), None, None);
-        }
+        self.end(id, None, None, |request| request.operations().front().map(|_| (0, outcome.clone())));
     }
 
-    /// Removes the operation at a position of a request from all parts. Unless the request is about
-    /// the session, the caller gets `outcome`.
+    /// Removes operations of a request from all parts. `next` returns the position of each, with the
+    /// outcome that the caller gets unless the request is about the session.
     #[inline]
-    fn end(&mut self, (id, at): (RequestId, usize), outcome: Outcome, entry_index: Option<u64>, from: Option<Address>) {
-        let Some((role, attempts)) = self.requests.find(id).map(|of| (of.role(), of.attempts())) else { return };
-        let Some((Operation { ticket, seq, submitted, .. }, claim)) = self.requests.take(id, at) else { return };
+    fn end(
+        &mut self,
+        id: RequestId,
+        entry_index: Option<u64>,
+        from: Option<Address>,
+        mut next: impl FnMut(&Request) -> Option<(usize, Outcome)>,
+    ) {
+        let Some(request) = self.requests.find_mut(id) else { return };
+        let (role, attempts, mut ended) = (request.role(), request.attempts(), 0);
+        let mut session = if let Role::Session { client, .. } = role { self.sessions.get_mut(client) } else { None };
+        let has_completion = role.has_completion();
+        while let Some((at, outcome)) = next(request)
+            && let Some(Operation { ticket, seq, submitted, .. }) = request.take(at)
+        {
+            ended += 1;
+            session.iter_mut().for_each(|session| session.end(seq));
+            if has_completion {
+                let completion = Completion { ticket, outcome, entry_index, from, attempts, submitted };
+                self.output.complete(completion, &mut self.counters);
+            }
+        }
+        if ended == 0 {
+            return;
+        }
+        if let Some(claim) = self.requests.settle(id, ended) {
+            self.congestion.release(claim, ended);
+        }
         if !self.downloads.is_empty() {
             self.downloads.remove(id);
         }
         match role {
-            Role::Open { .. } => return self.sessions.request_ended(id),
-            Role::Update { .. } => return self.updates.ended(),
-            Role::Session { client, .. } => self.sessions.end(client, seq),
+            Role::Open { .. } => self.sessions.request_ended(id),
+            Role::Update { .. } => self.updates.ended(),
+            Role::Session { client, .. } => self.sessions.forget_if_unused(client),
             Role::Plain { .. } | Role::Admin { .. } => {}
         }
-        if let Some(claim) = claim {
-            self.congestion.release(claim);
-        }
-        self.output
-            .complete(Completion { ticket, outcome, entry_index, from, attempts, submitted }, &mut self.counters);
     }
 
     /// Ends an operation if it is held, and returns whether it was.
@@ -1510,7 +1529,27 @@ impl Client {
 
     // The life of a session.
 
-    fn request_session(&mut self, now: Instant) {
+    /// Requests a session, because none is open, or because the open one has been idle for too long.
+    #[cold]
+    fn obtain_session(&mut self, now: Instant) {
+        match self.sessions.current() {
+            Current::Opening(_) => return,
+            // The end of the last session empties the inbox, which must not hit the next session.
+            Current::Closed if self.updates.is_closing() => return,
+            Current::Closed => {}
+            // Leases may depend on the session, and only the servers know whether it has ended.
+            // [Keep-alives take effect and their answers are lost, and the client drops its locks.]
+            Current::Open(client) if self.config.session_expiry.is_some() => {
+                if !self.is_updating() {
+                    self.send_update(now, client, Fate::Lives);
+                }
+                return;
+            }
+            Current::Open(client) => {
+                self.counters.sessions_idle += 1;
+                self.lose_session(client);
+            }
+        }
         if self.config.acts_for == ActsFor::OneCaller && self.counters.sessions_opened > 0 {
             return;
         }

@@ -6,8 +6,8 @@ use thiserror::Error;
 use crate::wire::{Policy, ReplyStatus};
 use crate::{Address, Instant};
 
-/// Identifies one submitted operation until its [`Completion`]. Tickets are never reused, and later
-/// submissions have greater ones.
+/// Identifies one submitted operation until its [`Completion`]. Tickets count up, and the
+/// client's own requests take some of them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 

@@ -68,6 +68,11 @@ impl Role {
         matches!(self, Self::Session { .. } | Self::Plain { .. })
     }
 
+    /// Returns whether the application has submitted the request, and gets completions for it.
+    pub(super) const fn has_completion(self) -> bool {
+        self.is_operation() || self.is_admin()
+    }
+
     /// Returns whether this is an admin request.
     pub(super) const fn is_admin(self) -> bool {
         matches!(self, Self::Admin { .. })
@@ -226,15 +231,17 @@ impl Request {
         }
     }
 
-    /// Removes the operation at a position, with its share of the room in the windows.
+    /// Removes the operation at a position. The caller then [settles](Self::settle) the request.
     #[inline]
-    pub(super) fn take(&mut self, at: usize) -> Option<(Operation, Option<Claim>)> {
-        let count = self.operations.len();
-        let operation = if at == 0 { self.operations.pop_front() } else { self.operations.remove(at) }?;
-        if let (Role::Session { seq, .. }, Some(first)) = (&mut self.role, self.operations.front()) {
-            *seq = first.seq;
-        }
-        Some((operation, self.claim.as_mut().map(|whole| whole.take_share(count))))
+    pub(super) fn take(&mut self, at: usize) -> Option<Operation> {
+        if at == 0 { self.operations.pop_front() } else { self.operations.remove(at) }
+    }
+
+    /// Accounts for so many operations that were `taken`, and returns their room in the windows.
+    #[inline]
+    pub(super) fn settle(&mut self, taken: usize) -> Option<Claim> {
+        self.role = self.operations.front().map_or(self.role, |first| self.role.of(first));
+        self.claim.as_mut().map(|whole| whole.take_share(taken, taken + self.operations.len()))
     }
 
     /// Moves the operation at a position into a request of its own, which continues after the copies
@@ -243,18 +250,17 @@ impl Request {
         let role = self.role.of(&self.operations[at]);
         let mut own = Self::new(Instant::ZERO, role, self.kind, self.rid, Duration::ZERO, operations);
         own.copies = self.copies;
-        self.take(at).into_iter().for_each(|(operation, claim)| own.append(operation, claim));
+        own.operations.extend(self.take(at));
+        own.claim = self.settle(1);
         own
     }
 
     /// Returns the position of the operation `seq` of the session `client`.
     #[inline]
     pub(super) fn position_of(&self, client: u64, seq: u64) -> Option<usize> {
-        match self.role {
-            Role::Session { client: own, seq: first } if (own, first) == (client, seq) => Some(0),
-            Role::Session { client: own, .. } if own == client => self.operations.iter().position(|of| of.seq == seq),
-            _ => None,
-        }
+        let is_own = matches!(self.role, Role::Session { client: own, .. } if own == client);
+        let is_first = self.operations.front().filter(|_| is_own)?.seq == seq;
+        if is_first { Some(0) } else { self.operations.iter().position(|operation| operation.seq == seq) }
     }
 
     /// Returns the position of the operation that a packet with these extensions names. A matching
@@ -285,7 +291,7 @@ impl Request {
 
     /// Returns the mean room of an operation in the congestion windows.
     pub(super) fn claim(&self) -> Option<Claim> {
-        self.claim.map(|mut whole| whole.take_share(self.operations.len()))
+        self.claim.map(|mut whole| whole.take_share(1, self.operations.len()))
     }
 
     /// Returns the room of all operations in the congestion windows.

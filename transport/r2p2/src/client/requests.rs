@@ -103,7 +103,7 @@ impl Requests {
     }
 
     /// Adds an operation and its room in the windows to a request that has sent no copy.
-    #[inline]
+    #[inline(always)]
     pub(super) fn append(&mut self, id: RequestId, operation: Operation, claim: Option<Claim>) {
         let Some(request) = self.find_mut(id) else { return };
         request.append(operation, claim);
@@ -168,17 +168,17 @@ impl Requests {
         self.iter().filter_map(|(_, request)| Some((request.whole_claim()?, request.operations().len())))
     }
 
-    /// Takes the operation at a position out of its request, with its room in the windows. The
-    /// request ends with its last operation.
+    /// Accounts for so many operations that the caller has `taken` out of a request, and returns their
+    /// room in the windows. The request ends with its last operation.
     #[inline]
-    pub(super) fn take(&mut self, id: RequestId, at: usize) -> Option<(Operation, Option<Claim>)> {
+    pub(super) fn settle(&mut self, id: RequestId, taken: usize) -> Option<Claim> {
         let request = self.find_mut(id)?;
-        let (role, is_last, taken) = (request.role(), request.operations().len() == 1, request.take(at)?);
-        self.count_of(role).into_iter().for_each(|count| *count -= 1);
-        if is_last {
+        let (role, is_empty, claim) = (request.role(), request.operations().is_empty(), request.settle(taken));
+        self.count_of(role).into_iter().for_each(|count| *count -= taken);
+        if is_empty {
             self.remove(id);
         }
-        Some(taken)
+        claim
     }
 
     /// Returns a request that has only the operation at this position. An operation of a bundle
@@ -338,11 +338,16 @@ mod tests {
         id
     }
 
+    fn end(requests: &mut Requests, id: RequestId) {
+        requests.find_mut(id).unwrap().take(0);
+        requests.settle(id, 1);
+    }
+
     #[test]
     fn an_old_id_does_not_match_a_reused_slot() {
         let mut requests = Requests::new(0, 1 << 16);
         let (first, second) = (send(&mut requests, &[1]), send(&mut requests, &[2]));
-        assert!(requests.take(first, 0).is_some() && requests.take(first, 0).is_none());
+        end(&mut requests, first);
         let third = send(&mut requests, &[3]);
         assert!(requests.find(first).is_none() && requests.find_mut(first).is_none());
         assert!(requests.find(RequestId(u64::MAX)).is_none() && requests.find_ticket(Ticket(1)).is_none());
@@ -360,7 +365,7 @@ mod tests {
             for seq in order {
                 let found = requests.find_rid(5, |request| request.position_of(1, seq));
                 assert_eq!([found, requests.find_ticket(Ticket(seq))], [Some((ids[3 - seq as usize], 0)); 2]);
-                requests.take(found.unwrap().0, 0);
+                end(&mut requests, found.unwrap().0);
                 assert_eq!(requests.check(|_| false), Ok(()));
             }
             assert_eq!((requests.find_rid(5, |_| Some(0)), requests.next_timer()), (None, None));

@@ -54,9 +54,10 @@ impl Session {
 
     /// Returns whether the session has no operations, and has been unused for so long that it must
     /// be replaced before the next one.
+    #[inline]
     pub(super) fn is_idle(&self, now: Instant, config: &ClientConfig) -> bool {
-        let idle_max = config.session_expiry.map_or(config.session_idle, |own| own.min(config.session_idle));
-        self.outstanding == 0 && now.since(self.used) > idle_max
+        let idle_max = || config.session_expiry.map_or(config.session_idle, |own| own.min(config.session_idle));
+        self.outstanding == 0 && now.since(self.used) > idle_max()
     }
 
     /// Returns whether the next seq is below first-unacknowledged + `window`.
@@ -79,7 +80,8 @@ impl Session {
     }
 
     /// Records that the operation `seq` was answered or given up.
-    fn end(&mut self, seq: u64) {
+    #[inline]
+    pub(super) fn end(&mut self, seq: u64) {
         let flag = seq
             .checked_sub(self.first_unacked)
             .and_then(|offset| usize::try_from(offset).ok())
@@ -180,7 +182,7 @@ impl Sessions {
     }
 
     #[inline]
-    fn get_mut(&mut self, client: u64) -> Option<&mut Session> {
+    pub(super) fn get_mut(&mut self, client: u64) -> Option<&mut Session> {
         self.all.iter_mut().rfind(|session| session.client == client)
     }
 
@@ -218,9 +220,7 @@ impl Sessions {
         let is_open = self.current == Current::Open(client);
         if is_open {
             self.current = Current::Closed;
-            if self.get(client).is_some_and(|session| session.outstanding == 0) {
-                self.all.retain(|session| session.client != client);
-            }
+            self.forget_if_unused(client);
         }
         is_open
     }
@@ -246,13 +246,11 @@ impl Sessions {
         }
     }
 
-    /// Records the end of the operation `seq` of the session `client`. An earlier session is
-    /// forgotten with its last operation.
-    pub(super) fn end(&mut self, client: u64, seq: u64) {
-        let Some(session) = self.get_mut(client) else { return };
-        session.end(seq);
-        if session.outstanding == 0 && self.current != Current::Open(client) {
-            self.all.retain(|session| session.client != client);
+    /// Forgets the session `client` if it is an earlier one, and its last operation has ended.
+    #[inline]
+    pub(super) fn forget_if_unused(&mut self, client: u64) {
+        if self.current != Current::Open(client) {
+            self.all.retain(|session| session.client != client || session.outstanding > 0);
         }
     }
 
@@ -391,7 +389,8 @@ mod tests {
         assert_eq!((sessions.take_seq(), sessions.check([role].into_iter(), 4)), (None, Ok(())));
         assert!(sessions.check([].into_iter(), 4).is_err(), "a seq without an operation");
         assert!(!sessions.open(7, Instant::ZERO) && sessions.open(8, Instant::ZERO));
-        sessions.end(7, 1);
+        sessions.get_mut(7).unwrap().end(1);
+        sessions.forget_if_unused(7);
         assert!(sessions.get(7).is_none());
         assert!(sessions.check([role].into_iter(), 4).is_err(), "an operation without a session");
     }
