@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
 use hovercraft_bench::measure::service_time::ServiceTime;
 use hovercraft_core::service::BoxError;
@@ -250,10 +250,11 @@ impl Kv {
     }
 }
 
-/// Encodes sets by overwriting key and value in a copy of one request. That takes one allocation in
-/// place of three, and the generator may share its cores with the nodes.
+/// Encodes sets by overwriting key and value in a copy of one request. The copies share their
+/// memory, because the generator may share its cores with the nodes.
 struct Sets {
     template: Bytes,
+    memory: BytesMut,
     key_at: usize,
     value: Range<usize>,
 }
@@ -268,14 +269,15 @@ impl Sets {
         let template = encode(key(0), 0);
         let difference = |other: Bytes| template.iter().zip(other).take_while(|(own, other)| *own == other).count();
         let (key_at, value_at) = (difference(encode(vec![0; KEY.len()].into(), 0)), difference(encode(key(0), 1)));
-        Self { template, key_at, value: value_at..value_at + value_len }
+        Self { template, memory: BytesMut::with_capacity(16 << 10), key_at, value: value_at..value_at + value_len }
     }
 
-    fn encode(&self, record: u64, fill: impl FnOnce(&mut [u8])) -> Bytes {
-        let mut set = self.template.to_vec();
+    fn encode(&mut self, record: u64, fill: impl FnOnce(&mut [u8])) -> Bytes {
+        let set = &mut self.memory;
+        set.extend_from_slice(&self.template);
         number(&mut set[self.key_at..][..KEY.len()], record);
         fill(&mut set[self.value.clone()]);
-        set.into()
+        set.split().freeze()
     }
 }
 

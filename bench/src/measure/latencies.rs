@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use r2p2::Instant;
 use serde::Serialize;
 
 /// Histogram of durations of any length in nanoseconds, accurate to 0.1 %. Merging histograms loses
@@ -41,12 +42,11 @@ impl Default for Latencies {
 impl Latencies {
     /// Adds a duration.
     pub fn record(&mut self, latency: Duration) {
-        self.record_times(latency, 1);
+        self.record_times(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX), 1);
     }
 
-    /// Adds a duration so many `times`.
-    fn record_times(&mut self, latency: Duration, times: u64) {
-        let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
+    /// Adds a duration in nanoseconds so many `times`.
+    fn record_times(&mut self, nanos: u64, times: u64) {
         self.0.record_n(nanos, times).expect("the histogram grows as needed");
     }
 
@@ -93,24 +93,25 @@ impl Latencies {
 /// and end at the same time.
 #[derive(Debug, Default)]
 pub(super) struct Run {
-    latency: Duration,
+    nanos: u64,
     times: u64,
 }
 
 impl Run {
-    /// Adds a duration. If it differs from the waiting ones, `latencies` gets those.
+    /// Adds the time from `begin` to `end`. If it differs from the waiting ones, `latencies` gets those.
     #[inline]
-    pub(super) fn record(&mut self, latency: Duration, latencies: &mut Latencies) {
-        if latency != self.latency {
+    pub(super) fn record(&mut self, begin: Instant, end: Instant, latencies: &mut Latencies) {
+        let nanos = end.as_nanos().saturating_sub(begin.as_nanos());
+        if nanos != self.nanos {
             self.flush(latencies);
         }
-        (self.latency, self.times) = (latency, self.times + 1);
+        (self.nanos, self.times) = (nanos, self.times + 1);
     }
 
     /// Moves the waiting durations to `latencies`.
     pub(super) fn flush(&mut self, latencies: &mut Latencies) {
         if self.times > 0 {
-            latencies.record_times(self.latency, std::mem::take(&mut self.times));
+            latencies.record_times(self.nanos, std::mem::take(&mut self.times));
         }
     }
 }

@@ -219,6 +219,7 @@ impl Load {
     }
 
     /// Returns the next operation to submit, if one is due.
+    #[inline]
     pub fn due(&mut self, now: Instant) -> Option<Due> {
         if self.all_issued() {
             return None;
@@ -246,10 +247,11 @@ impl Load {
     }
 
     /// Reports that an operation was submitted to its client.
+    #[inline]
     pub fn submitted(&mut self, due: Due, now: Instant) -> InFlight {
         self.in_flight += 1;
         if self.counts(due.at) {
-            self.lag.record(now.since(due.at), &mut self.part.lag);
+            self.lag.record(due.at, now, &mut self.part.lag);
         }
         if let Some(arrivals) = &self.arrivals {
             let gap = arrivals.mean_gap().as_nanos() as f64 * self.plan.clients as f64;
@@ -268,6 +270,7 @@ impl Load {
     }
 
     /// Reports the end of an operation.
+    #[inline]
     pub fn ended(&mut self, operation: InFlight, now: Instant, end: End) {
         self.in_flight -= 1;
         self.free(operation.due.client);
@@ -282,13 +285,12 @@ impl Load {
             End::Refused => self.part.refused += 1,
             End::Failed => self.part.failed += 1,
         }
-        let latency = now.since(due);
-        self.from_due.record(latency, &mut self.part.from_due);
+        self.from_due.record(due, now, &mut self.part.from_due);
         if let Some(class) = operation.class {
-            self.part.classes.entry(class).or_default().record(latency);
+            self.part.classes.entry(class).or_default().record(now.since(due));
         }
-        self.from_sent.record(now.since(operation.sent), &mut self.part.from_sent);
-        self.part.samples.push(Sample { due, nanos: u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX) });
+        self.from_sent.record(operation.sent, now, &mut self.part.from_sent);
+        self.part.samples.push(Sample { due, nanos: now.as_nanos().saturating_sub(due.as_nanos()) });
     }
 
     /// Latest time for the next call of [`Load::due`], unless an operation ends earlier.

@@ -1,10 +1,9 @@
 //! One thread of the generator.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ahash::AHashMap;
 use bytes::Bytes;
 use hovercraft_core::client::{Endpoint, EndpointOutput, Obstacle, Recipient};
 use hovercraft_runtime::client::{Completion, ConnectError, Kind, NotExecuted, Outcome, SubmitError, Ticket};
@@ -55,16 +54,63 @@ struct LogicalClient {
     timeout: Instant,
     /// Whether the core may have new output.
     touched: bool,
-    waiting: AHashMap<Ticket, Waiting>,
+    waiting: Ring,
 }
 
 /// An operation that its client has not ended yet.
 struct Waiting {
     operation: InFlight,
+    /// `None` if it has neither of these requests.
+    sequel: Option<Box<Sequel>>,
+}
+
+/// The requests that an operation may still send.
+struct Sequel {
     /// Request to send after the reply.
     then: Option<(Kind, Bytes)>,
     /// The submitted request, if it is to be repeated when it was never sent.
     again: Option<(Kind, Bytes)>,
+}
+
+impl Waiting {
+    #[inline]
+    fn new(operation: InFlight, then: Option<(Kind, Bytes)>, again: Option<(Kind, Bytes)>) -> Self {
+        Self { operation, sequel: (then.is_some() || again.is_some()).then(|| Box::new(Sequel { then, again })) }
+    }
+}
+
+/// The operations of a client by their tickets, which count up. It has a slot for each ticket since
+/// the oldest operation, so the client's timeout bounds its size.
+#[derive(Default)]
+struct Ring {
+    /// Ticket of the first slot.
+    first: u64,
+    slots: VecDeque<Option<Waiting>>,
+}
+
+impl Ring {
+    /// Adds the newest operation.
+    #[inline]
+    fn insert(&mut self, ticket: Ticket, waiting: Waiting) {
+        if self.slots.is_empty() {
+            self.first = ticket.0;
+        }
+        // The client takes tickets for requests of its own too.
+        while self.first + (self.slots.len() as u64) < ticket.0 {
+            self.slots.push_back(None);
+        }
+        self.slots.push_back(Some(waiting));
+    }
+
+    #[inline]
+    fn remove(&mut self, ticket: Ticket) -> Option<Waiting> {
+        let waiting = self.slots.get_mut(ticket.0.checked_sub(self.first)? as usize)?.take();
+        while let Some(None) = self.slots.front() {
+            self.slots.pop_front();
+            self.first += 1;
+        }
+        waiting
+    }
 }
 
 impl<'a> Worker<'a> {
@@ -85,7 +131,7 @@ impl<'a> Worker<'a> {
             let seed = options.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(number);
             let (core, socket) = options.target.client(seed)?;
             setup.add_socket(socket, SocketOptions::default());
-            own.push(LogicalClient { core, timeout: Instant::FAR_FUTURE, touched: false, waiting: AHashMap::new() });
+            own.push(LogicalClient { core, timeout: Instant::FAR_FUTURE, touched: false, waiting: Ring::default() });
         }
         let guard =
             options.target.cluster().map(|client| client.guard()).transpose().map_err(ConnectError::from)?.flatten();
@@ -191,7 +237,7 @@ impl<'a> Worker<'a> {
                     Ok(ticket) => {
                         client.touched = true;
                         let operation = self.load.submitted(due, now).in_class(requests.class());
-                        client.waiting.insert(ticket, Waiting { operation, then: request.then, again });
+                        client.waiting.insert(ticket, Waiting::new(operation, request.then, again));
                     }
                     Err(SubmitError::Full { .. }) => self.load.refused(due),
                     Err(error) => return Err(GeneratorError::Submit(error)),
@@ -233,7 +279,7 @@ impl<'a> Worker<'a> {
 
     fn done(&mut self, now: Instant, index: usize, completion: Completion, requests: &mut dyn Requests) {
         let client = &mut self.clients[index];
-        let Some(Waiting { operation, then, again }) = client.waiting.remove(&completion.ticket) else { return };
+        let Some(Waiting { operation, sequel }) = client.waiting.remove(completion.ticket) else { return };
         if let Some(from) = completion.from {
             *self.replies.entry(from).or_default() += 1;
             (self.replied, self.silent_since, self.silent) = (now, None, None);
@@ -244,17 +290,18 @@ impl<'a> Worker<'a> {
                 self.silent = Some(GeneratorError::Silent { silence, obstacle });
             }
         }
-        let (next, then) = match completion.outcome {
-            Outcome::Ok(_) => (then, None),
-            Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) => (again, then),
-            _ => (None, None),
-        };
-        if let Some((kind, body)) = next
-            && let Ok(ticket) = client.core.submit(now, kind, body.clone())
-        {
-            let again = self.shared.options.repeats_unsent.then_some((kind, body));
-            client.waiting.insert(ticket, Waiting { operation, then, again });
-            return;
+        if let Some(sequel) = sequel {
+            let (next, then) = match completion.outcome {
+                Outcome::Ok(_) => (sequel.then, None),
+                Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) => (sequel.again, sequel.then),
+                _ => (None, None),
+            };
+            if let Some((kind, body)) = next
+                && let Ok(ticket) = client.core.submit(now, kind, body.clone())
+            {
+                let again = self.shared.options.repeats_unsent.then_some((kind, body));
+                return client.waiting.insert(ticket, Waiting::new(operation, then, again));
+            }
         }
         requests.ended(&Ended { sent: operation.sent(), at: now, outcome: &completion.outcome });
         let end = match completion.outcome {
