@@ -41,6 +41,8 @@ pub(super) struct Bundles {
     alone: [u8; 2],
     /// A further limit on the operations of a bundle, and the number of requests for which it holds.
     cap: (usize, u16),
+    /// Rid of the bundle that has caused the cap.
+    capped_by: u16,
 }
 
 impl Bundles {
@@ -53,6 +55,7 @@ impl Bundles {
             limits: [LIMIT_MIN; 2],
             alone: [0; 2],
             cap: (0, 0),
+            capped_by: 0,
         }
     }
 
@@ -119,8 +122,16 @@ impl Bundles {
 
     /// Records that no copy of a bundle of `sent` operations was answered. If its length is the cause,
     /// each further one of that length would wait for two timeouts too.
-    pub(super) const fn unanswered(&mut self, sent: usize) {
-        self.cap = (sent.div_ceil(2), CAPPED_FOR);
+    pub(super) const fn unanswered(&mut self, rid: u16, sent: usize) {
+        (self.cap, self.capped_by) = ((sent.div_ceil(2), CAPPED_FOR), rid);
+    }
+
+    /// Records a shared answer with `rid`. If its bundle has caused the cap, the nodes were only late.
+    /// [After a few stalls a client with a small window sends its operations one by one for minutes.]
+    pub(super) const fn shared(&mut self, rid: u16) {
+        if rid == self.capped_by {
+            self.cap.1 = 0;
+        }
     }
 
     /// Records that the first answer to a bundle of `sent` operations has covered `answered` of them.

@@ -1004,7 +1004,7 @@ impl Client {
         let count = request.operations().len();
         if count > 1 && request.timeouts() >= BUNDLE_REPEATS && request.attempts() > BUNDLE_REPEATS {
             if !request.was_answered() {
-                self.bundles.unanswered(count);
+                self.bundles.unanswered(request.rid(), count);
             }
             (1..count).rev().for_each(|at| _ = self.requests.detach(id, at));
         }
@@ -1110,7 +1110,10 @@ impl Client {
         let is_of_cluster = extensions.session.is_none() || self.is_of_cluster(extensions);
         if extensions.bundle.is_some() {
             match Items::of_packet(header, payload).filter(|_| is_of_cluster) {
-                Some(items) => self.handle_shared_answer((now, arrived), from, extensions, items, payload),
+                Some(items) => {
+                    self.bundles.shared(header.rid);
+                    self.handle_shared_answer((now, arrived), from, extensions, items, payload);
+                }
                 None => self.counters.responses_mismatched += 1,
             }
         } else if is_of_cluster

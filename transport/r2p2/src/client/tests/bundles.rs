@@ -144,13 +144,26 @@ fn a_bundle_is_repeated_once_and_then_dissolves() {
     let mut seqs = world.seqs_sent();
     seqs.dedup();
     assert_eq!(seqs, [[1], [2], [3]]);
-    world.answer_some(&first, 0..3);
-    assert_eq!(world.done().len(), 3, "the answer to the bundle still counts");
+    (0..3).for_each(|at| world.answer_some(&first, at..at + 1));
+    assert_eq!(world.done().len(), 3);
     world.submit_all(&[Kind::Write; 4]);
     // After two timeouts, the group and each node get a copy.
     let mut seqs = world.seqs_sent();
     seqs.dedup();
     assert_eq!(seqs, [[4, 5], [6, 7]], "later bundles are smaller");
+}
+
+#[test]
+fn a_late_answer_to_a_dissolved_bundle_counts_and_leaves_later_bundles_large() {
+    let mut world = World::bundling(3);
+    world.submit_all(&[Kind::Write; 3]);
+    let first = world.only_sent();
+    (0..2).for_each(|_| world.fire("retransmit request"));
+    world.sent();
+    world.answer_some(&first, 0..3);
+    assert_eq!(world.done().len(), 3);
+    world.submit_all(&[Kind::Write; 4]);
+    assert_eq!(world.seqs_sent()[0], [4, 5, 6, 7]);
 }
 
 #[test]
