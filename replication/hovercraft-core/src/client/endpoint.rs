@@ -29,6 +29,9 @@ pub struct Endpoint {
     directory: Directory,
     search: Search,
     seen: Observations,
+    /// Whether the latest output was a completion, and no question of the search is in flight. Further
+    /// completions then leave without any other work.
+    is_completing: bool,
 }
 
 /// Initial knowledge of a client about its group.
@@ -93,7 +96,7 @@ impl Endpoint {
         let probing = config.sessions.then(|| Probing { request: AdminCommand::Members.encode(), delivery });
         let config = ClientConfig { nodes: directory.addresses(), probing, direct_reads, bundle_max, ..config };
         let search = Search::new(config.sessions);
-        Self { core: Client::new(config, seed), directory, search, seen: Observations::default() }
+        Self { core: Client::new(config, seed), directory, search, seen: Observations::default(), is_completing: false }
     }
 
     /// See [`Client::submit`].
@@ -233,7 +236,17 @@ impl Endpoint {
     }
 
     /// See [`Client::poll_output`].
+    #[inline]
     pub fn poll_output(&mut self, now: Instant) -> EndpointOutput {
+        match self.is_completing.then(|| self.core.poll_completion()).flatten() {
+            Some(completion) => EndpointOutput::Done(completion),
+            None => self.advance(now),
+        }
+    }
+
+    /// Runs the search and the client core until there is an output.
+    fn advance(&mut self, now: Instant) -> EndpointOutput {
+        self.is_completing = false;
         loop {
             // A new membership changes the receivers of operations, so the search runs before the
             // client core sends.
@@ -249,6 +262,7 @@ impl Endpoint {
                     if let Some(other) =
                         self.search.take(now, completion, &mut self.core, &mut self.directory, &mut self.seen)
                     {
+                        self.is_completing = self.search.outstanding() == 0;
                         return EndpointOutput::Done(other);
                     }
                 }

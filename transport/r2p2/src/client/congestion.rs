@@ -74,7 +74,7 @@ impl Length {
     }
 }
 
-/// The room that an operation in flight has in the windows.
+/// The room that an operation in flight has in the windows, or all operations of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
     length: Length,
@@ -88,6 +88,18 @@ pub(super) struct Claim {
 impl Claim {
     pub(super) const fn length(self) -> Length {
         self.length
+    }
+
+    /// Adds the room of another operation of the same request.
+    pub(super) const fn add(&mut self, other: Self) {
+        self.bytes += other.bytes;
+    }
+
+    /// Takes the mean room of so many `operations` out of that for `all`.
+    pub(super) const fn take_share(&mut self, operations: usize, all: usize) -> Self {
+        let bytes = self.bytes * operations / all;
+        self.bytes -= bytes;
+        Self { bytes, ..*self }
     }
 }
 
@@ -227,9 +239,9 @@ impl Congestion {
         self.resume[length as usize]
     }
 
-    /// Gives room to a request that is sent now, and whose client waits for `left`.
+    /// Gives room to a request that is sent now, and whose client waits until `deadline`.
     #[inline]
-    pub(super) fn claim(&mut self, now: Instant, length: Length, len: usize, left: Duration) -> Option<Claim> {
+    pub(super) fn claim(&mut self, now: Instant, length: Length, len: usize, deadline: Instant) -> Option<Claim> {
         if !self.is_enabled {
             return None;
         }
@@ -238,7 +250,9 @@ impl Congestion {
             self.burst_ends = now + BURST;
         }
         let mut claim = Claim { length, bytes: self.cost(len), paced: Duration::ZERO, follows };
-        claim.paced = self.pacing(claim, left);
+        if length == Length::Long {
+            claim.paced = self.pacing(claim, deadline.since(now));
+        }
         self.operations += 1;
         self.bytes[length as usize] += claim.bytes;
         Some(claim)
@@ -380,10 +394,10 @@ impl Congestion {
         }
     }
 
-    /// Takes back the room of an operation that has ended.
+    /// Takes back the room of so many `operations` that have ended.
     #[inline]
-    pub(super) const fn release(&mut self, claim: Claim) {
-        self.operations -= 1;
+    pub(super) const fn release(&mut self, claim: Claim, operations: usize) {
+        self.operations -= operations;
         self.bytes[claim.length as usize] -= claim.bytes;
     }
 
@@ -404,10 +418,10 @@ impl Congestion {
         }
     }
 
-    /// Notes that an operation is sent which has `left` of its `timeout`.
+    /// Notes that an operation is sent which was `submitted` with this `timeout`.
     #[inline]
-    pub(super) fn note_wait(&mut self, left: Duration, timeout: Duration) {
-        self.has_held_long = timeout.saturating_sub(left) >= HELD_LONG.min(timeout / 4);
+    pub(super) fn note_wait(&mut self, now: Instant, submitted: Instant, timeout: Duration) {
+        self.has_held_long = submitted < now && now.since(submitted) >= HELD_LONG.min(timeout / 4);
     }
 
     /// Returns the signs of an overload that this client reports to the servers. Windows that work
@@ -433,11 +447,11 @@ impl Congestion {
         self.gave_up >= Some(since)
     }
 
-    /// Checks that the windows count exactly these claims.
-    pub(super) fn check(&self, claims: impl Iterator<Item = Claim>) -> Result<(), String> {
+    /// Checks that the windows count exactly these claims, each for so many operations.
+    pub(super) fn check(&self, claims: impl Iterator<Item = (Claim, usize)>) -> Result<(), String> {
         let (mut operations, mut bytes) = (0, [0; 2]);
-        for claim in claims {
-            operations += 1;
+        for (claim, count) in claims {
+            operations += count;
             bytes[claim.length as usize] += claim.bytes;
         }
         let stated = (self.operations, self.bytes);

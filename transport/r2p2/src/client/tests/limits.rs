@@ -75,7 +75,7 @@ fn a_session_request_cannot_be_cancelled() {
     let mut world = World::new(config());
     world.submit("a");
     let opening = world.client.sessions.opening().unwrap();
-    assert!(!world.client.cancel(world.now, opening));
+    assert!(!world.client.cancel(world.now, opening.ticket()));
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn request_length_at_the_limit_and_one_past_it() {
 
 #[test]
 fn waiting_packets_hold_operations_and_skip_retransmissions() {
-    let mut world = World::open(ClientConfig { transmits_max: 2, ..config() });
+    let mut world = World::open(ClientConfig { transmits_max: 2, congestion_control: false, ..config() });
     for _ in 0..4 {
         world.client.submit(world.now, Kind::Write, "x".into()).unwrap();
     }
@@ -101,7 +101,7 @@ fn waiting_packets_hold_operations_and_skip_retransmissions() {
     world.client.handle_timeout(world.now);
     assert_eq!(world.client.output.packets(), 2);
     assert_eq!(world.client.counters().retransmissions_skipped, 2);
-    assert!(world.client.operations.next_timer().unwrap().0 > world.now);
+    assert!(world.client.requests.next_timer().unwrap().0 > world.now);
 }
 
 #[test]

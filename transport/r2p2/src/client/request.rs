@@ -1,0 +1,629 @@
+//! One request in flight: its operations, its packets, and the state of its retransmission.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rand::Rng;
+
+use super::config::ClientConfig;
+use super::congestion::Claim;
+use super::outcome::{Kind, Ticket};
+use super::upload::{Part, Upload};
+use crate::message::{MessageHead, write_chosen_packets, write_first_packet, write_later_packets};
+use crate::rtt::RttEstimator;
+use crate::wire::{
+    self, BundleWriter, Digest, DigestKey, Extensions, MessageType, Policy, Timing, digest, write_inquiry,
+};
+use crate::{Address, Instant};
+
+/// One call of the application, or the content of a request about the session.
+#[derive(Debug)]
+pub(super) struct Operation {
+    pub(super) ticket: Ticket,
+    /// Seq in the session of its request; 0 without one.
+    pub(super) seq: u64,
+    pub(super) submitted: Instant,
+    /// Time at which the client gives the operation up.
+    pub(super) deadline: Instant,
+    pub(super) body: Bytes,
+}
+
+impl Operation {
+    /// Creates an operation without a seq.
+    pub(super) const fn new(ticket: Ticket, body: Bytes, submitted: Instant, deadline: Instant) -> Self {
+        Self { ticket, seq: 0, submitted, deadline, body }
+    }
+
+    /// Returns the time after which a held operation is too old to be sent into an overload. [Each
+    /// operation is sent just before its deadline, and none is answered in time.]
+    pub(super) const fn half_time(&self) -> Instant {
+        Instant::from_nanos(self.submitted.as_nanos().midpoint(self.deadline.as_nanos()))
+    }
+}
+
+/// Purpose and name of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Role {
+    /// Request for a session. It has no completion.
+    Open { nonce: u64 },
+    /// Update of a session. It has no completion. `number` tells it from the other updates.
+    Update { client: u64, number: u32, acknowledged: u64, closes: bool },
+    /// Operations within a session. `seq` is that of the first one that has not ended.
+    Session { client: u64, seq: u64 },
+    /// An operation without a session. `handshake`: the first packet waits for an ACK.
+    Plain { nonce: Option<u64>, handshake: bool },
+    /// Admin request to a single node. The node repeats the nonce in place of an entry index.
+    Admin { node: Address, nonce: u64 },
+}
+
+impl Role {
+    /// Returns the role that an operation of a request with this role would have alone.
+    pub(super) const fn of(self, operation: &Operation) -> Self {
+        if let Self::Session { client, .. } = self { Self::Session { client, seq: operation.seq } } else { self }
+    }
+
+    /// Returns whether the request has operations for the service.
+    pub(super) const fn is_operation(self) -> bool {
+        matches!(self, Self::Session { .. } | Self::Plain { .. })
+    }
+
+    /// Returns whether the application has submitted the request, and gets completions for it.
+    pub(super) const fn has_completion(self) -> bool {
+        self.is_operation() || self.is_admin()
+    }
+
+    /// Returns whether this is an admin request.
+    pub(super) const fn is_admin(self) -> bool {
+        matches!(self, Self::Admin { .. })
+    }
+
+    /// Returns whether this is an update of a session.
+    pub(super) const fn is_update(self) -> bool {
+        matches!(self, Self::Update { .. })
+    }
+
+    /// Returns whether the request opens, updates or uses a session.
+    pub(super) const fn has_session(self) -> bool {
+        matches!(self, Self::Open { .. } | Self::Update { .. } | Self::Session { .. })
+    }
+
+    /// Returns the nonce of a request that has no session.
+    pub(super) const fn nonce(self) -> Option<u64> {
+        match self {
+            Self::Plain { nonce, .. } => nonce,
+            Self::Admin { nonce, .. } => Some(nonce),
+            Self::Open { .. } | Self::Update { .. } | Self::Session { .. } => None,
+        }
+    }
+}
+
+/// Destination of a copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Path {
+    /// Only the node that sent the latest answer.
+    Sticky(Address),
+    /// Only this node, as a direct read.
+    Reader(Address),
+    /// The group and possibly a single node, or the node of an admin request.
+    Full,
+}
+
+/// A request that waits for its answers. A lone operation is a request of one.
+///
+/// Each copy is written from the operations that have not ended. So no copy has an operation that
+/// was given up, and copies have the same bytes until an operation ends.
+#[derive(Debug)]
+pub(super) struct Request {
+    role: Role,
+    kind: Kind,
+    rid: u16,
+    /// The operations that have not ended, by rising ticket and seq.
+    operations: VecDeque<Operation>,
+    /// Whether any operation of the request was answered.
+    was_answered: bool,
+    /// Digest of the body, computed for the first multi-packet copy.
+    digest: Option<Digest>,
+    upload: Option<Box<Upload>>,
+    /// Time at which the first packet of an answer has arrived.
+    answer_began: Option<Instant>,
+    /// The room of all operations in the congestion windows, if they need any.
+    claim: Option<Claim>,
+    copies: Copies,
+}
+
+/// When and where the copies of a request were sent.
+#[derive(Clone, Copy, Debug)]
+struct Copies {
+    first_sent: Instant,
+    /// Time at which the caller has taken the first packet, which may be long after `first_sent`.
+    left: Instant,
+    /// Time at which the latest copy was sent.
+    last_sent: Instant,
+    /// Time at which the next copy is due.
+    retry_at: Instant,
+    attempts: u32,
+    timeouts: u32,
+    /// Current retransmission timeout, without jitter.
+    wait: Duration,
+    /// Destination of the latest copy.
+    path: Path,
+    to_each: bool,
+    to_group: bool,
+    was_direct: bool,
+    is_backing_off: bool,
+    is_released: bool,
+}
+
+impl Request {
+    /// Creates a request whose first retransmission timeout is `wait`. `operations` is empty.
+    pub(super) const fn new(
+        now: Instant,
+        role: Role,
+        kind: Kind,
+        rid: u16,
+        wait: Duration,
+        operations: VecDeque<Operation>,
+    ) -> Self {
+        Self {
+            role,
+            kind,
+            rid,
+            operations,
+            was_answered: false,
+            digest: None,
+            upload: None,
+            answer_began: None,
+            claim: None,
+            copies: Copies {
+                first_sent: now,
+                left: now,
+                last_sent: now,
+                retry_at: Instant::FAR_FUTURE,
+                attempts: 0,
+                timeouts: 0,
+                wait,
+                path: Path::Full,
+                to_each: false,
+                to_group: false,
+                was_direct: false,
+                is_backing_off: false,
+                is_released: false,
+            },
+        }
+    }
+
+    pub(super) const fn role(&self) -> Role {
+        self.role
+    }
+
+    pub(super) const fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    pub(super) const fn rid(&self) -> u16 {
+        self.rid
+    }
+
+    /// Returns the operations that have not ended.
+    pub(super) const fn operations(&self) -> &VecDeque<Operation> {
+        &self.operations
+    }
+
+    pub(super) fn into_operations(self) -> VecDeque<Operation> {
+        self.operations
+    }
+
+    /// Returns whether the items of a bundle can state a later operation with `role`.
+    #[inline]
+    pub(super) fn can_name(&self, role: Role) -> bool {
+        matches!((self.role, role), (Role::Session { client: own, seq: first }, Role::Session { client, seq })
+            if client == own && seq - first <= u16::MAX.into())
+    }
+
+    /// Adds an operation, and its room in the windows.
+    #[inline]
+    pub(super) fn append(&mut self, operation: Operation, claim: Option<Claim>) {
+        self.operations.push_back(operation);
+        match (&mut self.claim, claim) {
+            (Some(whole), Some(claim)) => whole.add(claim),
+            _ => self.claim = claim,
+        }
+    }
+
+    /// Removes the operation at a position. The caller then [settles](Self::settle) the request.
+    #[inline]
+    pub(super) fn take(&mut self, at: usize) -> Option<Operation> {
+        if at == 0 { self.operations.pop_front() } else { self.operations.remove(at) }
+    }
+
+    /// Accounts for so many operations that were `taken`, and returns their room in the windows.
+    #[inline]
+    pub(super) fn settle(&mut self, taken: usize) -> Option<Claim> {
+        self.role = self.operations.front().map_or(self.role, |first| self.role.of(first));
+        self.claim.as_mut().map(|whole| whole.take_share(taken, taken + self.operations.len()))
+    }
+
+    /// Moves the operation at a position into a request of its own, which continues after the copies
+    /// of this one. `operations` is empty.
+    pub(super) fn detach(&mut self, at: usize, operations: VecDeque<Operation>) -> Self {
+        let role = self.role.of(&self.operations[at]);
+        let mut own = Self::new(Instant::ZERO, role, self.kind, self.rid, Duration::ZERO, operations);
+        own.copies = self.copies;
+        own.operations.extend(self.take(at));
+        own.claim = self.settle(1);
+        own
+    }
+
+    /// Returns the position of the operation `seq` of the session `client`.
+    #[inline]
+    pub(super) fn position_of(&self, client: u64, seq: u64) -> Option<usize> {
+        let is_own = matches!(self.role, Role::Session { client: own, .. } if own == client);
+        let is_first = self.operations.front().filter(|_| is_own)?.seq == seq;
+        if is_first { Some(0) } else { self.operations.iter().position(|operation| operation.seq == seq) }
+    }
+
+    /// Returns the position of the operation that a packet with these extensions names. A matching
+    /// rid is not enough: rids recur, so an attacker can have recorded an answer for each rid.
+    #[inline]
+    pub(super) fn position_named(&self, packet: &Extensions) -> Option<usize> {
+        let is_named = match (self.role, packet.session) {
+            (Role::Plain { nonce: None, .. }, None) => true,
+            (role, None) => role.nonce().is_some_and(|nonce| packet.entry_index == Some(nonce)),
+            (Role::Open { nonce }, Some(session)) => session.seq == nonce,
+            (Role::Update { client, number, .. }, Some(session)) => {
+                session == wire::Session { client, seq: 0, first_unacked: number.into() }
+            }
+            (_, Some(session)) => return self.position_of(session.client, session.seq),
+        };
+        is_named.then_some(0)
+    }
+
+    /// Returns the earliest deadline of the operations.
+    pub(super) fn deadline(&self) -> Instant {
+        self.operations.iter().fold(Instant::FAR_FUTURE, |earliest, operation| earliest.min(operation.deadline))
+    }
+
+    /// Returns the time at which the first copy was sent.
+    pub(super) const fn first_sent(&self) -> Instant {
+        self.copies.first_sent
+    }
+
+    /// Returns the mean room of an operation in the congestion windows.
+    pub(super) fn claim(&self) -> Option<Claim> {
+        self.claim.map(|mut whole| whole.take_share(1, self.operations.len()))
+    }
+
+    /// Returns the room of all operations in the congestion windows.
+    pub(super) const fn whole_claim(&self) -> Option<Claim> {
+        self.claim
+    }
+
+    /// Returns whether any operation of the request was answered.
+    pub(super) const fn was_answered(&self) -> bool {
+        self.was_answered
+    }
+
+    pub(super) const fn set_answered(&mut self) {
+        self.was_answered = true;
+    }
+
+    /// Returns the time at which the caller has taken the first packet.
+    pub(super) const fn left(&self) -> Instant {
+        self.copies.left
+    }
+
+    pub(super) const fn set_left(&mut self, now: Instant) {
+        self.copies.left = now;
+    }
+
+    /// Returns the time at which the latest copy was sent.
+    pub(super) const fn last_sent(&self) -> Instant {
+        self.copies.last_sent
+    }
+
+    /// Records the arrival of a packet of an answer, and returns the arrival of the first one.
+    pub(super) fn note_answer(&mut self, arrived: Instant) -> Instant {
+        *self.answer_began.get_or_insert(arrived)
+    }
+
+    /// Returns the number of copies sent.
+    pub(super) const fn attempts(&self) -> u32 {
+        self.copies.attempts
+    }
+
+    /// Returns the repetitions of a request that was sent with a session and in several packets.
+    pub(super) fn upload(&self) -> Option<&Upload> {
+        self.upload.as_deref()
+    }
+
+    pub(super) fn upload_mut(&mut self) -> Option<&mut Upload> {
+        self.upload.as_deref_mut()
+    }
+
+    /// Returns the number of timeouts without an answer.
+    pub(super) const fn timeouts(&self) -> u32 {
+        self.copies.timeouts
+    }
+
+    /// Returns the current retransmission timeout, without jitter.
+    pub(super) const fn wait(&self) -> Duration {
+        self.copies.wait
+    }
+
+    /// Returns the destination of the latest copy.
+    pub(super) const fn path(&self) -> Path {
+        self.copies.path
+    }
+
+    /// Returns whether the first copy went to each node, beside the group.
+    pub(super) const fn went_to_each(&self) -> bool {
+        self.copies.to_each
+    }
+
+    /// Returns whether further copies must go to the group, because the request has timed out or
+    /// got a NOT LEADER reply.
+    pub(super) const fn needs_group(&self) -> bool {
+        self.copies.to_group
+    }
+
+    /// Returns whether any copy was sent as a direct read.
+    pub(super) const fn was_direct(&self) -> bool {
+        self.copies.was_direct
+    }
+
+    /// Returns whether a DROP or NOT LEADER reply arrived after the latest copy. The request's
+    /// timer then means a retry, not a missing answer.
+    pub(super) const fn is_backing_off(&self) -> bool {
+        self.copies.is_backing_off
+    }
+
+    /// Returns whether the request's timer means a copy that was withheld at the latest timeout.
+    pub(super) const fn is_released(&self) -> bool {
+        self.copies.is_released
+    }
+
+    /// Makes the copy that was withheld due at `now`, unless a DROP has delayed it since.
+    pub(super) const fn release(&mut self, now: Instant) {
+        if !self.copies.is_backing_off {
+            (self.copies.is_released, self.copies.retry_at) = (true, now);
+        }
+    }
+
+    /// Returns the round-trip time that an answer at `now` shows. There is none if the answer may
+    /// belong to another copy (Karn's algorithm), or if the request is no ordinary one.
+    ///
+    /// Packets that an ACK has asked for are no other copy. [Each long request loses a packet, so the
+    /// timeout only ever doubles.]
+    pub(super) fn round_trip(&self, now: Instant) -> Option<Duration> {
+        let is_one_copy = self.copies.attempts == 1 || self.upload.is_some() && self.copies.timeouts == 0;
+        let is_sample = is_one_copy && !self.copies.is_backing_off && !self.role.is_admin() && !self.role.is_update();
+        is_sample.then(|| now.since(self.copies.first_sent))
+    }
+
+    /// Emits the packets of a copy. `cluster` is 0 while the id of the cluster is not known.
+    ///
+    /// Of a multi-packet request without a session only the first packet is emitted. The others
+    /// follow in [`write_remainder`](Self::write_remainder).
+    #[inline]
+    pub(super) fn write_copy(
+        &mut self,
+        (now, part, path): (Instant, Part, Path),
+        (session, timing): (Option<wire::Session>, Option<Timing>),
+        cluster: u64,
+        (config, items): (&ClientConfig, &mut BundleWriter),
+        emit: &mut impl FnMut(Bytes),
+    ) {
+        let admin = self.role.is_admin();
+        let cluster = Some(cluster).filter(|cluster| *cluster != 0 && session.is_some());
+        let entry_index = self.role.nonce();
+        let mut head = MessageHead {
+            kind: MessageType::Request,
+            policy: if admin || matches!(path, Path::Reader(_)) { Policy::Fixed } else { self.policy(config) },
+            rid: self.rid,
+            extensions: Extensions { session, timing, entry_index, admin, cluster, ..Extensions::default() },
+        };
+        let body = if self.operations.len() == 1 {
+            &self.operations[0].body[..]
+        } else {
+            items.clear();
+            let has_all = self.operations.iter().all(|of| items.push((self.rid, of.seq), None, &of.body, usize::MAX));
+            head.extensions.bundle = Some(items.count());
+            let len = head.extensions.header_len() + items.as_bytes().len();
+            verify!(has_all && len <= config.packet_max, "a bundle fits one packet, and has {len} bytes");
+            items.as_bytes()
+        };
+        let has_several_packets = head.extensions.header_len() + body.len() > config.packet_max;
+        let written = match &mut self.role {
+            Role::Plain { handshake, .. } if has_several_packets => {
+                *handshake = true;
+                write_first_packet(&head, body, config.packet_max, emit)
+            }
+            _ => {
+                if has_several_packets {
+                    let name = session.map(|session| (session.client, session.seq));
+                    head.extensions.no_handshake = true;
+                    head.extensions.digest =
+                        Some(*self.digest.get_or_insert_with(|| digest(&DigestKey::default(), name, body)));
+                }
+                let packet_max = config.packet_max;
+                match &mut self.upload {
+                    Some(upload) => {
+                        let (chosen, inquires) = upload.take(now, part);
+                        let written = write_chosen_packets(&head, body, packet_max, chosen.iter().copied(), emit);
+                        if inquires {
+                            emit(write_inquiry(&head, now, upload.packets()));
+                        }
+                        written.map(drop)
+                    }
+                    None => write_chosen_packets(&head, body, packet_max, 0..u16::MAX, emit).map(|packets| {
+                        if packets > 1 && matches!(self.role, Role::Session { .. }) {
+                            self.upload = Some(Box::new(Upload::new(now, packets)));
+                        }
+                    }),
+                }
+            }
+        };
+        verify!(written.is_ok(), "a body within request_max fits into the packets: {written:?}");
+    }
+
+    /// Emits all packets but the first, after a server has acknowledged the first. Returns `false`
+    /// if the request waits for no ACK.
+    pub(super) fn write_remainder(&mut self, config: &ClientConfig, emit: &mut impl FnMut(Bytes)) -> bool {
+        let Role::Plain { nonce, handshake: true } = self.role else { return false };
+        self.role = Role::Plain { nonce, handshake: false };
+        let extensions = Extensions { entry_index: nonce, ..Extensions::default() };
+        let head = MessageHead { kind: MessageType::Request, policy: self.policy(config), rid: self.rid, extensions };
+        let written = write_later_packets(&head, &self.operations[0].body, config.packet_max, emit);
+        verify!(written.is_ok(), "the first packet was written with the same limits: {written:?}");
+        true
+    }
+
+    fn policy(&self, config: &ClientConfig) -> Policy {
+        config.policy.unwrap_or(self.kind.policy())
+    }
+
+    /// Records that a copy was sent on `path`, and whether it also went to each node.
+    pub(super) const fn sent(&mut self, now: Instant, path: Path, to_each: bool) {
+        (self.copies.last_sent, self.copies.path) = (now, path);
+        self.copies.to_each |= to_each;
+        self.copies.was_direct |= matches!(path, Path::Reader(_));
+        (self.copies.is_backing_off, self.copies.is_released) = (false, false);
+        self.copies.attempts = self.copies.attempts.saturating_add(1);
+    }
+
+    /// Records that the latest copy got no answer, and doubles the retransmission timeout.
+    pub(super) fn timed_out(&mut self, rtt: &mut RttEstimator) {
+        if !self.role.is_admin() && !self.role.is_update() {
+            rtt.timed_out(self.copies.wait);
+        }
+        self.copies.wait = rtt.doubled(self.copies.wait);
+        self.copies.timeouts = self.copies.timeouts.saturating_add(1);
+        self.copies.to_group = true;
+    }
+
+    /// Records a DROP, and doubles the time until the next copy.
+    pub(super) fn dropped(&mut self, rtt: &RttEstimator) {
+        self.copies.is_backing_off = true;
+        self.copies.wait = rtt.doubled(self.copies.wait);
+    }
+
+    /// Records a NOT LEADER reply. Returns the node that was wrongly taken for the leader, or `None`
+    /// if the reply changes nothing, because the group has the request or a retry is scheduled.
+    pub(super) const fn missed_leader(&mut self) -> Option<Address> {
+        self.answer_began = None;
+        let (Path::Sticky(node), false) = (self.copies.path, self.copies.is_backing_off) else { return None };
+        (self.copies.is_backing_off, self.copies.to_group) = (true, true);
+        Some(node)
+    }
+
+    /// Reduces the retransmission timeout to at most `wait`.
+    pub(super) fn limit_wait(&mut self, wait: Duration) {
+        self.copies.wait = self.copies.wait.min(wait);
+    }
+
+    /// Makes the next copy due after `wait` and a jitter of up to a quarter of it. A request without a
+    /// session is never retransmitted.
+    pub(super) fn retry_after(&mut self, now: Instant, wait: Duration, rng: &mut impl Rng) {
+        let jitter = wait / 4 * rng.random_range(0..1024) / 1024;
+        if !matches!(self.role, Role::Plain { .. }) {
+            self.copies.retry_at = now + wait + jitter;
+        }
+    }
+
+    /// Returns the time for the request's timer: that of the next copy, or an earlier deadline.
+    pub(super) fn wake_time(&self) -> Instant {
+        self.copies.retry_at.min(self.deadline())
+    }
+
+    /// Says what the client does when the request's timer fires at `at`.
+    pub(super) fn timer_reason(&self, at: Instant) -> &'static str {
+        match self.role {
+            _ if at < self.copies.retry_at => "give up operation",
+            _ if self.copies.is_backing_off => "retry after refusal",
+            Role::Open { .. } | Role::Update { .. } => "retransmit session request",
+            Role::Session { .. } | Role::Plain { .. } | Role::Admin { .. } => "retransmit request",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use rand::SeedableRng;
+    use rand::rngs::SmallRng;
+
+    use super::*;
+
+    const NODE: Address = Address::v4(Ipv4Addr::LOCALHOST, 1);
+    const WAIT: Duration = Duration::from_millis(20);
+    const PLAIN: Role = Role::Plain { nonce: None, handshake: false };
+    const IN_SESSION: Role = Role::Session { client: 1, seq: 1 };
+
+    fn started(role: Role, len: usize) -> Request {
+        let mut request = Request::new(Instant::ZERO, role, Kind::Write, 7, WAIT, VecDeque::new());
+        request.append(Operation::new(Ticket(1), vec![0; len].into(), Instant::ZERO, Instant::ZERO + 10 * WAIT), None);
+        request
+    }
+
+    #[test]
+    fn only_the_answer_to_a_single_copy_gives_a_round_trip() {
+        let (mut request, now) = (started(IN_SESSION, 1), Instant::ZERO + WAIT);
+        request.sent(Instant::ZERO, Path::Full, false);
+        assert_eq!(request.round_trip(now), Some(WAIT));
+        request.dropped(&RttEstimator::new(WAIT, WAIT, 10 * WAIT));
+        assert_eq!((request.round_trip(now), request.wait()), (None, 2 * WAIT));
+        request.sent(Instant::ZERO, Path::Full, false);
+        assert_eq!(request.round_trip(now), None);
+    }
+
+    #[test]
+    fn packets_that_an_ack_has_asked_for_leave_the_round_trip_measurable() {
+        let (mut request, now) = (started(IN_SESSION, 4000), Instant::ZERO + WAIT);
+        request.upload = Some(Box::new(Upload::new(Instant::ZERO, 3)));
+        (0..2).for_each(|_| request.sent(Instant::ZERO, Path::Full, false));
+        assert_eq!(request.round_trip(now), Some(WAIT));
+        request.timed_out(&mut RttEstimator::new(WAIT, WAIT, 10 * WAIT));
+        assert_eq!(request.round_trip(now), None);
+    }
+
+    #[test]
+    fn not_leader_counts_once_and_only_for_a_copy_to_a_single_node() {
+        let mut request = started(IN_SESSION, 1);
+        request.sent(Instant::ZERO, Path::Sticky(NODE), false);
+        assert_eq!([request.missed_leader(), request.missed_leader()], [Some(NODE), None]);
+        assert!(request.needs_group());
+        request.sent(Instant::ZERO, Path::Full, false);
+        assert_eq!(request.missed_leader(), None);
+    }
+
+    #[test]
+    fn a_long_request_without_a_session_waits_for_one_ack() {
+        let (mut request, config, mut packets) = (started(PLAIN, 4000), ClientConfig::default(), Vec::new());
+        request.write_copy(
+            (Instant::ZERO, Part::Whole, Path::Full),
+            (None, None),
+            0,
+            (&config, &mut BundleWriter::default()),
+            &mut |packet| packets.push(packet),
+        );
+        assert_eq!(packets.len(), 1);
+        assert!(request.write_remainder(&config, &mut |packet| packets.push(packet)));
+        assert!(packets.iter().map(Bytes::len).sum::<usize>() > 4000);
+        assert!(!request.write_remainder(&config, &mut |_| panic!("the packets were sent twice")));
+    }
+
+    #[test]
+    fn the_timer_fires_by_the_deadline() {
+        let mut rng = SmallRng::seed_from_u64(1);
+        let mut wake = |role, wait| {
+            let mut request = started(role, 1);
+            request.retry_after(Instant::ZERO, wait, &mut rng);
+            request.wake_time().since(Instant::ZERO)
+        };
+        assert!((WAIT..WAIT * 5 / 4).contains(&wake(IN_SESSION, WAIT)));
+        assert_eq!(wake(IN_SESSION, 20 * WAIT), 10 * WAIT);
+        assert_eq!(wake(PLAIN, WAIT), 10 * WAIT, "a request without a session is not retransmitted");
+    }
+}
