@@ -191,7 +191,6 @@ mod following;
 mod forgers;
 mod forgetful;
 mod introductions;
-mod known_failures;
 mod leaders;
 mod leases;
 mod long_messages;
