@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use super::config::ClientConfig;
 use super::congestion::Length;
 use super::outcome::Kind;
+use super::request::Request;
 use super::requests::RequestId;
 use crate::wire::ITEM_LEN;
 
@@ -19,6 +20,10 @@ const ALONE_FOR: u8 = 32;
 
 /// Number of requests for which bundles stay smaller than one that got no answer.
 const CAPPED_FOR: u16 = 1024;
+
+/// Number of timeouts after which a bundle is still retransmitted as a whole, if the nodes have
+/// answered one of its length. They may have lowered their limit since.
+const KNOWN_LENGTH_TIMEOUTS: u32 = 3;
 
 /// The requests that wait for the end of the caller's turn, and the size of bundles.
 ///
@@ -43,6 +48,8 @@ pub(super) struct Bundles {
     cap: (usize, u16),
     /// Rid of the bundle that has caused the cap.
     capped_by: u16,
+    /// Bytes of the longest bundle that the nodes have answered since the latest one that they have not.
+    taken_len: usize,
 }
 
 impl Bundles {
@@ -56,6 +63,7 @@ impl Bundles {
             alone: [0; 2],
             cap: (0, 0),
             capped_by: 0,
+            taken_len: 0,
         }
     }
 
@@ -120,10 +128,24 @@ impl Bundles {
         self.limits[kind].min(config.bundle_max).min(if self.cap.1 > 0 { self.cap.0 } else { usize::MAX })
     }
 
+    /// Returns whether a request whose timer fires is a bundle that must dissolve. The nodes may be
+    /// unable to take it, for example because it exceeds their limit.
+    ///
+    /// A known length more likely means a stall, which must not cause a copy for each operation.
+    pub(super) fn dissolves(&self, request: &Request) -> bool {
+        let timeouts = || if len_of(request) <= self.taken_len { KNOWN_LENGTH_TIMEOUTS } else { 1 };
+        request.operations().len() > 1 && request.attempts() > 1 && request.timeouts() >= timeouts()
+    }
+
+    /// Records that the nodes have answered an operation of this bundle.
+    pub(super) fn taken(&mut self, bundle: &Request) {
+        self.taken_len = self.taken_len.max(len_of(bundle));
+    }
+
     /// Records that no copy of a bundle of `sent` operations was answered. If its length is the cause,
     /// each further one of that length would wait for two timeouts too.
     pub(super) const fn unanswered(&mut self, rid: u16, sent: usize) {
-        (self.cap, self.capped_by) = ((sent.div_ceil(2), CAPPED_FOR), rid);
+        (self.cap, self.capped_by, self.taken_len) = ((sent.div_ceil(2), CAPPED_FOR), rid, 0);
     }
 
     /// Records a shared answer with `rid`. If its bundle has caused the cap, the nodes were only late.
@@ -145,6 +167,11 @@ impl Bundles {
             self.alone[kind as usize] = ALONE_FOR;
         }
     }
+}
+
+/// Returns the bytes of the items of a bundle.
+fn len_of(bundle: &Request) -> usize {
+    bundle.operations().iter().map(|operation| ITEM_LEN + operation.body.len()).sum()
 }
 
 /// Returns the bytes that the items of a bundle may have.

@@ -83,9 +83,6 @@ const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
 /// Longest pause between two rounds of a long request. The servers forget its packets after 1 s.
 const ROUND_PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// Number of times that a bundle is retransmitted as a whole after a timeout.
-const BUNDLE_REPEATS: u32 = 1;
-
 /// Client endpoint without I/O.
 ///
 /// # Contract
@@ -1000,9 +997,8 @@ impl Client {
         // whether any is lost.
         let is_short = request.claim().is_some_and(|claim| claim.length() == Length::Short);
         let is_withheld = is_short && request.timeouts() == 0 && !is_overtaken && !is_oldest;
-        // The servers may be unable to take the bundle, for example because it exceeds their limit.
-        let count = request.operations().len();
-        if count > 1 && request.timeouts() >= BUNDLE_REPEATS && request.attempts() > BUNDLE_REPEATS {
+        if self.bundles.dissolves(request) {
+            let count = request.operations().len();
             if !request.was_answered() {
                 self.bundles.unanswered(request.rid(), count);
             }
@@ -1188,6 +1184,7 @@ impl Client {
     fn note_answered(&mut self, id: RequestId, answered: usize) {
         let Some(request) = self.requests.find_mut(id) else { return };
         if request.operations().len() > 1 && !request.was_answered() {
+            self.bundles.taken(request);
             self.bundles.answered(request.kind(), request.operations().len(), answered);
         }
         request.set_answered();

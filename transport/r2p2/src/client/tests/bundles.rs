@@ -154,6 +154,21 @@ fn a_bundle_is_repeated_once_and_then_dissolves() {
 }
 
 #[test]
+fn a_bundle_of_a_length_that_was_answered_dissolves_only_at_its_fourth_timeout() {
+    let mut world = World::bundling(2);
+    world.submit_all(&[Kind::Write; 2]);
+    let first = world.only_sent();
+    world.answer_some(&first, 0..2);
+    world.submit_all(&[Kind::Write; 2]);
+    world.sent();
+    let sizes = [(); 4].map(|()| {
+        world.fire("retransmit request");
+        world.seqs_sent()[0].len()
+    });
+    assert_eq!(sizes, [2, 2, 2, 1]);
+}
+
+#[test]
 fn a_late_answer_to_a_dissolved_bundle_counts_and_leaves_later_bundles_large() {
     let mut world = World::bundling(3);
     world.submit_all(&[Kind::Write; 3]);
