@@ -50,7 +50,7 @@ impl Rows {
 /// with the earlier changes.
 fn delete_while_shared(table: &mut Table<u64, u64>, key: u64) {
     let further = KEYS..KEYS + SHARED_FROM;
-    further.clone().for_each(|key| _ = table.put(&key, &key));
+    further.clone().for_each(|key| table.put(&key, &key));
     let clone = table.clone();
     table.delete(&key);
     drop(clone);

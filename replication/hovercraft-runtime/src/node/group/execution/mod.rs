@@ -240,7 +240,7 @@ mod tests {
             backlog.push((Work::Answer { request }, None));
         }
         assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_ANSWERS_MAX, 1));
-        let committed = hovercraft_core::applier::Committed {
+        let committed = Committed {
             part: hovercraft_core::applier::Part::WHOLE,
             index: 1,
             entry: hovercraft_core::log::entry::Entry::term_start(),
