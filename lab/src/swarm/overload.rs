@@ -7,7 +7,7 @@
 //! |---|---|
 //! | a lone client sends one operation after the other | never pause |
 //! | that client submits a burst | send no more than a new client would |
-//! | all clients offer a multiple of the peak | bring goodput, latency and shares within bounds |
+//! | all clients offer a multiple of the peak | keep answering, and bring goodput, latency and shares within bounds |
 //! | they offer at most a third of the peak | bring all followers up to date, and then be back to normal soon |
 //! | all steps | keep the leader and all sessions, and send no operation that ends as not executed |
 
@@ -36,6 +36,10 @@ const ADAPTATION_MAX: Duration = Duration::from_secs(8);
 const INTERVAL: Duration = Duration::from_millis(600);
 /// Time after which clients give up. It is far above the bound for the latency.
 const GIVE_UP: Duration = Duration::from_millis(600);
+
+/// Number of datagrams that a client may send before it learns of an overload: its first window of 32
+/// requests, and the copies of one.
+const FIRST_DATAGRAMS: u32 = 48;
 /// Expiry time of sessions that clients keep alive.
 const OWN_EXPIRY: Duration = Duration::from_secs(1);
 /// Minimum goodput, as a share of the peak.
@@ -225,14 +229,21 @@ impl Overload {
             flows
                 .push(Flow { len: if setup.len < LONG { LONG } else { SHORT }, ..setup.flow(Pace::Rate(BESIDE_RATE)) });
         }
-        let end = experiment.offer(&flows, ADAPTATION_MIN).start + ADAPTATION_MAX;
+        let began = experiment.offer(&flows, ADAPTATION_MIN).start;
+        let end = began + ADAPTATION_MAX;
+        // A node must read what clients have sent before its first signal, also if they have given up.
+        let is_read_at = began + GIVE_UP + setup.datagram_time * FIRST_DATAGRAMS * setup.world.clients as u32;
         loop {
             let span = experiment.offer(&flows, INTERVAL);
             let beside = flows.get(1).map(|_| experiment.measure(&span, 1));
-            match self.judge(setup, peak, &experiment.measure(&span, 0), beside) {
+            let measured = experiment.measure(&span, 0);
+            require(measured.answered() > 0 || span.end < is_read_at, || {
+                format!("no operation is answered for {INTERVAL:?}: {measured}")
+            })?;
+            match self.judge(setup, peak, &measured, beside) {
                 Ok(()) => break,
                 Err(_) if span.end < end && experiment.world().violation().is_none() => {}
-                Err(what) => return Err(format!("after {ADAPTATION_MAX:?} {what}: {}", experiment.measure(&span, 0))),
+                Err(what) => return Err(format!("after {ADAPTATION_MAX:?} {what}: {measured}")),
             }
         }
         let (light, prompt) = (setup.flow(Pace::Rate(self.light(peak))), setup.prompt() + self.operation_time() * 4);
