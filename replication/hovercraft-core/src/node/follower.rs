@@ -574,7 +574,8 @@ impl Follower {
         if !self.term.ack_due && !is_report_due && gaps.is_empty() {
             return;
         }
-        let Some(leader) = raft.other_leader() else {
+        // An old copy may have stored entries before it was refused, and must not count for them.
+        let Some(leader) = raft.other_leader().filter(|_| peers.old_copy().is_none()) else {
             // The next leader rebuilds the queues of the repliers from its log.
             self.forget_reports();
             return;
@@ -886,6 +887,21 @@ mod tests {
         assert_eq!(take(&mut parts, &mut follower, append(0, blanks(1))), 0);
         parts.persist();
         assert_eq!(take(&mut parts, &mut follower, append(1, blanks(1))), 1);
+    }
+
+    #[test]
+    fn an_old_copy_sends_no_acknowledgement_that_was_due() {
+        let old: fn(&mut NodeConfig) =
+            |config| config.old_copy = Some(crate::config::OldCopy { by: NodeId(3), stored: 9 });
+        for (configure, acks) in [(old, 0), (|_| {}, 1)] {
+            let (mut parts, mut follower) = following(configure);
+            take(&mut parts, &mut follower, append(0, blanks(1)));
+            parts.sent();
+            follower.owe_ack();
+            let (time, load) = (Timekeeper::new(&parts.config), Load::new(START, member(1)));
+            follower.acknowledge(START, &parts.replica, &parts.peers, &parts.execution, &time, &load, &mut parts.out);
+            assert_eq!(parts.sent().len(), acks);
+        }
     }
 
     #[test]

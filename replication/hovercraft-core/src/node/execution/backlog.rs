@@ -52,6 +52,8 @@ pub(crate) struct Backlog {
     /// is often idle.
     pace: u64,
     queue: StandingQueue,
+    /// Whether the applier has finished all rounds at some time since the latest mark was decided.
+    has_caught_up: bool,
     /// Number of the latest requests that have met the queue, by client key and in all.
     shares: (BTreeMap<u32, u32>, u32),
 }
@@ -79,6 +81,7 @@ impl Backlog {
             executed: (Instant::ZERO, 0),
             pace: 0,
             queue: StandingQueue::default(),
+            has_caught_up: false,
             shares: Default::default(),
         }
     }
@@ -111,6 +114,7 @@ impl Backlog {
             self.executed = (now, round.until);
             self.rounds.pop_front();
         }
+        self.has_caught_up |= self.rounds.is_empty();
         let (count, took) = (self.executed.1 - before, now.as_nanos().saturating_sub(began.as_nanos()));
         let mean = (self.pace * PACE_OVER.saturating_sub(count) + took) / count.max(PACE_OVER);
         if count > 0 {
@@ -148,6 +152,10 @@ impl Backlog {
     /// not show that the queue has drained.
     #[inline]
     pub(crate) fn mark(&mut self, now: Instant, request: &RequestHead, queued: Instant, has_passed: bool) -> Mark {
+        // As in CoDel, a queue that has been empty does not stand, even if no request has met it so.
+        if std::mem::take(&mut self.has_caught_up) && now.since(queued) <= TARGET_DELAY && !has_passed {
+            self.queue = StandingQueue::default();
+        }
         let wait = now.since(queued) + self.wait(now);
         if has_passed && wait <= TARGET_DELAY {
             return Mark::NONE;
@@ -218,6 +226,21 @@ mod tests {
                 |key| backlog.mark(at(100), &RequestHead { key, ..RequestHead::NONE }, START, false) != Mark::NONE;
             let rounds = (0..1000).filter(|_| (1..period).all(|_| is_marked(1)) && is_marked(2));
             assert_eq!(rounds.count(), marked);
+        }
+    }
+
+    #[test]
+    fn a_service_that_catches_up_between_two_requests_has_no_standing_queue() {
+        for (applied, is_marked) in [(1, true), (2, false)] {
+            let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
+            let order = |backlog: &mut Backlog, index, now| {
+                backlog.add(BUSY);
+                backlog.end_round(at(now), Some(index), 0);
+                backlog.mark(at(now + 5), &RequestHead::NONE, at(now + 5), false) != Mark::NONE
+            };
+            assert!(!order(&mut backlog, 1, 0) && !order(&mut backlog, 2, 5));
+            backlog.applied(at(50), applied);
+            assert_eq!(order(&mut backlog, 3, 60), is_marked);
         }
     }
 

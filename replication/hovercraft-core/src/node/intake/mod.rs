@@ -47,8 +47,32 @@ pub(super) struct Intake {
     forwarders: Forwarders,
     /// Time at which the latest datagram has arrived in its socket.
     arrived: Instant,
-    /// Times at which the latest datagram for all nodes was read, and had arrived.
-    shared: (Instant, Instant),
+    /// Time since which that datagram has waited in a queue.
+    queued: Instant,
+    /// The socket for all nodes, and that of this node alone.
+    shared: SocketQueue,
+    own: SocketQueue,
+}
+
+/// Tells a queue in a socket from the wait of its reader for a processor (§9).
+#[derive(Clone, Copy, Debug)]
+struct SocketQueue {
+    /// Time at which the latest datagram was read.
+    read: Instant,
+    /// Time since which that datagram has waited in a queue.
+    queued: Instant,
+}
+
+impl SocketQueue {
+    /// Records that a datagram is read, and returns since when it has waited in a queue.
+    ///
+    /// If it has `arrived` after the previous one was read, the node had caught up. The waits of this
+    /// datagram and of those behind it then count from `now`.
+    fn read(&mut self, now: Instant, arrived: Instant) -> Instant {
+        self.queued = if arrived > self.read { now } else { self.queued.max(arrived) };
+        self.read = now;
+        self.queued
+    }
 }
 
 /// A message of a client that has passed all checks.
@@ -79,7 +103,9 @@ impl Intake {
             serves: ClusterId::UNKNOWN,
             forwarders: Forwarders::new(now, config),
             arrived: now,
-            shared: (now, now),
+            queued: now,
+            shared: SocketQueue { read: now, queued: now },
+            own: SocketQueue { read: now, queued: now },
         }
     }
 
@@ -107,12 +133,14 @@ impl Intake {
     /// request that it completes.
     pub(super) fn handle_packet(&mut self, now: Instant, arrived: Instant, via: Via, from: Address, packet: &[u8]) {
         self.arrived = arrived;
-        if via == Via::Group {
+        self.queued = if via == Via::Group {
             self.forwarders.received_shared(from);
-            self.shared = (now, arrived);
-        } else if self.shared.0 != now {
-            self.shared = (now, now);
-        }
+            self.shared.read(now, arrived)
+        } else {
+            // A copy for this node alone passes the queue in the shared socket. Its short wait must not
+            // suggest that this queue has drained.
+            self.own.read(now, arrived).min(if self.shared.read == now { self.shared.queued } else { now })
+        };
         self.server.handle_datagram(arrived, via, from, packet);
     }
 
@@ -191,11 +219,8 @@ impl Intake {
         let pressure = timing.map(|timing| Pressure::from(timing.mark)).unwrap_or_default();
         out.counters_mut().requests_over_full_link += u64::from(pressure.in_network);
         out.counters_mut().requests_held_by_client += u64::from(pressure.in_client);
-        // A copy for this node alone passes the queue in the shared socket. Its short wait must not
-        // suggest that this queue has drained.
-        let queued = self.arrived.min(self.shared.1);
         let deadline = timing.map_or(Instant::FAR_FUTURE, |timing| self.arrived + timing.duration());
-        let arrival = Arrival { began, queued, deadline, is_link_full: pressure.in_network };
+        let arrival = Arrival { began, queued: self.queued, deadline, is_link_full: pressure.in_network };
         if !head.updates_session() && self.is_direct_read(&head, &message) {
             return Some(Incoming::DirectRead { arrival, head, body: message.body });
         }
@@ -271,7 +296,7 @@ impl Intake {
             // Of all nodes that have received the request only the leader answers. But it may be
             // deaf to clients, so the receiver of a copy for a single node answers too.
             let is_for_me = request.via == Via::Unicast && request.head.extensions.session.is_some();
-            // The operations of a bundle may each fit. Their client sends them alone after two timeouts.
+            // The operations of a bundle may each fit. Their client sends them alone after some timeouts.
             if request.head.extensions.bundle.is_none()
                 && (raft.is_leader() || self.config.mode == Mode::Unreplicated || is_for_me)
             {
@@ -592,6 +617,13 @@ mod tests {
         assert!(matches!(send(b"read", 2), Some(Incoming::DirectRead { .. })));
         assert!(matches!(send(b"write", 2), Some(Incoming::Request { .. })));
         assert!([0, 1, 3].into_iter().all(|count| send(b"read", count).is_none()));
+    }
+
+    #[test]
+    fn a_wait_in_a_socket_counts_from_the_first_read_after_the_node_has_caught_up() {
+        let mut socket = SocketQueue { read: START, queued: START };
+        let reads = [(50, 10), (50, 20), (90, 30), (130, 70), (200, 131)];
+        assert_eq!(reads.map(|(now, arrived)| socket.read(at(now), at(arrived))), [50, 50, 50, 70, 200].map(at));
     }
 
     #[test]
