@@ -33,9 +33,14 @@ impl Expiries {
     /// Forgets the deadline of a key.
     #[inline]
     pub(super) fn remove(&mut self, key: &[u8], context: &mut Context<'_>) {
-        if !self.deadlines.is_empty()
-            && let Some(deadline) = self.deadlines.delete(key)
-        {
+        if !self.deadlines.is_empty() {
+            self.delete(key, context);
+        }
+    }
+
+    #[inline(never)]
+    fn delete(&mut self, key: &[u8], context: &mut Context<'_>) {
+        if let Some(deadline) = self.deadlines.delete(key) {
             self.queue.delete(&[&deadline, key].concat());
             if self.queue.is_empty() {
                 context.cancel_timer(TIMER);

@@ -35,6 +35,29 @@ pub(super) struct ReplyCache {
     bytes: Shares,
     /// Sum of the hashes of all replies.
     sum: u64,
+    hasher: BodyHasher,
+}
+
+/// Hashes the bodies of replies, and remembers the latest short one. Most writes get one of a few
+/// short replies, such as "OK".
+#[derive(Clone, Debug, Default)]
+struct BodyHasher {
+    /// The bytes of that body behind a leading 1, and their hash. The number is 0 at first.
+    latest: (u64, u64),
+}
+
+impl BodyHasher {
+    #[inline(always)]
+    fn hash(&mut self, body: &[u8]) -> u64 {
+        if body.len() >= size_of::<u64>() {
+            return mix_bytes(body);
+        }
+        let number = body.iter().fold(1, |number, byte| number << 8 | u64::from(*byte));
+        if number != self.latest.0 {
+            self.latest = (number, mix_bytes(body));
+        }
+        self.latest.1
+    }
 }
 
 /// An executed write, and the status of its reply.
@@ -50,8 +73,8 @@ pub(super) struct Written {
 
 impl Written {
     #[inline(always)]
-    fn hash(&self, body: &[u8]) -> u64 {
-        mix(&[3, self.client, self.seq, self.index, status_code(self.status).into(), mix_bytes(body)])
+    fn hash(&self, of_body: u64) -> u64 {
+        mix(&[3, self.client, self.seq, self.index, status_code(self.status).into(), of_body])
     }
 }
 
@@ -77,7 +100,7 @@ impl ReplyCache {
     /// of its run if that is new.
     #[inline(always)]
     pub(super) fn push(&mut self, write: Written, owner: u32, body: &[u8]) -> (u64, Option<Handle>) {
-        let hash = write.hash(body);
+        let hash = write.hash(self.hasher.hash(body));
         self.bytes.add(owner, cost(body));
         (self.sum, self.len) = (self.sum.wrapping_add(hash), self.len + 1);
         let ([a, b, c, d], status) = ((body.len() as u32).to_le_bytes(), status_code(write.status));
@@ -145,7 +168,7 @@ impl ReplyCache {
             if first > seq {
                 break;
             }
-            (count, len, sum) = (count + 1, len + HEAD_LEN + body.len(), sum.wrapping_add(write.hash(body)));
+            (count, len, sum) = (count + 1, len + HEAD_LEN + body.len(), sum.wrapping_add(write.hash(mix_bytes(body))));
         }
         let run = self.runs.get_mut(handle);
         (run.count, run.sum) = (run.count - count, run.sum.wrapping_sub(sum));
@@ -252,7 +275,7 @@ impl ReplyCache {
             let (before, mut last) = ((len, sum), None);
             for (write, body) in self.replies_of(handle) {
                 invariant!(last.replace(write.seq) < Some(write.seq), "the seqs of a run rise");
-                (len, bytes, sum) = (len + 1, bytes + cost(body), sum.wrapping_add(write.hash(body)));
+                (len, bytes, sum) = (len + 1, bytes + cost(body), sum.wrapping_add(write.hash(mix_bytes(body))));
             }
             let stated = (usize::from(run.count), run.sum, Some(run.base + u64::from(run.last)));
             invariant!((len - before.0, sum.wrapping_sub(before.1), last) == stated, "a run describes its replies");

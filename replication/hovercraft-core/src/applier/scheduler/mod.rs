@@ -244,15 +244,15 @@ impl Scheduler {
     /// Whether this work is too short for a worker, and nothing is in flight.
     #[inline]
     pub(super) fn is_bypassed(&self, service: &dyn Partitions, work: &Work) -> bool {
-        let is_short = |body: &[u8]| cost(service, body) < self.cost_min;
         self.is_idle()
             && match work {
                 Work::Apply(bundle @ Committed { entry, body, part, .. }) if is_bundle(work) => {
-                    let items = Items::new(body, entry.request.operations());
+                    let mut items = Items::new(body, entry.request.operations());
+                    items.by_ref().take(part.position.into()).for_each(drop);
                     bundle.count_for(self.me) == 0
-                        || items.skip(part.position.into()).all(|of| is_short(&body[of.body]))
+                        || catch(|| service.are_shorter(body, items, self.cost_min)).unwrap_or(false)
                 }
-                _ => Request::of(work, self.me).is_none_or(|request| is_short(request.body)),
+                _ => Request::of(work, self.me).is_none_or(|request| cost(service, request.body) < self.cost_min),
             }
     }
 

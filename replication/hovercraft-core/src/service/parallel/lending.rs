@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::Instant;
+use r2p2::wire::Items;
 
 use super::{Needs, Parallel, PartitionSet};
 use crate::service::{Class, ClientId, Context, Reply, SessionEnd, Timers};
@@ -16,6 +17,10 @@ pub trait Partitions {
     /// Estimated time for a request.
     #[doc(hidden)]
     fn cost(&self, request: &[u8]) -> Duration;
+
+    /// Whether each of these `items` of the bundle `body` takes less time than `limit`.
+    #[doc(hidden)]
+    fn are_shorter(&self, body: &[u8], items: Items<'_>, limit: Duration) -> bool;
 
     /// The partitions of a request. `None` if no worker can execute it, because it has an
     /// idempotency key or the version in force does not know it.
@@ -99,6 +104,10 @@ pub trait Layer<S>: Sized + 'static {
 impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> {
     fn cost(&self, request: &[u8]) -> Duration {
         Kind::cost(request)
+    }
+
+    fn are_shorter(&self, body: &[u8], mut items: Items<'_>, limit: Duration) -> bool {
+        items.all(|item| Kind::cost(&body[item.body]) < limit)
     }
 
     fn of_request(&self, request: &[u8]) -> Option<PartitionSet> {
