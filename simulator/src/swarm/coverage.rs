@@ -82,6 +82,7 @@ pub const STATES: &[(&str, &str)] = &[
     ("requests marked: standing queue", "requests_marked"),
     ("requests refused: too long", "requests_refused_too_long"),
     ("bundles sent", "client_bundles_sent"),
+    ("retransmissions withheld", "client_retransmissions_deferred"),
     ("operations sent in bundles", "client_bundled"),
     ("bundles taken by nodes", "bundles_received"),
     ("bundles refused: invalid", "requests_refused_invalid_bundle"),

@@ -19,6 +19,7 @@ pub(super) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) 
         ("client_timeouts", counters.timeouts),
         ("client_responses_late", counters.responses_late),
         ("client_bundles_sent", counters.bundles_sent),
+        ("client_retransmissions_deferred", counters.retransmissions_deferred),
         ("client_bundled", counters.bundled),
         ("client_sessions_opened", counters.sessions_opened),
         ("client_sessions_expired", counters.sessions_expired),

@@ -983,6 +983,9 @@ impl Client {
 
     /// Repeats a request, asks about it, or sends its next round, if the windows permit.
     fn handle_missing_answer(&mut self, now: Instant, id: RequestId) {
+        // One stall of a process times out all requests at once. The copy of the oldest one finds out
+        // whether any is lost.
+        let is_probed = self.requests.is_probed_by_oldest(id);
         let Some(request) = self.requests.find_mut(id) else { return };
         // As in TCP's RACK, only the answer to a later operation shows a loss. [Each operation in a
         // long queue is repeated seven times, and keep-alives expire behind the copies.]
@@ -993,10 +996,7 @@ impl Client {
             self.counters.retransmissions_deferred += 1;
             return self.wake_after(now, id, self.rtt.timeout());
         }
-        // One stall of a process times out all requests at once. The copy of the oldest one finds out
-        // whether any is lost.
-        let is_short = request.claim().is_some_and(|claim| claim.length() == Length::Short);
-        let is_withheld = is_short && request.timeouts() == 0 && !is_overtaken && !is_oldest;
+        let is_withheld = is_probed && !is_overtaken;
         if self.bundles.dissolves(request) {
             let count = request.operations().len();
             if !request.was_answered() {
@@ -1269,13 +1269,15 @@ impl Client {
             let copy = if was_repeated && is_earlier_copy { sent } else { request.last_sent() };
             self.newest_answered = self.newest_answered.max(Some((copy, id)));
         }
+        let needed_unicast = !role.is_admin() && request.timeouts() >= self.config.unicast_after;
         if !role.is_admin() {
             (self.heard, self.refusal) = (now, None);
             self.updates.heard();
             self.routing.answered(now, from, request, &self.config);
             self.paths.heard(from);
-            let needed_unicast = request.timeouts() >= self.config.unicast_after;
-            if !needed_unicast || !self.congestion.sees_overload(now) {
+            // A copy that was withheld says nothing about the path to the group.
+            let has_tried_group = request.attempts() > self.config.unicast_after;
+            if !needed_unicast || has_tried_group && !self.congestion.sees_overload(now) {
                 if role.is_operation() {
                     self.routing.completed(request, &self.config);
                 }
@@ -1287,7 +1289,7 @@ impl Client {
             }
         }
         if let Some(answered) = self.newest_answered {
-            self.requests.release_overtaken(now, answered);
+            self.requests.release_overtaken(now, answered, needed_unicast);
         }
     }
 

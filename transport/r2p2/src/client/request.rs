@@ -7,7 +7,7 @@ use bytes::Bytes;
 use rand::Rng;
 
 use super::config::ClientConfig;
-use super::congestion::Claim;
+use super::congestion::{Claim, Length};
 use super::outcome::{Kind, Ticket};
 use super::upload::{Part, Upload};
 use crate::message::{MessageHead, write_chosen_packets, write_first_packet, write_later_packets};
@@ -299,6 +299,16 @@ impl Request {
         self.claim
     }
 
+    /// Returns whether the request has room in the windows for short requests.
+    pub(super) fn is_short(&self) -> bool {
+        self.claim.is_some_and(|claim| claim.length() == Length::Short)
+    }
+
+    /// Returns whether a part of a long reply has arrived.
+    pub(super) const fn is_downloading(&self) -> bool {
+        self.answer_began.is_some()
+    }
+
     /// Returns whether any operation of the request was answered.
     pub(super) const fn was_answered(&self) -> bool {
         self.was_answered
@@ -384,9 +394,9 @@ impl Request {
     }
 
     /// Makes the copy that was withheld due at `now`, unless a DROP has delayed it since.
-    pub(super) const fn release(&mut self, now: Instant) {
+    pub(super) const fn release(&mut self, now: Instant, is_timeout: bool) {
         if !self.copies.is_backing_off {
-            (self.copies.is_released, self.copies.retry_at) = (true, now);
+            (self.copies.is_released, self.copies.retry_at) = (!is_timeout, now);
         }
     }
 

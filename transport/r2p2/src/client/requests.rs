@@ -50,6 +50,8 @@ pub(super) struct Requests {
     timers: BTreeSet<(Instant, RequestId)>,
     /// The requests whose retransmission is withheld, by the time of their latest copy.
     withheld: BTreeSet<(Instant, RequestId)>,
+    /// The oldest request with operations, unless it has ended since it was last needed.
+    oldest: Option<RequestId>,
 }
 
 #[derive(Debug)]
@@ -73,6 +75,7 @@ impl Requests {
             detached: BTreeSet::new(),
             timers: BTreeSet::new(),
             withheld: BTreeSet::new(),
+            oldest: None,
         }
     }
 
@@ -209,6 +212,20 @@ impl Requests {
         self.timers.insert((at, id));
     }
 
+    /// Returns whether a request has its first timeout together with the oldest request, whose
+    /// retransmission is then enough for both. That is so only for short requests.
+    pub(super) fn is_probed_by_oldest(&mut self, id: RequestId) -> bool {
+        let Some(sent) = self.find(id).filter(|of| of.is_short() && of.timeouts() == 0).map(Request::last_sent) else {
+            return false;
+        };
+        self.oldest = (self.oldest.filter(|oldest| self.find(*oldest).is_some()))
+            .or_else(|| self.iter().filter(|(_, of)| of.role().is_operation()).map(|(slot, _)| slot.id).min());
+        self.oldest.filter(|oldest| *oldest != id).and_then(|oldest| self.find(oldest)).is_some_and(|oldest| {
+            let has_copy = oldest.timeouts() == 0 || oldest.timeouts() == 1 && oldest.last_sent() >= sent;
+            has_copy && oldest.is_short() && !oldest.is_backing_off() && !oldest.is_downloading()
+        })
+    }
+
     /// Records whether the retransmission of a request is withheld. Each copy must first end that.
     #[inline]
     pub(super) fn set_withheld(&mut self, id: RequestId, is_withheld: bool) {
@@ -220,12 +237,13 @@ impl Requests {
     }
 
     /// Makes the withheld retransmissions due of all requests that the `answered` copy has overtaken.
+    /// If that one has `needed_unicast`, they have their next timeout now, and so go to single nodes too.
     #[inline]
-    pub(super) fn release_overtaken(&mut self, now: Instant, answered: (Instant, RequestId)) {
+    pub(super) fn release_overtaken(&mut self, now: Instant, answered: (Instant, RequestId), needed_unicast: bool) {
         while self.withheld.first().is_some_and(|copy| *copy < answered)
             && let Some((_, id)) = self.withheld.pop_first()
         {
-            self.find_mut(id).into_iter().for_each(|request| request.release(now));
+            self.find_mut(id).into_iter().for_each(|request| request.release(now, needed_unicast));
             self.arm(id);
         }
     }

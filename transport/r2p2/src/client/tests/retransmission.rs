@@ -71,6 +71,38 @@ fn the_second_timeout_retransmits_all_requests_on_time() {
 }
 
 #[test]
+fn no_copy_waits_for_an_oldest_request_that_has_timed_out_twice() {
+    let mut world = World::open(config());
+    world.submit("a");
+    world.sent();
+    for _ in 0..4 {
+        world.fire("retransmit request");
+        world.sent();
+    }
+    let wait = world.client.retransmit_timeout();
+    world.submit("b");
+    world.sent();
+    assert_eq!(seqs_after(&mut world, wait * 5 / 4), [1, 2]);
+}
+
+#[test]
+fn an_answer_that_has_needed_a_single_node_sends_the_withheld_copies_to_single_nodes() {
+    let mut world = World::open(config());
+    let (flight, _) = stall(&mut world);
+    let mut to_nodes = Vec::new();
+    while !to_nodes.contains(&1) {
+        world.fire("retransmit request");
+        to_nodes.extend(world.sent().iter().filter(|sent| sent.target != Target::Group).map(|sent| sent.session().seq));
+    }
+    assert!(to_nodes.len() < 4, "some copy is still withheld");
+    world.answer(&flight[0], NODES[0], b"");
+    world.client.handle_timeout(world.now);
+    to_nodes.extend(world.sent().iter().filter(|sent| sent.target != Target::Group).map(|sent| sent.session().seq));
+    to_nodes.sort_unstable();
+    assert_eq!(to_nodes, [1, 2, 3, 4]);
+}
+
+#[test]
 fn a_keep_alive_is_retransmitted_at_its_first_timeout() {
     let mut world = World::open(config());
     world.pass(ms(1));
