@@ -40,6 +40,7 @@ const GIVE_UP: Duration = Duration::from_millis(600);
 /// Number of datagrams that a client may send before it learns of an overload: its first window of 32
 /// requests, and the copies of one.
 const FIRST_DATAGRAMS: u32 = 48;
+const PACKET_BITS: u64 = 1500 * 8;
 /// Expiry time of sessions that clients keep alive.
 const OWN_EXPIRY: Duration = Duration::from_secs(1);
 /// Minimum goodput, as a share of the peak.
@@ -231,8 +232,12 @@ impl Overload {
         }
         let began = experiment.offer(&flows, ADAPTATION_MIN).start;
         let end = began + ADAPTATION_MAX;
-        // A node must read what clients have sent before its first signal, also if they have given up.
-        let is_read_at = began + GIVE_UP + setup.datagram_time * FIRST_DATAGRAMS * setup.world.clients as u32;
+        // What clients have sent before its first signal must pass the bottleneck, also if they have given up.
+        let datagram_time = match self.bottleneck {
+            Bottleneck::Link { megabits, .. } => Duration::from_micros(PACKET_BITS / megabits),
+            Bottleneck::Service(_) | Bottleneck::Processor(_) => setup.datagram_time,
+        };
+        let is_read_at = began + GIVE_UP + datagram_time * FIRST_DATAGRAMS * setup.world.clients as u32;
         loop {
             let span = experiment.offer(&flows, INTERVAL);
             let beside = flows.get(1).map(|_| experiment.measure(&span, 1));
