@@ -1,30 +1,73 @@
-//! Measures writes to the key-value store from many tasks that share one `AsyncClient`.
+//! Measures writes from many tasks that share one `AsyncClient`, to the key-value store and to a typed
+//! service with a table.
 //!
 //! `cargo bench -p hovercraft-cli --bench tasks` uses 1000 tasks; append `-- 100` for 100.
 //!
 //! The three nodes run in this process, with keys. Rounds with and without bundles alternate, and
 //! the medians count.
 
+use std::borrow::Borrow;
 use std::error::Error;
+use std::fmt::Debug;
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use bytes::Bytes;
 use hovercraft::client::AsyncClient;
-use hovercraft_core::NodeId;
+use hovercraft::{Class, Context, NodeId, QueryContext, Service, Table};
+use hovercraft_core::IntoStateMachine;
+use hovercraft_core::service::Interface;
 use hovercraft_kv::{Kv, Request};
 use hovercraft_runtime::client::{ClientOptions, Outcome};
 use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 use hovercraft_runtime::keys;
+use serde::{Deserialize, Serialize};
 
 const ROUNDS: usize = 5;
 const ROUND: Duration = Duration::from_secs(2);
 const RECORDS: u64 = 10_000;
 /// Number of writes after which a task looks at the clock.
 const STRIDE: u64 = 10;
+const VALUE: &str = "twenty-four bytes a pair";
+
+#[derive(Default, Serialize, Deserialize)]
+struct Store(Table<String, String>);
+
+impl Service for Store {
+    type Request = (String, String);
+    type Reply = ();
+    type Event = ();
+
+    fn classify(_: &(String, String)) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, (key, value): (String, String), _: &mut Context<'_>) {
+        self.0.put(&key, &value);
+    }
+
+    fn query(&self, _: (String, String), _: &QueryContext) {}
+}
 
 fn main() -> Result<(), Box<dyn Error>> {
     let tasks = env::args().find_map(|argument| argument.parse().ok()).unwrap_or(1000_u64);
+    let set = |key: String| Request::Set { key: key.into(), value: VALUE.into() }.encode();
+    measure::<_, Kv, Bytes, _>("kv", set, tasks)?;
+    measure::<_, Store, Store, _>("typed", |key| (key, VALUE.to_owned()), tasks)
+}
+
+/// Starts three nodes of the service `S`, and measures them with a client of the interface `I`. `set`
+/// makes the request for a key.
+fn measure<
+    Kind,
+    S: IntoStateMachine<Kind> + Default,
+    I: Interface<Reply: Send + Debug> + 'static,
+    R: Borrow<I::Request> + 'static,
+>(
+    name: &str,
+    set: fn(String) -> R,
+    tasks: u64,
+) -> Result<(), Box<dyn Error>> {
     let directory = env::temp_dir().join(format!("hovercraft-bench-{}", std::process::id()));
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);
     config.fan_out = if config.fan_out_works().is_ok() { config.fan_out } else { FanOut::Unicast };
@@ -32,37 +75,51 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::create_dir(&directory)?;
     keys::create_cluster(&key)?;
     (config.key_file, config.runtime_dir) = (Some(key), Some(directory.clone()));
-    let result = run(&config, tasks);
+    let nodes: Result<Vec<_>, _> =
+        (1..=3).map(|id| hovercraft::start(&config, NodeId(id), name, S::default())).collect();
+    let rates = nodes.map_err(Box::from).and_then(|_nodes| median_rates::<I, R>(&config, set, tasks));
     fs::remove_dir_all(&directory)?;
-    result
+    let [with, without] = rates?;
+    println!("{name}, {tasks} tasks, writes of 24 B per second: {with} with bundles, {without} without");
+    Ok(())
 }
 
-fn run(config: &ClusterConfig, tasks: u64) -> Result<(), Box<dyn Error>> {
-    let _nodes =
-        (1..=3).map(|id| hovercraft::start(config, NodeId(id), "kv", Kv::default())).collect::<Result<Vec<_>, _>>()?;
+/// Returns the writes per second with bundles and without.
+fn median_rates<I: Interface<Reply: Send + Debug> + 'static, R: Borrow<I::Request> + 'static>(
+    config: &ClusterConfig,
+    set: fn(String) -> R,
+    tasks: u64,
+) -> Result<[u64; 2], Box<dyn Error>> {
     hovercraft::init(config, Duration::from_secs(10))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut rates = [Vec::new(), Vec::new()];
     for round in 1..=ROUNDS {
         for (rates, bundles) in rates.iter_mut().zip([true, false]) {
-            rates.push(runtime.block_on(rate(&ClientOptions { bundles, ..config.client_options() }, tasks))?);
+            rates.push(runtime.block_on(rate::<I, R>(
+                &ClientOptions { bundles, ..config.client_options() },
+                set,
+                tasks,
+            ))?);
         }
         eprintln!("round {round} of {ROUNDS}");
     }
-    let [with, without] = rates.map(|mut rates| *rates.select_nth_unstable(ROUNDS / 2).1);
-    println!("{tasks} tasks, writes of 24 B per second: {with} with bundles, {without} without");
-    Ok(())
+    Ok(rates.map(|mut rates| *rates.select_nth_unstable(ROUNDS / 2).1))
 }
 
 /// Returns the writes per second of one round.
 #[expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
-async fn rate(options: &ClientOptions, tasks: u64) -> Result<u64, Box<dyn Error>> {
-    let (client, began) = (AsyncClient::<Bytes>::connect(options)?, Instant::now());
-    let write = |task: u64, client: AsyncClient| async move {
+async fn rate<I: Interface<Reply: Send + Debug> + 'static, R: Borrow<I::Request> + 'static>(
+    options: &ClientOptions,
+    set: fn(String) -> R,
+    tasks: u64,
+) -> Result<u64, Box<dyn Error>> {
+    let (client, began) = (AsyncClient::<I>::connect(options)?, Instant::now());
+    let write = |task: u64, client: AsyncClient<I>| async move {
         let mut written = 0;
         while written % STRIDE != 0 || began.elapsed() < ROUND {
-            let key = format!("user{:012}", (task + written * tasks) % RECORDS).into();
-            match client.write(&Request::Set { key, value: Bytes::from_static(&[0; 24]) }.encode()).await {
+            let key = format!("user{:012}", (task + written * tasks) % RECORDS);
+            let outcome = client.write(set(key).borrow());
+            match outcome.await {
                 Outcome::Ok(_) => written += 1,
                 other => return Err(format!("a write has ended as {other:?}")),
             }

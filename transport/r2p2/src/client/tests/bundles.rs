@@ -112,6 +112,30 @@ fn a_bundle_needs_room_only_for_its_first_operation_and_its_client_then_pauses()
 }
 
 #[test]
+fn held_operations_of_one_kind_leave_in_their_order() {
+    let mut world = World::bundling(4);
+    let kinds = [Kind::Write, Kind::Write, Kind::Read].repeat(60);
+    for (number, kind) in (0_u8..).zip(&kinds) {
+        world.client.submit(world.now, *kind, vec![number].into()).unwrap();
+    }
+    world.drain();
+    assert!(world.client.held() > 100);
+    let mut left = Vec::new();
+    while world.client.outstanding() > 0 {
+        for request in world.sent() {
+            match Items::of_packet(&request.head, &request.payload) {
+                Some(items) => left.extend(items.map(|item| request.payload[item.body.start])),
+                None => left.push(request.payload[0]),
+            }
+            world.answer_some(&request, 0..request.operations().len());
+        }
+    }
+    let (reads, writes): (Vec<u8>, Vec<u8>) =
+        left.iter().partition(|number| kinds[usize::from(**number)] == Kind::Read);
+    assert!(left.len() == kinds.len() && reads.is_sorted() && writes.is_sorted(), "{left:?}");
+}
+
+#[test]
 fn operations_that_are_answered_one_by_one_go_alone() {
     let mut world = World::open(bundling());
     world.submit_all(&[Kind::Read; 2]);
