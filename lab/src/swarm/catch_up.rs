@@ -11,7 +11,9 @@
 //! | the follower returns | bytes and datagrams for what it has missed; [time](CatchUp::time_max) |
 //! | durable nodes restart | memory |
 
+use std::cell::OnceCell;
 use std::fmt;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -158,7 +160,15 @@ impl CatchUp {
         world.set_distance(Party::Node(follower), self.distance);
         world.set_network(NetworkConfig { bandwidth: Some(self.megabits * 1_000_000), ..world.config().network });
         let (mut rng, loss) = (stream(seed, "loss in catch-up", 0), self.loss);
-        world.lose_when(move |flight| flight.to == Party::Node(follower) && rng.random_bool(loss));
+        let is_first_lost = Rc::new(OnceCell::new());
+        let noted = Rc::clone(&is_first_lost);
+        world.lose_when(move |flight| {
+            let is_lost = flight.to == Party::Node(follower) && rng.random_bool(loss);
+            if flight.to == Party::Node(follower) && flight.packet.len() > PAYLOAD_MIN / 2 {
+                noted.get_or_init(|| is_lost);
+            }
+            is_lost
+        });
         let (meter, begun) = (Meter::start(world), world.now());
         if world.node(follower).is_none() {
             world.start(follower);
@@ -171,7 +181,12 @@ impl CatchUp {
             )));
         }
         let what = format!("a cluster in which n{follower} catches up ({self})");
-        let pieces = count + self.repeated(count, len, world.config().node.limits.fetch.retry_min);
+        let mut pieces = count + self.repeated(count, len, world.config().node.limits.fetch.retry_min);
+        // A follower keeps no Appends behind a gap before its log has matched (protocol.md §7.2). The leader
+        // learns that after two more round trips, and then repeats all three windows.
+        if is_first_lost.get() == Some(&true) {
+            pieces += (7.0 * FIRST_WINDOW / len as f64) as usize;
+        }
         meter.check_transfer(world, &what, pieces, len).map_err(Verdict::Safety)?;
         if is_durable {
             // The checker of memory watches the start.

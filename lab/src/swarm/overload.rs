@@ -233,9 +233,10 @@ impl Overload {
         let began = experiment.offer(&flows, ADAPTATION_MIN).start;
         let end = began + ADAPTATION_MAX;
         // What clients have sent before its first signal must pass the bottleneck, also if they have given up.
+        // A node also answers most of those datagrams.
         let datagram_time = match self.bottleneck {
             Bottleneck::Link { megabits, .. } => Duration::from_micros(PACKET_BITS / megabits),
-            Bottleneck::Service(_) | Bottleneck::Processor(_) => setup.datagram_time,
+            Bottleneck::Service(_) | Bottleneck::Processor(_) => setup.datagram_time * 2,
         };
         let is_read_at = began + GIVE_UP + datagram_time * FIRST_DATAGRAMS * setup.world.clients as u32;
         loop {

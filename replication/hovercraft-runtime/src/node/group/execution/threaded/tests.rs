@@ -131,7 +131,7 @@ fn a_report_waits_for_the_end_of_a_paused_bundle() {
     let end = sockets.clock().now() + GUARD;
     let report = std::iter::repeat_with(|| {
         assert!(sockets.clock().now() < end, "hangs");
-        std::thread::sleep(Duration::from_millis(1));
+        std::thread::yield_now();
         execution.advance(&mut TransmitBatch::new()).unwrap();
         execution.take_report()
     });
@@ -222,6 +222,7 @@ impl StateMachine for Gated {
         Class::Write
     }
 
+    #[expect(clippy::disallowed_methods, reason = "a slice ends by the real clock")]
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, _: &mut Reply) {
         if request == "slow" {
             std::thread::sleep(Duration::from_millis(15));
