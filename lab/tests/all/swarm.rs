@@ -96,6 +96,14 @@ fn recent_seeds_are_clean() {
         18_442_261_332_786_465_732,
         // False alarm: the simulator never ran the job that removes a damaged segment.
         18_442_244_672_476_112_753,
+        // An old copy sent an acknowledgement that was due before its refusal.
+        434_577_082_467,
+        // False alarm: a log of three entries had lost the entry whose answer the dead leader owed.
+        1_010_734_573_825,
+        // False alarm: the first Append to a follower that catches up was lost.
+        18_442_247_536_596_867_271,
+        // Nodes answered copies whose clients had given up, and so ordered nothing for 2 s.
+        602_853_889_633,
     ] {
         let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");

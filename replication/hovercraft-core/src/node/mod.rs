@@ -635,7 +635,7 @@ impl Node {
             && let Some(index) = Intake::applied_as_follower(head, raft, applied)
         {
             self.out.counters_mut().requests_duplicate += 1;
-            if self.intake.answer_again(head, &body, index, raft, &mut self.out) {
+            if now < arrival.deadline && self.intake.answer_again(head, &body, index, raft, &mut self.out) {
                 self.take_direct_read(now, arrival, *head, body);
             }
         } else {

@@ -367,7 +367,7 @@ impl Intake {
 impl Intake {
     /// Takes a request into the unordered set, unless it is a copy. Only the leader reacts to the
     /// copy of a request that is in the log (§7.8), and only once it has `applied` the entry. Until
-    /// then the replier's answer is still to come.
+    /// then the replier's answer is still to come. A copy whose client has given up gets none (§9).
     #[inline]
     pub(super) fn take(
         &mut self,
@@ -382,7 +382,8 @@ impl Intake {
             Known::No => true,
             Known::Copy => false,
             Known::Logged(index) => {
-                raft.is_leader() && index <= applied && self.answer_again(head, &body, index, raft, out)
+                let is_awaited = raft.is_leader() && index <= applied && now < arrival.deadline;
+                is_awaited && self.answer_again(head, &body, index, raft, out)
             }
         };
         if !must_order {
@@ -665,11 +666,11 @@ mod tests {
     }
 
     #[test]
-    fn a_retransmitted_write_is_not_ordered_again_and_answered_once_it_is_applied() {
+    fn a_retransmitted_write_is_not_ordered_again_and_answered_once_it_is_applied_unless_it_is_given_up() {
         let (mut parts, _) = Parts::leading(|_| {});
         parts.log_request(1, 2);
-        for (applied, answers) in [(1, 0), (2, 1)] {
-            let copy = (Arrival::at(START), &request(1).0, request(1).1);
+        for (applied, deadline, answers) in [(1, at(1), 0), (2, at(1), 1), (2, START, 0)] {
+            let copy = (Arrival { deadline, ..Arrival::at(START) }, &request(1).0, request(1).1);
             assert_eq!(
                 parts.intake.take(START, copy, parts.replica.raft(), applied, &mut parts.bodies, &mut parts.out),
                 None
