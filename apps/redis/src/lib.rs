@@ -32,9 +32,10 @@ pub fn configure(config: &mut ClusterConfig) {
     if limits.request_max == default.request_max {
         limits.request_max = request::LEN_MAX.min(limits.unordered_bytes_max);
     }
-    if limits.reply_max <= default.reply_max {
-        limits.reply_max = (limits.reply_cache_bytes_max / 2).clamp(default.reply_max, request::LEN_MAX);
-    }
+    let reply_max =
+        if limits.reply_max == default.reply_max { limits.reply_cache_bytes_max / 2 } else { limits.reply_max };
+    // The messages to a front end need that much.
+    limits.reply_max = reply_max.clamp(default.reply_max, request::LEN_MAX);
     // The server holds the data, so the log would be most of the node's own memory.
     if limits.log_bytes_max == default.log_bytes_max {
         limits.log_bytes_max = LOG_BYTES_MAX;

@@ -122,8 +122,14 @@ impl FrontEnd {
     /// Opens all sockets.
     ///
     /// # Errors
-    /// The address or a file cannot be used.
+    /// The address or a file cannot be used, or the limit of requests leaves no room for commands.
     pub fn bind(options: Options) -> io::Result<Self> {
+        let (limit, least) = (options.client.request_max, 2 * OVERHEAD_MAX);
+        if limit < least {
+            let why =
+                format!("`limits.request_max` is {limit}, which leaves no room for commands; set at least {least}");
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        }
         let users = Users::read(&options.users, &options.passwords, options.sentinel_password.as_deref())?;
         let certificate = options.tls.map(|(chain, key)| Certificate::load(&chain, &key)).transpose()?;
         let (poll, clock) = (Poll::new()?, Clock::new());

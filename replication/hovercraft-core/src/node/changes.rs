@@ -196,7 +196,8 @@ impl Changes<'_> {
                 return refused(RefusalReason::Busy, "the state of this replica has diverged; try again");
             }
             AdminCommand::Snapshot { .. } if self.execution.halted().is_some() => {
-                let why = "the service has panicked on this node, which takes no snapshot since then; read its log";
+                let why = "the service has panicked on this node, which takes no snapshot since then; its log \
+                           names the entry, and `hovercraft cluster skip` gets past it";
                 return refused(RefusalReason::Conflict, why);
             }
             AdminCommand::Snapshot { enough: 0 } => Ok(Change::Snapshot(LogIndex::MAX)),

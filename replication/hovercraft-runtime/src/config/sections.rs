@@ -25,7 +25,7 @@ section! {
     #[derive(Copy, Eq)]
     pub struct LimitsSection as limits {
         /// Longest request, in bytes.
-        pub request_max: usize = Limits::default().request_max, range 1..=16 << 20, common true;
+        pub request_max: usize = Limits::default().request_max, range 100..=16 << 20, common true;
         /// Longest reply, in bytes.
         pub reply_max: usize = Limits::default().reply_max, range 1..=16 << 20;
         /// Largest datagram, in bytes of UDP payload. Nodes send smaller ones if a path demands it.
