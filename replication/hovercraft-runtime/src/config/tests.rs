@@ -267,15 +267,15 @@ fn numbers_are_checked_at_the_limit_and_one_past_it() {
         change(&mut config);
         config
     };
-    for (field, limit) in [("limits.request_max", 16 << 20), ("limits.reply_max", 16 << 20)] {
+    for (field, least, limit) in [("limits.request_max", 100, 16 << 20), ("limits.reply_max", 1, 16 << 20)] {
         let with = |value: usize| {
             changed(&|c| {
                 *if field.contains("request") { &mut c.limits.request_max } else { &mut c.limits.reply_max } = value
             })
         };
-        with(1).validate().unwrap();
+        with(least).validate().unwrap();
         with(limit).validate().unwrap();
-        assert_invalid(&with(0), &format!("{field} is 0, but must be from 1 to {limit}"));
+        assert_invalid(&with(least - 1), &format!("{field} is {}, but must be from {least} to {limit}", least - 1));
         assert_invalid(&with(limit + 1), field);
     }
     assert_invalid(&changed(&|c| c.limits.packet_max = Some(100)), "limits.packet_max is 100");
