@@ -217,9 +217,16 @@ fn clients_do_not_split_into_those_with_bundles_and_those_without() {
     for (kind, datagram_micros, rate) in [(Kind::Read, 179, 23_250.0), (Kind::Write, 224, 17_070.0)] {
         let (mut experiment, flows) = overloaded_processors(1, kind, datagram_micros, rate);
         experiment.offer(&flows, 5 * INTERVAL);
-        let span = experiment.offer(&flows, 2 * INTERVAL);
+        let bundles = |experiment: &Experiment| -> Vec<u64> {
+            experiment.world().clients().map(|client| client.counters().bundles_sent).collect()
+        };
+        let before = bundles(&experiment);
+        experiment.offer(&flows, 3 * INTERVAL);
+        assert!(bundles(&experiment).iter().zip(&before).all(|(after, before)| after > before), "{kind:?}");
+        // A client may pause for 1.5 s after a bundle, so shares are equal only over several pauses.
+        let span = experiment.offer(&flows, 8 * INTERVAL);
         let measured = experiment.measure(&span, 0);
-        assert!(measured.fairness() >= 0.8, "{measured}");
+        assert!(measured.fairness() >= 0.85, "{measured}");
     }
 }
 

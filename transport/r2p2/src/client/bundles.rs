@@ -18,8 +18,10 @@ const LIMIT_MIN: usize = 2;
 /// Number of operations that go alone after even the smallest bundle was answered in parts.
 const ALONE_FOR: u8 = 32;
 
-/// Number of requests for which bundles stay smaller than one that got no answer.
-const CAPPED_FOR: u16 = 1024;
+/// Number of requests for which bundles stay smaller than one that got no answer, at first and at most.
+/// An overload leaves bundles unanswered too, and that is when the nodes need them most.
+const CAPPED_MIN: u16 = 16;
+const CAPPED_MAX: u16 = 1024;
 
 /// Number of timeouts after which a bundle is still retransmitted as a whole, if the nodes have
 /// answered one of its length. They may have lowered their limit since.
@@ -46,6 +48,8 @@ pub(super) struct Bundles {
     alone: [u8; 2],
     /// A further limit on the operations of a bundle, and the number of requests for which it holds.
     cap: (usize, u16),
+    /// Number of requests for which the latest cap was set, or 0 if a larger bundle was answered since.
+    capped_for: u16,
     /// Rid of the bundle that has caused the cap.
     capped_by: u16,
     /// Bytes of the longest bundle that the nodes have answered since the latest one that they have not.
@@ -62,6 +66,7 @@ impl Bundles {
             limits: [LIMIT_MIN; 2],
             alone: [0; 2],
             cap: (0, 0),
+            capped_for: 0,
             capped_by: 0,
             taken_len: 0,
         }
@@ -140,19 +145,26 @@ impl Bundles {
     /// Records that the nodes have answered an operation of this bundle.
     pub(super) fn taken(&mut self, bundle: &Request) {
         self.taken_len = self.taken_len.max(len_of(bundle));
+        if self.cap.1 == 0 && bundle.operations().len() >= 2 * self.cap.0 {
+            self.capped_for = 0;
+        }
     }
 
     /// Records that no copy of a bundle of `sent` operations was answered. If its length is the cause,
-    /// each further one of that length would wait for two timeouts too.
-    pub(super) const fn unanswered(&mut self, rid: u16, sent: usize) {
-        (self.cap, self.capped_by, self.taken_len) = ((sent.div_ceil(2), CAPPED_FOR), rid, 0);
+    /// each further one of that length would wait for two timeouts too. The cap lasts longer each time
+    /// that its end has led to another such bundle.
+    pub(super) fn unanswered(&mut self, rid: u16, sent: usize) {
+        if self.cap.1 == 0 {
+            self.capped_for = (8 * self.capped_for).clamp(CAPPED_MIN, CAPPED_MAX);
+        }
+        (self.cap, self.capped_by, self.taken_len) = ((sent.div_ceil(2), self.capped_for), rid, 0);
     }
 
     /// Records a shared answer with `rid`. If its bundle has caused the cap, the nodes were only late.
     /// [After a few stalls a client with a small window sends its operations one by one for minutes.]
     pub(super) const fn shared(&mut self, rid: u16) {
         if rid == self.capped_by {
-            self.cap.1 = 0;
+            (self.cap.1, self.capped_for) = (0, 0);
         }
     }
 
@@ -182,6 +194,19 @@ fn bytes_max(config: &ClientConfig) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cap_lasts_longer_only_if_its_end_leads_to_another_one() {
+        let mut bundles = Bundles::new();
+        let lengths = [(); 4].map(|()| {
+            (0..3).for_each(|rid| bundles.unanswered(rid, 8));
+            std::mem::take(&mut bundles.cap.1)
+        });
+        assert_eq!(lengths, [16, 128, 1024, 1024]);
+        bundles.shared(2);
+        bundles.unanswered(3, 8);
+        assert_eq!(bundles.cap, (4, 16));
+    }
 
     #[test]
     fn the_limit_settles_at_twice_the_operations_that_share_an_answer() {
