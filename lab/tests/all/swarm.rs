@@ -104,6 +104,8 @@ fn recent_seeds_are_clean() {
         18_442_247_536_596_867_271,
         // Nodes answered copies whose clients had given up, and so ordered nothing for 2 s.
         602_853_889_633,
+        // A follower in step got the entries from the leader's journal one read for each timeout.
+        193_870_509_926,
     ] {
         let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");

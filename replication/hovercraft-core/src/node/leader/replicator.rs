@@ -589,7 +589,9 @@ impl Replicator {
             let appends = self.appends_for(now, at, entries, raft, out);
             let follower = &mut self.followers[at];
             let end = appends.last().map(Append::last);
-            let is_near = last - matched <= self.config.limits.in_step_entries_max && !follower.is_fetching();
+            let is_near = last - matched <= self.config.limits.in_step_entries_max
+                && !follower.is_fetching()
+                && !raft.log().is_only_in_journal(matched + 1);
             if end.unwrap_or(follower.sent) == last && is_near {
                 follower.in_step = true;
                 follower.hold = None;
@@ -653,7 +655,9 @@ impl Replicator {
             if follower.repeat_at.is_none_or(|at| now < at) {
                 continue;
             }
-            if !follower.is_fresh(now, fresh) || follower.matched + 1 < first {
+            // A timeout repeats only entries that are in memory, and catching up reads the others.
+            let needs_journal = follower.in_step && raft.log().is_only_in_journal(follower.matched + 1);
+            if !follower.is_fresh(now, fresh) || follower.matched + 1 < first || needs_journal {
                 // A silent follower catches up after it is heard again.
                 follower.fall_out_of_step();
                 continue;
