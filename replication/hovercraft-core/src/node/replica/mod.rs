@@ -27,6 +27,7 @@ use super::status::Queue;
 use crate::config::NodeConfig;
 use crate::consensus::{Consensus, Role, Unstable};
 use crate::id::{LogIndex, MemberId, NodeId, Term};
+use crate::log::entry::EntryKind;
 use crate::log::{Log, LogRecord, Retention};
 use crate::message::{AppendAck, AppendEntry, Message, Reject, StateHash, Vote, VoteReply};
 use crate::storage::hashes::Outcome;
@@ -146,7 +147,9 @@ impl Replica {
     ) {
         verify!(first <= self.raft.log().last() + 1, "a log has no gaps");
         verify!(self.raft.log().term_at(first) != Some(term), "only a conflicting entry is replaced");
-        if first <= self.raft.log().last() && !mutated!(TruncationSkipped) {
+        let replaces = first <= self.raft.log().last();
+        let may_change_members = replaces || entries.iter().any(|item| item.entry.kind == EntryKind::Membership);
+        if replaces && !mutated!(TruncationSkipped) {
             execution.replace_from(first);
             for record in self.raft.log_mut().truncate(first) {
                 out.counters_mut().entries_replaced += 1;
@@ -159,7 +162,9 @@ impl Replica {
             self.raft.log_mut().append(record);
         }
         self.raft.stored();
-        self.follow_membership();
+        if may_change_members {
+            self.follow_membership();
+        }
     }
 
     /// Lets Raft count by the latest membership in the log.
