@@ -232,7 +232,7 @@ impl Overload {
         }
         let began = experiment.offer(&flows, ADAPTATION_MIN).start;
         let end = began + ADAPTATION_MAX;
-        // What clients have sent before its first signal must pass the bottleneck, also if they have given up.
+        // The datagrams from before the first signal must pass the bottleneck, also those that are given up.
         // A node also answers most of those datagrams.
         let datagram_time = match self.bottleneck {
             Bottleneck::Link { megabits, .. } => Duration::from_micros(PACKET_BITS / megabits),

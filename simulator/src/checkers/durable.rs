@@ -28,6 +28,9 @@ pub struct Acknowledged {
     /// The contents at the last [write-back](Self::written_back). All later batches are pending
     /// there.
     on_disk: Option<Box<Self>>,
+    /// Whether a power loss has followed a compaction that was not synced. The removal of a segment
+    /// may then have reached the disk without anything that replaces it, so the log may end earlier.
+    may_be_shorter: bool,
 }
 
 impl Acknowledged {
@@ -73,6 +76,7 @@ impl Acknowledged {
     pub fn take_on_disk(&mut self) -> Option<Self> {
         let mut on_disk = *self.on_disk.take()?;
         on_disk.pending.extend(self.pending.iter().cloned());
+        on_disk.may_be_shorter = on_disk.pending.iter().any(|batch| batch.compacted.is_some());
         Some(on_disk)
     }
 
@@ -87,6 +91,10 @@ impl Acknowledged {
             self.apply(batch);
         }
         self.pending.clear();
+        if std::mem::take(&mut self.may_be_shorter) && found.number < self.stored.number {
+            self.stored = found.clone();
+            self.journal.truncate(found.log.last() + 1);
+        }
         if is_damaged {
             (self.stored.peers, self.stored.hashes) = (found.peers.clone(), found.hashes.clone());
             let (log, mut next) = (&self.stored.log, self.stored.log.base().0 + 1);

@@ -367,15 +367,21 @@ fn lose_retransmissions(world: &mut World) -> u64 {
 /// Counts, for each host, the events after which a client may have to retransmit. A replier that
 /// needs a snapshot never executes its entries. A lasting fault may cause a leader transfer, which
 /// drops old requests. A guard refuses a sender that has yet to prove itself, and the guard of that
-/// sender does not always repeat the packet (protocol.md §3.5).
+/// sender does not always repeat the packet (protocol.md §3.5). A client's guard with a small window
+/// takes an answer for a copy if a burst of the service's messages has overtaken it.
 fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let count = |node: &Node| {
-        node.counters().snapshots_received + if is_healthy { 0 } else { node.counters().leader_suspected_transfer }
+        let counters = node.counters();
+        let transfers = if is_healthy { 0 } else { counters.leader_suspected_transfer };
+        counters.snapshots_offered + counters.snapshots_received + transfers
     };
     let unproved = |party| Some(world.seals()?.counters(party)?.packets_refused_unproved);
     let guarded = (1..=world.hosts()).map(Party::Node).chain([Party::Gateway]);
     let refused = guarded.map(|party| unproved(party).unwrap_or(0));
-    (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).chain(refused).collect()
+    let copies = |client| Some(world.seals()?.counters(Party::Client(client))?.packets_refused_copies);
+    let clients = 0..world.config().seal_window_max.map_or(0, |_| world.clients().count());
+    let overtaken = clients.map(|client| copies(client).unwrap_or(0));
+    (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).chain(refused).chain(overtaken).collect()
 }
 
 /// Returns whether a client may send a direct read to a member that does not run.
