@@ -112,6 +112,8 @@ fn recent_seeds_are_clean() {
         18_442_242_590_492_043_160,
         // False alarm: a power loss with `os` kept the removal of a segment, and lost the compaction.
         491_757_590_556,
+        // False alarm: a node in repair denied an entry that it had just dropped as outdated.
+        18_442_243_912_744_855_613,
     ] {
         let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");

@@ -207,7 +207,7 @@ impl ProcessCheckers {
         (to, envelope, message): (Destination, &Envelope, &Message),
     ) -> Result {
         self.statements.sends(node, to, envelope, message)?;
-        stored.map_or(Ok(()), |stored| statements::of_disk(node, stored, to, message))?;
+        stored.map_or(Ok(()), |stored| self.statements.of_disk(node, stored, to, message))?;
         self.time.sends(now, node, envelope, message)?;
         self.reads.sends(now, message);
         self.witness.sends(to, envelope);

@@ -184,25 +184,33 @@ impl Statements {
         };
         require(is_true, node, TRUE, || format!("{}, but has {raft:?}", sends()))
     }
-}
 
-/// Checks a message against the safe contents of the sender's disk.
-///
-/// # Errors
-/// A Welcome names a process that a restart would forget, or the node denies an entry that it has.
-pub fn of_disk(node: &Node, stored: &Stored, to: Destination, message: &Message) -> Result {
-    match (message, to) {
-        (Message::Welcome(welcome), Destination::Peer { node: to, .. }) => {
-            let is_stored = stored.peers.iter().any(|peer| peer.member.node() == to && peer.process == welcome.process);
-            let rule = "a node stores the start of a process before it welcomes it (protocol.md §7.5)";
-            require(is_stored, node, rule, || format!("sends {to} {welcome:?}, and has stored {:?}", stored.peers))
+    /// Checks a message against the safe contents of the sender's disk.
+    ///
+    /// # Errors
+    /// A Welcome names a process that a restart would forget, or the node denies an entry that it has.
+    pub fn of_disk(&self, node: &Node, stored: &Stored, to: Destination, message: &Message) -> Result {
+        match (message, to) {
+            (Message::Welcome(welcome), Destination::Peer { node: to, .. }) => {
+                let is_stored =
+                    stored.peers.iter().any(|peer| peer.member.node() == to && peer.process == welcome.process);
+                let rule = "a node stores the start of a process before it welcomes it (protocol.md §7.5)";
+                require(is_stored, node, rule, || format!("sends {to} {welcome:?}, and has stored {:?}", stored.peers))
+            }
+            (Message::RepairReply(reply), _) if matches!(reply.holding, Holding::Absent { .. }) => {
+                let (index, term) = (reply.fetch.index, Some(reply.fetch.term));
+                // A node in repair may have dropped the entry as outdated, and wait for its disk.
+                let kept = if node.damaged_at().is_some() {
+                    self.journal.term_at(index)
+                } else {
+                    node.consensus().log().term_at(index)
+                };
+                require(kept != term || stored.log.term_at(index) != term, node, TRUE, || {
+                    format!("denies entry {index}")
+                })
+            }
+            _ => Ok(()),
         }
-        (Message::RepairReply(reply), _) if matches!(reply.holding, Holding::Absent { .. }) => {
-            let (index, term) = (reply.fetch.index, Some(reply.fetch.term));
-            let is_kept = node.damaged_at().is_some() || node.consensus().log().term_at(index) == term;
-            require(!is_kept || stored.log.term_at(index) != term, node, TRUE, || format!("denies entry {index}"))
-        }
-        _ => Ok(()),
     }
 }
 
