@@ -10,6 +10,8 @@ use super::congestion::Length;
 use super::outcome::Kind;
 use super::request::Request;
 use super::requests::RequestId;
+use crate::Instant;
+use crate::congestion::TARGET_DELAY;
 use crate::wire::ITEM_LEN;
 
 /// Number of operations that a bundle may have at first, and at least.
@@ -17,6 +19,9 @@ const LIMIT_MIN: usize = 2;
 
 /// Number of operations that go alone after even the smallest bundle was answered in parts.
 const ALONE_FOR: u8 = 32;
+
+/// Number of single answers within [`TARGET_DELAY`] from which they count as one shared answer.
+const BURST_MIN: usize = 4;
 
 /// Number of requests for which bundles stay smaller than one that got no answer, at first and at most.
 /// An overload leaves bundles unanswered too, and that is when the nodes need them most.
@@ -31,7 +36,7 @@ const KNOWN_LENGTH_TIMEOUTS: u32 = 3;
 ///
 /// A bundle pays only if its answers can share a packet too. Slow operations, long replies and
 /// requests on workers are answered one by one. Most of those go alone, and so spread over the
-/// nodes.
+/// nodes. Every node executes writes anyway, so bundles of short ones always pay.
 #[derive(Debug)]
 pub(super) struct Bundles {
     /// By [`Kind`], and oldest first. The last one is the open request.
@@ -46,6 +51,8 @@ pub(super) struct Bundles {
     limits: [usize; 2],
     /// Number of operations that go alone before the next bundle, by [`Kind`].
     alone: [u8; 2],
+    /// Arrival of the first of the latest single answers to writes, and their number.
+    burst: (Instant, usize),
     /// A further limit on the operations of a bundle, and the number of requests for which it holds.
     cap: (usize, u16),
     /// Number of requests for which the latest cap was set, or 0 if a larger bundle was answered since.
@@ -65,6 +72,7 @@ impl Bundles {
             len: 0,
             limits: [LIMIT_MIN; 2],
             alone: [0; 2],
+            burst: (Instant::ZERO, 0),
             cap: (0, 0),
             capped_for: 0,
             capped_by: 0,
@@ -168,6 +176,20 @@ impl Bundles {
         }
     }
 
+    /// Records that a reply of `len` bytes to a write has `arrived` alone, while other operations wait.
+    /// Workers answer one by one, but writes that end in quick succession are short enough for a bundle.
+    pub(super) fn answered_alone(&mut self, arrived: Instant, len: usize, config: &ClientConfig) {
+        if BURST_MIN * (ITEM_LEN + len) > bytes_max(config) {
+            return;
+        }
+        let (began, count) = self.burst;
+        self.burst = if arrived.since(began) < TARGET_DELAY { (began, count + 1) } else { (arrived, 1) };
+        if self.burst.1 >= BURST_MIN {
+            let kind = Kind::Write as usize;
+            (self.limits[kind], self.alone[kind]) = (self.limits[kind].max(2 * self.burst.1), 0);
+        }
+    }
+
     /// Records that the first answer to a bundle of `sent` operations has covered `answered` of them.
     pub(super) fn answered(&mut self, kind: Kind, sent: usize, answered: usize) {
         let limit = &mut self.limits[kind as usize];
@@ -206,6 +228,17 @@ mod tests {
         bundles.shared(2);
         bundles.unanswered(3, 8);
         assert_eq!(bundles.cap, (4, 16));
+    }
+
+    #[test]
+    fn single_answers_to_writes_let_bundles_grow_only_if_they_are_short_and_close() {
+        for (micros, len, limit) in [(100, 8, 40), (1000, 8, LIMIT_MIN), (100, 1000, LIMIT_MIN)] {
+            let mut bundles = Bundles::new();
+            for number in 100..200 {
+                bundles.answered_alone(Instant::from_nanos(number * micros * 1000), len, &ClientConfig::default());
+            }
+            assert_eq!(bundles.limits, [LIMIT_MIN, limit]);
+        }
     }
 
     #[test]

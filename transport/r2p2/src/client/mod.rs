@@ -1222,7 +1222,10 @@ impl Client {
             Some(request) if matches!(request.role(), Role::Open { .. }) => {
                 self.handle_session_opened(id, request.first_sent(), &answer);
             }
-            _ => {
+            request => {
+                if self.held.len() > 0 && request.is_some_and(|of| of.is_short() && of.kind() == Kind::Write) {
+                    self.bundles.answered_alone(arrived, answer.body.len(), &self.config);
+                }
                 let mut reply = Some((0, status, answer.body));
                 self.conclude(now, from, id, entry_index, |_| reply.take());
             }
@@ -1252,6 +1255,8 @@ impl Client {
         self.note_epoch(now, from, answer);
         let Some(request) = self.requests.find(id) else { return };
         let (role, sent) = (request.role(), request.first_sent());
+        // The servers may have held the request since before its latest copy.
+        let is_earlier_copy = answer.timing.is_some_and(|timing| arrived - timing.duration() < request.last_sent());
         if let Some(round_trip) = request.round_trip(self.downloads.began(id).unwrap_or(now)) {
             self.rtt.sample(round_trip);
         }
@@ -1263,13 +1268,13 @@ impl Client {
             let copies = if request.path() == Path::Full { self.paths.copies(&self.config) } else { 0 };
             let sample = Sample { from, sent: request.left(), arrived, timing, operations, len, was_repeated, copies };
             self.congestion.answered(now, request.claim(), sample, &mut self.rng);
-            // The servers may have held the request since before its latest copy. [The oldest operation
-            // is repeated and then answered, and all that wait behind it look overtaken.]
-            let is_earlier_copy = timing.is_some_and(|timing| arrived - timing.duration() < request.last_sent());
+            // [The oldest operation is repeated and then answered, and all that wait behind it look overtaken.]
             let copy = if was_repeated && is_earlier_copy { sent } else { request.last_sent() };
             self.newest_answered = self.newest_answered.max(Some((copy, id)));
         }
-        let needed_unicast = !role.is_admin() && request.timeouts() >= self.config.unicast_after;
+        // [Each stall of a node looks like lost multicast, and the client sends four copies of everything.]
+        let was_only_late = is_earlier_copy && request.timeouts() == self.config.unicast_after;
+        let needed_unicast = !role.is_admin() && request.timeouts() >= self.config.unicast_after && !was_only_late;
         if !role.is_admin() {
             (self.heard, self.refusal) = (now, None);
             self.updates.heard();
@@ -1277,7 +1282,7 @@ impl Client {
             self.paths.heard(from);
             // A copy that was withheld says nothing about the path to the group.
             let has_tried_group = request.attempts() > self.config.unicast_after;
-            if !needed_unicast || has_tried_group && !self.congestion.sees_overload(now) {
+            if !was_only_late && (!needed_unicast || has_tried_group && !self.congestion.sees_overload(now)) {
                 if role.is_operation() {
                     self.routing.completed(request, &self.config);
                 }
