@@ -233,10 +233,10 @@ impl Overload {
         let began = experiment.offer(&flows, ADAPTATION_MIN).start;
         let end = began + ADAPTATION_MAX;
         // The datagrams from before the first signal must pass the bottleneck, also those that are given up.
-        // A node also answers most of those datagrams.
+        // No socket drops any, so a node also reads about two copies of each.
         let datagram_time = match self.bottleneck {
             Bottleneck::Link { megabits, .. } => Duration::from_micros(PACKET_BITS / megabits),
-            Bottleneck::Service(_) | Bottleneck::Processor(_) => setup.datagram_time * 2,
+            Bottleneck::Service(_) | Bottleneck::Processor(_) => setup.datagram_time * 3,
         };
         let is_read_at = began + GIVE_UP + datagram_time * FIRST_DATAGRAMS * setup.world.clients as u32;
         loop {
