@@ -114,6 +114,7 @@ fn recent_seeds_are_clean() {
         491_757_590_556,
         // False alarm: a node in repair denied an entry that it had just dropped as outdated.
         18_442_243_912_744_855_613,
+        783_128_545_083,
     ] {
         let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");

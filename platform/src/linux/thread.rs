@@ -14,7 +14,7 @@ const LONG_SLICE: u64 = 10_000_000;
 pub(crate) fn set_priority(priority: Priority) {
     let result = match priority {
         Priority::Prompt => set_attributes(libc::SCHED_OTHER, 0, SHORT_SLICE),
-        Priority::Background => set_attributes(libc::SCHED_BATCH, 5, LONG_SLICE),
+        Priority::Background => set_attributes(libc::SCHED_BATCH, 2, LONG_SLICE),
         // SAFETY: the call accesses no memory. Each thread has its own niceness, and 0 is the
         // calling thread.
         Priority::Low => check(unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 10) }),
