@@ -91,7 +91,7 @@ fn overload_fills_the_sockets_of_slow_nodes() {
     let mut world = cluster(3, |config| {
         config.network.processing = 50 * US;
         config.network.socket_max = 64 << 10;
-        config.client.give_up = Duration::from_secs(60);
+        (config.client.give_up, config.client.congestion_control) = (Duration::from_secs(60), false);
     });
     let leader = world.elect();
     let term = world.node(leader).unwrap().consensus().term();

@@ -1273,7 +1273,8 @@ impl Client {
             self.newest_answered = self.newest_answered.max(Some((copy, id)));
         }
         // [Each stall of a node looks like lost multicast, and the client sends four copies of everything.]
-        let was_only_late = is_earlier_copy && request.timeouts() == self.config.unicast_after;
+        let was_only_late =
+            request.claim().is_some() && is_earlier_copy && request.timeouts() == self.config.unicast_after;
         let needed_unicast = !role.is_admin() && request.timeouts() >= self.config.unicast_after && !was_only_late;
         if !role.is_admin() {
             (self.heard, self.refusal) = (now, None);
