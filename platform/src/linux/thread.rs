@@ -13,8 +13,8 @@ const LONG_SLICE: u64 = 10_000_000;
 
 pub(crate) fn set_priority(priority: Priority) {
     let result = match priority {
-        Priority::Prompt => set_attributes(libc::SCHED_OTHER, 0, SHORT_SLICE),
-        Priority::Background => set_attributes(libc::SCHED_BATCH, 2, LONG_SLICE),
+        Priority::Prompt => set_attributes(libc::SCHED_OTHER, SHORT_SLICE),
+        Priority::Background => set_attributes(libc::SCHED_BATCH, LONG_SLICE),
         // SAFETY: the call accesses no memory. Each thread has its own niceness, and 0 is the
         // calling thread.
         Priority::Low => check(unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 10) }),
@@ -24,7 +24,7 @@ pub(crate) fn set_priority(priority: Priority) {
     }
 }
 
-fn set_attributes(policy: i32, added_niceness: i32, time_slice: u64) -> io::Result<()> {
+fn set_attributes(policy: i32, time_slice: u64) -> io::Result<()> {
     // SAFETY: the call accesses no memory. Each thread has its own niceness, and 0 is the calling
     // thread.
     let nice = unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
@@ -32,7 +32,7 @@ fn set_attributes(policy: i32, added_niceness: i32, time_slice: u64) -> io::Resu
         size: size_of::<libc::sched_attr>() as u32,
         sched_policy: policy.unsigned_abs(),
         sched_flags: 0,
-        sched_nice: (nice + added_niceness).min(19),
+        sched_nice: nice,
         sched_priority: 0,
         sched_runtime: time_slice,
         sched_deadline: 0,
