@@ -115,6 +115,10 @@ fn recent_seeds_are_clean() {
         // False alarm: a node in repair denied an entry that it had just dropped as outdated.
         18_442_243_912_744_855_613,
         783_128_545_083,
+        // False alarm: only the first operation of a sealed bundle counted as sent from behind a NAT.
+        18_442_242_653_345_331_990,
+        // False alarm: a deaf leader behind a gateway with one credit answered slowly, but steadily.
+        453_074_462_244,
     ] {
         let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");

@@ -20,6 +20,9 @@ use crate::bundles;
 #[derive(Debug, Default)]
 pub struct Stated {
     operations: Recent<(u64, u64), Statement, HISTORY_MAX>,
+    /// Further sources of the copies of a request, behind NAT, with its session and its rid. The seal
+    /// of such a copy hides all operations of a bundle but the first.
+    translated: Recent<(u64, u16, Address), (), HISTORY_MAX>,
     /// Highest index that any node has executed.
     applied: LogIndex,
     /// Term and index of the newest entry in any log.
@@ -32,8 +35,6 @@ pub struct Stated {
 #[derive(Clone, Debug)]
 struct Statement {
     from: Address,
-    /// Further sources of its copies, behind NAT.
-    translated: Vec<Address>,
     rid: u16,
     /// Lowest and highest first unacknowledged seq in any copy.
     first_unacked: (u64, u64),
@@ -65,17 +66,10 @@ impl Stated {
         let is_replaced = header.extensions.cluster.is_some_and(|cluster| self.replaced.contains(&cluster));
         if header.kind == MessageType::Request && !is_replaced {
             let (said, after, newest) = (session.first_unacked, self.applied, self.newest);
-            let new = || Statement {
-                from,
-                translated: Vec::new(),
-                rid: header.rid,
-                first_unacked: (said, said),
-                after,
-                newest,
-            };
+            let new = || Statement { from, rid: header.rid, first_unacked: (said, said), after, newest };
             let stated = self.operations.get_or_insert_with((session.client, session.seq), new);
-            if from != stated.from && !stated.translated.contains(&from) {
-                stated.translated.push(from);
+            if from != stated.from {
+                self.translated.get_or_insert_with((session.client, header.rid, from), || ());
             }
             let (least, most) = &mut stated.first_unacked;
             (*least, *most) = ((*least).min(said), (*most).max(said));
@@ -120,7 +114,8 @@ impl Stated {
         let Some(session) = request.session.filter(|_| entry.is_request()) else { return Ok(()) };
         let Some(stated) = self.operations.get(&(session.client, session.seq)) else { return Ok(()) };
         let (least, most) = stated.first_unacked;
-        let is_same = (request.client == stated.from || stated.translated.contains(&request.client))
+        let is_same = (request.client == stated.from
+            || self.translated.contains(&(session.client, request.rid, request.client)))
             && request.rid == stated.rid
             && (least..=most).contains(&session.first_unacked);
         if is_same {

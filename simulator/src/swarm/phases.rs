@@ -8,6 +8,7 @@ use r2p2::Instant;
 
 use super::case::Case;
 use super::events::ErrorWatch;
+use super::fault_kinds::LastingFault;
 use super::injector::{Injector, end_slow_steps};
 use super::neighbour::Neighbour;
 use super::options::Options;
@@ -184,7 +185,11 @@ fn recover(
     injector: &mut Injector,
     watch: &ErrorWatch,
 ) -> Option<String> {
-    let (end, helps_from) = (world.now() + HEAL_BOUND, world.now() + damage::HELP_AFTER);
+    // A deaf leader needs a Hint for each request. A gateway may admit only one at a time, and so too few
+    // for the leader to notice its deafness, while the refused clients back off.
+    let is_slow = options.lasting == Some(LastingFault::Deaf) && world.config().gateway.is_some();
+    let bound = if is_slow { HEAL_BOUND * 3 } else { HEAL_BOUND };
+    let (end, helps_from) = (world.now() + bound, world.now() + damage::HELP_AFTER);
     // A router may list a worker only because of a dead process, whose farewell is still on its way.
     let looks_from = if options.router().is_some() { world.now() + STRAGGLERS_ARRIVED } else { world.now() };
     let (mut waits_for, mut steady) = (None, StableLeader::default());
@@ -204,7 +209,7 @@ fn recover(
         let next = end.min(workload.next()).min(world.now() + LOOK_EVERY);
         advance(world, next);
     }
-    waits_for.map(|what| format!("{HEAL_BOUND:?} after the last fault, {what}{}", obstacles(world)))
+    waits_for.map(|what| format!("{bound:?} after the last fault, {what}{}", obstacles(world)))
 }
 
 /// Describes each running node that is not ready, for the report of a stall.
