@@ -245,14 +245,15 @@ fn each_copy_states_the_time_until_the_client_gives_up() {
 }
 
 #[test]
-fn a_late_answer_with_a_mark_is_no_evidence_of_lost_multicast() {
-    for (queue, unreached) in [(None, 3), (Some(50), 0)] {
+fn a_late_answer_with_a_mark_or_to_the_first_copy_is_no_evidence_of_lost_multicast() {
+    for (is_to_first, queue, unreached) in [(false, None, 3), (false, Some(50), 0), (true, None, 0)] {
         let probing = Some(Probing { request: "members".into(), delivery: Delivery::Multicast });
         let mut world = World::open(ClientConfig { probing, ..config() });
         world.submit("a");
         let (request, sent) = (world.only_sent(), world.now);
         (0..2).for_each(|_| world.fire("retransmit request"));
-        world.answer_timed(&request, NODES[0], world.now.since(sent), queue);
+        let held = if is_to_first { world.now.since(sent) } else { Duration::ZERO };
+        world.answer_timed(&request, NODES[0], held, queue);
         assert_eq!(world.client.unreached().len(), unreached);
     }
 }
