@@ -119,6 +119,8 @@ fn recent_seeds_are_clean() {
         18_442_242_653_345_331_990,
         // False alarm: a deaf leader behind a gateway with one credit answered slowly, but steadily.
         453_074_462_244,
+        // A power loss with `os` left batches of the next segment in the spare file.
+        18_442_242_177_836_884_078,
     ] {
         let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");

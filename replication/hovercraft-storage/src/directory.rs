@@ -41,8 +41,12 @@ pub(crate) fn segments_in(files: &Files, path: &Path) -> Result<Vec<u64>, Storag
 
 /// Removes the file of a segment.
 pub(crate) fn remove_segment(files: &Files, path: &Path, number: u64) -> Result<(), StorageError> {
-    // The disk may have lost the file.
-    let removed = files.remove(&segment_path(path, number));
+    remove_file(files, &segment_path(path, number))
+}
+
+/// Removes a file, unless it is missing already.
+pub(crate) fn remove_file(files: &Files, path: &Path) -> Result<(), StorageError> {
+    let removed = files.remove(path);
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(io_error(&error)) })
 }
 

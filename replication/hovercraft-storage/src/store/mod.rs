@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `segment-0000000001` and following | the journal (`segment.rs`) |
 //! | `registers` | identity of the store and numbers of its segments (`registers.rs`) |
-//! | `spare` | file of a removed segment, reused for the next one |
+//! | `spare` | file of a removed segment, reused for the next one of the same process |
 //!
 //! # Segments
 //! The journal consists of segments, and compacted entries are deleted one segment at a time. Each
@@ -57,7 +57,8 @@ use crate::config::derive;
 use crate::contents::Contents;
 use crate::cursor::Cursor;
 use crate::directory::{
-    SNAPSHOTS, create_directory, lock, names_in, registers_path, remove_segment, segment_path, segments_in, spare_path,
+    SNAPSHOTS, create_directory, lock, names_in, registers_path, remove_file, remove_segment, segment_path,
+    segments_in, spare_path,
 };
 use crate::file_system::{Access, File, Files, PAGE};
 use crate::index::IndexWriter;
@@ -438,10 +439,14 @@ impl DiskStorage {
         // they must not include a segment that is removed here.
         self.registers.make_safe()?;
         unregistered.into_iter().try_for_each(|number| remove_segment(self.files(), &self.path, number))?;
+        // A power loss without syncs may undo the renaming of the spare file, and keep the batches
+        // that were written to it. They would have the salt of a segment that is yet to begin.
+        remove_file(self.files(), &spare_path(&self.path))?;
         if self.safety() == Safety::Synced {
             self.files().sync_directory(&registers_path(&self.path))?;
-            self.files().sync_directory(&self.path)?;
         }
+        // For the same reason, no power loss may bring a removed file back.
+        self.files().sync_directory(&self.path)?;
         self.current = Some(current);
         Ok(self.contents.stored().clone())
     }

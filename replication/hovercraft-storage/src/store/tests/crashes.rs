@@ -17,6 +17,22 @@ fn a_partly_created_store_is_created_again() {
     assert_eq!(directory.try_load(), Ok(Contents::default()));
 }
 
+/// Without syncs, a power loss may keep what was written to a new segment, and undo both its name
+/// and its entry in the registers.
+#[test]
+fn batches_in_the_spare_file_never_return() {
+    let (directory, other_life) = (TestStore::new(), TestStore::new());
+    drop(three_segments(&other_life));
+    drop(directory.load());
+    directory.file("spare").write(other_life.segment(2).read());
+    let (mut store, _) = directory.load();
+    store.write(&batch(1, &[1], 3000)).unwrap();
+    store.sync().unwrap();
+    directory.0.run_background();
+    assert!(directory.segment(2).exists(), "the next segment is prepared");
+    assert_eq!(directory.copy().try_load().map(|contents| contents.log.last()), Ok(1));
+}
+
 #[test]
 fn a_crash_at_any_moment_leaves_a_prefix_of_the_written_batches() {
     let batches = [
