@@ -119,8 +119,15 @@ pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let guard = move |keys: &Keys| keys.gateway(address, permits_plain);
     let options = options(config, 0);
     let attached = vec![Attachment::new(&config.request_fan_out(), &socket, Some(config.ttl))];
-    start(config, Gateway::new(gateway, entropy::draw()), (socket, at), Vec::new(), section.metrics, (options, guard))?
-        .keep(attached)
+    start(
+        config,
+        Gateway::new(gateway, entropy::draw()),
+        RoleSockets { own: socket, at, joined: Vec::new() },
+        section.metrics,
+        options,
+        guard,
+    )?
+    .keep(attached)
 }
 
 /// Starts the router of `config` on a thread of this process.
@@ -137,7 +144,14 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let (address, permits_plain) = (section.address, config.sessionless_clients);
     let guard = move |keys: &Keys| keys.gateway(address, permits_plain);
     let options = RoleOptions { send_as_clients, ..options(config, 0) };
-    start(config, Router::new(router, entropy::draw()), (socket, at), Vec::new(), section.metrics, (options, guard))
+    start(
+        config,
+        Router::new(router, entropy::draw()),
+        RoleSockets { own: socket, at, joined: Vec::new() },
+        section.metrics,
+        options,
+        guard,
+    )
 }
 
 /// Starts the aggregator of one or more groups on a thread of this process.
@@ -206,7 +220,8 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
     let guard = move |keys: &Keys| keys.aggregator(sockets.clone());
     let group = if configs.len() == 1 { first.group } else { 0 };
     let options = RoleOptions { group, ..options(first, datagram_max) };
-    start(first, core, (socket, at), joined, first.aggregator.metrics, (options, guard))?.keep(attached)
+    start(first, core, RoleSockets { own: socket, at, joined }, first.aggregator.metrics, options, guard)?
+        .keep(attached)
 }
 
 /// Reads the key of a role, and warns if there is none.
@@ -226,15 +241,22 @@ fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
     RoleOptions { group: config.group, spin: config.spin(), socket, process_counters, ..RoleOptions::default() }
 }
 
+/// The socket of a role with its address, and the sockets that have joined multicast groups.
+struct RoleSockets {
+    own: UdpSocket,
+    at: RoleAddress,
+    joined: Vec<UdpSocket>,
+}
+
 /// Starts a role. `guard` derives the role's guard from the keys, and is called again whenever the
 /// key file is replaced.
 fn start<R: Role>(
     config: &ClusterConfig,
     core: R,
-    (own, at): (UdpSocket, RoleAddress),
-    joined: Vec<UdpSocket>,
+    RoleSockets { own, at, joined }: RoleSockets,
     metrics: Option<Address>,
-    (options, guard): (RoleOptions, impl Fn(&Keys) -> Result<GuardConfig, KeyError> + Send + 'static),
+    options: RoleOptions,
+    guard: impl Fn(&Keys) -> Result<GuardConfig, KeyError> + Send + 'static,
 ) -> Result<StartedRole, RoleStartError> {
     let (watch, keys) = keys(config)?.unzip();
     let datapath = Provider::named(&config.datapath).map_err(ConfigError::from)?;

@@ -204,14 +204,11 @@ impl Applier {
                 Effect::Repeated
             }
             Work::Repair { now, client, number, receipt } => {
-                self.replicated.repair(
-                    now,
-                    client,
-                    (number, &receipt),
-                    self.rounds_after,
-                    &mut self.counters,
-                    &mut |message, to| self.answering.send_message(message, to, send),
-                );
+                self.replicated.repair(now, client, (number, &receipt), self.rounds_after, &mut |message, to| {
+                    let ApplierCounters { message_probes_sent, messages_repeated, .. } = &mut self.counters;
+                    *if message.number == 0 { message_probes_sent } else { messages_repeated } += 1;
+                    self.answering.send_message(message, to, send);
+                });
                 Effect::Repeated
             }
             Work::Probe { now, all } => {

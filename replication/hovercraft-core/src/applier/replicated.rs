@@ -474,14 +474,10 @@ impl Replicated {
         (client, key): (u64, u32),
         receipt: (u32, &Receipt),
         rounds_after: Option<u64>,
-        counters: &mut ApplierCounters,
         deliver: &mut Deliver<'_>,
     ) {
         let Some(receiver) = self.sessions.owner(client).filter(|(_, owner)| *owner == key) else { return };
-        self.unacknowledged.repair(now, client, receipt, rounds_after, &mut |message| {
-            deliver(message, receiver);
-            *if message.number == 0 { &mut counters.message_probes_sent } else { &mut counters.messages_repeated } += 1;
-        });
+        self.unacknowledged.repair(now, client, receipt, rounds_after, &mut |message| deliver(message, receiver));
     }
 
     /// Hash of the whole state; `None` if the service has no state hash.

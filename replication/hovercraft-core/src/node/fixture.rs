@@ -9,6 +9,7 @@ use r2p2::wire::{Extensions, HEADER_LEN, MessageType, Policy, Session};
 use r2p2::{Address, DigestKey, Instant};
 
 use super::bodies::Bodies;
+use super::context::Context;
 use super::execution::Execution;
 use super::intake::Intake;
 use super::leader::Leader;
@@ -67,11 +68,12 @@ impl Parts {
         let mut replica = Replica::new(
             &config,
             Log::new(group()).with_settings(settings()).with_journal(config.durable),
-            (stored.hard_state, stored.number),
+            stored.hard_state,
+            stored.number,
             Starts::default(),
         );
         let mut peers = Peers::new(START, &config, &stored, Starts::default(), &mut replica, &mut out);
-        peers.follow_membership(replica.raft(), &mut out);
+        peers.follow_membership(&mut Context::new(START, replica.raft(), &mut out));
         while out.pop().is_some() {}
         Self {
             peers,
@@ -160,7 +162,11 @@ impl Parts {
     /// As a follower, commits the whole log. Returns the work that the applier gets.
     pub(super) fn commit(&mut self) -> Vec<Work> {
         self.replica.commit_by_notice(self.replica.raft().log().last());
-        self.execution.dispatch(self.replica.raft(), self.snapshots.kept(), &mut self.bodies, &mut self.out);
+        self.execution.dispatch(
+            self.snapshots.kept(),
+            &mut self.bodies,
+            &mut Context::new(START, self.replica.raft(), &mut self.out),
+        );
         self.work()
     }
 
@@ -168,14 +174,25 @@ impl Parts {
     pub(super) fn acknowledge(&mut self, now: Instant, leader: &mut Leader, from: u16) {
         let (from, matched) = (member(from), self.replica.raft().log().last());
         let ack = AppendAck { matched, heartbeat: true, version: 1, ..AppendAck::default() };
-        let counted = leader.note_ack(now, from, &ack, self.replica.raft(), &mut self.out).expect("a follower");
+        let counted = leader
+            .note_ack(from, &ack, &mut Context::new(now, self.replica.raft(), &mut self.out))
+            .expect("a follower");
         self.step(|raft| raft.step_ack(from, 1, &counted));
-        leader.replicator_mut().follow_up_on_ack(now, from, &ack, self.replica.raft(), &mut self.out);
+        leader.replicator_mut().follow_up_on_ack(
+            from,
+            &ack,
+            &mut Context::new(now, self.replica.raft(), &mut self.out),
+        );
     }
 
     /// As the leader, sends everything that is new, and returns the messages.
     pub(super) fn replicate(&mut self, now: Instant, leader: &mut Leader) -> Vec<(To, Message)> {
-        leader.replicate(now, self.replica.raft(), 0, &self.peers, &Reads::new(&self.config), &mut self.out);
+        leader.replicate(
+            0,
+            &self.peers,
+            &Reads::new(&self.config),
+            &mut Context::new(now, self.replica.raft(), &mut self.out),
+        );
         self.sent()
     }
 

@@ -14,6 +14,7 @@ use r2p2::wire::Mark;
 use r2p2::{Digest, Instant};
 
 use super::bodies::Bodies;
+use super::context::Context;
 use super::execution::Execution;
 use super::load::Load;
 use super::output::Outbox;
@@ -206,7 +207,8 @@ impl Follower {
     ///
     /// Fetched bodies bypass the limits of the unordered set. So the search ends when the Appends
     /// refer to a quarter of its bytes, and goes on when the log has taken some of them.
-    fn search_pending(&mut self, now: Instant, raft: &Consensus, bodies: &mut Bodies, out: &mut Outbox) {
+    fn search_pending(&mut self, bodies: &mut Bodies, cx: &mut Context<'_>) {
+        let raft = cx.raft;
         let mut searched = self.term.searched.max(raft.log().last());
         let (term, limits) = (&mut self.term, &self.config.limits);
         while let Some(&(_, len)) = term.searched_lens.front().filter(|(last, _)| *last <= raft.log().last()) {
@@ -225,7 +227,7 @@ impl Follower {
                 let is_needed = index > searched && item.body.is_none() && item.entry.needs_body();
                 len += if is_needed { head.body_len as usize } else { 0 };
                 if is_needed && !bodies.has(&head.identity, raft.log()) {
-                    bodies.note_missing(now, Missing::of_entry(head, index), out);
+                    bodies.note_missing(cx.now, Missing::of_entry(head, index), cx.out);
                 } else if is_needed {
                     bodies.note_named(&head.identity);
                 }
@@ -246,17 +248,16 @@ impl Follower {
     /// pending Append, and its missing bodies are noted. `None` if the log can take nothing.
     pub(super) fn prepare(
         &mut self,
-        now: Instant,
         mut append: Append,
-        raft: &Consensus,
         execution: &Execution,
         bodies: &mut Bodies,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> Option<(Append, Receipt)> {
+        let (now, raft) = (cx.now, cx.raft);
         let term = raft.term();
         if !append.entries.0.is_empty() && self.is_full(raft, execution) {
             let count = taken_when_full(&append, raft.log());
-            out.counters_mut().appends_dropped_log_full += u64::from(count < append.entries.0.len());
+            cx.counters().appends_dropped_log_full += u64::from(count < append.entries.0.len());
             if count == 0 {
                 return None;
             }
@@ -264,8 +265,8 @@ impl Follower {
         }
         if append.prev > raft.log().last() {
             self.note_lag(now, append.prev, raft);
-            self.hold(now, term, append, out);
-            self.search_pending(now, raft, bodies, out);
+            self.hold(now, term, append, cx.out);
+            self.search_pending(bodies, cx);
             return None;
         }
         let append = self.before_own_removal(after_commit(append, raft));
@@ -297,11 +298,11 @@ impl Follower {
             if is_unforeseen && append.prev + (taken as u64) < self.term.searched {
                 self.forget_search();
             }
-            missing.into_iter().for_each(|missing| bodies.note_missing(now, missing, out));
+            missing.into_iter().for_each(|missing| bodies.note_missing(now, missing, cx.out));
             entries[taken..].iter().for_each(|item| bodies.note_named(&item.entry.request.identity));
-            self.hold(now, term, rest_of(&append, taken), out);
+            self.hold(now, term, rest_of(&append, taken), cx.out);
             self.term.searched = self.term.searched.max(append.last());
-            self.search_pending(now, raft, bodies, out);
+            self.search_pending(bodies, cx);
         }
         if taken == 0 && !is_complete {
             // No body is lost here, because the pending Append keeps its own copies.
@@ -557,18 +558,16 @@ impl Follower {
     }
 
     /// Sends the acknowledgement that is due to the leader: one for all datagrams since the last.
-    #[expect(clippy::too_many_arguments, reason = "an acknowledgement reports on these parts")]
     pub(super) fn acknowledge(
         &mut self,
-        now: Instant,
         replica: &Replica,
         peers: &Peers,
         execution: &Execution,
         time: &Timekeeper,
         load: &Load,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
-        let raft = replica.raft();
+        let (now, raft) = (cx.now, cx.raft);
         let is_report_due = self.report_at().is_some_and(|at| now >= at);
         let gaps = self.take_gaps(now, raft);
         if !self.term.ack_due && !is_report_due && gaps.is_empty() {
@@ -580,7 +579,7 @@ impl Follower {
             self.forget_reports();
             return;
         };
-        let mut ack = self.make_ack(now, replica, execution, time, out);
+        let mut ack = self.make_ack(replica, execution, time, cx);
         if ack.heartbeat {
             load.state_waits(&mut ack);
         }
@@ -588,13 +587,13 @@ impl Follower {
         self.term.heard_group = false;
         // The answer to a heartbeat always goes to the leader too, because nothing else tells it
         // that this node lives.
-        if !self.acknowledge_folded(&ack, raft, peers, out) || ack.heartbeat || ack.arrived > 0 {
-            out.send(leader.node(), raft.term(), &Message::AppendAck(ack));
+        if !self.acknowledge_folded(&ack, peers, cx) || ack.heartbeat || ack.arrived > 0 {
+            cx.send(leader.node(), &Message::AppendAck(ack));
         }
         for gap in gaps {
             let ack = AppendAck { heartbeat: false, of_copy: false, reject: Some(gap), ..ack };
-            out.counters_mut().acks_sent += 1;
-            out.send(leader.node(), raft.term(), &Message::AppendAck(ack));
+            cx.counters().acks_sent += 1;
+            cx.send(leader.node(), &Message::AppendAck(ack));
         }
     }
 
@@ -625,14 +624,13 @@ impl Follower {
     /// Makes an acknowledgement of the current state, which then counts as reported.
     pub(super) fn make_ack(
         &mut self,
-        now: Instant,
         replica: &Replica,
         execution: &Execution,
         time: &Timekeeper,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> AppendAck {
-        let raft = replica.raft();
-        out.counters_mut().acks_sent += 1;
+        let (now, raft) = (cx.now, cx.raft);
+        cx.counters().acks_sent += 1;
         self.term.ack_due = false;
         self.term.unreported = 0;
         self.term.unreported_since = None;
@@ -661,10 +659,11 @@ impl Follower {
 
     /// Sends an acknowledgement to the aggregator, if the last Append was armed and the leader has
     /// welcomed this process. Returns whether it was sent.
-    fn acknowledge_folded(&mut self, ack: &AppendAck, raft: &Consensus, peers: &Peers, out: &mut Outbox) -> bool {
+    fn acknowledge_folded(&mut self, ack: &AppendAck, peers: &Peers, cx: &mut Context<'_>) -> bool {
+        let raft = cx.raft;
         let arm = self.term.arm;
         let membership = raft.membership();
-        if arm == 0 || out.aggregator().is_none() || membership.is_joint() {
+        if arm == 0 || cx.out.aggregator().is_none() || membership.is_joint() {
             return false;
         }
         // The aggregator checks only the boot id, which an old copy of this node's data has too.
@@ -680,8 +679,8 @@ impl Follower {
         }
         let tag = peers.ack_tag(self.config.me, arm, ack.matched, raft).unwrap_or(0);
         let ack = AppendAck { arm, epoch, tag, clock: 0, fingerprint: 0, heartbeat: false, arrived: 0, ..*ack };
-        out.counters_mut().acks_sent_to_aggregator += 1;
-        out.send_to_aggregator(raft.term(), &Message::AppendAck(ack));
+        cx.counters().acks_sent_to_aggregator += 1;
+        cx.out.send_to_aggregator(raft.term(), &Message::AppendAck(ack));
         true
     }
 
@@ -710,26 +709,25 @@ impl Follower {
     /// this node needs a snapshot.
     pub(super) fn handle_behind(
         &mut self,
-        now: Instant,
         from: MemberId,
         term: Term,
         min: LogIndex,
         replica: &Replica,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> bool {
-        let raft = replica.raft();
+        let raft = cx.raft;
         if term != raft.term() || raft.leader() != Some(from) {
-            out.counters_mut().peer_messages_ignored_unexpected += 1;
+            cx.counters().peer_messages_ignored_unexpected += 1;
             return false;
         }
         if raft.commit() >= min {
             if let Some((leader, installed)) = Self::installed(raft).filter(|_| replica.is_term_safe()) {
-                out.send(leader, term, &installed);
+                cx.send(leader, &installed);
             }
             return false;
         }
         // The leader no longer recognises the requests of entries that this node has missed.
-        self.note_behind(now);
+        self.note_behind(cx.now);
         true
     }
 
@@ -752,11 +750,12 @@ impl Follower {
     ///
     /// A request stays here if the leader fetches it and then answers from its cache, or refuses
     /// it. Its hints must end all the same, because each of them moves the whole body.
-    pub(super) fn send_hint(&mut self, now: Instant, raft: &Consensus, bodies: &Bodies, out: &mut Outbox) {
+    pub(super) fn send_hint(&mut self, bodies: &Bodies, cx: &mut Context<'_>) {
+        let now = cx.now;
         let after = self.config.timing.hint_after;
         let behind = self.behind;
         let is_after_marks = |at| self.term.marked_at.is_none_or(|marked| at > marked + after);
-        let Some(leader) = raft.leader() else { return };
+        let Some(leader) = cx.raft.leader() else { return };
         if !self.config.mode.is_spread()
             || !is_after_marks(now)
             || self.term.hinted.is_some_and(|at| now.since(at) < after)
@@ -771,7 +770,7 @@ impl Follower {
             .take_while(|waiting| now.since(waiting.at) >= after)
             .filter(|waiting| !waiting.is_ordered && now.since(waiting.at) >= wait(waiting.body.len()))
             .filter(|waiting| now < waiting.arrival.deadline)
-            .filter(|waiting| !waiting.is_delivered(raft.term()))
+            .filter(|waiting| !waiting.is_delivered(cx.raft.term()))
             .filter(|waiting| behind.is_none_or(|behind| waiting.at > behind + after))
             .filter(|waiting| waiting.is_repeated || is_after_marks(waiting.at))
             .take(crate::message::ITEMS_MAX)
@@ -779,8 +778,8 @@ impl Follower {
             .collect();
         if !identities.is_empty() {
             self.term.hinted = Some(now);
-            out.counters_mut().hints_sent += 1;
-            out.send(leader.node(), raft.term(), &Message::Hint(Hint { identities }));
+            cx.counters().hints_sent += 1;
+            cx.send(leader.node(), &Message::Hint(Hint { identities }));
         }
     }
 }
@@ -848,6 +847,7 @@ mod tests {
     use super::*;
     use crate::log::entry::Entry;
     use crate::message::Welcome;
+    use crate::node::context::context;
     use crate::node::fixture::*;
 
     fn following(configure: fn(&mut NodeConfig)) -> (Parts, Follower) {
@@ -858,14 +858,13 @@ mod tests {
 
     /// Takes an Append of the leader, and returns the index that the follower then acknowledges.
     fn take(parts: &mut Parts, follower: &mut Follower, append: Append) -> LogIndex {
-        let prepared =
-            follower.prepare(START, append, parts.replica.raft(), &parts.execution, &mut parts.bodies, &mut parts.out);
+        let prepared = follower.prepare(append, &parts.execution, &mut parts.bodies, context!(parts, START));
         if let Some((prefix, receipt)) = prepared {
             parts.step(|raft| raft.step_append(member(2), 1, prefix));
             follower.appended(receipt, &mut parts.replica, &parts.peers, &mut parts.bodies, &mut parts.out);
         }
         follower
-            .make_ack(START, &parts.replica, &parts.execution, &Timekeeper::new(&parts.config), &mut parts.out)
+            .make_ack(&parts.replica, &parts.execution, &Timekeeper::new(&parts.config), context!(parts, START))
             .matched
     }
 
@@ -899,7 +898,7 @@ mod tests {
             parts.sent();
             follower.owe_ack();
             let (time, load) = (Timekeeper::new(&parts.config), Load::new(START, member(1)));
-            follower.acknowledge(START, &parts.replica, &parts.peers, &parts.execution, &time, &load, &mut parts.out);
+            follower.acknowledge(&parts.replica, &parts.peers, &parts.execution, &time, &load, context!(parts, START));
             assert_eq!(parts.sent().len(), acks);
         }
     }
@@ -1004,7 +1003,7 @@ mod tests {
             if is_late {
                 follower.note_behind(START);
             }
-            follower.send_hint(at(millis), parts.replica.raft(), &parts.bodies, &mut parts.out);
+            follower.send_hint(&parts.bodies, context!(parts, at(millis)));
             assert_eq!(parts.sent().len(), hints, "{millis} {is_late}");
         }
     }
@@ -1015,7 +1014,7 @@ mod tests {
             let (mut parts, mut follower) = following(|_| {});
             let head = crate::log::entry::RequestHead { body_len: 12_000, ..request(1).0 };
             parts.bodies.insert(START, crate::requests::unordered::Arrival::at(START), &head, vec![0; 12_000].into());
-            follower.send_hint(at(millis), parts.replica.raft(), &parts.bodies, &mut parts.out);
+            follower.send_hint(&parts.bodies, context!(parts, at(millis)));
             assert_eq!(parts.sent().len(), hints, "{millis}");
         }
     }
@@ -1030,9 +1029,9 @@ mod tests {
             marked.entry.mark = Mark::from_bits(1);
             take(&mut parts, &mut follower, append(0, vec![marked]));
             if is_repeated {
-                parts.bodies.recognise(at(10), &request(1).0, parts.replica.raft(), &mut parts.out);
+                parts.bodies.recognise(&request(1).0, context!(parts, at(10)));
             }
-            follower.send_hint(at(millis), parts.replica.raft(), &parts.bodies, &mut parts.out);
+            follower.send_hint(&parts.bodies, context!(parts, at(millis)));
             assert_eq!(parts.out.counters().hints_sent, hints, "{millis} {is_repeated}");
         }
     }

@@ -21,6 +21,8 @@ use bytes::Bytes;
 use r2p2::wire::Mark;
 use r2p2::{Instant, Shares};
 
+use super::context::Context;
+use super::intake::ClientRequest;
 use super::output::Outbox;
 use super::status::Queue;
 use crate::applier::Work;
@@ -126,14 +128,14 @@ impl Reads {
         }
     }
 
-    /// Takes a read that was sent to this node alone, and has arrived `at` that time. If too many
-    /// wait, it is counted and dropped. The applier executes `capacity` reads in [`WORK_MAX`].
+    /// Takes the reads of a request that was sent to this node alone. If too many wait, they are
+    /// counted and dropped. The applier executes `capacity` reads in [`WORK_MAX`].
     pub(super) fn take(
         &mut self,
-        (at, mark): (Instant, Mark),
-        request: RequestHead,
-        body: Bytes,
-        (applied, capacity): (LogIndex, usize),
+        ClientRequest { arrival, head, body }: ClientRequest,
+        mark: Mark,
+        applied: LogIndex,
+        capacity: usize,
         out: &mut Outbox,
     ) {
         self.executed(applied);
@@ -141,28 +143,30 @@ impl Reads {
         // causes one.
         let count_max = self.config.limits.direct_reads_max;
         let busy_limits = (capacity.min(count_max), self.config.limits.window_bytes_max);
-        let limits = if self.is_idle(applied) { (count_max, usize::MAX) } else { busy_limits };
-        if self.add(Read { request, body, at, mark }, limits) {
-            out.counters_mut().direct_reads_received += 1;
-        } else {
-            out.counters_mut().direct_reads_dropped_full += 1;
-        }
+        head.for_each_operation(body, |request, body| {
+            let (count_max, bytes_max) = if self.is_idle(applied) { (count_max, usize::MAX) } else { busy_limits };
+            if self.add(Read { request, body, at: arrival.began, mark }, count_max, bytes_max) {
+                out.counters_mut().direct_reads_received += 1;
+            } else {
+                out.counters_mut().direct_reads_dropped_full += 1;
+            }
+        });
     }
 
     /// As a follower: asks the leader for a place, if there are new reads and no question is in
     /// flight.
-    pub(super) fn request_place(&mut self, now: Instant, raft: &Consensus, out: &mut Outbox) {
-        let is_answered = self.asked.back().is_none_or(|last| now.since(last.since) >= ASK_AGAIN_AFTER);
+    pub(super) fn request_place(&mut self, cx: &mut Context<'_>) {
+        let is_answered = self.asked.back().is_none_or(|last| cx.now.since(last.since) >= ASK_AGAIN_AFTER);
         if self.fresh.is_empty() || !is_answered {
             return;
         }
-        let Some(leader) = raft.other_leader() else { return };
+        let Some(leader) = cx.raft.other_leader() else { return };
         self.number += 1;
         let (number, fresh) = (self.number, std::mem::take(&mut self.fresh));
-        self.asked.push_back(Asked { question: number, since: now, reads: fresh });
-        out.counters_mut().read_indexes_requested += 1;
+        self.asked.push_back(Asked { question: number, since: cx.now, reads: fresh });
+        cx.counters().read_indexes_requested += 1;
         let question = ReadIndex { process: self.config.feedback_epoch, number };
-        out.send(leader.node(), raft.term(), &Message::ReadIndex(question));
+        cx.send(leader.node(), &Message::ReadIndex(question));
     }
 
     /// As the leader: notes a follower's question. It is answered when the next entry has been
@@ -198,8 +202,8 @@ impl Reads {
 
     /// As the leader: gives the last entry of the log as a place to all followers that have asked,
     /// and to its own reads.
-    pub(super) fn assign_places(&mut self, raft: &Consensus, out: &mut Outbox) {
-        let log = raft.log();
+    pub(super) fn assign_places(&mut self, cx: &mut Context<'_>) {
+        let log = cx.raft.log();
         let index = log.last();
         let Some(term) = log.term_at(index) else { return };
         let fresh = std::mem::take(&mut self.fresh);
@@ -207,7 +211,7 @@ impl Reads {
         for (asker, ReadIndex { process, number }) in std::mem::take(&mut self.questions) {
             self.given = index;
             let place = ReadPlace { process, number, index, term };
-            out.send(asker.node(), raft.term(), &Message::ReadPlace(place));
+            cx.send(asker.node(), &Message::ReadPlace(place));
         }
     }
 
@@ -229,7 +233,7 @@ impl Reads {
 
     /// Gives the applier the reads whose place is the entry `behind`, which it was given last, or
     /// an earlier one. Returns their number.
-    pub(super) fn dispatch(&mut self, behind: LogIndex, raft: &Consensus, out: &mut Outbox) -> usize {
+    pub(super) fn dispatch(&mut self, behind: LogIndex, cx: &mut Context<'_>) -> usize {
         if self.placed.is_empty() {
             return 0;
         }
@@ -241,14 +245,14 @@ impl Reads {
             }
             // If another leader's entry is at that index, writes may have been acknowledged that
             // the leader asked did not know of. The reads need another place.
-            if raft.log().term_at(placed.index) != Some(placed.term) {
-                out.counters_mut().direct_reads_displaced += placed.reads.len() as u64;
+            if cx.raft.log().term_at(placed.index) != Some(placed.term) {
+                cx.counters().direct_reads_displaced += placed.reads.len() as u64;
                 self.fresh.extend(placed.reads);
                 continue;
             }
             for Read { request, body, at, mark } in placed.reads {
                 self.dispatched.push_back(Dispatched { behind, key: request.key, bytes: body.len() });
-                out.apply(Work::Query { request, body, received: at, mark });
+                cx.out.apply(Work::Query { request, body, received: at, mark });
             }
         }
         self.dispatched.len() - before
@@ -308,7 +312,7 @@ impl Reads {
     }
 
     /// Adds a read. Returns false if there is no room.
-    fn add(&mut self, read: Read, (count_max, bytes_max): (usize, usize)) -> bool {
+    fn add(&mut self, read: Read, count_max: usize, bytes_max: usize) -> bool {
         let (key, bytes) = (read.request.key, read.body.len());
         if !self.counts.admits(key, 1, count_max) || !self.bytes.admits(key, bytes, bytes_max) {
             return false;
@@ -358,6 +362,7 @@ impl Reads {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::context::context;
     use crate::node::fixture::*;
 
     fn read(at: u64) -> Read {
@@ -376,9 +381,9 @@ mod tests {
     fn reads_count_towards_the_limit_until_they_are_executed_or_expired() {
         let mut reads = Reads::new(&Parts::new(|_| {}).config);
         for at in 0..READS_MAX as u64 {
-            assert!(reads.add(read(at), (READS_MAX, usize::MAX)));
+            assert!(reads.add(read(at), READS_MAX, usize::MAX));
         }
-        assert!(!reads.add(read(0), (READS_MAX, usize::MAX)));
+        assert!(!reads.add(read(0), READS_MAX, usize::MAX));
         reads.expire(Instant::from_nanos(24));
         assert_eq!(reads.queue().len, READS_MAX - 24);
         let fresh = std::mem::take(&mut reads.fresh);
@@ -392,9 +397,9 @@ mod tests {
         reads.executed(8);
         assert_eq!((reads.counts.total(), reads.bytes.total()), (0, 0));
         assert!(
-            reads.add(read(1), (READS_MAX, 16))
-                && reads.add(read(1), (READS_MAX, 16))
-                && !reads.add(read(1), (READS_MAX, 16))
+            reads.add(read(1), READS_MAX, 16)
+                && reads.add(read(1), READS_MAX, 16)
+                && !reads.add(read(1), READS_MAX, 16)
         );
     }
 
@@ -402,8 +407,8 @@ mod tests {
     fn asking() -> (Parts, Reads) {
         let mut parts = Parts::following(|_| {});
         let mut reads = Reads::new(&parts.config);
-        reads.add(read(0), (READS_MAX, usize::MAX));
-        reads.request_place(START, parts.replica.raft(), &mut parts.out);
+        reads.add(read(0), READS_MAX, usize::MAX);
+        reads.request_place(context!(parts, START));
         assert!(matches!(parts.sent()[..], [(To::Member(2), Message::ReadIndex(ReadIndex { number: 1, .. }))]));
         (parts, reads)
     }
@@ -414,16 +419,16 @@ mod tests {
         let mut reads = Reads::new(&parts.config);
         reads.handle_question(member(2), ReadIndex { process: 1, number: 9 });
         reads.handle_question(member(2), ReadIndex { process: 2, number: 1 });
-        reads.assign_places(parts.replica.raft(), &mut parts.out);
+        reads.assign_places(context!(parts, START));
         assert!(matches!(parts.sent()[..], [(_, Message::ReadPlace(ReadPlace { process: 2, number: 1, .. }))]));
     }
 
     #[test]
     fn a_second_question_waits_until_the_first_counts_as_lost() {
         let (mut parts, mut reads) = asking();
-        reads.add(read(0), (READS_MAX, usize::MAX));
+        reads.add(read(0), READS_MAX, usize::MAX);
         for (millis, questions) in [(1, 0), (2, 1)] {
-            reads.request_place(at(millis), parts.replica.raft(), &mut parts.out);
+            reads.request_place(context!(parts, at(millis)));
             assert_eq!(parts.sent().len(), questions);
         }
     }
@@ -435,7 +440,7 @@ mod tests {
             parts.extend(blanks(2));
             let process = parts.config.feedback_epoch + other_process;
             reads.handle_place(&ReadPlace { process, number: 1, index: 2, term }, &mut parts.out);
-            reads.dispatch(behind, parts.replica.raft(), &mut parts.out);
+            reads.dispatch(behind, context!(parts, START));
             assert_eq!(parts.work().len(), executed, "{behind} {term} {other_process}");
         }
     }
@@ -449,7 +454,7 @@ mod tests {
         parts.extend(blanks(1));
         reads.note_proposed(2, &mut parts.out);
         assert_eq!([1, 2].map(|before| reads.need(before, parts.replica.raft())), [PlaceNeed::Ready, PlaceNeed::Wait]);
-        reads.assign_places(parts.replica.raft(), &mut parts.out);
+        reads.assign_places(context!(parts, START));
         assert_eq!(
             parts.sent(),
             [(To::Member(2), Message::ReadPlace(ReadPlace { process: 5, number: 1, index: 2, term: 1 }))]

@@ -60,7 +60,8 @@ impl Recall {
     pub(super) fn handle_read(
         &mut self,
         now: Instant,
-        (first, read): (LogIndex, Result<Vec<StoredRecord>, StorageError>),
+        first: LogIndex,
+        read: Result<Vec<StoredRecord>, StorageError>,
         replica: &mut Replica,
         execution: &Execution,
         out: &mut Outbox,

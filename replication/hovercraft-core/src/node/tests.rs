@@ -55,6 +55,7 @@ fn a_stale_leader_is_not_followed_behind_a_snapshot() {
     // The node recognises a copy of a sessionless request that was ordered before the snapshot.
     assert!(
         core.node
+            .parts
             .bodies
             .was_ordered(core.now, &RequestHead { client: SESSIONLESS, identity: Digest(77), ..RequestHead::NONE })
     );

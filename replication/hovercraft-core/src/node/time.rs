@@ -17,6 +17,7 @@ use r2p2::wire::{Receipt, Session};
 use r2p2::{Instant, Shares};
 
 use super::clocks::{OwnClock, Reading, Readings, Verdict, seconds_ahead};
+use super::context::Context;
 use super::execution::Execution;
 use super::leader::Leader;
 use super::output::Outbox;
@@ -320,12 +321,11 @@ impl Timekeeper {
     /// settings to propose, if an operator has confirmed a time to which the tokens must move on.
     pub(super) fn check_time_of_day(
         &mut self,
-        now: Instant,
         leader: &Leader,
-        raft: &Consensus,
         applied: LogIndex,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> Option<Settings> {
+        let (now, raft) = (cx.now, cx.raft);
         let agreed = self.agreed();
         let Some(readings) = self.readings(now, leader, raft) else {
             // This node's own clock is enough, so that a failover need not wait for the other
@@ -341,7 +341,7 @@ impl Timekeeper {
             return None;
         }
         if let Some(seconds) = self.obey(now, verdict) {
-            out.counters_mut().clock_jumps_refused += 1;
+            cx.counters().clock_jumps_refused += 1;
             tracing::warn!(
                 node = %self.config.me.node(),
                 seconds,
@@ -433,34 +433,28 @@ impl Timekeeper {
     /// Takes an update of a session, or a receipt. The leader collects an update for an entry, and
     /// follows a receipt at once. A follower passes a retransmission, or a copy for itself alone, to
     /// the leader, which may be deaf to clients.
-    pub(super) fn take_update(
-        &mut self,
-        now: Instant,
-        via: Via,
-        head: RequestHead,
-        body: Bytes,
-        raft: &Consensus,
-        out: &mut Outbox,
-    ) {
-        let Some((name, request)) = Self::parse(now, &head, &body, out) else { return };
-        if !raft.is_leader() {
+    pub(super) fn take_update(&mut self, via: Via, head: RequestHead, body: Bytes, cx: &mut Context<'_>) {
+        let Some((name, request)) = Self::parse(cx.now, &head, &body, cx.out) else { return };
+        if !cx.raft.is_leader() {
             let is_repeated = self.is_repeated(name);
             let is_overdue = via == Via::Unicast || is_repeated;
-            match raft.leader().filter(|_| is_overdue) {
+            match cx.raft.leader().filter(|_| is_overdue) {
                 Some(leader) => {
                     let bodies = Bodies { found: vec![Piece::of(head, &body, 0)], missing: Vec::new() };
-                    out.send(leader.node(), raft.term(), &Message::Bodies(bodies));
+                    cx.send(leader.node(), &Message::Bodies(bodies));
                 }
-                None => out.counters_mut().session_updates_ignored_not_leader += 1,
+                None => cx.counters().session_updates_ignored_not_leader += 1,
             }
             return;
         }
         match request {
-            SessionRequest::Receipt(work) => Self::repair(work, out),
-            SessionRequest::Update(update) if self.waiting.add(now, update, self.config.limits.session_updates_max) => {
-                out.counters_mut().session_updates_received += 1;
+            SessionRequest::Receipt(work) => Self::repair(work, cx.out),
+            SessionRequest::Update(update)
+                if self.waiting.add(cx.now, update, self.config.limits.session_updates_max) =>
+            {
+                cx.counters().session_updates_received += 1;
             }
-            SessionRequest::Update(_) => out.counters_mut().session_updates_refused_full += 1,
+            SessionRequest::Update(_) => cx.counters().session_updates_refused_full += 1,
         }
     }
 
@@ -621,12 +615,13 @@ fn parse_update_body(body: &[u8]) -> Option<(u64, Option<SessionEnd>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::context::context;
     use crate::node::fixture::*;
 
     /// Lets a keep-alive of session 7 arrive.
     fn keep_alive(parts: &mut Parts, time: &mut Timekeeper, via: Via) {
         let head = RequestHead { body_len: 9, ..request(0).0 };
-        time.take_update(START, via, head, vec![0; 9].into(), parts.replica.raft(), &mut parts.out);
+        time.take_update(via, head, vec![0; 9].into(), context!(parts, START));
     }
 
     /// The upkeep entry that a leader makes at this time.

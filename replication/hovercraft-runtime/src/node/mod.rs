@@ -199,7 +199,7 @@ impl Parts {
         let (data, journal) = startup::load(&config, member.node(), unidentified.into_store()?)?;
         service.2.iter().for_each(Stamp::write);
         let group = Group::start(&config, startup, data, service, publisher, &mut endpoint)?;
-        Ok(Driver::new(Process::start(endpoint, &config, (member, boot_id), journal)?, group, stopper))
+        Ok(Driver::new(Process::start(endpoint, &config, member, boot_id, journal)?, group, stopper))
     }
 }
 

@@ -70,7 +70,7 @@ use held::Held;
 use nonces::Nonces;
 use output::Output;
 use paths::Paths;
-use request::{Operation, Path, Request, Role};
+use request::{Operation, Path, Request, Role, Transmission};
 use requests::{RequestId, Requests};
 use routing::Routing;
 use session::{Current, Sessions};
@@ -82,6 +82,14 @@ const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
 
 /// Longest pause between two rounds of a long request. The servers forget its packets after 1 s.
 const ROUND_PAUSE_MAX: Duration = Duration::from_millis(400);
+
+/// An answer that ends so many `operations`, with replies of about `len` bytes.
+#[derive(Clone, Copy)]
+struct Answer<'a> {
+    extensions: &'a Extensions,
+    operations: usize,
+    len: usize,
+}
 
 /// Client endpoint without I/O.
 ///
@@ -845,13 +853,8 @@ impl Client {
         let timing = matches!(request.role(), Role::Session { .. })
             .then(|| Timing::of_request(left, self.congestion.pressure(now)));
         let mut emit = |packet| self.output.send_to_all(&to, packet);
-        request.write_copy(
-            (now, part, to.path),
-            (session, timing),
-            self.cluster,
-            (&self.config, &mut self.items),
-            &mut emit,
-        );
+        let copy = Transmission { part, path: to.path, session, timing, cluster: self.cluster };
+        request.write_copy(now, copy, &self.config, &mut self.items, &mut emit);
         let claim = request.claim().filter(|_| part == Part::Whole);
         let paced = claim.map_or(Duration::ZERO, |claim| self.congestion.pacing(claim, left));
         if !paced.is_zero() {
@@ -1168,7 +1171,13 @@ impl Client {
             };
             self.note_answered(id, left);
             if std::mem::take(&mut is_first) {
-                self.take_signals((now, arrived), from, id, extensions, (count, item.body.len()));
+                self.take_signals(
+                    now,
+                    arrived,
+                    from,
+                    id,
+                    Answer { extensions, operations: count, len: item.body.len() },
+                );
             }
             self.conclude(now, from, id, extensions.entry_index, |request| {
                 let at = position(request, next.as_ref()?)?;
@@ -1217,7 +1226,13 @@ impl Client {
             self.note_epoch(now, from, &answer.extensions);
             return self.handle_not_leader(now, id);
         }
-        self.take_signals((now, arrived), from, id, &answer.extensions, (1, answer.body.len()));
+        self.take_signals(
+            now,
+            arrived,
+            from,
+            id,
+            Answer { extensions: &answer.extensions, operations: 1, len: answer.body.len() },
+        );
         match self.requests.find(id) {
             Some(request) if matches!(request.role(), Role::Open { .. }) => {
                 self.handle_session_opened(id, request.first_sent(), &answer);
@@ -1241,16 +1256,15 @@ impl Client {
         }
     }
 
-    /// Learns about nodes and paths from the answer to `id`. It ends so many `operations`, with
-    /// replies of about `len` bytes.
+    /// Learns about nodes and paths from the answer to `id`.
     #[inline]
     fn take_signals(
         &mut self,
-        (now, arrived): (Instant, Instant),
+        now: Instant,
+        arrived: Instant,
         from: Address,
         id: RequestId,
-        answer: &Extensions,
-        (operations, len): (usize, usize),
+        Answer { extensions: answer, operations, len }: Answer<'_>,
     ) {
         self.note_epoch(now, from, answer);
         let Some(request) = self.requests.find(id) else { return };

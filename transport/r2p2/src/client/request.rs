@@ -109,6 +109,17 @@ pub(super) enum Path {
     Full,
 }
 
+/// All in which the copies of a request differ.
+#[derive(Clone, Copy)]
+pub(super) struct Transmission {
+    pub(super) part: Part,
+    pub(super) path: Path,
+    pub(super) session: Option<wire::Session>,
+    pub(super) timing: Option<Timing>,
+    /// 0 while the id of the cluster is not known.
+    pub(super) cluster: u64,
+}
+
 /// A request that waits for its answers. A lone operation is a request of one.
 ///
 /// Each copy is written from the operations that have not ended. So no copy has an operation that
@@ -411,17 +422,17 @@ impl Request {
         is_sample.then(|| now.since(self.copies.first_sent))
     }
 
-    /// Emits the packets of a copy. `cluster` is 0 while the id of the cluster is not known.
+    /// Emits the packets of a copy.
     ///
     /// Of a multi-packet request without a session only the first packet is emitted. The others
     /// follow in [`write_remainder`](Self::write_remainder).
     #[inline]
     pub(super) fn write_copy(
         &mut self,
-        (now, part, path): (Instant, Part, Path),
-        (session, timing): (Option<wire::Session>, Option<Timing>),
-        cluster: u64,
-        (config, items): (&ClientConfig, &mut BundleWriter),
+        now: Instant,
+        Transmission { part, path, session, timing, cluster }: Transmission,
+        config: &ClientConfig,
+        items: &mut BundleWriter,
         emit: &mut impl FnMut(Bytes),
     ) {
         let admin = self.role.is_admin();

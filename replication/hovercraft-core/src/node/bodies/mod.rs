@@ -14,11 +14,11 @@ use bytes::Bytes;
 use r2p2::{Address, Digest, Instant};
 
 use self::return_paths::ReturnPaths;
+use super::context::Context;
 use super::output::Outbox;
 use super::status::Queue;
 use crate::collections::fair_queue::Size;
 use crate::config::NodeConfig;
-use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::entry::{RequestHead, identity};
 use crate::log::{Log, LogRecord};
@@ -93,10 +93,11 @@ impl Bodies {
     }
 
     /// Finds out whether a request that has arrived is a copy, and counts it if so.
-    pub(super) fn recognise(&mut self, now: Instant, head: &RequestHead, raft: &Consensus, out: &mut Outbox) -> Known {
+    pub(super) fn recognise(&mut self, head: &RequestHead, cx: &mut Context<'_>) -> Known {
+        let now = cx.now;
         if let Some(waiting) = self.unordered.get(&head.identity) {
             if now.since(waiting.at) < self.config.timing.order_age_max {
-                out.counters_mut().requests_duplicate += 1;
+                cx.counters().requests_duplicate += 1;
                 self.unordered.note_copy(head);
                 return Known::Copy;
             }
@@ -107,15 +108,15 @@ impl Bodies {
         // While a sessionless write is remembered, the same bytes are a copy of it. After that they
         // are a new request, even if the log still has the old one.
         let known = if head.session.is_some() {
-            raft.log().find(&head.identity).map_or(Known::No, Known::Logged)
+            cx.raft.log().find(&head.identity).map_or(Known::No, Known::Logged)
         } else if self.was_ordered(now, head)
-            || !raft.is_leader() && self.sessionless.take_expected(now, &head.identity)
+            || !cx.raft.is_leader() && self.sessionless.take_expected(now, &head.identity)
         {
             Known::Copy
         } else {
             Known::No
         };
-        out.counters_mut().requests_duplicate += u64::from(known != Known::No);
+        cx.counters().requests_duplicate += u64::from(known != Known::No);
         known
     }
 
@@ -328,17 +329,18 @@ impl Bodies {
     }
 
     /// Asks the members `sources` for the missing bodies that are due.
-    pub(super) fn fetch(&mut self, now: Instant, sources: &[MemberId], raft: &Consensus, out: &mut Outbox) {
-        for (peer, fetch) in self.fetcher.ask(now, sources) {
-            out.counters_mut().fetches_sent += 1;
-            out.send(peer.node(), raft.term(), &Message::Fetch(fetch));
+    pub(super) fn fetch(&mut self, sources: &[MemberId], cx: &mut Context<'_>) {
+        for (peer, fetch) in self.fetcher.ask(cx.now, sources) {
+            cx.counters().fetches_sent += 1;
+            cx.send(peer.node(), &Message::Fetch(fetch));
         }
     }
 
     /// Answers a Fetch with the pieces of the bodies that are here, in messages of one datagram if
     /// possible, and with the identities of the others.
-    pub(super) fn handle_fetch(&mut self, to: MemberId, fetch: &Fetch, raft: &Consensus, out: &mut Outbox) {
-        let budget = out.packet_max().saturating_sub(128);
+    pub(super) fn handle_fetch(&mut self, to: MemberId, fetch: &Fetch, cx: &mut Context<'_>) {
+        let raft = cx.raft;
+        let budget = cx.out.packet_max().saturating_sub(128);
         let mut answer = message::Bodies { found: Vec::new(), missing: Vec::new() };
         let mut len = 0;
         for item in &fetch.items {
@@ -348,13 +350,13 @@ impl Bodies {
                     continue;
                 }
                 if answer.missing.last() != Some(&item.identity) {
-                    out.counters_mut().bodies_unavailable += 1;
+                    cx.counters().bodies_unavailable += 1;
                     answer.missing.push(item.identity);
                     len += 16;
                 }
                 continue;
             };
-            out.counters_mut().bodies_sent += u64::from(piece.number == 0);
+            cx.counters().bodies_sent += u64::from(piece.number == 0);
             if raft.leader() == Some(to)
                 && Piece::range(piece.head.body_len as usize, piece.number.saturating_add(1)).is_empty()
             {
@@ -362,14 +364,14 @@ impl Bodies {
             }
             if len > 0 && len + piece.encoded_len() > budget {
                 let full = std::mem::replace(&mut answer, message::Bodies { found: Vec::new(), missing: Vec::new() });
-                out.send(to.node(), raft.term(), &Message::Bodies(full));
+                cx.send(to.node(), &Message::Bodies(full));
                 len = 0;
             }
             len += piece.encoded_len();
             answer.found.push(piece);
         }
         if len > 0 {
-            out.send(to.node(), raft.term(), &Message::Bodies(answer));
+            cx.send(to.node(), &Message::Bodies(answer));
         }
     }
 
@@ -386,9 +388,9 @@ impl Bodies {
     }
 
     /// Answers the questions that have waited for a read from the journal, as far as that has come.
-    pub(super) fn answer_deferred(&mut self, raft: &Consensus, out: &mut Outbox) {
+    pub(super) fn answer_deferred(&mut self, cx: &mut Context<'_>) {
         for (to, items) in std::mem::take(&mut self.deferred) {
-            self.handle_fetch(to, &Fetch { items }, raft, out);
+            self.handle_fetch(to, &Fetch { items }, cx);
         }
     }
 
@@ -444,6 +446,7 @@ fn body_in_log(identity: &Digest, log: &Log) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::context::context;
     use crate::node::fixture::*;
 
     #[test]
@@ -451,8 +454,7 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 2);
         parts.insert_request(2);
-        let recognise =
-            |(seq, millis)| parts.bodies.recognise(at(millis), &request(seq).0, parts.replica.raft(), &mut parts.out);
+        let recognise = |(seq, millis)| parts.bodies.recognise(&request(seq).0, context!(parts, at(millis)));
         assert_eq!(
             [(1, 0), (3, 0), (2, 999), (2, 1000)].map(recognise),
             [Known::Logged(1), Known::No, Known::Copy, Known::No]
@@ -485,7 +487,7 @@ mod tests {
         parts.log_request(1, 2);
         parts.insert_request(2);
         let items = [1, 2, 3].map(|seq| FetchItem { index: 0, identity: request(seq).0.identity, piece: 0 });
-        parts.bodies.handle_fetch(member(3), &Fetch { items: items.into() }, parts.replica.raft(), &mut parts.out);
+        parts.bodies.handle_fetch(member(3), &Fetch { items: items.into() }, context!(parts, START));
         let found = [1, 2].map(request).map(|(head, body)| Piece::of(head, &body, 0)).into();
         let answer = message::Bodies { found, missing: vec![items[2].identity] };
         assert_eq!(parts.sent(), [(To::Member(3), Message::Bodies(answer))]);
@@ -499,7 +501,7 @@ mod tests {
             head.identity = parts.bodies.identity_of(&head, &body);
             body[message::PIECE_LEN] = last;
             parts.bodies.note_missing(START, Missing::of_entry(&head, 1), &mut parts.out);
-            parts.bodies.fetch(at(9), &[member(2)], parts.replica.raft(), &mut parts.out);
+            parts.bodies.fetch(&[member(2)], context!(parts, at(9)));
             let pieces = [0, 1].map(|number| Piece::of(head, &body.clone().into(), number));
             let taken = pieces.map(|piece| parts.bodies.take_piece(at(9), member(2), piece, &mut parts.out).is_some());
             assert_eq!((taken, parts.bodies.missing()), ([false, is_taken], 0));

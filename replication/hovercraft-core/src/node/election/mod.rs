@@ -17,6 +17,7 @@ use r2p2::Instant;
 
 use self::patience::Patience;
 use self::transfer_pause::TransferPause;
+use super::context::Context;
 use super::output::Outbox;
 use super::replica::Replica;
 use super::status::ElectionStatus;
@@ -360,8 +361,9 @@ impl Election {
     }
 
     /// Begins the new term or role of this node. `before` are the former ones.
-    pub(super) fn follow_role(&mut self, now: Instant, before: (Term, Role), raft: &Consensus, out: &mut Outbox) {
-        let (term, role) = (raft.term(), raft.role());
+    pub(super) fn follow_role(&mut self, before: (Term, Role), cx: &mut Context<'_>) {
+        let now = cx.now;
+        let (term, role) = (cx.raft.term(), cx.raft.role());
         let wait = self.config.timing.tick;
         // A candidate that has not asked first whether it could win was told to stand by the
         // leader.
@@ -377,7 +379,7 @@ impl Election {
         if role == Role::Leader {
             self.patience.begin();
         }
-        out.counters_mut().elections_started += u64::from(role != Role::Follower && term > before.0);
+        cx.counters().elections_started += u64::from(role != Role::Follower && term > before.0);
     }
 
     /// Notes when a new leader has committed the first entry of its term.
@@ -422,6 +424,7 @@ fn turn(timing: &Timing) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::context::context;
     use crate::node::fixture::*;
 
     /// The member `me` after the process of its leader, member 2, has ended.
@@ -461,7 +464,7 @@ mod tests {
         ] {
             let (mut parts, mut election) = suspecting(me);
             parts.step(Consensus::campaign);
-            election.follow_role(START, (1, Role::Follower), parts.replica.raft(), &mut parts.out);
+            election.follow_role((1, Role::Follower), context!(parts, START));
             let vote = Vote { last, last_term: last, ..vote(true) };
             assert_eq!(election.rivalry(at(millis), member(rival), 2, &vote, parts.replica.raft()), expected);
         }
@@ -494,7 +497,7 @@ mod tests {
         let (mut parts, _) = Parts::elected(|_| {});
         let mut election = Election::new(&parts.config);
         assert_broken(election.check(parts.replica.raft()), "was elected");
-        election.follow_role(START, (1, Role::Candidate), parts.replica.raft(), &mut parts.out);
+        election.follow_role((1, Role::Candidate), context!(parts, START));
         assert_eq!(election.check(parts.replica.raft()), Ok(()));
     }
 }

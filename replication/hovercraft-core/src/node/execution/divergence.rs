@@ -21,9 +21,9 @@ use r2p2::Instant;
 use crate::applier::Work;
 use crate::applier::digests::{StateDigests, Verdict};
 use crate::config::{NodeConfig, Program};
-use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::message::{Message, StateHash};
+use crate::node::context::Context;
 use crate::node::output::{ChangedReplies, Outbox, StopReason};
 use crate::node::status::Difference;
 use crate::storage::hashes::Outcome;
@@ -232,14 +232,8 @@ impl Divergence {
     /// Compares the hashes, and stops all use of the state if it differs from that of a quorum.
     /// Snapshots are trusted again from the index `untouched` on. Returns a hash with which
     /// the next replay is to be compared.
-    pub(super) fn judge(
-        &mut self,
-        now: Instant,
-        raft: &Consensus,
-        untouched: LogIndex,
-        out: &mut Outbox,
-    ) -> Option<(StateHash, Outcome)> {
-        let (me, members) = (self.config.me, raft.membership());
+    pub(super) fn judge(&mut self, untouched: LogIndex, cx: &mut Context<'_>) -> Option<(StateHash, Outcome)> {
+        let (me, members) = (self.config.me, cx.raft.membership());
         if self.is_repair_held {
             let has_my_program = |of| self.digests.newest(of).is_some_and(|of| of.program == self.config.program());
             self.is_repair_held = !members.is_quorum(|member| member != me && has_my_program(member));
@@ -269,12 +263,12 @@ impl Divergence {
                      {difference}"
                 );
                 self.difference = Some(difference);
-                self.quarantine(index, untouched, out);
+                self.quarantine(index, untouched, cx.out);
                 return self.digests.at(me, index).filter(|_| self.is_repair_held).map(|own| (*own, Outcome::Held));
             }
             (newest, Verdict::Disputed) => {
-                let (since, index) = *self.dispute.get_or_insert((now, newest));
-                if now.since(since) < DISPUTE_PATIENCE {
+                let (since, index) = *self.dispute.get_or_insert((cx.now, newest));
+                if cx.now.since(since) < DISPUTE_PATIENCE {
                     return None;
                 }
                 if self.disputed_at.replace(index).is_none() {
@@ -286,7 +280,7 @@ impl Divergence {
                     );
                     self.difference = Some(difference);
                 }
-                self.follow_leader(raft, untouched, out);
+                self.follow_leader(untouched, cx);
             }
         }
         None
@@ -316,7 +310,8 @@ impl Divergence {
     }
 
     /// Gives up the state of this replica, if it defers to the leader and differs from it.
-    fn follow_leader(&mut self, raft: &Consensus, untouched: LogIndex, out: &mut Outbox) {
+    fn follow_leader(&mut self, untouched: LogIndex, cx: &mut Context<'_>) {
+        let raft = cx.raft;
         let Some(leader) = raft.other_leader().filter(|_| self.defers) else { return };
         // A leader that has given up its own state has no hash from its term. So two replicas never
         // wait for each other's state.
@@ -327,7 +322,7 @@ impl Divergence {
                 "this replica fetches the state of the leader, as commanded"
             );
             // Only a hash at a new index ends the dispute, also in an idle group.
-            self.quarantine(index, untouched.max(self.requested + 1), out);
+            self.quarantine(index, untouched.max(self.requested + 1), cx.out);
         }
     }
 
@@ -419,6 +414,7 @@ impl Divergence {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::context::context;
     use crate::node::fixture::*;
 
     /// The hashes of entry 5 from the build with this number.
@@ -436,7 +432,7 @@ mod tests {
         for (from, other) in (2..).zip(others) {
             divergence.add_other(member(from), hash(other));
         }
-        let confirmed = divergence.judge(START, parts.replica.raft(), 6, &mut parts.out);
+        let confirmed = divergence.judge(6, context!(parts, START));
         (parts, divergence, confirmed)
     }
 
@@ -470,7 +466,7 @@ mod tests {
         assert_eq!(stored, Some((hash((1, Some(1), 0)), Outcome::Held)));
         for (from, is_held) in [(2, true), (3, false)] {
             divergence.add_other(member(from), hash((2, None, 0)));
-            divergence.judge(START, parts.replica.raft(), 6, &mut parts.out);
+            divergence.judge(6, context!(parts, START));
             assert_eq!(divergence.is_repair_held(), is_held);
         }
     }
@@ -489,11 +485,11 @@ mod tests {
     fn a_dispute_is_reported_after_a_while_and_convicts_only_a_replica_that_defers() {
         let (mut parts, mut divergence, _) = judged([(2, None, 0), (3, None, 0)]);
         for (millis, disputed_at) in [(1999, None), (2000, Some(5))] {
-            divergence.judge(at(millis), parts.replica.raft(), 6, &mut parts.out);
+            divergence.judge(6, context!(parts, at(millis)));
             assert_eq!((divergence.disputed_at(), divergence.diverged_at()), (disputed_at, None));
         }
         divergence.defer();
-        divergence.judge(at(2001), parts.replica.raft(), 6, &mut parts.out);
+        divergence.judge(6, context!(parts, at(2001)));
         assert_eq!((divergence.disputed_at(), divergence.diverged_at()), (None, Some(5)));
     }
 }

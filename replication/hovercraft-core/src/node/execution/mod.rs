@@ -28,6 +28,7 @@ use self::lag::Lag;
 use self::reads_alone::ReadsAlone;
 use self::replay::{Comparison, Replay};
 use super::bodies::Bodies;
+use super::context::Context;
 use super::output::{Outbox, StopReason};
 use super::status::Queue;
 use crate::applier::digests::StateDigest;
@@ -292,12 +293,12 @@ impl Execution {
     /// of them may be unapplied, so that a slow service does not accumulate work without bound.
     pub(super) fn dispatch(
         &mut self,
-        raft: &Consensus,
         kept: impl Iterator<Item = SnapshotInfo>,
         bodies: &mut Bodies,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
-        if self.divergence.diverged_at().is_some() || !self.may_execute(raft, kept, out) {
+        let raft = cx.raft;
+        if self.divergence.diverged_at().is_some() || !self.may_execute(kept, cx) {
             return;
         }
         let ahead_max = self.config.limits.window_entries_max as u64;
@@ -314,10 +315,10 @@ impl Execution {
             }
             // A recovery has kept this entry, but the lost majority may have replaced it, and granted
             // the same lock to another client. So no node answers it, also none that joins later.
-            let is_inherited = !log.settings_at(index).cluster.agrees_with(out.cluster());
+            let is_inherited = !log.settings_at(index).cluster.agrees_with(cx.out.cluster());
             let replayed = index <= self.restored || is_inherited && !mutated!(RecoveredTailAnswered);
             if record.entry.kind == EntryKind::Settings
-                && !(self.can_change_at(index, log, out) && self.agrees_with_skips(index, log, out))
+                && !(self.can_change_at(index, log, cx.out) && self.agrees_with_skips(index, log, cx.out))
             {
                 return;
             }
@@ -328,7 +329,7 @@ impl Execution {
                 }
                 if raft.committed_settings().skips(index) {
                     self.skipped.insert(index, parts);
-                    out.apply(Work::Skip(index, parts));
+                    cx.out.apply(Work::Skip(index, parts));
                 }
             }
             verify!(index <= raft.commit().min(raft.persisted()), "only committed and persisted entries are executed");
@@ -348,15 +349,15 @@ impl Execution {
             if is_mine && !replayed && is_new {
                 self.owed.push_back((index, operations));
                 if let Some(seen) = bodies.take_return_path(index, &committed.entry.request) {
-                    out.apply(Work::AnswerAt(index, seen));
+                    cx.out.apply(Work::AnswerAt(index, seen));
                 }
-                out.counters_mut().replies_assigned += u64::from(operations);
+                cx.counters().replies_assigned += u64::from(operations);
             }
             let begins_period = self.divergence.begins_period(committed.entry.time);
-            self.hand_over(committed, out);
+            self.hand_over(committed, cx.out);
             // The other members have long forgotten their hashes of replayed entries.
             if begins_period && !replayed || index == compared {
-                self.divergence.request_digest(index, out);
+                self.divergence.request_digest(index, cx.out);
             }
         }
     }
@@ -398,7 +399,8 @@ impl Execution {
 
     /// Whether the applier can be given entries. If the service has panicked on an entry that is
     /// skipped now, its state is restored first.
-    fn may_execute(&mut self, raft: &Consensus, kept: impl Iterator<Item = SnapshotInfo>, out: &mut Outbox) -> bool {
+    fn may_execute(&mut self, kept: impl Iterator<Item = SnapshotInfo>, cx: &mut Context<'_>) -> bool {
+        let raft = cx.raft;
         let log = raft.log();
         // If the log begins after the entry, a snapshot from behind it has replaced the state.
         let is_open = |at: &LogIndex| *at >= log.oldest() && self.revived != Some(skip_decision(*at, raft));
@@ -412,7 +414,7 @@ impl Execution {
         // limit a replay from the journal.
         let snapshot = self.trusted(kept).filter(|info| info.index < at && info.index + 1 >= log.first()).last();
         if snapshot.is_none() && log.first() > 1 {
-            out.stop(StopReason::CannotSkip { index: at });
+            cx.out.stop(StopReason::CannotSkip { index: at });
             return false;
         }
         tracing::info!(node = %self.config.me.node(), skipped = at, "the service starts again and skips an entry");
@@ -420,9 +422,9 @@ impl Execution {
         self.restored = self.restored.max(self.applied);
         self.dispatched = snapshot.map_or(0, |info| info.index);
         self.bundles = Bundles::default();
-        out.apply(Work::Reset);
+        cx.out.apply(Work::Reset);
         if let Some(info) = snapshot {
-            self.install(info, log, out);
+            self.install(info, log, cx.out);
         }
         true
     }
@@ -533,29 +535,22 @@ impl Execution {
 
     /// Asks for a hash of the whole log, because the node stops. Returns whether there is nothing
     /// left to wait for: a quorum has confirmed that hash, or this replica cannot compute it.
-    pub(super) fn confirm_before_stop(&mut self, raft: &Consensus, out: &mut Outbox) -> bool {
-        let last = *self.stops_at.get_or_insert(raft.log().last());
+    pub(super) fn confirm_before_stop(&mut self, cx: &mut Context<'_>) -> bool {
+        let last = *self.stops_at.get_or_insert(cx.raft.log().last());
         let is_sound = self.is_verified() && self.halt.is_none() && self.divergence.diverged_at().is_none();
         if !is_sound || self.dispatched == 0 || self.divergence.confirmed() >= last {
             return true;
         }
-        self.divergence.request_digest_from(last, self.dispatched, out);
+        self.divergence.request_digest_from(last, self.dispatched, cx.out);
         false
     }
 
     /// Sends a hash of this replica to the other members. Returns whether it counts, so that
     /// [`Self::judge_state`] is due.
-    pub(super) fn share_digest(
-        &mut self,
-        now: Instant,
-        digest: StateDigest,
-        members: &[MemberId],
-        raft: &Consensus,
-        out: &mut Outbox,
-    ) -> bool {
+    pub(super) fn share_digest(&mut self, digest: StateDigest, members: &[MemberId], cx: &mut Context<'_>) -> bool {
         let counts = self.is_verified() && self.divergence.add_own(digest.comparable(self.config.program()));
         if counts {
-            self.divergence.send_hash(now, self.dispatched, members, raft.term(), out);
+            self.divergence.send_hash(cx.now, self.dispatched, members, cx.raft.term(), cx.out);
         }
         counts
     }
@@ -571,12 +566,10 @@ impl Execution {
     /// hash to store.
     pub(super) fn judge_state(
         &mut self,
-        now: Instant,
         newest_snapshot: LogIndex,
-        raft: &Consensus,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> Option<(StateHash, Outcome)> {
-        self.divergence.judge(now, raft, self.untouched(newest_snapshot), out)
+        self.divergence.judge(self.untouched(newest_snapshot), cx)
     }
 
     /// The lowest index of a snapshot that can replace the present state. A restart loads the
@@ -586,11 +579,11 @@ impl Execution {
     }
 
     /// Sends the newest hash again, if that is due. The node calls this at every tick.
-    pub(super) fn repeat_state_hash(&mut self, now: Instant, members: &[MemberId], raft: &Consensus, out: &mut Outbox) {
+    pub(super) fn repeat_state_hash(&mut self, members: &[MemberId], cx: &mut Context<'_>) {
         if self.is_verified() {
-            self.divergence.repeat_hash(now, self.dispatched, members, raft.term(), out);
+            self.divergence.repeat_hash(cx.now, self.dispatched, members, cx.raft.term(), cx.out);
         } else {
-            self.divergence.stop_without_source(now, members, out);
+            self.divergence.stop_without_source(cx.now, members, cx.out);
         }
     }
 
@@ -613,23 +606,22 @@ impl Execution {
     /// of one to fetch. The log stays, because its entries were acknowledged.
     pub(super) fn repair_state(
         &mut self,
-        now: Instant,
-        raft: &Consensus,
         kept: impl Iterator<Item = SnapshotInfo>,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> Option<LogIndex> {
+        let raft = cx.raft;
         if self.divergence.is_repair_held() {
             return None;
         }
         let trusted_from = self.divergence.trusted_from();
         let Some(info) = kept.filter(|info| info.index >= trusted_from).last() else {
-            return self.divergence.may_repair(now).then_some(trusted_from);
+            return self.divergence.may_repair(cx.now).then_some(trusted_from);
         };
         if info.index <= raft.applicable() {
-            self.divergence.begin_repair(now);
+            self.divergence.begin_repair(cx.now);
             // The snapshot also revives a service that has panicked.
             self.revived = self.halted().map(|at| skip_decision(at, raft));
-            self.install(info, raft.log(), out);
+            self.install(info, raft.log(), cx.out);
         }
         None
     }

@@ -17,6 +17,7 @@ use r2p2::{Address, Instant};
 
 use self::forwarders::Forwarders;
 use super::bodies::{Bodies, Known, Queued};
+use super::context::Context;
 use super::execution::Execution;
 use super::output::{AdminRequest, Outbox, Output};
 use super::status::Queue;
@@ -75,13 +76,28 @@ impl SocketQueue {
     }
 }
 
+/// The operation of a client, or its bundle of operations.
+#[derive(Debug)]
+pub(super) struct ClientRequest {
+    pub(super) arrival: Arrival,
+    pub(super) head: RequestHead,
+    pub(super) body: Bytes,
+}
+
+impl ClientRequest {
+    /// A request that has not come from its client, and counts as arrived `now`.
+    pub(super) fn at(now: Instant, head: RequestHead, body: Bytes) -> Self {
+        Self { arrival: Arrival::at(now), head, body }
+    }
+}
+
 /// A message of a client that has passed all checks.
 #[derive(Debug)]
 pub(super) enum Incoming {
     /// A request for the log.
-    Request { via: Via, arrival: Arrival, head: RequestHead, body: Bytes },
+    Request(Via, ClientRequest),
     /// A read that this node answers without an entry of its own (§5.8).
-    DirectRead { arrival: Arrival, head: RequestHead, body: Bytes },
+    DirectRead(ClientRequest),
     /// A keep-alive or the end of a session (§5.9).
     SessionUpdate { via: Via, head: RequestHead, body: Bytes },
     /// The first packet of a sessionless request of several packets. Its client waits for an
@@ -160,69 +176,63 @@ impl Intake {
     /// Returns the next message of a client. Requests that fail a check are counted and
     /// skipped. Those of operators go to the driver, and pulls to the applier.
     #[inline]
-    pub(super) fn poll(&mut self, raft: &Consensus, bodies: &Bodies, out: &mut Outbox) -> Option<Incoming> {
+    pub(super) fn poll(&mut self, bodies: &Bodies, cx: &mut Context<'_>) -> Option<Incoming> {
         loop {
             match self.server.poll_event()? {
                 ServerEvent::Request(request) => {
-                    if let Some(incoming) = self.screen(request, raft, bodies, out) {
+                    if let Some(incoming) = self.screen(request, bodies, cx) {
                         return Some(incoming);
                     }
                 }
                 ServerEvent::Handshake { from, rid, extensions } => {
                     return Some(Incoming::Handshake { from, rid, extensions });
                 }
-                ServerEvent::Feedback { .. } => out.counters_mut().peer_messages_ignored_unexpected += 1,
+                ServerEvent::Feedback { .. } => cx.counters().peer_messages_ignored_unexpected += 1,
             }
         }
     }
 
     /// Checks a request, and finds out of which kind it is.
     #[inline]
-    fn screen(
-        &mut self,
-        request: IncomingRequest,
-        raft: &Consensus,
-        bodies: &Bodies,
-        out: &mut Outbox,
-    ) -> Option<Incoming> {
+    fn screen(&mut self, request: IncomingRequest, bodies: &Bodies, cx: &mut Context<'_>) -> Option<Incoming> {
         let IncomingRequest { from, via, began, message } = request;
         if message.extensions.admin {
-            out.push(Output::Admin(AdminRequest::new(from, message)));
+            cx.out.push(Output::Admin(AdminRequest::new(from, message)));
             return None;
         }
         let session = message.extensions.session;
         let key = message.extensions.key.map_or(0, |key| key.number);
-        if raft.settings().revokes(key) {
-            out.counters_mut().requests_refused_revoked += 1;
+        if cx.raft.settings().revokes(key) {
+            cx.counters().requests_refused_revoked += 1;
             // A gateway knows no revocations, and has given the request a credit.
             self.forwarders.finished(&RequestHead { client: from, rid: message.rid, ..RequestHead::NONE });
             return None;
         }
         if session.is_none() && key != 0 && !self.config.sessionless_clients {
-            out.counters_mut().requests_forbidden += 1;
+            cx.counters().requests_forbidden += 1;
             return None;
         }
         let mut head = RequestHead::new(from, message.rid, &message.extensions);
         if let (Some(_), Some(index)) = (session, message.extensions.entry_index) {
             Pull::parse(&message.body)
                 .into_iter()
-                .for_each(|pull| out.apply(Work::Pull { request: head, index, pull }));
+                .for_each(|pull| cx.out.apply(Work::Pull { request: head, index, pull }));
             return None;
         }
         head.body_len = message.body.len() as u32;
         if message.extensions.bundle.is_some() && !is_valid_bundle(&head, &message) {
-            out.counters_mut().requests_refused_invalid_bundle += 1;
+            cx.counters().requests_refused_invalid_bundle += 1;
             self.forwarders.finished(&head);
             return None;
         }
         let timing = message.extensions.timing;
         let pressure = timing.map(|timing| Pressure::from(timing.mark)).unwrap_or_default();
-        out.counters_mut().requests_over_full_link += u64::from(pressure.in_network);
-        out.counters_mut().requests_held_by_client += u64::from(pressure.in_client);
+        cx.counters().requests_over_full_link += u64::from(pressure.in_network);
+        cx.counters().requests_held_by_client += u64::from(pressure.in_client);
         let deadline = timing.map_or(Instant::FAR_FUTURE, |timing| self.arrived + timing.duration());
         let arrival = Arrival { began, queued: self.queued, deadline, is_link_full: pressure.in_network };
         if !head.updates_session() && self.is_direct_read(&head, &message) {
-            return Some(Incoming::DirectRead { arrival, head, body: message.body });
+            return Some(Incoming::DirectRead(ClientRequest { arrival, head, body: message.body }));
         }
         head.identity = bodies.identity_of(&head, &message.body);
         if head.updates_session() {
@@ -231,14 +241,14 @@ impl Intake {
         // No group assigns such numbers, and sums with them could overflow. A nonce, which opens a
         // session, may be any number.
         if session.is_some_and(|s| s.client != 0 && s.client.max(s.seq).max(s.first_unacked) >= NUMBER_MAX) {
-            out.counters_mut().requests_refused_invalid_session += 1;
+            cx.counters().requests_refused_invalid_session += 1;
             return None;
         }
-        if self.config.mode == Mode::Raft && !raft.is_leader() {
-            out.counters_mut().requests_ignored_not_leader += 1;
+        if self.config.mode == Mode::Raft && !cx.raft.is_leader() {
+            cx.counters().requests_ignored_not_leader += 1;
             return None;
         }
-        Some(Incoming::Request { via, arrival, head, body: message.body })
+        Some(Incoming::Request(via, ClientRequest { arrival, head, body: message.body }))
     }
 
     /// Whether this node answers a request by itself, without an entry for it. The client may only
@@ -290,22 +300,22 @@ impl Intake {
 
     /// Refuses the requests that were too long, and sends what the R2P2 server has written. Returns
     /// a request that was ignored because it names another cluster or none.
-    pub(super) fn flush(&mut self, raft: &Consensus, out: &mut Outbox) -> Option<Misdirected> {
+    pub(super) fn flush(&mut self, cx: &mut Context<'_>) -> Option<Misdirected> {
         while let Some(request) = self.server.poll_too_long() {
-            out.counters_mut().requests_refused_too_long += 1;
+            cx.counters().requests_refused_too_long += 1;
             // Of all nodes that have received the request only the leader answers. But it may be
             // deaf to clients, so the receiver of a copy for a single node answers too.
             let is_for_me = request.via == Via::Unicast && request.head.extensions.session.is_some();
             // The operations of a bundle may each fit. Their client sends them alone after some timeouts.
             if request.head.extensions.bundle.is_none()
-                && (raft.is_leader() || self.config.mode == Mode::Unreplicated || is_for_me)
+                && (cx.raft.is_leader() || self.config.mode == Mode::Unreplicated || is_for_me)
             {
                 let head = RequestHead::new(request.from, request.head.rid, &request.head.extensions);
-                self.refuse_too_long(&head, raft, out);
+                self.refuse_too_long(&head, cx);
             }
         }
         while let Some((to, packet)) = self.server.poll_transmit() {
-            out.send_to_client(to, packet);
+            cx.out.send_to_client(to, packet);
         }
         self.server.take_misdirected()
     }
@@ -324,13 +334,9 @@ impl Intake {
     ///
     /// # Errors
     /// The refusal to send, if the request is malformed or its key lacks the right.
-    pub(super) fn decode_admin(
-        request: &AdminRequest,
-        raft: &Consensus,
-        out: &mut Outbox,
-    ) -> Result<AdminCommand, AdminReply> {
-        if request.key.is_some_and(|key| raft.settings().revokes(key.number)) {
-            out.counters_mut().requests_refused_revoked += 1;
+    pub(super) fn decode_admin(request: &AdminRequest, cx: &mut Context<'_>) -> Result<AdminCommand, AdminReply> {
+        if request.key.is_some_and(|key| cx.raft.settings().revokes(key.number)) {
+            cx.counters().requests_refused_revoked += 1;
             return Err(AdminReply::refused(
                 RefusalReason::Forbidden,
                 "this key is revoked; ask an operator for a new one",
@@ -338,9 +344,9 @@ impl Intake {
         }
         request.decode().inspect_err(|reply| match reply {
             AdminReply::Refused(refusal) if refusal.reason == RefusalReason::Forbidden => {
-                out.counters_mut().admin_requests_forbidden += 1;
+                cx.counters().admin_requests_forbidden += 1;
             }
-            _ => out.counters_mut().admin_requests_invalid += 1,
+            _ => cx.counters().admin_requests_invalid += 1,
         })
     }
 
@@ -371,19 +377,18 @@ impl Intake {
     #[inline]
     pub(super) fn take(
         &mut self,
-        now: Instant,
-        (arrival, head, body): (Arrival, &RequestHead, Bytes),
-        raft: &Consensus,
+        request: ClientRequest,
         applied: LogIndex,
         bodies: &mut Bodies,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> Option<Queued> {
-        let must_order = match bodies.recognise(now, head, raft, out) {
+        let ClientRequest { arrival, head, .. } = &request;
+        let must_order = match bodies.recognise(head, cx) {
             Known::No => true,
             Known::Copy => false,
             Known::Logged(index) => {
-                let is_awaited = raft.is_leader() && index <= applied && now < arrival.deadline;
-                is_awaited && self.answer_again(head, &body, index, raft, out)
+                let is_awaited = cx.raft.is_leader() && index <= applied && cx.now < arrival.deadline;
+                is_awaited && self.answer_again(&request, index, cx)
             }
         };
         if !must_order {
@@ -392,24 +397,22 @@ impl Intake {
         if head.opens_session() {
             bodies.note_opening(*head);
         }
-        count_received(head, out);
-        self.insert(now, (arrival, head, body), raft, bodies, out)
+        count_received(head, cx.out);
+        self.insert(request, bodies, cx)
     }
 
     /// Adds a request to the unordered set. If that is full, the leader refuses the request.
     pub(super) fn insert(
         &mut self,
-        now: Instant,
-        (arrival, head, body): (Arrival, &RequestHead, Bytes),
-        raft: &Consensus,
+        ClientRequest { arrival, ref head, body }: ClientRequest,
         bodies: &mut Bodies,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> Option<Queued> {
-        let queued = bodies.insert(now, arrival, head, body);
+        let queued = bodies.insert(cx.now, arrival, head, body);
         if queued.is_none() {
-            out.counters_mut().requests_refused_full += 1;
-            if raft.is_leader() {
-                self.refuse(head, out);
+            cx.counters().requests_refused_full += 1;
+            if cx.raft.is_leader() {
+                self.refuse(head, cx.out);
             }
         }
         queued
@@ -428,31 +431,29 @@ impl Intake {
     /// instead, because it is a read.
     pub(super) fn answer_again(
         &mut self,
-        head: &RequestHead,
-        body: &Bytes,
+        ClientRequest { head, body, .. }: &ClientRequest,
         index: LogIndex,
-        raft: &Consensus,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> bool {
-        let Some(record) = raft.log().get(index) else { return false };
+        let Some(record) = cx.raft.log().get(index) else { return false };
         let entry = record.entry;
         match (entry.kind, head.session) {
             (EntryKind::SessionOpen, Some(nonce)) => {
-                out.counters_mut().requests_answered_from_cache += 1;
+                cx.counters().requests_answered_from_cache += 1;
                 let session = Session { client: index, seq: nonce.seq, first_unacked: nonce.first_unacked };
                 let extensions =
                     Extensions { session: Some(session), entry_index: Some(index), ..Extensions::default() };
-                respond(head, extensions, &[], raft, out);
+                respond(head, extensions, &[], cx);
                 self.forwarders.finished(head);
                 false
             }
             (EntryKind::Request, Some(_)) if entry.read_only => {
-                out.counters_mut().reads_ordered_again += 1;
+                cx.counters().reads_ordered_again += 1;
                 true
             }
             (EntryKind::Request, Some(_)) => {
-                out.counters_mut().requests_answered_from_cache += 1;
-                head.for_each_operation(body.clone(), |request, _| out.apply(Work::Answer { request }));
+                cx.counters().requests_answered_from_cache += 1;
+                head.for_each_operation(body.clone(), |request, _| cx.out.apply(Work::Answer { request }));
                 false
             }
             // A sessionless request is answered once, by its replier.
@@ -466,9 +467,7 @@ impl Intake {
     pub(super) fn execute_alone(
         &self,
         now: Instant,
-        arrival: Arrival,
-        head: &RequestHead,
-        body: Bytes,
+        ClientRequest { arrival, ref head, body }: ClientRequest,
         execution: &mut Execution,
         out: &mut Outbox,
     ) {
@@ -491,14 +490,14 @@ impl Intake {
 
     /// Refuses a request that is too long. A client with a session is told the limit. A sessionless
     /// one gets a DROP, which is safe because every node refuses the request.
-    fn refuse_too_long(&mut self, head: &RequestHead, raft: &Consensus, out: &mut Outbox) {
+    fn refuse_too_long(&mut self, head: &RequestHead, cx: &mut Context<'_>) {
         self.forwarders.finished(head);
         if head.session.is_none() {
-            return out.send_to_client(head.client, write_drop_for(head.rid, &head.name()));
+            return cx.out.send_to_client(head.client, write_drop_for(head.rid, &head.name()));
         }
         let extensions =
             Extensions { session: head.session, status: Some(ReplyStatus::TooLarge), ..Extensions::default() };
-        respond(head, extensions, &(self.request_max as u64).to_be_bytes(), raft, out);
+        respond(head, extensions, &(self.request_max as u64).to_be_bytes(), cx);
     }
 }
 
@@ -552,10 +551,10 @@ fn server_config(config: &NodeConfig) -> ServerConfig {
 
 /// Answers a client that has a session or is opening one. The answer names the epoch of the
 /// membership.
-fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], raft: &Consensus, out: &mut Outbox) {
-    let epoch = Some(raft.committed_membership().epoch);
+fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], cx: &mut Context<'_>) {
+    let epoch = Some(cx.raft.committed_membership().epoch);
     let extensions = Extensions { epoch, key: ClientKey::of_answer(head.key), ..extensions };
-    out.respond(head.client, head.rid, extensions, body);
+    cx.out.respond(head.client, head.rid, extensions, body);
 }
 
 #[cfg(test)]
@@ -563,6 +562,7 @@ mod tests {
     use r2p2::wire::{BundleWriter, Header, MessageType};
 
     use super::*;
+    use crate::node::context::context;
     use crate::node::fixture::*;
 
     /// Lets a client send a request in session 7. With `rights` it has a key.
@@ -571,14 +571,14 @@ mod tests {
             (Some(Session { client: 7, seq, first_unacked: 1 }), rights.map(|rights| ClientKey { number: 5, rights }));
         let packet = packet(MessageType::Request, policy, Extensions { session, key, ..Extensions::default() }, body);
         parts.intake.handle_packet(START, START, Via::Unicast, CLIENT, &packet);
-        parts.intake.poll(parts.replica.raft(), &parts.bodies, &mut parts.out)
+        parts.intake.poll(&parts.bodies, context!(parts, START))
     }
 
     #[test]
     fn the_head_of_a_request_states_whether_its_key_may_write() {
         let (mut parts, _) = Parts::leading(|_| {});
         let only_reads = |rights| match send(&mut parts, Policy::Replicated, 1, rights, b"write") {
-            Some(Incoming::Request { head, .. }) => head.only_reads,
+            Some(Incoming::Request(_, request)) => request.head.only_reads,
             other => panic!("expected a request, got {other:?}"),
         };
         assert_eq!([None, Some(ClientKey::WRITE), Some(0)].map(only_reads), [false, false, true]);
@@ -613,7 +613,7 @@ mod tests {
             let extensions = Extensions { session, bundle: Some(count), ..Extensions::default() };
             let packet = packet(MessageType::Request, Policy::Fixed, extensions, items.as_bytes());
             parts.intake.handle_packet(START, START, Via::Unicast, CLIENT, &packet);
-            parts.intake.poll(parts.replica.raft(), &parts.bodies, &mut parts.out)
+            parts.intake.poll(&parts.bodies, context!(parts, START))
         };
         assert!(matches!(send(b"read", 2), Some(Incoming::DirectRead { .. })));
         assert!(matches!(send(b"write", 2), Some(Incoming::Request { .. })));
@@ -653,11 +653,9 @@ mod tests {
             let (head, raft) = (RequestHead { session, ..head }, parts.replica.raft());
             assert_eq!(
                 parts.intake.insert(
-                    START,
-                    (Arrival::at(START), &head, body.clone()),
-                    raft,
+                    ClientRequest::at(START, head, body.clone()),
                     &mut parts.bodies,
-                    &mut parts.out
+                    &mut Context::new(START, raft, &mut parts.out)
                 ),
                 None
             );
@@ -670,11 +668,12 @@ mod tests {
         let (mut parts, _) = Parts::leading(|_| {});
         parts.log_request(1, 2);
         for (applied, deadline, answers) in [(1, at(1), 0), (2, at(1), 1), (2, START, 0)] {
-            let copy = (Arrival { deadline, ..Arrival::at(START) }, &request(1).0, request(1).1);
-            assert_eq!(
-                parts.intake.take(START, copy, parts.replica.raft(), applied, &mut parts.bodies, &mut parts.out),
-                None
-            );
+            let copy = ClientRequest {
+                arrival: Arrival { deadline, ..Arrival::at(START) },
+                head: request(1).0,
+                body: request(1).1,
+            };
+            assert_eq!(parts.intake.take(copy, applied, &mut parts.bodies, context!(parts, START)), None);
             assert_eq!(parts.work().iter().filter(|work| matches!(work, Work::Answer { .. })).count(), answers);
         }
     }

@@ -35,7 +35,7 @@ use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::membership::MemberRole;
 use crate::message::{AggCommit, AppendAck, Arm, ArmMember, Armed, Figures, Message};
-use crate::node::output::Outbox;
+use crate::node::context::Context;
 use crate::node::peers::Peers;
 
 /// Time without a late AggCommit after which the leader is less lenient.
@@ -157,22 +157,16 @@ impl Aggregation {
 
     /// Arms the aggregator, or continues without it if it does not answer. Returns whether
     /// unacknowledged entries must be repeated now, without an arm id.
-    pub(crate) fn maintain(
-        &mut self,
-        now: Instant,
-        has_deaf_follower: bool,
-        raft: &Consensus,
-        peers: &Peers,
-        out: &mut Outbox,
-    ) -> bool {
-        let may_arm = may_arm(raft);
-        let (epoch, heard) = (raft.membership().epoch, peers.boot_id_count());
+    pub(crate) fn maintain(&mut self, has_deaf_follower: bool, peers: &Peers, cx: &mut Context<'_>) -> bool {
+        let now = cx.now;
+        let may_arm = may_arm(cx.raft);
+        let (epoch, heard) = (cx.raft.membership().epoch, peers.boot_id_count());
         let timing = self.config.timing;
         let unicast = self.config.unicast || has_deaf_follower || now < self.unicast_until;
         let is_off = matches!(self.state, State::Off { .. });
         if !may_arm {
             if !is_off {
-                out.counters_mut().aggregator_disarmed_for_membership += 1;
+                cx.counters().aggregator_disarmed_for_membership += 1;
                 self.disarm(now);
                 return true;
             }
@@ -181,7 +175,7 @@ impl Aggregation {
         if !is_off && (self.epoch, self.heard) != (epoch, heard) {
             // The aggregator does not know the boot id of the new member, so that member counts
             // only after the next arming.
-            out.counters_mut().aggregator_disarmed_for_membership += 1;
+            cx.counters().aggregator_disarmed_for_membership += 1;
             self.disarm(now);
         }
         if self.unicast != unicast {
@@ -193,16 +187,16 @@ impl Aggregation {
         }
         match self.state {
             State::Armed { .. } if self.lateness == Lateness::Missed => {
-                out.counters_mut().agg_commits_missed += 1;
+                cx.counters().agg_commits_missed += 1;
                 let wait = self.missed(now, &timing);
                 self.disarm(now + wait);
                 return true;
             }
             State::Asked { again_at } if now >= again_at => {
-                out.counters_mut().aggregator_arms_unanswered += 1;
-                self.send_arm(now, raft, peers, out);
+                cx.counters().aggregator_arms_unanswered += 1;
+                self.send_arm(peers, cx);
             }
-            State::Off { ask_at } if now >= ask_at => self.send_arm(now, raft, peers, out),
+            State::Off { ask_at } if now >= ask_at => self.send_arm(peers, cx),
             State::Armed { .. } | State::Asked { .. } | State::Off { .. } => {}
         }
         false
@@ -218,9 +212,9 @@ impl Aggregation {
         }
     }
 
-    fn send_arm(&mut self, now: Instant, raft: &Consensus, peers: &Peers, out: &mut Outbox) {
+    fn send_arm(&mut self, peers: &Peers, cx: &mut Context<'_>) {
         let (me, boot_id, timing) = (self.config.me, self.config.boot_id, self.config.timing);
-        let membership = raft.membership();
+        let membership = cx.raft.membership();
         let members = membership.members.iter().map(|(id, member)| ArmMember {
             id: *id,
             voter: !matches!(member.role, MemberRole::Learner { .. }),
@@ -230,26 +224,26 @@ impl Aggregation {
         let (members, epoch) = (members.collect(), membership.epoch);
         self.request += 1;
         (self.epoch, self.heard) = (epoch, peers.boot_id_count());
-        let again_at = now + self.back_off(&timing);
+        let again_at = cx.now + self.back_off(&timing);
         self.state = State::Asked { again_at };
         let arm = Arm { request: self.request, epoch, first: self.first, unicast: self.unicast, members };
-        out.counters_mut().aggregator_arms_sent += 1;
-        out.send_to_aggregator(raft.term(), &Message::Arm(arm));
+        cx.counters().aggregator_arms_sent += 1;
+        cx.out.send_to_aggregator(cx.raft.term(), &Message::Arm(arm));
     }
 
     /// Handles the aggregator's answer to an Arm message. Only the answer to the last one of this
     /// term counts.
-    pub(crate) fn handle_armed(&mut self, term: Term, armed: Armed, raft: &Consensus, out: &mut Outbox) {
+    pub(crate) fn handle_armed(&mut self, term: Term, armed: Armed, cx: &mut Context<'_>) {
         let is_asked = matches!(self.state, State::Asked { .. });
         let is_answer = is_asked && armed.request == self.request;
-        if (term != raft.term() || !is_answer) && !mutated!(AnyArmedAccepted) {
-            out.counters_mut().aggregator_arms_confirmed_late += 1;
+        if (term != cx.raft.term() || !is_answer) && !mutated!(AnyArmedAccepted) {
+            cx.counters().aggregator_arms_confirmed_late += 1;
             return;
         }
         self.disarm(Instant::FAR_FUTURE);
         self.state = State::Armed { id: armed.arm };
         (self.sent, self.persisted_told) = (0, 0);
-        out.counters_mut().aggregator_arms_confirmed += 1;
+        cx.counters().aggregator_arms_confirmed += 1;
     }
 
     /// Continues without the aggregator, at least until `ask_at`.
@@ -298,7 +292,8 @@ impl Aggregation {
     }
 
     /// Tells the aggregator this leader's persisted index, unless an Append has told it already.
-    pub(crate) fn report_persisted(&mut self, raft: &Consensus, applied: LogIndex, peers: &Peers, out: &mut Outbox) {
+    pub(crate) fn report_persisted(&mut self, applied: LogIndex, peers: &Peers, cx: &mut Context<'_>) {
+        let raft = cx.raft;
         let persisted = raft.persisted();
         let commit = raft.commit();
         let (epoch, version) = (raft.membership().epoch, self.config.service.version());
@@ -310,20 +305,14 @@ impl Aggregation {
         self.persisted_told = persisted;
         let tag = peers.ack_tag(self.config.me, arm, persisted, raft).unwrap_or(0);
         let ack = AppendAck { matched: persisted, applied, commit, arm, epoch, tag, version, ..AppendAck::default() };
-        out.counters_mut().persisted_indexes_sent += 1;
-        out.send_to_aggregator(raft.term(), &Message::AppendAck(ack));
+        cx.counters().persisted_indexes_sent += 1;
+        cx.out.send_to_aggregator(raft.term(), &Message::AppendAck(ack));
     }
 
     /// Whether an AggCommit has this leader's term, epoch and arm id, so that its figures count.
-    pub(crate) fn accepts(
-        &mut self,
-        now: Instant,
-        term: Term,
-        commit: &AggCommit,
-        raft: &Consensus,
-        out: &mut Outbox,
-    ) -> bool {
-        let counters = out.counters_mut();
+    pub(crate) fn accepts(&mut self, term: Term, commit: &AggCommit, cx: &mut Context<'_>) -> bool {
+        let raft = cx.raft;
+        let counters = cx.counters();
         if term != raft.term() {
             counters.agg_commits_ignored_other_term += 1;
             return false;
@@ -334,29 +323,22 @@ impl Aggregation {
         }
         counters.agg_commits_received += 1;
         if !self.config.has_keys() {
-            self.announce(now, commit.commit.min(raft.log().last()));
+            self.announce(cx.now, commit.commit.min(raft.log().last()));
         }
         true
     }
 
     /// Whether the figures of a follower in an AggCommit are new, within the log, and proved by its
     /// tag.
-    pub(crate) fn takes_figures(
-        &mut self,
-        arm: u64,
-        member: &Figures,
-        raft: &Consensus,
-        peers: &Peers,
-        out: &mut Outbox,
-    ) -> bool {
-        let last = raft.log().last();
+    pub(crate) fn takes_figures(&mut self, arm: u64, member: &Figures, peers: &Peers, cx: &mut Context<'_>) -> bool {
+        let last = cx.raft.log().last();
         if member.matched > last || member.applied > last {
-            out.counters_mut().agg_commit_indexes_ignored_beyond_log += 1;
+            cx.counters().agg_commit_indexes_ignored_beyond_log += 1;
             return false;
         }
         let known = self.figures.get(&member.id).map_or(0, |known| known.0);
-        if member.matched > known && !peers.is_genuine(arm, member, raft) {
-            out.counters_mut().agg_commit_indexes_ignored_unproved += 1;
+        if member.matched > known && !peers.is_genuine(arm, member, cx.raft) {
+            cx.counters().agg_commit_indexes_ignored_unproved += 1;
             return false;
         }
         self.raise_figures(member.id, member.matched, member.applied)
@@ -448,6 +430,7 @@ fn may_arm(raft: &Consensus) -> bool {
 mod tests {
     use super::*;
     use crate::config::Mode;
+    use crate::node::context::context;
     use crate::node::fixture::*;
 
     /// A leader that has sent its first Arm message.
@@ -455,7 +438,7 @@ mod tests {
         let (mut parts, _) =
             Parts::elected(|config| (config.mode, config.aggregator) = (Mode::HovercraftPlusPlus, Some(address(6000))));
         let mut aggregation = Aggregation::new(START, &parts.config, 1);
-        aggregation.maintain(START, false, parts.replica.raft(), &parts.peers, &mut parts.out);
+        aggregation.maintain(false, &parts.peers, context!(parts, START));
         assert!(matches!(parts.sent()[..], [(To::Aggregator, Message::Arm(Arm { request: 1, .. }))]));
         (parts, aggregation)
     }
@@ -463,7 +446,7 @@ mod tests {
     /// A leader that has sent entry 1 under the arm id 9.
     fn armed() -> (Parts, Aggregation) {
         let (mut parts, mut aggregation) = asked();
-        aggregation.handle_armed(1, Armed { request: 1, arm: 9 }, parts.replica.raft(), &mut parts.out);
+        aggregation.handle_armed(1, Armed { request: 1, arm: 9 }, context!(parts, START));
         aggregation.sent(START, 1, 1);
         (parts, aggregation)
     }
@@ -472,7 +455,7 @@ mod tests {
     fn only_the_answer_to_the_last_arm_message_of_this_term_arms() {
         for (term, request, arm) in [(1, 1, Some(9)), (0, 1, None), (1, 0, None)] {
             let (mut parts, mut aggregation) = asked();
-            aggregation.handle_armed(term, Armed { request, arm: 9 }, parts.replica.raft(), &mut parts.out);
+            aggregation.handle_armed(term, Armed { request, arm: 9 }, context!(parts, START));
             assert_eq!(aggregation.arm(), arm);
         }
     }
@@ -485,7 +468,7 @@ mod tests {
             [(2, 9, epoch, false), (1, 8, epoch, false), (1, 9, epoch + 1, false), (1, 9, epoch, true)]
         {
             let commit = AggCommit { arm, epoch, commit: 1, members: Vec::new() };
-            assert_eq!(aggregation.accepts(START, term, &commit, parts.replica.raft(), &mut parts.out), counts);
+            assert_eq!(aggregation.accepts(term, &commit, context!(parts, START)), counts);
             assert_eq!(aggregation.awaits(), !counts);
         }
     }
@@ -495,7 +478,7 @@ mod tests {
         let (mut parts, mut aggregation) = armed();
         let takes = |matched| {
             let figures = Figures { id: member(2), matched, applied: 0, tag: 0 };
-            aggregation.takes_figures(9, &figures, parts.replica.raft(), &parts.peers, &mut parts.out)
+            aggregation.takes_figures(9, &figures, &parts.peers, context!(parts, START))
         };
         assert_eq!([2, 1, 1].map(takes), [false, true, false]);
     }
@@ -506,7 +489,7 @@ mod tests {
         let due = aggregation.next_due(parts.replica.raft()).unwrap();
         let must_repeat = |now| {
             aggregation.check_deadline(now);
-            aggregation.maintain(now, false, parts.replica.raft(), &parts.peers, &mut parts.out)
+            aggregation.maintain(false, &parts.peers, context!(parts, now))
         };
         assert_eq!([due - Duration::from_nanos(1), due, due].map(must_repeat), [false, false, true]);
         assert_eq!(aggregation.arm(), None);

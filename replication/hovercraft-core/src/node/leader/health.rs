@@ -9,12 +9,11 @@ use r2p2::wire::{BASE_PACKET_MAX, ClientKey};
 use r2p2::{Instant, Recurring};
 
 use crate::config::{NodeConfig, Timing};
-use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
 use crate::log::entry::RequestHead;
 use crate::message::Message;
+use crate::node::context::Context;
 use crate::node::election::Election;
-use crate::node::output::Outbox;
 
 /// Minimum number of requests ordered by hint that makes a leader deaf. A few lost datagrams must
 /// not cause a leader transfer.
@@ -122,23 +121,22 @@ impl Health {
     /// requests from followers, and the pause after the last such transfer has ended.
     pub(super) fn watch_for_deafness(
         &mut self,
-        now: Instant,
         config: &NodeConfig,
         election: &mut Election,
-        raft: &Consensus,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> Option<MemberId> {
+        let now = cx.now;
         let window = config.timing.deaf_window;
         let has_keys = config.has_keys();
         if now.since(*self.since.get_or_insert(now)) < window {
             return None;
         }
-        let packets = out.counters().client_packets_for_all;
+        let packets = cx.out.counters().client_packets_for_all;
         let is_overloaded = self.losses.end_window(now, packets, config.limits.unordered.age_max);
         let hinter = self.deaf(now, has_keys, is_overloaded)?;
         let pause = election.transfer_pause().remaining(now, window);
         if !pause.is_zero() {
-            out.counters_mut().leadership_transfers_postponed += 1;
+            cx.counters().leadership_transfers_postponed += 1;
             if self.postponed.occurs(now) {
                 tracing::warn!(
                     node = %config.me.node(),
@@ -155,11 +153,11 @@ impl Health {
             to = %hinter.node(),
             "client multicast does not reach this leader; transferring leadership"
         );
-        out.counters_mut().leadership_transferred_multicast_lost += 1;
+        cx.counters().leadership_transferred_multicast_lost += 1;
         // Any member may be a later leader, and multicast may be what has failed.
         let deaf = Message::Deaf(election.transfer_pause().begin(now, window));
-        for peer in raft.membership().members.keys().filter(|id| **id != config.me) {
-            out.send(peer.node(), raft.term(), &deaf);
+        for peer in cx.raft.membership().members.keys().filter(|id| **id != config.me) {
+            cx.send(peer.node(), &deaf);
         }
         Some(hinter)
     }
@@ -186,13 +184,14 @@ impl Health {
     /// as any recent wait of the `successor` for its own disk.
     pub(super) fn standstill(
         &mut self,
-        now: Instant,
         time: Instant,
         timing: &Timing,
-        raft: &Consensus,
-        (applied, ahead): (LogIndex, LogIndex),
+        applied: LogIndex,
+        ahead: LogIndex,
         successor: Option<MemberId>,
+        cx: &Context<'_>,
     ) -> Option<Standstill> {
+        let (now, raft) = (cx.now, cx.raft);
         let stated = self.disk_waits.iter().filter_map(|waits| waits.get(&successor?)).max();
         let usual = stated.map_or(Duration::ZERO, |wait| *wait * 2);
         let (commit, patience) = (raft.commit(), timing.stuck_after);

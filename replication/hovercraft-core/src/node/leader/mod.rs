@@ -35,6 +35,7 @@ use self::orderer::{Orderer, Position};
 use self::replicator::Replicator;
 use self::upgrade::{Offer, Upgrade};
 use super::bodies::Bodies;
+use super::context::Context;
 use super::election::Election;
 use super::execution::Execution;
 use super::intake::Intake;
@@ -211,26 +212,25 @@ impl Leader {
     /// to their repliers already, so [`Self::ordered`] or [`Self::retract`] must follow.
     pub(super) fn next_batch(
         &mut self,
-        now: Instant,
-        raft: &Consensus,
         intake: &Intake,
         execution: &mut Execution,
         bodies: &Bodies,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> Option<Vec<AppendEntry>> {
+        let (now, raft) = (cx.now, cx.raft);
         if self.orderer.pending() == 0 {
             return None;
         }
         if !self.has_quorum(now, raft) {
-            out.counters_mut().ordering_stalls += 1;
+            cx.counters().ordering_stalls += 1;
             return None;
         }
         let at = Position { last: raft.log().last(), applied: execution.applied(), time: self.time(now) };
         let (entries, is_stalled) =
-            self.orderer.next_batch(now, at, (&self.replicator, raft), intake, execution.backlog_mut(), bodies);
+            self.orderer.next_batch(at, &self.replicator, intake, execution.backlog_mut(), bodies, cx);
         let unapplied = execution.operations_until(at.last + entries.len() as u64);
         self.orderer.follow_service(execution.backlog_mut(), unapplied);
-        out.counters_mut().ordering_stalls += u64::from(is_stalled);
+        cx.counters().ordering_stalls += u64::from(is_stalled);
         (!entries.is_empty()).then_some(entries)
     }
 
@@ -267,21 +267,13 @@ impl Leader {
 
     /// Handles a follower's report of requests that have not been ordered. The leader fetches those
     /// that it does not know: they were lost on their way to this node alone.
-    pub(super) fn handle_hint(
-        &mut self,
-        now: Instant,
-        from: MemberId,
-        hint: &Hint,
-        raft: &Consensus,
-        bodies: &mut Bodies,
-        out: &mut Outbox,
-    ) {
-        out.counters_mut().hints_received += 1;
+    pub(super) fn handle_hint(&mut self, from: MemberId, hint: &Hint, bodies: &mut Bodies, cx: &mut Context<'_>) {
+        cx.counters().hints_received += 1;
         for identity in &hint.identities {
-            if self.wants_hinted(now, from, identity, raft, bodies) {
-                bodies.note_missing(now, Missing::of_hint(*identity, from), out);
-                if raft.membership().may_lead(from) {
-                    self.health.hinted_by(from, out.counters().client_packets_for_all);
+            if self.wants_hinted(cx.now, from, identity, cx.raft, bodies) {
+                bodies.note_missing(cx.now, Missing::of_hint(*identity, from), cx.out);
+                if cx.raft.membership().may_lead(from) {
+                    self.health.hinted_by(from, cx.out.counters().client_packets_for_all);
                 }
             }
         }
@@ -368,28 +360,20 @@ impl Leader {
 /// Replication.
 impl Leader {
     /// Sends the followers and the aggregator everything that is new since the last call.
-    pub(super) fn replicate(
-        &mut self,
-        now: Instant,
-        raft: &Consensus,
-        applied: LogIndex,
-        peers: &Peers,
-        reads: &Reads,
-        out: &mut Outbox,
-    ) {
-        let time = self.time(now);
+    pub(super) fn replicate(&mut self, applied: LogIndex, peers: &Peers, reads: &Reads, cx: &mut Context<'_>) {
+        let time = self.time(cx.now);
         let Self { config, orderer, replicator, aggregation, .. } = self;
-        if out.aggregator().is_some() && aggregation.maintain(now, replicator.has_deaf_follower(), raft, peers, out) {
-            replicator.repeat_now(now, aggregation, raft, out);
+        if cx.out.aggregator().is_some() && aggregation.maintain(replicator.has_deaf_follower(), peers, cx) {
+            replicator.repeat_now(aggregation, cx);
         }
-        orderer.repliers_mut().measure(now, raft.commit(), replicator.in_step());
+        orderer.repliers_mut().measure(cx.now, cx.raft.commit(), replicator.in_step());
         let is_awaited = |told, commit| {
             orderer.pending() > 0
                 || orderer.repliers().others_owe(config.me.node(), told, commit)
                 || reads.others_wait(told, commit)
         };
-        replicator.replicate(now, time, is_awaited, aggregation, raft, out);
-        aggregation.report_persisted(raft, applied, peers, out);
+        replicator.replicate(time, is_awaited, aggregation, cx);
+        aggregation.report_persisted(applied, peers, cx);
     }
 
     /// Decides at every tick whether clients must leave room for a follower that catches up.
@@ -398,25 +382,19 @@ impl Leader {
     }
 
     /// Repeats the entries that were not acknowledged in time.
-    pub(super) fn repeat_unacknowledged(&mut self, now: Instant, raft: &Consensus, out: &mut Outbox) {
-        self.replicator.repeat_unacknowledged(now, &self.aggregation, raft, out);
+    pub(super) fn repeat_unacknowledged(&mut self, cx: &mut Context<'_>) {
+        self.replicator.repeat_unacknowledged(&self.aggregation, cx);
     }
 
     /// Notes an acknowledgement of this term. Returns the acknowledgement that Raft must count;
     /// `None` if it is beyond the log, or its sender is no follower.
-    pub(super) fn note_ack(
-        &mut self,
-        now: Instant,
-        from: MemberId,
-        ack: &AppendAck,
-        raft: &Consensus,
-        out: &mut Outbox,
-    ) -> Option<AppendAck> {
-        if ack.matched.max(ack.applied) > raft.log().last() {
-            out.counters_mut().acks_ignored_beyond_log += 1;
+    pub(super) fn note_ack(&mut self, from: MemberId, ack: &AppendAck, cx: &mut Context<'_>) -> Option<AppendAck> {
+        let now = cx.now;
+        if ack.matched.max(ack.applied) > cx.raft.log().last() {
+            cx.counters().acks_ignored_beyond_log += 1;
             return None;
         }
-        let counted = self.replicator.note_ack(now, self.time(now), from, ack, raft)?;
+        let counted = self.replicator.note_ack(now, self.time(now), from, ack, cx.raft)?;
         self.orderer.repliers_mut().applied(from.node(), ack.applied);
         if ack.heartbeat {
             self.health.note_disk_wait(now, from, Duration::from_micros(ack.disk_wait_us.into()));
@@ -439,17 +417,16 @@ impl Leader {
         &mut self,
         from: MemberId,
         installed: Installed,
-        raft: &Consensus,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> Option<AppendAck> {
         let applied = self.replicator.follower(from)?.applied();
-        if raft.log().term_at(installed.index) == Some(installed.term) || mutated!(InstalledBelieved) {
+        if cx.raft.log().term_at(installed.index) == Some(installed.term) || mutated!(InstalledBelieved) {
             return Some(AppendAck { matched: installed.index, applied, ..AppendAck::default() });
         }
-        if installed.index < raft.log().oldest() {
-            self.replicator.send_behind(from, raft, out);
+        if installed.index < cx.raft.log().oldest() {
+            self.replicator.send_behind(from, cx);
         } else {
-            out.counters_mut().snapshot_reports_ignored += 1;
+            cx.counters().snapshot_reports_ignored += 1;
         }
         None
     }
@@ -466,15 +443,8 @@ impl Leader {
 
     /// Notes the figures of a member in an AggCommit with this `arm` id. Returns whether Raft must
     /// count them as an acknowledgement.
-    pub(super) fn note_figures(
-        &mut self,
-        arm: u64,
-        figures: &Figures,
-        raft: &Consensus,
-        peers: &Peers,
-        out: &mut Outbox,
-    ) -> bool {
-        if figures.id == self.config.me || !self.aggregation.takes_figures(arm, figures, raft, peers, out) {
+    pub(super) fn note_figures(&mut self, arm: u64, figures: &Figures, peers: &Peers, cx: &mut Context<'_>) -> bool {
+        if figures.id == self.config.me || !self.aggregation.takes_figures(arm, figures, peers, cx) {
             return false;
         }
         let Some(is_new) = self.replicator.note_figures(figures.id, figures.matched, figures.applied) else {
@@ -519,29 +489,18 @@ impl Leader {
 impl Leader {
     /// Returns a follower that hears the clients, if most requests reach this leader only through
     /// Hints of followers.
-    pub(super) fn watch_for_deafness(
-        &mut self,
-        now: Instant,
-        election: &mut Election,
-        raft: &Consensus,
-        out: &mut Outbox,
-    ) -> Option<MemberId> {
-        self.health.watch_for_deafness(now, &self.config, election, raft, out)
+    pub(super) fn watch_for_deafness(&mut self, election: &mut Election, cx: &mut Context<'_>) -> Option<MemberId> {
+        self.health.watch_for_deafness(&self.config, election, cx)
     }
 
     /// Returns a follower that has executed more, if the disk or the service of this leader hangs.
-    pub(super) fn watch_for_standstill(
-        &mut self,
-        now: Instant,
-        raft: &Consensus,
-        applied: LogIndex,
-        out: &mut Outbox,
-    ) -> Option<MemberId> {
+    pub(super) fn watch_for_standstill(&mut self, applied: LogIndex, cx: &mut Context<'_>) -> Option<MemberId> {
+        let (now, raft) = (cx.now, cx.raft);
         let followers = raft.membership().voters().filter_map(|id| self.replicator.follower(id));
         let ahead = followers.map(|follower| follower.applied()).max().unwrap_or(0);
         let (time, best) = (self.time(now), self.replicator.most_applied(now, raft));
         let successor = best.map(|(member, _)| member);
-        let standstill = self.health.standstill(now, time, &self.config.timing, raft, (applied, ahead), successor)?;
+        let standstill = self.health.standstill(time, &self.config.timing, applied, ahead, successor, cx)?;
         let (to, _) = best.filter(|(_, theirs)| *theirs > applied)?;
         if self.health.begin_transfer(now) {
             let what = match standstill {
@@ -556,7 +515,7 @@ impl Leader {
                 "{what}; transferring leadership"
             );
         }
-        out.counters_mut().leadership_transferred_hang += 1;
+        cx.counters().leadership_transferred_hang += 1;
         Some(to)
     }
 
@@ -571,6 +530,7 @@ impl Leader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::context::context;
     use crate::node::fixture::*;
 
     #[test]
@@ -586,10 +546,7 @@ mod tests {
         let (mut parts, mut leader) = Parts::elected(|_| {});
         for (matched, applied, is_counted) in [(1, 1, true), (2, 1, false), (1, 2, false)] {
             let ack = AppendAck { matched, applied, ..AppendAck::default() };
-            assert_eq!(
-                leader.note_ack(START, member(2), &ack, parts.replica.raft(), &mut parts.out).is_some(),
-                is_counted
-            );
+            assert_eq!(leader.note_ack(member(2), &ack, context!(parts, START)).is_some(), is_counted);
         }
     }
 
@@ -610,7 +567,7 @@ mod tests {
         parts.insert_request(2);
         let identities = [1, 2, 3].map(|seq| request(seq).0.identity);
         let hint = Hint { identities: identities.into() };
-        leader.handle_hint(START, member(2), &hint, parts.replica.raft(), &mut parts.bodies, &mut parts.out);
+        leader.handle_hint(member(2), &hint, &mut parts.bodies, context!(parts, START));
         assert_eq!(identities.map(|identity| parts.bodies.stop_fetching(&identity)), [false, false, true]);
     }
 

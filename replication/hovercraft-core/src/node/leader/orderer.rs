@@ -14,9 +14,9 @@ use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::message::AppendEntry;
 use crate::node::bodies::{Bodies, Queued};
+use crate::node::context::Context;
 use crate::node::execution::Backlog;
 use crate::node::intake::Intake;
-use crate::node::output::Outbox;
 use crate::node::status::Queue;
 use crate::requests::repliers::Repliers;
 use crate::requests::unordered::Waiting;
@@ -156,18 +156,11 @@ impl Orderer {
     ///
     /// A client that still waits gets a refusal. A late request gets none, and stays in the
     /// unordered set. [A Hint that was under way brings the request back, without its deadline.]
-    pub(crate) fn drop_unorderable(
-        &mut self,
-        now: Instant,
-        raft: &Consensus,
-        intake: &mut Intake,
-        bodies: &mut Bodies,
-        out: &mut Outbox,
-    ) {
+    pub(crate) fn drop_unorderable(&mut self, intake: &mut Intake, bodies: &mut Bodies, cx: &mut Context<'_>) {
         while let Some((identity, stay)) = self.pending.get(0).copied() {
             if let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) {
-                let Some(reason) = self.unorderable(now, waiting, raft) else { break };
-                let (head, counters) = (waiting.head, out.counters_mut());
+                let Some(reason) = self.unorderable(cx.now, waiting, cx.raft) else { break };
+                let (head, counters) = (waiting.head, cx.counters());
                 *match reason {
                     Unorderable::Late => &mut counters.requests_refused_given_up,
                     Unorderable::Revoked => &mut counters.requests_refused_revoked,
@@ -177,7 +170,7 @@ impl Orderer {
                     intake.forwarders_mut().finished(&head);
                 } else {
                     bodies.discard(&identity);
-                    intake.refuse(&head, out);
+                    intake.refuse(&head, cx.out);
                 }
             }
             self.pending.pop();
@@ -196,14 +189,14 @@ impl Orderer {
     /// repliers. Also returns whether a full window or the lack of a replier has ended the batch.
     pub(super) fn next_batch(
         &mut self,
-        now: Instant,
         at: Position,
-        (replicator, raft): (&Replicator, &Consensus),
+        replicator: &Replicator,
         intake: &Intake,
         backlog: &mut Backlog,
         bodies: &Bodies,
+        cx: &Context<'_>,
     ) -> (Vec<AppendEntry>, bool) {
-        let Position { mut last, applied, time } = at;
+        let (Position { mut last, applied, time }, now) = (at, cx.now);
         self.window.applied(applied);
         let count_max = self.pending.len().min(self.config.limits.batch_entries_max);
         let mut entries = Vec::with_capacity(count_max);
@@ -212,7 +205,7 @@ impl Orderer {
         {
             // A request that cannot be ordered is dropped when it comes to the front of the queue.
             let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) else { break };
-            if self.unorderable(now, waiting, raft).is_some() {
+            if self.unorderable(now, waiting, cx.raft).is_some() {
                 break;
             }
             let mut entry = intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, time);
@@ -354,6 +347,7 @@ impl ByteWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::context::context;
     use crate::node::fixture::*;
 
     #[test]
@@ -378,8 +372,14 @@ mod tests {
         let (raft, at) = (parts.replica.raft(), Position { last: 1, applied: 1, time: START });
         let mut orderer = Orderer::new(&parts.config, raft, 1, &parts.bodies);
         let backlog = parts.execution.backlog_mut();
-        let (entries, is_stalled) =
-            orderer.next_batch(START, at, (leader.replicator(), raft), &parts.intake, backlog, &parts.bodies);
+        let (entries, is_stalled) = orderer.next_batch(
+            at,
+            leader.replicator(),
+            &parts.intake,
+            backlog,
+            &parts.bodies,
+            &Context::new(START, raft, &mut parts.out),
+        );
         (orderer, (entries.len(), is_stalled))
     }
 
@@ -407,13 +407,7 @@ mod tests {
             let (mut parts, _) = Parts::leading(|_| {});
             parts.insert_request(1);
             let mut orderer = Orderer::new(&parts.config, parts.replica.raft(), 1, &parts.bodies);
-            orderer.drop_unorderable(
-                at(millis),
-                parts.replica.raft(),
-                &mut parts.intake,
-                &mut parts.bodies,
-                &mut parts.out,
-            );
+            orderer.drop_unorderable(&mut parts.intake, &mut parts.bodies, context!(parts, at(millis)));
             assert_eq!((orderer.pending(), parts.bodies.unordered().len()), (pending, pending));
             assert_eq!(parts.outputs().len(), 1 - pending, "the DROP");
         }

@@ -31,6 +31,7 @@ use crate::message::{
     PIECE_LEN, Reject,
 };
 use crate::node::clocks::Reading;
+use crate::node::context::Context;
 use crate::node::election::Election;
 use crate::node::output::{Destination, Outbox};
 use crate::node::replica::Replica;
@@ -313,14 +314,8 @@ impl Replicator {
 
     /// Updates the leader's view of a follower after Raft has counted its acknowledgement, and
     /// tells the follower if it needs a snapshot, or that its log matches. Repairs a reported gap.
-    pub(crate) fn follow_up_on_ack(
-        &mut self,
-        now: Instant,
-        from: MemberId,
-        ack: &AppendAck,
-        raft: &Consensus,
-        out: &mut Outbox,
-    ) {
+    pub(crate) fn follow_up_on_ack(&mut self, from: MemberId, ack: &AppendAck, cx: &mut Context<'_>) {
+        let raft = cx.raft;
         let Some((matched, is_replicating)) = raft.peer(from) else { return };
         let next = raft.next(from);
         let first = if next == Some(1) { self.snapshot_min(raft, None) + 1 } else { raft.log().oldest() };
@@ -328,7 +323,7 @@ impl Replicator {
         // would need.
         let is_out_of_reach = next.is_some_and(|next| next < first);
         let Some(follower) = self.follower_mut(from) else { return };
-        follower.acknowledged(now, matched, ack.arrived);
+        follower.acknowledged(cx.now, matched, ack.arrived);
         let needed_snapshot = follower.needs_snapshot;
         follower.needs_snapshot = matched + 1 < first && (is_out_of_reach || needed_snapshot);
         // The follower is told when it falls behind the log, and then once per heartbeat.
@@ -343,13 +338,13 @@ impl Replicator {
         if !is_replicating {
             follower.fall_out_of_step();
         } else if let Some(gap) = ack.reject {
-            self.repair(now, from, gap, raft, out);
+            self.repair(from, gap, cx);
         }
         if tells_behind {
-            self.send_behind(from, raft, out);
+            self.send_behind(from, cx);
         }
         if needs_append {
-            send_append_to(from.node(), append_after(matched, raft), raft, out);
+            send_append_to(from.node(), append_after(matched, raft), cx);
         }
     }
 
@@ -377,13 +372,14 @@ impl Replicator {
     }
 
     /// Tells a follower that the log no longer has the entries that it needs.
-    pub(crate) fn send_behind(&mut self, to: MemberId, raft: &Consensus, out: &mut Outbox) {
+    pub(crate) fn send_behind(&mut self, to: MemberId, cx: &mut Context<'_>) {
         // A transfer may last long. Its snapshot stays useful while the journal continues it.
-        let held = self.follower(to).and_then(|follower| follower.hold).filter(|held| held + 1 >= raft.log().oldest());
-        let min = self.snapshot_min(raft, held);
+        let held =
+            self.follower(to).and_then(|follower| follower.hold).filter(|held| held + 1 >= cx.raft.log().oldest());
+        let min = self.snapshot_min(cx.raft, held);
         self.hold(to, min);
-        out.counters_mut().snapshots_offered += 1;
-        out.send(to.node(), raft.term(), &Message::Behind(Behind { min }));
+        cx.counters().snapshots_offered += 1;
+        cx.send(to.node(), &Message::Behind(Behind { min }));
     }
 
     /// The lowest index of a snapshot for a follower. A follower with an empty log needs one unless
@@ -443,17 +439,16 @@ impl Replicator {
     /// between these indexes.
     pub(crate) fn replicate(
         &mut self,
-        now: Instant,
         time: Instant,
         is_awaited: impl FnOnce(LogIndex, LogIndex) -> bool,
         aggregation: &mut Aggregation,
-        raft: &Consensus,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
+        let (now, raft) = (cx.now, cx.raft);
         let (last, commit, persisted) = (raft.log().last(), raft.commit(), raft.persisted());
         let fresh = self.config.timing.fresh;
         let in_step_max = self.config.limits.in_step_entries_max;
-        self.send_probes(raft, out);
+        self.send_probes(cx);
         for follower in &mut self.followers {
             if follower.in_step && (!follower.is_fresh(now, fresh) || last - follower.matched > in_step_max) {
                 follower.fall_out_of_step();
@@ -476,17 +471,17 @@ impl Replicator {
                 aggregation.sent(now, last, persisted);
             }
             let entries = Entries { range: from..=last, bytes_max: usize::MAX };
-            self.send_entries(&in_step, entries, arm.unwrap_or(0), aggregation, raft, out);
+            self.send_entries(&in_step, entries, arm.unwrap_or(0), aggregation, cx);
             told = true;
         }
         self.next = last + 1;
         // Every follower has received what the aggregator has announced.
         self.commit_told = self.commit_told.max(aggregation.announced().min(commit));
         if commit > self.commit_told && !in_step.is_empty() {
-            self.announce_commit(told, is_awaited, raft, out);
+            self.announce_commit(told, is_awaited, cx);
         }
-        self.send_heartbeat(time, raft, out);
-        self.catch_up(now, raft, out);
+        self.send_heartbeat(time, cx);
+        self.catch_up(cx);
     }
 
     /// Sends a commit notice if a node waits for it. `told` says that an Append has just carried
@@ -495,18 +490,17 @@ impl Replicator {
         &mut self,
         told: bool,
         is_awaited: impl FnOnce(LogIndex, LogIndex) -> bool,
-        raft: &Consensus,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
-        let commit = raft.commit();
-        let is_known = told || commit <= self.persisted_told && self.all_commit_early(raft);
+        let commit = cx.raft.commit();
+        let is_known = told || commit <= self.persisted_told && self.all_commit_early(cx.raft);
         let is_awaited = !is_known && is_awaited(self.commit_told, commit);
         if is_known || is_awaited {
             self.commit_told = commit;
         }
         if is_awaited {
-            out.counters_mut().commit_notices_sent += 1;
-            self.send_to_group(&Message::CommitNotice(CommitNotice { commit }), raft, out);
+            cx.counters().commit_notices_sent += 1;
+            self.send_to_group(&Message::CommitNotice(CommitNotice { commit }), cx);
         }
     }
 
@@ -518,15 +512,16 @@ impl Replicator {
     }
 
     /// Sends a heartbeat with the log time `time`, if one is due.
-    fn send_heartbeat(&mut self, time: Instant, raft: &Consensus, out: &mut Outbox) {
+    fn send_heartbeat(&mut self, time: Instant, cx: &mut Context<'_>) {
+        let raft = cx.raft;
         // Heartbeats that reach some followers, but bring back no acknowledgements, would keep
         // these followers from electing a leader that does have a quorum (§7.7).
         if !std::mem::take(&mut self.heartbeat_due) || self.followers.is_empty() || self.is_cut_off {
             return;
         }
-        out.counters_mut().heartbeats_sent += 1;
+        cx.counters().heartbeats_sent += 1;
         let heartbeat = Heartbeat { is_copy: false, last: raft.log().last(), commit: raft.commit(), time };
-        out.send_to(Destination::Group, raft.term(), &Message::Heartbeat(heartbeat));
+        cx.out.send_to(Destination::Group, raft.term(), &Message::Heartbeat(heartbeat));
         if self.config.unicast {
             return;
         }
@@ -534,40 +529,42 @@ impl Replicator {
         let copy = Message::Heartbeat(Heartbeat { is_copy: true, ..heartbeat });
         for follower in &mut self.followers {
             if follower.reach.heartbeat() {
-                out.counters_mut().multicast_copies_sent += 1;
-                out.send(follower.member.node(), raft.term(), &copy);
+                cx.counters().multicast_copies_sent += 1;
+                cx.send(follower.member.node(), &copy);
             }
         }
     }
 
     /// Sends a message to the group, and a copy to each follower that multicast does not reach.
-    fn send_to_group(&self, message: &Message, raft: &Consensus, out: &mut Outbox) {
-        out.send_to(Destination::Group, raft.term(), message);
+    fn send_to_group(&self, message: &Message, cx: &mut Context<'_>) {
+        cx.out.send_to(Destination::Group, cx.raft.term(), message);
         for follower in self.followers.iter().filter(|follower| follower.reach.needs_copies()) {
-            out.counters_mut().multicast_copies_sent += 1;
-            out.send(follower.member.node(), raft.term(), message);
+            cx.counters().multicast_copies_sent += 1;
+            cx.send(follower.member.node(), message);
         }
     }
 
     /// Asks the followers whether their logs match where Raft wants to know it: by an Append that
     /// begins there, with as many entries as fit one datagram.
-    fn send_probes(&mut self, raft: &Consensus, out: &mut Outbox) {
+    fn send_probes(&mut self, cx: &mut Context<'_>) {
+        let raft = cx.raft;
         for at in 0..self.followers.len() {
             let Some(prev) = self.followers[at].probe_due.take() else { continue };
             if prev == 0 && self.snapshot_min(raft, None) > 0 {
                 continue;
             }
             let appends =
-                self.appends(prev + 1..=raft.log().last(), 1, |_, record| self.is_repeated_with(record), raft, out);
+                self.appends(prev + 1..=raft.log().last(), 1, |_, record| self.is_repeated_with(record), raft, cx.out);
             let append = appends.into_iter().next().unwrap_or_else(|| append_after(prev, raft));
             let follower = &mut self.followers[at];
             (follower.timed, follower.sent) = (None, append.last());
-            send_append_to(follower.member.node(), append, raft, out);
+            send_append_to(follower.member.node(), append, cx);
         }
     }
 
     /// Sends each fresh follower that is not in step as many entries as its window has room for.
-    fn catch_up(&mut self, now: Instant, raft: &Consensus, out: &mut Outbox) {
+    fn catch_up(&mut self, cx: &mut Context<'_>) {
+        let (now, raft) = (cx.now, cx.raft);
         let (first, last) = (raft.log().oldest(), raft.log().last());
         for at in 0..self.followers.len() {
             let (follower, limits) = (&mut self.followers[at], &self.config.limits);
@@ -586,7 +583,7 @@ impl Replicator {
             follower.sent = follower.sent.max(matched);
             let range = follower.sent + 1..=last.min(matched + limits.catch_up_entries_max);
             let entries = Entries { range, bytes_max: follower.catch_up.room(limits.held.bytes_max) };
-            let appends = self.appends_for(now, at, entries, raft, out);
+            let appends = self.appends_for(now, at, entries, raft, cx.out);
             let follower = &mut self.followers[at];
             let end = appends.last().map(Append::last);
             let is_near = last - matched <= self.config.limits.in_step_entries_max
@@ -601,16 +598,17 @@ impl Replicator {
             }
             for append in appends {
                 follower.catch_up.sent(now, &append, append.is_reported(self.config.mode.is_spread()));
-                send_append_to(follower.member.node(), append, raft, out);
+                send_append_to(follower.member.node(), append, cx);
             }
         }
     }
 
     /// Repeats the entries of a gap that a follower reports. If they exceed its window, the follower
     /// catches up from its last acknowledgement instead.
-    fn repair(&mut self, now: Instant, to: MemberId, gap: Reject, raft: &Consensus, out: &mut Outbox) {
+    fn repair(&mut self, to: MemberId, gap: Reject, cx: &mut Context<'_>) {
+        let now = cx.now;
         let Some(at) = self.followers.iter().position(|follower| follower.member == to) else { return };
-        let (follower, log) = (&mut self.followers[at], raft.log());
+        let (follower, log) = (&mut self.followers[at], cx.raft.log());
         let hint = if log.term_at(gap.hint) == Some(gap.hint_term) { gap.hint } else { 0 };
         let prev = hint.max(follower.matched);
         follower.catch_up.note_gap(gap.index);
@@ -624,7 +622,7 @@ impl Replicator {
         }
         let range = prev + 1..=end.min(prev + self.config.limits.catch_up_entries_max);
         let entries = Entries { range, bytes_max: follower.catch_up.window() };
-        let appends = self.appends_for(now, at, entries, raft, out);
+        let appends = self.appends_for(now, at, entries, cx.raft, cx.out);
         let follower = &mut self.followers[at];
         if !follower.in_step {
             appends.iter().for_each(|append| follower.catch_up.lost(now, append));
@@ -636,18 +634,13 @@ impl Replicator {
         if prev == follower.matched {
             follower.start_waiting(now);
         }
-        appends.into_iter().for_each(|append| send_append_to(to.node(), append, raft, out));
+        appends.into_iter().for_each(|append| send_append_to(to.node(), append, cx));
     }
 
     /// Repeats the entries that were not acknowledged in time: by one Append for all if several
     /// followers miss them, else by unicast.
-    pub(crate) fn repeat_unacknowledged(
-        &mut self,
-        now: Instant,
-        aggregation: &Aggregation,
-        raft: &Consensus,
-        out: &mut Outbox,
-    ) {
+    pub(crate) fn repeat_unacknowledged(&mut self, aggregation: &Aggregation, cx: &mut Context<'_>) {
+        let (now, raft) = (cx.now, cx.raft);
         let (first, count_max) = (raft.log().oldest(), self.config.limits.catch_up_entries_max);
         let fresh = self.config.timing.fresh;
         let mut due = Vec::new();
@@ -662,7 +655,7 @@ impl Replicator {
                 follower.fall_out_of_step();
                 continue;
             }
-            out.counters_mut().appends_retransmitted += 1;
+            cx.counters().appends_retransmitted += 1;
             let bytes_max = follower.time_out(now);
             let range = follower.matched + 1..=follower.sent.min(follower.matched + count_max);
             due.push((position, Entries { range, bytes_max }));
@@ -673,23 +666,23 @@ impl Replicator {
             single.append(&mut shared);
         }
         for (at, entries) in single {
-            for append in self.appends_for(now, at, entries, raft, out) {
-                send_append_to(self.followers[at].member.node(), append, raft, out);
+            for append in self.appends_for(now, at, entries, raft, cx.out) {
+                send_append_to(self.followers[at].member.node(), append, cx);
             }
         }
         let nodes: Vec<NodeId> = shared.iter().map(|(at, _)| self.followers[*at].member.node()).collect();
         if let Some(entries) = shared.into_iter().map(|(_, entries)| entries).reduce(Entries::merge) {
             // Repetitions carry no arm id, so that they never depend on the aggregator.
-            self.send_entries(&nodes, entries, 0, aggregation, raft, out);
+            self.send_entries(&nodes, entries, 0, aggregation, cx);
         }
     }
 
     /// Repeats all unacknowledged entries at once.
-    pub(crate) fn repeat_now(&mut self, now: Instant, aggregation: &Aggregation, raft: &Consensus, out: &mut Outbox) {
+    pub(crate) fn repeat_now(&mut self, aggregation: &Aggregation, cx: &mut Context<'_>) {
         for follower in self.followers.iter_mut().filter(|follower| follower.repeat_at.is_some()) {
-            follower.repeat_at = Some(now);
+            follower.repeat_at = Some(cx.now);
         }
-        self.repeat_unacknowledged(now, aggregation, raft, out);
+        self.repeat_unacknowledged(aggregation, cx);
     }
 
     /// Sends entries to several nodes: by one shared Append, or in mode `raft`, the baseline
@@ -700,28 +693,28 @@ impl Replicator {
         Entries { range, bytes_max }: Entries,
         arm: u64,
         aggregation: &Aggregation,
-        raft: &Consensus,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
+        let raft = cx.raft;
         match self.config.mode {
             Mode::Raft | Mode::Unreplicated => {
                 for node in nodes {
                     let brings_body = |index, record: &LogRecord| index >= self.next || self.is_repeated_with(record);
-                    for append in self.appends(range.clone(), bytes_max, brings_body, raft, out) {
-                        send_append_to(*node, append, raft, out);
+                    for append in self.appends(range.clone(), bytes_max, brings_body, raft, cx.out) {
+                        send_append_to(*node, append, cx);
                     }
                 }
             }
             Mode::Hovercraft | Mode::HovercraftPlusPlus => {
                 // Without multicast an armed aggregator makes the copies.
                 let through_aggregator = arm != 0 && aggregation.makes_copies();
-                for append in self.appends(range, bytes_max, |_, _| false, raft, out) {
-                    out.counters_mut().appends_shared += 1;
+                for append in self.appends(range, bytes_max, |_, _| false, raft, cx.out) {
+                    cx.counters().appends_shared += 1;
                     let message = Message::Append(Append { arm, ..append });
                     if through_aggregator {
-                        out.send_to_aggregator(raft.term(), &message);
+                        cx.out.send_to_aggregator(raft.term(), &message);
                     } else {
-                        self.send_to_group(&message, raft, out);
+                        self.send_to_group(&message, cx);
                     }
                 }
             }
@@ -821,9 +814,9 @@ impl Entries {
     }
 }
 
-fn send_append_to(node: NodeId, append: Append, raft: &Consensus, out: &mut Outbox) {
-    out.counters_mut().appends_unicast += 1;
-    out.send(node, raft.term(), &Message::Append(append));
+fn send_append_to(node: NodeId, append: Append, cx: &mut Context<'_>) {
+    cx.counters().appends_unicast += 1;
+    cx.send(node, &Message::Append(append));
 }
 
 /// An Append without entries, which tells a follower that its log matches up to `prev`.
@@ -1031,6 +1024,7 @@ impl Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::context::context;
     use crate::node::fixture::*;
     use crate::node::leader::Leader;
 
@@ -1062,7 +1056,7 @@ mod tests {
             acknowledging.into_iter().for_each(|from| parts.acknowledge(START, &mut leader, from));
             let due = leader.replicator.next_repeat().unwrap();
             for (now, expected) in [(due - Duration::from_nanos(1), vec![]), (due, vec![(to, 1, 2)])] {
-                leader.repeat_unacknowledged(now, parts.replica.raft(), &mut parts.out);
+                leader.repeat_unacknowledged(context!(parts, now));
                 assert_eq!(appends(parts.sent()), expected);
             }
         }
@@ -1082,7 +1076,7 @@ mod tests {
     fn answer(parts: &mut Parts, leader: &mut Leader, now: Instant, ack: AppendAck) -> Vec<(To, LogIndex, LogIndex)> {
         let (ack, raft) = (AppendAck { matched: 1, ..ack }, parts.replica.raft());
         leader.replicator.note_ack(now, now, member(3), &ack, raft);
-        leader.replicator.follow_up_on_ack(now, member(3), &ack, raft, &mut parts.out);
+        leader.replicator.follow_up_on_ack(member(3), &ack, &mut Context::new(now, raft, &mut parts.out));
         appends(parts.replicate(now, leader))
     }
 
@@ -1106,7 +1100,11 @@ mod tests {
     fn a_timeout_repeats_one_append_if_all_have_arrived_and_wait_for_the_disk() {
         let (mut parts, mut leader, sent) = catching_up(100);
         answer(&mut parts, &mut leader, at(1), AppendAck { arrived: 101, ..AppendAck::default() });
-        leader.repeat_unacknowledged(leader.replicator.next_repeat().unwrap(), parts.replica.raft(), &mut parts.out);
+        leader.repeat_unacknowledged(&mut Context::new(
+            leader.replicator.next_repeat().unwrap(),
+            parts.replica.raft(),
+            &mut parts.out,
+        ));
         assert_eq!(appends(parts.sent()), sent[..1]);
     }
 
@@ -1130,7 +1128,12 @@ mod tests {
             // Followers commit early only what the Append has stated as persisted by the leader.
             leader.replicator.persisted_told = if knows_persisted { 2 } else { 1 };
             let raft = parts.replica.raft();
-            leader.replicator.replicate(START, START, |_, _| is_awaited, &mut leader.aggregation, raft, &mut parts.out);
+            leader.replicator.replicate(
+                START,
+                |_, _| is_awaited,
+                &mut leader.aggregation,
+                &mut Context::new(START, raft, &mut parts.out),
+            );
             assert_eq!(parts.sent(), expected);
         }
     }

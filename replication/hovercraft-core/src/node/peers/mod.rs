@@ -33,6 +33,7 @@ use self::moves::{Moves, Sender};
 use self::old_copies::OldCopies;
 use self::path_mtu::PathMtu;
 use self::roster::{Process, Roster, UNLISTED_MAX};
+use super::context::Context;
 use super::output::{Counters, Destination, Outbox, Output, StopReason};
 use super::replica::Replica;
 use super::status::Queue;
@@ -220,30 +221,31 @@ impl Peers {
 
     /// Adopts the latest memberships of the log. Returns false if this node was removed, and has
     /// stopped.
-    pub(super) fn follow_membership(&mut self, raft: &Consensus, out: &mut Outbox) -> bool {
+    pub(super) fn follow_membership(&mut self, cx: &mut Context<'_>) -> bool {
+        let raft = cx.raft;
         let (me, latest, committed) = (self.config.me.node(), raft.membership(), raft.committed_membership());
         let departed = self.roster.update(latest, committed);
-        out.set_routes(self.roster.addresses());
+        cx.out.set_routes(self.roster.addresses());
         departed.iter().for_each(|(member, _)| self.introductions.forget(*member));
         if committed.was_removed(self.config.me) {
-            out.stop(self.reason_to_leave(me, committed));
+            cx.out.stop(self.reason_to_leave(me, committed));
             return false;
         }
         tracing::info!(node = %me, epoch = latest.epoch, members = ?latest.members.keys(), "members");
-        out.push(Output::Members(self.roster.located(latest)));
+        cx.out.push(Output::Members(self.roster.located(latest)));
         for (member, at) in departed.into_iter().filter(|_| raft.is_leader()) {
-            self.notify_removed(member, Destination::Peer { node: member.node(), at }, raft, out);
+            self.notify_removed(member, Destination::Peer { node: member.node(), at }, cx);
         }
         true
     }
 
     /// Tells a member that it was removed, so that it stops. If this message is lost, that node
     /// will ask later, but by then all members that it knows may have left the group.
-    fn notify_removed(&self, removed: MemberId, to: Destination, raft: &Consensus, out: &mut Outbox) {
-        let committed = self.shareable_membership(raft);
+    fn notify_removed(&self, removed: MemberId, to: Destination, cx: &mut Context<'_>) {
+        let committed = self.shareable_membership(cx.raft);
         if committed.was_removed(removed) {
             let told = Message::Members(committed.as_sent_to(removed.node()));
-            out.send_to(to, 0, &told);
+            cx.out.send_to(to, 0, &told);
         }
     }
 
@@ -396,13 +398,13 @@ impl Peers {
             return Received::Nothing;
         }
         if is_stranger {
-            self.handle_stranger(from, &envelope, &message, replica.raft(), out);
+            self.handle_stranger(from, &envelope, &message, &mut Context::new(now, replica.raft(), out));
             return Received::News;
         }
-        if !self.is_welcome(from, &envelope, &message, replica, out) || !self.may_handle(now, &message, out) {
+        if !self.is_welcome(now, from, &envelope, &message, replica, out) || !self.may_handle(now, &message, out) {
             return Received::Nothing;
         }
-        self.handle_member(now, from, &envelope, message, replica, out)
+        self.handle_member(from, &envelope, message, replica, &mut Context::new(now, replica.raft(), out))
     }
 
     /// Handles the messages of a member that are about processes and addresses, and returns all
@@ -410,35 +412,34 @@ impl Peers {
     #[inline]
     fn handle_member(
         &mut self,
-        now: Instant,
         source: Address,
         envelope: &Envelope,
         message: Message,
         replica: &Replica,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> Received {
-        let (from, term, raft) = (envelope.from, envelope.term, replica.raft());
+        let (from, term) = (envelope.from, envelope.term);
         tracing::trace!(node = %self.config.me.node(), ?from, message = message.name(), term, "receive");
         match message {
-            Message::Locate(proof) => self.moves.answer_locate(from.node(), source, proof, raft, out),
+            Message::Locate(proof) => self.moves.answer_locate(from.node(), source, proof, cx),
             Message::Located(located) => {
                 let sender = Sender { from: source, envelope, cluster: self.cluster() };
-                self.moves.handle_located(sender, &located, &mut self.roster, raft, out);
+                self.moves.handle_located(sender, &located, &mut self.roster, cx);
                 return Received::News;
             }
-            Message::Probe(padding) => out.send(from.node(), 0, &Message::Probed(padding)),
+            Message::Probe(padding) => cx.out.send(from.node(), 0, &Message::Probed(padding)),
             Message::Probed(padding) => self.path_mtu.handle_probed(from.node(), padding),
-            Message::Refused(refused) => self.handle_refusal(now, from, refused, raft, out),
+            Message::Refused(refused) => self.handle_refusal(from, refused, cx),
             Message::MembersQuery(_) => {
-                self.tell_members(from.node(), raft, out);
+                self.tell_members(from.node(), cx);
                 self.introductions.owe_welcome(from);
-                self.send_welcomes(replica, out);
+                self.send_welcomes(replica, cx.out);
             }
             Message::Members(membership) => {
-                self.handle_members(from.node(), &membership, raft, out);
+                self.handle_members(from.node(), &membership, cx);
                 return Received::News;
             }
-            Message::Welcome(welcome) => return self.handle_welcome(from, welcome, out),
+            Message::Welcome(welcome) => return self.handle_welcome(from, welcome, cx.out),
             other => return Received::Member(from, term, other),
         }
         Received::Nothing
@@ -448,6 +449,7 @@ impl Peers {
     /// and the process that this node has heard before (§7.5).
     fn is_welcome(
         &mut self,
+        now: Instant,
         from: Address,
         envelope: &Envelope,
         message: &Message,
@@ -461,7 +463,7 @@ impl Peers {
             membership.get(sender).is_some_and(|member| is_there(member.addresses.peers))
         };
         if !self.roster.listened(replica.raft()).any(is_member) {
-            self.handle_stranger(from, envelope, message, replica.raft(), out);
+            self.handle_stranger(from, envelope, message, &mut Context::new(now, replica.raft(), out));
             return false;
         }
         let starts = if let Message::MembersQuery(query) = message { Some(&query.starts) } else { None };
@@ -492,7 +494,7 @@ impl Peers {
                 (Refusal::OldCopy, stored)
             }
         };
-        self.refuse(from, envelope, message, (reason, stored), replica.raft(), out);
+        self.refuse(from, envelope, message, reason, stored, &mut Context::new(now, replica.raft(), out));
         false
     }
 
@@ -519,37 +521,30 @@ impl Peers {
         from: Address,
         sender: &Envelope,
         message: &Message,
-        (reason, stored): (Refusal, u64),
-        raft: &Consensus,
-        out: &mut Outbox,
+        reason: Refusal,
+        stored: u64,
+        cx: &mut Context<'_>,
     ) {
         let (node, Envelope { boot_id, process, .. }) = (sender.from.node(), *sender);
         match message {
             // A refusal is never answered, or two nodes could refuse each other forever.
             Message::Refused(_) => return,
             _ if node == self.config.me.node() => return,
-            Message::Locate(proof) => self.moves.answer_locate(node, from, *proof, raft, out),
-            Message::MembersQuery(_) => self.tell_members(node, raft, out),
+            Message::Locate(proof) => self.moves.answer_locate(node, from, *proof, cx),
+            Message::MembersQuery(_) => self.tell_members(node, cx),
             _ => {}
         }
-        out.send(node, 0, &Message::Refused(Refused { reason, boot_id, process, stored }));
+        cx.out.send(node, 0, &Message::Refused(Refused { reason, boot_id, process, stored }));
     }
 
     /// Handles a message from a stranger. It may be a new member that this node does not know yet,
     /// or a former member that does not know that it was removed.
-    fn handle_stranger(
-        &mut self,
-        from: Address,
-        envelope: &Envelope,
-        message: &Message,
-        raft: &Consensus,
-        out: &mut Outbox,
-    ) {
-        out.counters_mut().peer_messages_ignored_unknown_sender += 1;
+    fn handle_stranger(&mut self, from: Address, envelope: &Envelope, message: &Message, cx: &mut Context<'_>) {
+        cx.counters().peer_messages_ignored_unknown_sender += 1;
         if let Message::Members(membership) = message {
             // A stranger that has not had a leader yet may be of another cluster from the same backup.
             if envelope.cluster.is_complete() {
-                self.handle_members(envelope.from.node(), membership, raft, out);
+                self.handle_members(envelope.from.node(), membership, cx);
             }
             return;
         }
@@ -574,14 +569,14 @@ impl Peers {
         }
         let sender = Sender { from, envelope, cluster: self.cluster() };
         match message {
-            Message::Locate(proof) => return self.moves.answer_locate(envelope.from.node(), from, *proof, raft, out),
+            Message::Locate(proof) => return self.moves.answer_locate(envelope.from.node(), from, *proof, cx),
             Message::Located(located) => {
-                return self.moves.handle_located(sender, located, &mut self.roster, raft, out);
+                return self.moves.handle_located(sender, located, &mut self.roster, cx);
             }
-            _ if self.moves.locate(sender, &mut self.roster, raft, out) => return,
+            _ if self.moves.locate(sender, &mut self.roster, cx) => return,
             _ => {}
         }
-        let committed = self.shareable_membership(raft);
+        let committed = self.shareable_membership(cx.raft);
         let answer = match message {
             Message::MembersQuery(_) => Message::Members(committed.as_sent_to(envelope.from.node())),
             _ if committed.was_removed(envelope.from) => {
@@ -592,14 +587,14 @@ impl Peers {
             }
             _ => self.members_query(),
         };
-        out.send_to(Destination::Peer { node: envelope.from.node(), at: from }, 0, &answer);
+        cx.out.send_to(Destination::Peer { node: envelope.from.node(), at: from }, 0, &answer);
     }
 
     /// Handles a member's refusal of this process. Most reasons stop the node.
-    fn handle_refusal(&mut self, now: Instant, from: MemberId, refused: Refused, raft: &Consensus, out: &mut Outbox) {
+    fn handle_refusal(&mut self, from: MemberId, refused: Refused, cx: &mut Context<'_>) {
         if refused.boot_id != self.config.boot_id && !mutated!(AnyRefusalObeyed) {
             // The refusal is for another process with the same identity.
-            out.counters_mut().peer_messages_ignored_unexpected += 1;
+            cx.counters().peer_messages_ignored_unexpected += 1;
             return;
         }
         let (by, me) = (from.node(), self.config.me);
@@ -609,37 +604,37 @@ impl Peers {
             Refusal::Removed => StopReason::Removed { by, me },
             // A durable node keeps its boot id, so an earlier process may have been refused.
             Refusal::OldCopy | Refusal::Unintroduced if refused.process != self.config.process() => {
-                out.counters_mut().peer_messages_ignored_unexpected += 1;
+                cx.counters().peer_messages_ignored_unexpected += 1;
                 return;
             }
-            Refusal::OldCopy => return self.old_copies.handle_refusal(now, by, refused.stored, raft, out),
+            Refusal::OldCopy => return self.old_copies.handle_refusal(by, refused.stored, cx),
             // An early introduction of an old copy would only be refused again.
             Refusal::Unintroduced if self.old_copies.proof().is_some() => return,
             Refusal::Unintroduced => return self.introductions.unknown_to(from),
         };
-        out.stop(reason);
+        cx.out.stop(reason);
     }
 
     /// Learns a committed membership from another node, if it is later than any that this node
     /// knows to be committed.
-    fn handle_members(&mut self, by: NodeId, told: &Membership, raft: &Consensus, out: &mut Outbox) {
+    fn handle_members(&mut self, by: NodeId, told: &Membership, cx: &mut Context<'_>) {
         let me = self.config.me;
         // An old membership proves nothing, not even that this node was removed. It may be from
         // before this node was a member, or from another group in which this node id was used.
-        if told.epoch <= self.roster.latest_committed(raft.committed_membership()).epoch {
+        if told.epoch <= self.roster.latest_committed(cx.raft.committed_membership()).epoch {
             return;
         }
         if told.was_removed(me) {
-            out.stop(self.reason_to_leave(by, told));
+            cx.out.stop(self.reason_to_leave(by, told));
         } else if told.get(me).is_some() {
             self.roster.learn(told.clone());
         }
     }
 
     /// Sends a node the latest membership that this node knows to be committed.
-    fn tell_members(&self, to: NodeId, raft: &Consensus, out: &mut Outbox) {
-        let committed = self.shareable_membership(raft).as_sent_to(to);
-        out.send(to, 0, &Message::Members(committed));
+    fn tell_members(&self, to: NodeId, cx: &mut Context<'_>) {
+        let committed = self.shareable_membership(cx.raft).as_sent_to(to);
+        cx.out.send(to, 0, &Message::Members(committed));
     }
 }
 
@@ -660,16 +655,16 @@ impl Peers {
         if !raft.is_leader() {
             self.search_for_leader(now, out);
         }
-        self.introduce_itself(now, raft, out);
+        self.introduce_itself(&mut Context::new(now, raft, out));
         self.ask_refuser(now, out);
-        self.moves.check_addresses(now, is_silent, &mut self.roster, raft, out);
+        self.moves.check_addresses(is_silent, &mut self.roster, &mut Context::new(now, raft, out));
         self.exchange_storage_news(now, replica, out);
     }
 
     /// Sends the introductions and Welcomes that have waited for the disk.
     pub(super) fn handle_persisted(&mut self, now: Instant, replica: &Replica, out: &mut Outbox) {
         if self.introductions.start_stored(now) {
-            self.introduce_itself(now, replica.raft(), out);
+            self.introduce_itself(&mut Context::new(now, replica.raft(), out));
         }
         self.send_welcomes(replica, out);
     }
@@ -705,24 +700,24 @@ impl Peers {
     /// remember each other. Followers have nothing else to say to each other. Otherwise a member
     /// that restarts without its memory would be believed by those that have never heard its first
     /// process (protocol.md §7.5).
-    fn introduce_itself(&mut self, now: Instant, raft: &Consensus, out: &mut Outbox) {
+    fn introduce_itself(&mut self, cx: &mut Context<'_>) {
         // An old copy votes when its wait ends, so a few lost datagrams must not hide it until
         // then.
         let timing = self.config.timing;
-        let is_urgent = !self.has_confirmed_data(now);
-        if !self.introductions.is_due(now, if is_urgent { timing.tick } else { timing.election_min() }) {
+        let is_urgent = !self.has_confirmed_data(cx.now);
+        if !self.introductions.is_due(cx.now, if is_urgent { timing.tick } else { timing.election_min() }) {
             return;
         }
         // A leader that the log does not name yet also ignores this process until it is introduced.
         let members: BTreeSet<MemberId> = self
             .roster
-            .listened(raft)
+            .listened(cx.raft)
             .flat_map(|membership| membership.members.keys().copied())
             .filter(|member| member.node() != self.config.me.node())
             .collect();
         for member in members {
             if !self.introductions.is_welcomed_by(member) {
-                out.send(member.node(), 0, &self.members_query());
+                cx.out.send(member.node(), 0, &self.members_query());
             }
         }
     }

@@ -23,6 +23,7 @@ use crate::consensus::Consensus;
 use crate::id::{ClusterId, MemberId, NodeId};
 use crate::membership::{Addresses, HostName, Membership};
 use crate::message::{Envelope, Located, Message, Refusal, Refused};
+use crate::node::context::Context;
 use crate::node::output::{Destination, Outbox};
 
 /// Bit of the number in a Locate that marks it as the reaction to a Located with a wrong number.
@@ -76,25 +77,24 @@ impl Moves {
     /// compares the membership with the addresses in use.
     pub(super) fn check_addresses(
         &mut self,
-        now: Instant,
         is_silent: impl Fn(MemberId) -> bool,
         roster: &mut Roster,
-        raft: &Consensus,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
-        if now < self.check_at {
+        let raft = cx.raft;
+        if cx.now < self.check_at {
             return;
         }
-        self.check_at = now + self.config.timing.election_min();
+        self.check_at = cx.now + self.config.timing.election_min();
         for member in roster.sources().to_vec() {
             // A member may move on or back, or learn its new address later than this node.
             let moved = roster.check_move(member);
             if let Some((at, _)) = moved {
-                self.send_locate(member, at, 0, roster, out);
+                self.send_locate(member, at, 0, roster, cx.out);
             }
             let is_missed = || roster.boot_id(member).is_none() || is_silent(member);
             if moved.map_or_else(is_missed, |(_, is_confirmed)| !is_confirmed) {
-                self.look_for(member, roster, out);
+                self.look_for(member, roster, cx.out);
             }
         }
         // The leader sees no new source if only the name or the address for clients has changed.
@@ -102,7 +102,7 @@ impl Moves {
         if let (Some(addresses), Some(leader)) = (self.own_addresses, raft.other_leader())
             && raft.membership().get(self.config.me).is_some_and(|stated| stated.addresses != addresses || is_renamed)
         {
-            out.send(leader.node(), 0, &Message::Located(Located { proof: 0, addresses, name: None }));
+            cx.out.send(leader.node(), 0, &Message::Located(Located { proof: 0, addresses, name: None }));
         }
     }
 
@@ -114,8 +114,8 @@ impl Moves {
 
     /// Asks a stranger to prove that it is the member that it claims to be. Returns false if it
     /// cannot be one that has moved.
-    pub(super) fn locate(&self, sender: Sender<'_>, roster: &mut Roster, raft: &Consensus, out: &mut Outbox) -> bool {
-        self.locate_with(sender, 0, roster, raft, out)
+    pub(super) fn locate(&self, sender: Sender<'_>, roster: &mut Roster, cx: &mut Context<'_>) -> bool {
+        self.locate_with(sender, 0, roster, cx)
     }
 
     fn locate_with(
@@ -123,8 +123,7 @@ impl Moves {
         Sender { from, envelope, cluster }: Sender<'_>,
         mark: u64,
         roster: &mut Roster,
-        raft: &Consensus,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> bool {
         let sender = envelope.from;
         // Nodes of other clusters have the same ids, and may not know their cluster yet.
@@ -132,10 +131,10 @@ impl Moves {
             Some(boot_id) => boot_id == envelope.boot_id,
             None => cluster.is_complete() && envelope.cluster == cluster,
         };
-        if !roster.listens_to(sender, raft) || !is_member && roster.hints(sender).all(|at| at != from) {
+        if !roster.listens_to(sender, cx.raft) || !is_member && roster.hints(sender).all(|at| at != from) {
             return false;
         }
-        self.send_locate(sender, from, mark, roster, out);
+        self.send_locate(sender, from, mark, roster, cx.out);
         true
     }
 
@@ -162,11 +161,11 @@ impl Moves {
     }
 
     /// Proves to a node that this one receives messages where it has sent the number.
-    pub(super) fn answer_locate(&self, node: NodeId, at: Address, proof: u64, raft: &Consensus, out: &mut Outbox) {
-        let stated = || Some(raft.membership().get(self.config.me)?.addresses);
+    pub(super) fn answer_locate(&self, node: NodeId, at: Address, proof: u64, cx: &mut Context<'_>) {
+        let stated = || Some(cx.raft.membership().get(self.config.me)?.addresses);
         if let Some(addresses) = self.own_addresses.or_else(stated) {
             let located = Message::Located(Located { proof, addresses, name: self.own_name.clone() });
-            out.send_to(Destination::Peer { node, at }, 0, &located);
+            cx.out.send_to(Destination::Peer { node, at }, 0, &located);
         }
     }
 
@@ -176,20 +175,19 @@ impl Moves {
         sender: Sender<'_>,
         located: &Located,
         roster: &mut Roster,
-        raft: &Consensus,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
         let Sender { from, envelope, .. } = sender;
         let member = envelope.from;
-        if !roster.listens_to(member, raft) || !located.addresses.all().all(|at| at.is_host()) {
-            out.counters_mut().peer_messages_ignored_unexpected += 1;
+        if !roster.listens_to(member, cx.raft) || !located.addresses.all().all(|at| at.is_host()) {
+            cx.counters().peer_messages_ignored_unexpected += 1;
             return;
         }
         if located.proof & !SECOND_ATTEMPT != self.proof(member, from, roster) {
             // The member may answer from another address than the one at which it was asked. If it
             // does that every time, Locate and Located must not follow each other for ever.
             if located.proof & SECOND_ATTEMPT == 0 {
-                self.locate_with(sender, SECOND_ATTEMPT, roster, raft, out);
+                self.locate_with(sender, SECOND_ATTEMPT, roster, cx);
             }
             return;
         }
@@ -197,11 +195,11 @@ impl Moves {
         if roster.boot_id(member).is_some_and(|known| known != boot_id) {
             // A new container has the member's name, but not its state. It has to join again
             // (§7.5).
-            out.counters_mut().peer_messages_ignored_other_process += 1;
+            cx.counters().peer_messages_ignored_other_process += 1;
             let refused = Message::Refused(Refused { reason: Refusal::OtherProcess, boot_id, process, stored: 0 });
-            return out.send_to(Destination::Peer { node: member.node(), at: from }, 0, &refused);
+            return cx.out.send_to(Destination::Peer { node: member.node(), at: from }, 0, &refused);
         }
-        if raft.is_leader() {
+        if cx.raft.is_leader() {
             self.told_names.insert(member, located.name.clone());
         }
         if roster.relocate(member, from, located.addresses) {
@@ -281,8 +279,10 @@ mod tests {
         let sender = Sender { from: addresses(9).peers, envelope: &envelope, cluster: parts.peers.cluster() };
         let (moves, roster, raft) = (&mut parts.peers.moves, &mut parts.peers.roster, parts.replica.raft());
         match proof.map(|proof| Located { proof, addresses: addresses(9), name: None }) {
-            Some(located) => moves.handle_located(sender, &located, roster, raft, &mut parts.out),
-            None => _ = moves.locate(sender, roster, raft, &mut parts.out),
+            Some(located) => {
+                moves.handle_located(sender, &located, roster, &mut Context::new(START, raft, &mut parts.out))
+            }
+            None => _ = moves.locate(sender, roster, &mut Context::new(START, raft, &mut parts.out)),
         }
         parts
             .sent()

@@ -14,9 +14,9 @@ use std::time::Duration;
 use r2p2::Instant;
 
 use crate::config::OldCopy;
-use crate::consensus::Consensus;
 use crate::id::{MemberId, NodeId};
 use crate::message::Message;
+use crate::node::context::Context;
 use crate::node::output::{Outbox, StopReason};
 
 /// Time for which a refused node waits for a leader before it reports how to continue without one.
@@ -79,14 +79,14 @@ impl OldCopies {
 
     /// Handles the refusal of this process by a member that knows of a batch `stored`, which the
     /// data of this node lacks.
-    pub(super) fn handle_refusal(&mut self, now: Instant, by: NodeId, stored: u64, raft: &Consensus, out: &mut Outbox) {
+    pub(super) fn handle_refusal(&mut self, by: NodeId, stored: u64, cx: &mut Context<'_>) {
         if self.outdated.is_some() {
             return;
         }
         let proof = OldCopy { by, stored };
-        self.outdated = Some(Outdated { proof, since: now, ticks: 0, is_reported: false });
-        if raft.is_leader() {
-            return self.stop(proof, out);
+        self.outdated = Some(Outdated { proof, since: cx.now, ticks: 0, is_reported: false });
+        if cx.raft.is_leader() {
+            return self.stop(proof, cx.out);
         }
         tracing::warn!(
             node = %self.me.node(), %by, ends_with = self.loaded, stored,
@@ -127,13 +127,14 @@ impl OldCopies {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::context::context;
     use crate::node::fixture::*;
 
     /// A process that has loaded 4 batches, after member 2 has said that it had stored 5.
     fn refused(parts: &mut Parts) -> OldCopies {
         let mut copies = OldCopies::new(START, member(1), 4, None);
         assert!(copies.may_stand(START));
-        copies.handle_refusal(START, NodeId(2), 5, parts.replica.raft(), &mut parts.out);
+        copies.handle_refusal(NodeId(2), 5, context!(parts, START));
         copies
     }
 

@@ -40,7 +40,7 @@ use super::snapshots::Transfer;
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId};
 use crate::log::recalled;
-use crate::message::{Holding, Message, RepairReply};
+use crate::message::{Holding, RepairReply};
 use crate::snapshot::{ArchiveWork, SnapshotInfo};
 use crate::storage::{StorageError, Stored, StoredRecord};
 
@@ -104,12 +104,6 @@ impl Repair {
         })
     }
 
-    /// Whether a node handles this message during a repair.
-    pub(super) fn permits(message: &Message) -> bool {
-        use Message::{RepairFetch, RepairReply, SnapshotChunk, SnapshotFetch, SnapshotMissing};
-        matches!(message, RepairFetch(_) | RepairReply(_) | SnapshotFetch(_) | SnapshotChunk(_) | SnapshotMissing(_))
-    }
-
     /// The contents of the storage, with the terms of all entries that it had.
     pub(super) fn stored(&self) -> &Stored {
         self.restoration.stored()
@@ -168,7 +162,8 @@ impl Repair {
     pub(super) fn handle_read(
         &mut self,
         now: Instant,
-        (first, read): (LogIndex, Result<Vec<StoredRecord>, StorageError>),
+        first: LogIndex,
+        read: Result<Vec<StoredRecord>, StorageError>,
         out: &mut Outbox,
     ) {
         self.reading = None;
@@ -187,7 +182,8 @@ impl Repair {
     pub(super) fn handle_reply(
         &mut self,
         now: Instant,
-        (from, reply): (MemberId, RepairReply),
+        from: MemberId,
+        reply: RepairReply,
         replica: &mut Replica,
         out: &mut Outbox,
     ) {

@@ -6,11 +6,10 @@ use std::time::Duration;
 use r2p2::Instant;
 
 use crate::config::NodeConfig;
-use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
 use crate::log::recalled;
 use crate::message::{Holding, Message, PIECE_LEN, RepairFetch, RepairReply};
-use crate::node::output::Outbox;
+use crate::node::context::Context;
 use crate::snapshot::ArchiveWork;
 use crate::storage::{StorageError, Stored, StoredRecord};
 
@@ -36,13 +35,12 @@ impl RepairSource {
     /// while it repairs that, because the log of `raft` is incomplete until then.
     pub(in crate::node) fn handle_fetch(
         &mut self,
-        now: Instant,
-        (from, fetch): (MemberId, RepairFetch),
-        raft: &Consensus,
+        from: MemberId,
+        fetch: RepairFetch,
         damaged: Option<&Stored>,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
-        let (log, index) = (raft.log(), fetch.index);
+        let (log, index) = (cx.raft.log(), fetch.index);
         let (snapshot, term, last_term) = match damaged {
             Some(stored) => (stored.snapshot_index(), stored.log.term_at(index), stored.log.last_term()),
             None => (log.oldest() - 1, log.term_at(index), log.last_term()),
@@ -54,20 +52,20 @@ impl RepairSource {
         } else if fetch.ends_snapshot && term == Some(fetch.term) {
             if damaged.is_some() { Holding::Unreadable } else { Holding::Compacted }
         } else if term != Some(fetch.term) {
-            Holding::Absent { last_term, has_leader: raft.leader().is_some() }
+            Holding::Absent { last_term, has_leader: cx.raft.leader().is_some() }
         } else if log.get(index).is_some() {
             piece(&fetch, (index..).map_while(|index| log.get(index)).map(StoredRecord::from))
-        } else if let Some(holding) = self.piece_of_run(now, &fetch) {
+        } else if let Some(holding) = self.piece_of_run(cx.now, &fetch) {
             holding
         } else {
             if self.waiting.is_none() {
                 self.waiting = Some((from, fetch));
                 let bytes_max = recalled::run_bytes(&self.config.limits.retention);
-                out.archive(ArchiveWork::ReadJournal { first: index, bytes_max });
+                cx.out.archive(ArchiveWork::ReadJournal { first: index, bytes_max });
             }
             return;
         };
-        out.send(from.node(), raft.term(), &Message::RepairReply(RepairReply { fetch, holding }));
+        cx.send(from.node(), &Message::RepairReply(RepairReply { fetch, holding }));
     }
 
     /// Whether this part waits for a read of the journal from the index `first` on.
@@ -81,15 +79,13 @@ impl RepairSource {
     /// The error of the read.
     pub(in crate::node) fn handle_read(
         &mut self,
-        now: Instant,
         read: Result<Vec<StoredRecord>, StorageError>,
-        raft: &Consensus,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) -> Result<(), StorageError> {
         let Some((to, fetch)) = self.waiting.take() else { return Ok(()) };
-        let result = read.map(|records| self.run = Some((records, fetch.index, now)));
-        let holding = self.piece_of_run(now, &fetch).unwrap_or(Holding::Unreadable);
-        out.send(to.node(), raft.term(), &Message::RepairReply(RepairReply { fetch, holding }));
+        let result = read.map(|records| self.run = Some((records, fetch.index, cx.now)));
+        let holding = self.piece_of_run(cx.now, &fetch).unwrap_or(Holding::Unreadable);
+        cx.send(to.node(), &Message::RepairReply(RepairReply { fetch, holding }));
         result
     }
 

@@ -65,12 +65,7 @@ pub(super) enum Duty {
 impl Replica {
     /// Creates a follower with a restored log. The storage has `hard_state`, and the batches up to
     /// `number`. `starts` go into the next one.
-    pub(super) fn new(
-        config: &Arc<NodeConfig>,
-        log: Log,
-        (hard_state, number): (HardState, u64),
-        starts: Starts,
-    ) -> Self {
+    pub(super) fn new(config: &Arc<NodeConfig>, log: Log, hard_state: HardState, number: u64, starts: Starts) -> Self {
         let raft = Consensus::new(config, log);
         let mut persistence = Persistence::new(config.durable, hard_state, number, starts);
         if config.durable {

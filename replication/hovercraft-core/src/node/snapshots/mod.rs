@@ -38,6 +38,7 @@ use r2p2::Instant;
 use self::checkpoints::Checkpoints;
 use self::meta::SESSIONLESS_MAX;
 use super::bodies::Bodies;
+use super::context::Context;
 use super::execution::Execution;
 use super::output::{AdminRequest, Outbox};
 use super::status::Queue;
@@ -342,14 +343,8 @@ impl Snapshots {
 
     /// Takes a snapshot if the journal has grown enough or is damaged, if a restart would need the
     /// previous version of the service, or if another node or an operator wants one.
-    pub(super) fn take_if_due(
-        &mut self,
-        now: Instant,
-        raft: &Consensus,
-        execution: &Execution,
-        bodies: &Bodies,
-        out: &mut Outbox,
-    ) {
+    pub(super) fn take_if_due(&mut self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
+        let (now, raft) = (cx.now, cx.raft);
         let (limits, log) = (&self.config.limits.snapshots, raft.log());
         let index = execution.dispatched();
         let newest = self.newest();
@@ -358,8 +353,8 @@ impl Snapshots {
         // Another leader may have replaced the end of the log by fewer entries.
         self.journal_damaged = self.journal_damaged.min(log.last());
         if self.checkpoints.are_used() {
-            self.save_if_due(now, raft, execution, bodies, out);
-            return self.export_if_wanted(now, execution, out);
+            self.save_if_due(execution, bodies, cx);
+            return self.export_if_wanted(now, execution, cx.out);
         }
         let times = if self.is_read(now, limits) { GROWTH_WHILE_READ } else { 1 };
         let has_changed =
@@ -377,7 +372,7 @@ impl Snapshots {
         for record in (index + 1..=raft.persisted()).filter_map(|at| log.get(at)) {
             self.written_since_taking.add(record);
         }
-        out.apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
+        cx.out.apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
     }
 
     /// Whether the archive can take another snapshot now.
@@ -459,15 +454,8 @@ impl Snapshots {
     }
 
     /// Takes a checkpoint if enough has changed, or for any reason that would demand a snapshot.
-    fn save_if_due(
-        &mut self,
-        now: Instant,
-        raft: &Consensus,
-        execution: &Execution,
-        bodies: &Bodies,
-        out: &mut Outbox,
-    ) {
-        let (log, index) = (raft.log(), execution.dispatched());
+    fn save_if_due(&mut self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
+        let (log, index) = (cx.raft.log(), execution.dispatched());
         let unsaved = self.checkpoints.index() + 1..=index;
         let changed = log.settings().version_since * u64::from(!mutated!(NoSnapshotAtChange));
         // A start would otherwise read all pairs of a received snapshot again.
@@ -483,8 +471,8 @@ impl Snapshots {
             && let Some(term) = log.term_at(index)
         {
             self.checkpoints.begin(index, term);
-            let meta = meta_at(now, (index, term), raft, bodies).emit();
-            out.apply(Work::Checkpoint(SnapshotWanted { index, term, meta }));
+            let meta = meta_at(cx.now, (index, term), cx.raft, bodies).emit();
+            cx.out.apply(Work::Checkpoint(SnapshotWanted { index, term, meta }));
         }
     }
 
@@ -512,7 +500,8 @@ impl Snapshots {
     pub(super) fn handle_saved(
         &mut self,
         now: Instant,
-        (info, growth): (SnapshotInfo, u64),
+        info: SnapshotInfo,
+        growth: u64,
         execution: &Execution,
         out: &mut Outbox,
     ) {
@@ -600,39 +589,37 @@ impl Snapshots {
     /// is missing.
     pub(super) fn handle_fetch(
         &mut self,
-        now: Instant,
         from: MemberId,
         fetch: &SnapshotFetch,
-        raft: &Consensus,
         execution: &Execution,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
         let SnapshotFetch { id, min, first, count } = *fetch;
         let reads_max = self.config.limits.snapshots.reads_in_flight_max;
         let kept = self.find(fetch, execution).map(|at| {
             let kept = &mut self.kept[at];
-            (kept.used, kept.is_read) = (now, true);
+            (kept.used, kept.is_read) = (cx.now, true);
             kept.info
         });
         let Some(info) = kept.or_else(|| self.find_damaged(fetch)) else {
             // A halted or diverged node takes no snapshot, so the other node must not wait for one.
             let is_sound = execution.halted().is_none() && execution.divergence().diverged_at().is_none();
             let soon = id == 0
-                && (is_sound && self.can_take_soon(min, raft) || self.exportable(now, min, execution).is_some());
+                && (is_sound && self.can_take_soon(min, cx.raft) || self.exportable(cx.now, min, execution).is_some());
             let written = self.taking.map_or(0, |_| self.progress.1);
             if soon {
                 self.wanted = self.wanted.max(Some(min));
             }
-            out.send(from.node(), raft.term(), &Message::SnapshotMissing(SnapshotMissing { id, written, soon }));
+            cx.send(from.node(), &Message::SnapshotMissing(SnapshotMissing { id, written, soon }));
             return;
         };
         for number in (first..info.chunks()).take(count as usize) {
             if self.reads >= reads_max {
-                out.counters_mut().snapshot_chunks_refused += 1;
+                cx.counters().snapshot_chunks_refused += 1;
                 break;
             }
             self.reads += 1;
-            out.archive(ArchiveWork::Read { to: Reader::Peer(from.node()), id: info.id, number });
+            cx.out.archive(ArchiveWork::Read { to: Reader::Peer(from.node()), id: info.id, number });
         }
     }
 
@@ -664,35 +651,34 @@ impl Snapshots {
         to: Reader,
         info: SnapshotInfo,
         chunk: Chunk,
-        raft: &Consensus,
         execution: &Execution,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
         if info.index < execution.divergence().trusted_from() {
-            return self.refuse_chunk(to, info.id, raft, out);
+            return self.refuse_chunk(to, info.id, cx);
         }
         self.reads = self.reads.saturating_sub(1);
-        out.counters_mut().snapshot_chunks_sent += 1;
+        cx.counters().snapshot_chunks_sent += 1;
         match to {
             Reader::Peer(to) => {
-                out.send(to, raft.term(), &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
+                cx.send(to, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
             }
             Reader::Operator { from, rid, key, nonce } => {
                 let answer = ChunkReport { info, chunk }.encode();
                 let request = AdminRequest { from, rid, key, nonce, body: Bytes::new() };
-                out.respond_to_admin(&request, raft.committed_membership().epoch, &answer);
+                cx.out.respond_to_admin(&request, cx.raft.committed_membership().epoch, &answer);
             }
         }
     }
 
     /// Tells a reader that the snapshot was removed before the archive could read its chunk, or that
     /// it is damaged.
-    pub(super) fn refuse_chunk(&mut self, to: Reader, id: u64, raft: &Consensus, out: &mut Outbox) {
+    pub(super) fn refuse_chunk(&mut self, to: Reader, id: u64, cx: &mut Context<'_>) {
         self.reads = self.reads.saturating_sub(1);
         match to {
             Reader::Peer(to) => {
                 let missing = SnapshotMissing { id, written: 0, soon: false };
-                out.send(to, raft.term(), &Message::SnapshotMissing(missing));
+                cx.send(to, &Message::SnapshotMissing(missing));
             }
             Reader::Operator { from, rid, key, nonce } => {
                 let refused = AdminReply::refused(
@@ -700,7 +686,7 @@ impl Snapshots {
                     "the snapshot was removed or is damaged; start the backup again",
                 );
                 let request = AdminRequest { from, rid, key, nonce, body: Bytes::new() };
-                out.respond_to_admin(&request, raft.committed_membership().epoch, &refused.encode());
+                cx.out.respond_to_admin(&request, cx.raft.committed_membership().epoch, &refused.encode());
             }
         }
     }
@@ -757,6 +743,7 @@ fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodi
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::context::context;
     use crate::node::fixture::*;
     use crate::node::output::Output;
 
@@ -777,13 +764,13 @@ mod tests {
 
     /// Whether a snapshot is begun at this time.
     fn begins(parts: &mut Parts, now: Instant) -> bool {
-        parts.snapshots.take_if_due(now, parts.replica.raft(), &parts.execution, &parts.bodies, &mut parts.out);
+        parts.snapshots.take_if_due(&parts.execution, &parts.bodies, context!(parts, now));
         matches!(parts.work()[..], [Work::Snapshot(_)])
     }
 
     fn fetch(parts: &mut Parts, min: LogIndex, count: u32) {
         let fetch = SnapshotFetch { id: 0, min, first: 0, count };
-        parts.snapshots.handle_fetch(START, member(3), &fetch, parts.replica.raft(), &parts.execution, &mut parts.out);
+        parts.snapshots.handle_fetch(member(3), &fetch, &parts.execution, context!(parts, START));
     }
 
     #[test]

@@ -18,6 +18,7 @@ use crate::consensus::Consensus;
 use crate::flow::RoundTrip;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::message::{CHUNKS_MAX, Message, Receiving, SnapshotChunk, SnapshotFetch, SnapshotMissing};
+use crate::node::context::Context;
 use crate::node::execution::Execution;
 use crate::node::output::Outbox;
 use crate::node::status::Queue;
@@ -69,12 +70,10 @@ impl Transfer {
     /// entries that this node needs. `members` can be asked for it.
     pub(crate) fn catch_up(
         &mut self,
-        now: Instant,
         min: LogIndex,
         members: &[MemberId],
-        raft: &Consensus,
         execution: &Execution,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
         if execution.keeps_state() {
             return;
@@ -82,13 +81,13 @@ impl Transfer {
         // The next transfer waits until the last snapshot is installed. Otherwise the applier would
         // have to install one after the other and would never execute an entry. The leader repeats
         // its message.
-        let Some(leader) = raft.other_leader().filter(|_| execution.installing().is_none()) else { return };
+        let Some(leader) = cx.raft.other_leader().filter(|_| execution.installing().is_none()) else { return };
         let is_useless = |receiver: &Receiver| receiver.chunks.as_ref().is_some_and(|chunks| chunks.info.index < min);
         if self.receiver.as_ref().is_some_and(is_useless) {
-            out.counters_mut().snapshot_transfers_abandoned += 1;
-            self.abandon(out);
+            cx.counters().snapshot_transfers_abandoned += 1;
+            self.abandon(cx.out);
         }
-        let sources = self.sources(leader, members, raft);
+        let sources = self.sources(leader, members, cx.raft);
         match &mut self.receiver {
             Some(receiver) => {
                 // The index may be lower than that of an earlier leader, whose log began later.
@@ -97,10 +96,10 @@ impl Transfer {
                 receiver.min = min;
                 receiver.set_sources(sources);
             }
-            None => self.receiver = Some(Receiver::new(now, min, sources)),
+            None => self.receiver = Some(Receiver::new(cx.now, min, sources)),
         }
-        self.report_receiving(raft, out);
-        self.advance(now, raft, execution, out);
+        self.report_receiving(cx);
+        self.advance(execution, cx);
     }
 
     /// Receives a snapshot of at least this index, because the state of this node has diverged.
@@ -129,34 +128,34 @@ impl Transfer {
 
     /// Asks for missing chunks as far as the window allows, and lets the archive check a complete
     /// snapshot.
-    pub(crate) fn advance(&mut self, now: Instant, raft: &Consensus, execution: &Execution, out: &mut Outbox) {
+    pub(crate) fn advance(&mut self, execution: &Execution, cx: &mut Context<'_>) {
+        let (now, raft) = (cx.now, cx.raft);
         if self.is_needless(raft, execution) {
-            self.abandon(out);
+            self.abandon(cx.out);
         }
         let Some(receiver) = &mut self.receiver else { return };
         if receiver.next_due().is_some_and(|at| now >= at) {
-            self.attempt(now, raft.term(), out);
+            self.attempt(now, raft.term(), cx.out);
         }
-        self.fill_window(now, raft.term(), out);
+        self.fill_window(now, raft.term(), cx.out);
     }
 
     /// Takes a chunk from a source, and gives it to the archive.
     pub(crate) fn handle_chunk(
         &mut self,
-        now: Instant,
         from: MemberId,
         message: SnapshotChunk,
-        raft: &Consensus,
         execution: &Execution,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
+        let now = cx.now;
         let SnapshotChunk { info, chunk } = message;
-        let useful_from = useful_from(raft, execution);
+        let useful_from = useful_from(cx.raft, execution);
         let chunks_max = self.config.limits.snapshots.chunks_in_flight_max;
         let number = chunk.number;
         let me = self.config.me;
         let Some(receiver) = &mut self.receiver else {
-            out.counters_mut().snapshot_chunks_ignored_unexpected += 1;
+            cx.counters().snapshot_chunks_ignored_unexpected += 1;
             return;
         };
         // The first chunk shows whether this program can read the metadata. That is better known
@@ -164,86 +163,82 @@ impl Transfer {
         let is_readable = number != 0 || chunk.bytes.get(4..).is_some_and(super::meta::is_readable);
         let is_damaged = chunk_checksum(number, &chunk.bytes) != chunk.checksum;
         if is_damaged || chunk.bytes.len() != info.chunk_len(number) || number >= info.chunks() {
-            out.counters_mut().snapshot_chunks_ignored_damaged += 1;
+            cx.counters().snapshot_chunks_ignored_damaged += 1;
             return;
         }
         let (is_new, is_of_source) = (receiver.chunks.is_none(), receiver.source() == Some(from));
         if is_new {
             if info.index < receiver.min.max(useful_from) || !is_of_source || !is_readable {
-                out.counters_mut().snapshot_chunks_ignored_unexpected += 1;
+                cx.counters().snapshot_chunks_ignored_unexpected += 1;
                 return;
             }
             receiver.chunks = Some(Chunks::new(receiver.asked_at, receiver.has_repeated, info, chunks_max));
-            out.archive(ArchiveWork::Begin(info));
+            cx.out.archive(ArchiveWork::Begin(info));
         }
         let Some(chunks) = &mut receiver.chunks else { return };
         if chunks.info == info && !is_readable {
             tracing::warn!(node = %me.node(), from = %from.node(), "the snapshot has another version of the metadata");
             receiver.chunks = None;
-            out.archive(ArchiveWork::Abandon);
-            self.change_source(now, true, out);
+            cx.out.archive(ArchiveWork::Abandon);
+            self.change_source(now, true, cx.out);
             return;
         }
         if chunks.info != info || !chunks.window.awaits(number) && !chunks.again.remove(&number) {
-            out.counters_mut().snapshot_chunks_ignored_unexpected += 1;
+            cx.counters().snapshot_chunks_ignored_unexpected += 1;
             return;
         }
-        out.counters_mut().snapshot_chunks_received += 1;
+        cx.counters().snapshot_chunks_received += 1;
         chunks.writing.insert(number);
         if !is_of_source {
             chunks.window.forget(number);
         }
         let round_trip = chunks.window.arrived(now, number);
         let overtaken = chunks.window.take_overtaken(now);
-        out.counters_mut().snapshot_chunks_timed_out += chunks.ask_again(overtaken);
+        cx.counters().snapshot_chunks_timed_out += chunks.ask_again(overtaken);
         receiver.answered(now, round_trip);
-        out.archive(ArchiveWork::Receive(chunk));
+        cx.out.archive(ArchiveWork::Receive(chunk));
         if is_new {
-            self.report_receiving(raft, out);
+            self.report_receiving(cx);
         }
-        self.advance(now, raft, execution, out);
+        self.advance(execution, cx);
     }
 
     /// Handles the answer of a source that does not have the snapshot, or not yet.
     pub(crate) fn handle_missing(
         &mut self,
-        now: Instant,
         from: MemberId,
         missing: SnapshotMissing,
-        raft: &Consensus,
         execution: &Execution,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
         let Some(receiver) = &mut self.receiver else { return };
         let id = receiver.chunks.as_ref().map_or(0, |chunks| chunks.info.id);
         if receiver.source() != Some(from) || missing.id != id {
-            out.counters_mut().peer_messages_ignored_unexpected += 1;
+            cx.counters().peer_messages_ignored_unexpected += 1;
             return;
         }
-        if !missing.soon || !receiver.waits_for_source(now, missing.written) {
-            self.change_source(now, !missing.soon, out);
+        if !missing.soon || !receiver.waits_for_source(cx.now, missing.written) {
+            self.change_source(cx.now, !missing.soon, cx.out);
         }
-        self.advance(now, raft, execution, out);
+        self.advance(execution, cx);
     }
 
     /// Handles the report that the archive has written or refused a chunk.
     pub(crate) fn handle_written(
         &mut self,
-        now: Instant,
         number: u64,
         received: Received,
-        raft: &Consensus,
         execution: &Execution,
-        out: &mut Outbox,
+        cx: &mut Context<'_>,
     ) {
         let Some(chunks) = self.receiver.as_mut().and_then(|receiver| receiver.chunks.as_mut()) else {
             return;
         };
         if chunks.writing.remove(&number) && matches!(received, Received::Refused(_)) {
-            out.counters_mut().snapshot_chunks_ignored_damaged += 1;
+            cx.counters().snapshot_chunks_ignored_damaged += 1;
             chunks.again.insert(number);
         }
-        self.advance(now, raft, execution, out);
+        self.advance(execution, cx);
     }
 
     /// Handles the report that the archive has no room for the snapshot.
@@ -260,14 +255,7 @@ impl Transfer {
 
     /// Handles the report that the snapshot is incomplete, or that its contents do not match its
     /// id.
-    pub(crate) fn handle_not_sealed(
-        &mut self,
-        now: Instant,
-        sealed: Sealed,
-        raft: &Consensus,
-        execution: &Execution,
-        out: &mut Outbox,
-    ) {
+    pub(crate) fn handle_not_sealed(&mut self, sealed: Sealed, execution: &Execution, cx: &mut Context<'_>) {
         let Some(receiver) = &mut self.receiver else { return };
         match (sealed, &mut receiver.chunks) {
             (Sealed::Missing(first), Some(chunks)) => {
@@ -275,12 +263,12 @@ impl Transfer {
                 chunks.next = chunks.next.min(first);
             }
             _ => {
-                out.counters_mut().snapshot_transfers_abandoned += 1;
+                cx.counters().snapshot_transfers_abandoned += 1;
                 receiver.chunks = None;
-                self.change_source(now, true, out);
+                self.change_source(cx.now, true, cx.out);
             }
         }
-        self.advance(now, raft, execution, out);
+        self.advance(execution, cx);
     }
 
     /// Ends the transfer, because the archive has the snapshot, complete and checked.
@@ -306,13 +294,13 @@ impl Transfer {
     }
 
     /// Tells the leader which snapshot is being received, so that it keeps the log behind that.
-    fn report_receiving(&self, raft: &Consensus, out: &mut Outbox) {
+    fn report_receiving(&self, cx: &mut Context<'_>) {
         let chunks = self.receiver.as_ref().and_then(|receiver| receiver.chunks.as_ref());
         // A diverged node has the log behind the snapshot itself.
-        let index = chunks.map(|chunks| chunks.info.index).filter(|index| *index > raft.commit());
+        let index = chunks.map(|chunks| chunks.info.index).filter(|index| *index > cx.raft.commit());
         let Some(index) = index else { return };
-        if let Some(leader) = raft.other_leader() {
-            out.send(leader.node(), raft.term(), &Message::Receiving(Receiving { index }));
+        if let Some(leader) = cx.raft.other_leader() {
+            cx.send(leader.node(), &Message::Receiving(Receiving { index }));
         }
     }
 
@@ -668,6 +656,7 @@ fn ranges(numbers: &[u64]) -> Vec<(u64, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::context::context;
     use crate::node::fixture::*;
     use crate::node::output::Output;
     use crate::snapshot::{CHUNK_LEN, Chunk};
@@ -713,7 +702,7 @@ mod tests {
     fn asking() -> (Parts, Transfer) {
         let mut parts = Parts::following(|_| {});
         let mut transfer = Transfer::new(&parts.config);
-        transfer.catch_up(START, 3, parts.peers.sources(), parts.replica.raft(), &parts.execution, &mut parts.out);
+        transfer.catch_up(3, parts.peers.sources(), &parts.execution, context!(parts, START));
         assert!(matches!(parts.sent()[..], [(To::Member(3), Message::SnapshotFetch(_))]), "the leader is asked last");
         (parts, transfer)
     }
@@ -722,14 +711,7 @@ mod tests {
     fn receive(parts: &mut Parts, transfer: &mut Transfer, from: u16, index: LogIndex) -> bool {
         let (info, bytes) = (SnapshotInfo { id: index, index, term: 1, len: 30_000 }, vec![7; CHUNK_LEN]);
         let chunk = Chunk { number: 1, checksum: chunk_checksum(1, &bytes), bytes: bytes.into() };
-        transfer.handle_chunk(
-            START,
-            member(from),
-            SnapshotChunk { info, chunk },
-            parts.replica.raft(),
-            &parts.execution,
-            &mut parts.out,
-        );
+        transfer.handle_chunk(member(from), SnapshotChunk { info, chunk }, &parts.execution, context!(parts, START));
         parts.outputs().iter().any(|output| matches!(output, Output::Archive(ArchiveWork::Receive(_))))
     }
 
@@ -747,7 +729,7 @@ mod tests {
             let (mut parts, mut transfer) = asking();
             parts.extend(blanks(entries));
             parts.commit();
-            transfer.advance(START, parts.replica.raft(), &parts.execution, &mut parts.out);
+            transfer.advance(&parts.execution, context!(parts, START));
             assert_eq!(transfer.next_due().is_some(), goes_on);
         }
     }
@@ -756,7 +738,7 @@ mod tests {
     fn a_source_whose_chunks_are_another_snapshot_is_left() {
         let (mut parts, mut transfer) = asking();
         receive(&mut parts, &mut transfer, 3, 3);
-        transfer.handle_not_sealed(START, Sealed::Another, parts.replica.raft(), &parts.execution, &mut parts.out);
+        transfer.handle_not_sealed(Sealed::Another, &parts.execution, context!(parts, START));
         assert!(matches!(parts.sent()[..], [(To::Member(2), Message::SnapshotFetch(SnapshotFetch { id: 0, .. }))]));
     }
 

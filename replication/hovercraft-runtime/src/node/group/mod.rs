@@ -28,7 +28,7 @@ use r2p2_udp::datapath::ReceiveBatch;
 
 use archive::ArchiveThread;
 use destinations::Destinations;
-use execution::{Execution, Inline, OnPanic, Threaded, default_workers};
+use execution::{Execution, Inline, OnPanic, Setup, Threaded, default_workers};
 use status_requests::StatusRequests;
 
 use super::error::{NodeError, StartError};
@@ -118,7 +118,7 @@ impl Group {
         let archive = ArchiveThread::spawn(archive, durable, endpoint.waker(), id).map_err(StartError::Thread)?;
         let directory = (config.durability() != Durability::Memory).then(|| config.node_dir(id)).transpose()?;
         // Without a group, there is no leader that could decide to skip an entry.
-        let on_panic = (id, if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt });
+        let on_panic = if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt };
         let recorder = Recorder::new(id, clock, config.telemetry.slow_operation_ms);
         let (mut applier, waker) = (Applier::new(service, applier_config), endpoint.waker());
         let reads_disk = store.as_ref().is_some_and(|store| store.checkpoint().is_some() || applier.has_tables());
@@ -132,12 +132,11 @@ impl Group {
             Threads::One => false,
             Threads::Two => true,
         };
+        let setup = Setup { applier, archive: archive.handle(), clock, waker, node: id, on_panic, recorder };
         let execution: Box<dyn Execution> = if has_apply_thread {
-            let answers = endpoint.take_answers(config);
-            let threaded = Threaded::spawn(applier, archive.handle(), answers, clock, waker, on_panic, recorder);
-            Box::new(threaded.map_err(StartError::Thread)?)
+            Box::new(Threaded::spawn(setup, endpoint.take_answers(config)).map_err(StartError::Thread)?)
         } else {
-            Box::new(Inline::new(applier, archive.handle(), clock, waker, on_panic, recorder))
+            Box::new(Inline::new(setup))
         };
         Ok(Self {
             node,

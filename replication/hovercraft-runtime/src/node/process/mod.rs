@@ -31,7 +31,7 @@ use disk::Disk;
 use network_changes::NetworkChanges;
 use sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS};
 use vitals::Vitals;
-use watch::Watch;
+use watch::{Hello, Watch};
 
 use super::error::{NodeError, StartError};
 use crate::config::{ClusterConfig, NodeEntry};
@@ -144,7 +144,8 @@ impl Process {
     pub(super) fn start(
         endpoint: Endpoint,
         config: &ClusterConfig,
-        (me, boot_id): (MemberId, u64),
+        me: MemberId,
+        boot_id: u64,
         journal: Option<DiskStorage>,
     ) -> Result<Self, StartError> {
         let (secrets, clock, node) = (endpoint.secrets(), endpoint.clock(), me.node());
@@ -154,8 +155,8 @@ impl Process {
         let disk = journal.map(|journal| Disk::spawn(journal, sockets.waker(), node, config.realtime));
         let disk = disk.transpose().map_err(StartError::Thread)?;
         let vitals = Vitals::spawn(directory).map_err(StartError::Thread)?;
-        let (identity, local) = ((GroupId(config.group), me, boot_id), entry.local(entry.peers));
-        let watch = Watch::spawn(identity, (secrets, entry.peers), local, clock, sockets.waker(), config.realtime);
+        let (hello, local) = (Hello { group: GroupId(config.group), member: me, boot_id }, entry.local(entry.peers));
+        let watch = Watch::spawn(hello, secrets, entry.peers, local, clock, sockets.waker(), config.realtime);
         Ok(Self {
             watch: watch.map_err(StartError::Thread)?,
             sockets,

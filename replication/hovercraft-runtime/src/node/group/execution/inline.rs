@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, TryRecvError};
 use hovercraft_core::applier::{Agenda, Applier, Halt, RestoreError, Route, SLICE, StateDigest, Work};
-use hovercraft_core::id::{LogIndex, NodeId};
+use hovercraft_core::id::LogIndex;
 use hovercraft_core::node::StopReason;
 use r2p2::Instant;
-use r2p2_udp::{Clock, TransmitBatch, Waker};
+use r2p2_udp::{Clock, TransmitBatch};
 
 use super::workers::Workers;
-use super::{Backlog, Execution, Job, OnPanic, Report, execute};
+use super::{Backlog, Execution, Job, OnPanic, Report, Setup, execute};
 use crate::metrics::telemetry::Recorder;
 use crate::node::NodeError;
 use crate::node::group::archive::ArchiveHandle;
@@ -53,12 +53,7 @@ enum Slot {
 
 impl Inline {
     pub(in crate::node::group) fn new(
-        applier: Applier,
-        archive: ArchiveHandle,
-        clock: Clock,
-        waker: Waker,
-        (node, on_panic): (NodeId, OnPanic),
-        recorder: Recorder,
+        Setup { applier, archive, clock, waker, node, on_panic, recorder }: Setup,
     ) -> Self {
         Self {
             workers: Workers::new((node, on_panic), clock, applier.workers(), Arc::new(move || waker.wake())),

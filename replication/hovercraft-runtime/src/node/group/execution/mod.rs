@@ -8,16 +8,17 @@ mod workers;
 use std::collections::VecDeque;
 
 use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Committed, Effect, Halt, StateDigest, Work};
-use hovercraft_core::id::LogIndex;
+use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::node::Histogram;
 use hovercraft_platform::machine::coarse_ticks;
 use r2p2::Instant;
-use r2p2_udp::{Clock, TransmitBatch};
+use r2p2_udp::{Clock, TransmitBatch, Waker};
 
 pub(super) use inline::Inline;
 pub(super) use threaded::Threaded;
 pub(super) use workers::default_count as default_workers;
 
+use super::archive::ArchiveHandle;
 use crate::metrics::telemetry::{Recorder, Timeline};
 use crate::metrics::{QueueCounters, QueueGauges, of_part};
 use crate::node::NodeError;
@@ -55,6 +56,18 @@ fn execute(
         !looks || clock.now() < begun + operation.slice()
     };
     Ok((!applier.apply(&mut committed, send, &mut goes_on)?).then_some(Work::Apply(committed)))
+}
+
+/// The applier, and all that the thread needs that runs it.
+pub(super) struct Setup {
+    pub(super) applier: Applier,
+    pub(super) archive: ArchiveHandle,
+    pub(super) clock: Clock,
+    /// Wakes the network thread.
+    pub(super) waker: Waker,
+    pub(super) node: NodeId,
+    pub(super) on_panic: OnPanic,
+    pub(super) recorder: Recorder,
 }
 
 /// Executes committed entries and other work of the node core.

@@ -126,7 +126,8 @@ enum Status {
 impl<'a> Connections<'a> {
     pub(super) fn new(
         hello: Hello,
-        (secrets, own): (Vec<Secret>, Address),
+        secrets: Vec<Secret>,
+        own: Address,
         address: Address,
         clock: Clock,
         wake_up: &'a UnixStream,

@@ -76,10 +76,10 @@ impl Exchange {
 
 /// Identity of one side of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Hello {
-    pub(super) group: GroupId,
-    pub(super) member: MemberId,
-    pub(super) boot_id: u64,
+pub(in crate::node::process) struct Hello {
+    pub(in crate::node::process) group: GroupId,
+    pub(in crate::node::process) member: MemberId,
+    pub(in crate::node::process) boot_id: u64,
 }
 
 impl Hello {

@@ -23,12 +23,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 
 use connections::{Connections, Counters, PeerProcess};
+pub(super) use hello::Hello;
 use r2p2::Address;
 
 use crate::metrics::{WatchCounters, of_part};
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
-use hello::Hello;
-use hovercraft_core::id::{GroupId, MemberId};
+use hovercraft_core::id::MemberId;
 use hovercraft_core::membership::Membership;
 
 use hovercraft_platform::thread::{run_soon, unshare_descriptors};
@@ -58,8 +58,9 @@ impl Watch {
     /// Starts the thread. It accepts connections of other members at `address`, which they know as
     /// `own`. With `secrets`, they have to prove that they are members.
     pub(super) fn spawn(
-        (group, me, boot_id): (GroupId, MemberId, u64),
-        (secrets, own): (Vec<Secret>, Address),
+        hello: Hello,
+        secrets: Vec<Secret>,
+        own: Address,
         address: Address,
         clock: Clock,
         waker: Waker,
@@ -80,7 +81,6 @@ impl Watch {
                 // never logs.
                 unsafe { unshare_descriptors(&[wake_up_there.as_fd(), event]) };
             }
-            let hello = Hello { group, member: me, boot_id };
             let tell = |ended: PeerProcess| {
                 counts.ended.fetch_add(1, Ordering::Relaxed);
                 _ = tell.try_send(ended);
@@ -88,7 +88,7 @@ impl Watch {
             };
             // If polling is not available, the node can detect ended processes only by their
             // silence.
-            match Connections::new(hello, (secrets, own), address, clock, &wake_up_there, &counts) {
+            match Connections::new(hello, secrets, own, address, clock, &wake_up_there, &counts) {
                 Ok(connections) => {
                     _ = started.send(connections.listen_error());
                     connections.watch(&to_watch, tell);
@@ -96,10 +96,10 @@ impl Watch {
                 Err(error) => _ = started.send(Some(error.to_string())),
             }
         };
-        let thread = thread::Builder::new().name(format!("{}-watch", me.node())).spawn(work)?;
+        let thread = thread::Builder::new().name(format!("{}-watch", hello.member.node())).spawn(work)?;
         if let Ok(Some(listen_error)) = start_result.recv() {
             tracing::warn!(
-                node = %me.node(),
+                node = %hello.member.node(),
                 listen_error,
                 "cannot listen for TCP connections at {address}, so other nodes notice the end of this process only \
                  by its silence; `ss -ltnp 'sport = :{}'` shows whether another program uses the port",

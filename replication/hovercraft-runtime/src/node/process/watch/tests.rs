@@ -39,8 +39,9 @@ fn watch_with(id: u16, addresses: &[Address], secrets: Vec<Secret>) -> (Watch, B
     let sockets = loopback_datapath(clock);
     let address = addresses[usize::from(id - 1)];
     let mut watch = Watch::spawn(
-        (GROUP, member(id), u64::from(id) * 100),
-        (secrets, address),
+        Hello { group: GROUP, member: member(id), boot_id: u64::from(id) * 100 },
+        secrets,
+        address,
         address,
         clock,
         sockets.waker(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded, select_biased};
 use hovercraft_core::applier::{Agenda, Applier, Route, SLICE, StateDigest, Work};
-use hovercraft_core::id::{LogIndex, NodeId};
+use hovercraft_core::id::LogIndex;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::service::{AgreedClock, UnixTime};
 use r2p2::Instant;
@@ -17,7 +17,7 @@ use crate::metrics::telemetry::Recorder;
 use crate::node::error::NodeError;
 use crate::node::group::archive::ArchiveHandle;
 use crate::node::group::execution::workers::{Workers, polling};
-use crate::node::group::execution::{Job, OnPanic, Report, execute, split_first};
+use crate::node::group::execution::{Job, OnPanic, Report, Setup, execute, split_first};
 use crate::node::handoff::{AppliedIndex, Returner, WakeFlag};
 use crate::node::process::{Answers, REQUESTS};
 
@@ -157,13 +157,9 @@ pub(super) struct ApplyThread {
 
 impl ApplyThread {
     pub(super) fn new(
-        applier: Applier,
-        archive: ArchiveHandle,
+        Setup { applier, archive, clock, waker, node, on_panic, recorder }: Setup,
         answers: Answers,
-        clock: Clock,
-        waker: Waker,
-        (shared, node, on_panic): (Arc<Shared>, NodeId, OnPanic),
-        recorder: Recorder,
+        shared: Arc<Shared>,
     ) -> Self {
         let (batch, last_flush) = (TransmitBatch::new(), clock.now());
         let (ring, bell) = bounded(1);

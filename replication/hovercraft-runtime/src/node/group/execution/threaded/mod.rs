@@ -11,17 +11,15 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
-use hovercraft_core::applier::{Agenda, Applier, Halt, StateDigest, Work};
+use hovercraft_core::applier::{Agenda, Halt, StateDigest, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
 use r2p2::Instant;
-use r2p2_udp::{Clock, TransmitBatch, Waker};
+use r2p2_udp::{Clock, TransmitBatch};
 
 use self::apply::{ApplyThread, Item, Shared};
 use self::deferral::Deferral;
-use super::{Backlog, Execution, Job, OnPanic, Report};
-use crate::metrics::telemetry::Recorder;
+use super::{Backlog, Execution, Job, Report, Setup};
 use crate::node::error::NodeError;
-use crate::node::group::archive::ArchiveHandle;
 use crate::node::handoff::{Returns, return_ring};
 use crate::node::process::Answers;
 
@@ -62,15 +60,8 @@ enum ReportRequest {
 }
 
 impl Threaded {
-    pub(in crate::node::group) fn spawn(
-        applier: Applier,
-        archive: ArchiveHandle,
-        answers: Answers,
-        clock: Clock,
-        waker: Waker,
-        (node, on_panic): (NodeId, OnPanic),
-        recorder: Recorder,
-    ) -> io::Result<Self> {
+    pub(in crate::node::group) fn spawn(setup: Setup, answers: Answers) -> io::Result<Self> {
+        let Setup { ref applier, clock, node, .. } = setup;
         let (to_apply, work) = bounded(BATCHES_MAX);
         // The network thread requests a report only after it has taken the last one.
         let (to_network, reports) = bounded(1);
@@ -78,8 +69,7 @@ impl Threaded {
         let (returner, returns) = return_ring(BATCHES_MAX + 2);
         let shared = Arc::new(Shared::new(applier.applied()));
         let has_pipeline = applier.has_pipeline();
-        let apply =
-            ApplyThread::new(applier, archive, answers, clock, waker, (Arc::clone(&shared), node, on_panic), recorder);
+        let apply = ApplyThread::new(setup, answers, Arc::clone(&shared));
         let thread = crate::node::service_thread(format!("{node}-apply"))
             .spawn(move || apply.run(&work, &to_network, returner))?;
         Ok(Self {

@@ -8,8 +8,9 @@ use r2p2::{Address, Digest, Instant};
 
 use super::*;
 use crate::config::{ClusterConfig, LocalPorts};
+use crate::metrics::telemetry::Recorder;
 use crate::node::group::archive::ArchiveThread;
-use crate::node::group::execution::{execute, split_first};
+use crate::node::group::execution::{OnPanic, execute, split_first};
 use crate::node::loopback_datapath;
 use crate::node::process::Sockets;
 use hovercraft_core::StateMachine;
@@ -163,17 +164,9 @@ fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
     let answers = sockets.answers(&config, &config.nodes[0], None);
     let applier = Applier::new(Gated { gate }, ApplierConfig::new(NodeId(1)));
     let archive = ArchiveThread::spawn(Box::new(MemoryArchive::new()), None, sockets.waker(), NodeId(1)).unwrap();
-    let execution = Threaded::spawn(
-        applier,
-        archive.handle(),
-        answers,
-        clock,
-        sockets.waker(),
-        (NodeId(1), OnPanic::Stop),
-        Recorder::new(NodeId(1), clock, 100),
-    )
-    .unwrap();
-    (sockets, execution)
+    let (node, waker, recorder) = (NodeId(1), sockets.waker(), Recorder::new(NodeId(1), clock, 100));
+    let setup = Setup { applier, archive: archive.handle(), clock, waker, node, on_panic: OnPanic::Stop, recorder };
+    (sockets, Threaded::spawn(setup, answers).unwrap())
 }
 
 fn committed(index: LogIndex) -> Committed {

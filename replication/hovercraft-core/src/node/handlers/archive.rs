@@ -1,0 +1,147 @@
+//! Snapshots, reads from the journal, and the comparison of the state with other replicas
+//! (protocol.md §7.4, §7.13).
+
+use super::elections::hand_over;
+use super::replication;
+use crate::applier::digests::StateDigest;
+use crate::node::context::context;
+use crate::node::follower::Follower;
+use crate::node::parts::Parts;
+use crate::node::snapshots::Meta;
+use crate::snapshot::{ArchiveEvent, Sealed, SnapshotInfo};
+use crate::storage::StorageError;
+
+/// Handles a report of the archive, or of the applier about a snapshot.
+pub(crate) fn handle(parts: &mut Parts, event: ArchiveEvent) {
+    let (now, execution, cx) = (parts.now, &parts.execution, context!(parts));
+    match event {
+        ArchiveEvent::Taken(info) => parts.snapshots.handle_taken(now, info, execution, cx.out),
+        ArchiveEvent::Taking(written) => parts.snapshots.handle_progress(written),
+        ArchiveEvent::Saved { info, growth } => parts.snapshots.handle_saved(now, info, growth, execution, cx.out),
+        ArchiveEvent::NotSaved(error) => parts.snapshots.handle_not_saved(now, error.as_ref(), cx.out),
+        ArchiveEvent::NotTaken(index) => parts.snapshots.handle_not_taken(now, index, cx.out),
+        ArchiveEvent::NotWritten(index, reason) => parts.snapshots.handle_not_written(now, index, &reason, cx.out),
+        ArchiveEvent::Read { to, info, chunk } => parts.snapshots.send_chunk(to, info, chunk, execution, cx),
+        ArchiveEvent::NotHere { to, id, .. } => parts.snapshots.refuse_chunk(to, id, cx),
+        ArchiveEvent::Unreadable { to, id, error } => {
+            parts.snapshots.handle_damaged(id, &error, cx.out);
+            parts.snapshots.refuse_chunk(to, id, cx);
+        }
+        ArchiveEvent::Scrubbed(id, result) => {
+            parts.scrubber.handle_step(now, false, cx.out);
+            result.unwrap_or_else(|error| parts.snapshots.handle_damaged(id, &error, cx.out));
+        }
+        ArchiveEvent::JournalScrubbed(result) => {
+            parts.scrubber.handle_step(now, result != Ok(false), cx.out);
+            result.map(drop).unwrap_or_else(|error| replace_journal(parts, &error));
+        }
+        ArchiveEvent::JournalRead(first, read) => {
+            let taken = if parts.repair_source.awaits(first) {
+                parts.repair_source.handle_read(read, cx)
+            } else {
+                parts.recall.handle_read(now, first, read, &mut parts.replica, execution, &mut parts.out)
+            };
+            taken.unwrap_or_else(|error| replace_journal(parts, &error));
+            parts.bodies.answer_deferred(context!(parts));
+        }
+        ArchiveEvent::Received { number, received } => parts.transfer.handle_written(number, received, execution, cx),
+        ArchiveEvent::NotReceived(info) => parts.transfer.handle_no_room(now, info, cx.out),
+        ArchiveEvent::Sealed { sealed: Sealed::Whole(info), meta } => {
+            take_snapshot(parts, info, |parts| {
+                Meta::of(&info, meta.as_deref()).map(|meta| continue_from(parts, info, &meta))
+            });
+        }
+        ArchiveEvent::Sealed { sealed, .. } => parts.transfer.handle_not_sealed(sealed, execution, cx),
+        ArchiveEvent::Installed(info) => {
+            parts.execution.handle_installed(info.index);
+            if info.index > parts.execution.applied() {
+                replication::handle_applied(parts, info.index);
+            }
+        }
+    }
+}
+
+/// Ends the transfer of a snapshot that is whole, and keeps it. The node stops if it cannot `use_it`.
+pub(super) fn take_snapshot(
+    parts: &mut Parts,
+    info: SnapshotInfo,
+    use_it: impl FnOnce(&mut Parts) -> Result<(), StorageError>,
+) {
+    parts.transfer.finish(&mut parts.out);
+    parts.snapshots.keep(parts.now, info);
+    use_it(parts).unwrap_or_else(|error| parts.out.stop(error.into()));
+    parts.snapshots.remove_unused(parts.now, &parts.execution, &mut parts.out);
+}
+
+/// Replaces all that a damaged journal has so far by a snapshot.
+fn replace_journal(parts: &mut Parts, error: &StorageError) {
+    if parts.snapshots.handle_damaged_journal(parts.replica.raft().log().last(), error, &mut parts.out) {
+        parts.replica.start_journal_afresh();
+    }
+}
+
+/// Continues from a received snapshot, if it goes beyond the commit index of this node.
+fn continue_from(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
+    let (SnapshotInfo { index, term, .. }, raft, out) = (info, parts.replica.raft(), &mut parts.out);
+    let divergence = parts.execution.divergence();
+    let is_usable = !divergence.is_repair_held() && index >= divergence.trusted_from();
+    if raft.is_leader() || index <= raft.commit() || !is_usable {
+        return out.counters_mut().snapshots_outdated += 1;
+    }
+    if raft.log().term_at(index) == Some(term) {
+        // The log has the last entry of the snapshot already, so it stays as it is. The entries behind
+        // that may have been acknowledged and counted, and must not be lost.
+        out.counters_mut().snapshots_outdated += 1;
+        return parts.step(|raft| raft.commit_known(index, meta.known_in));
+    }
+    if !parts.execution.can_execute(&meta.settings.service, out) {
+        return;
+    }
+    tracing::info!(node = %parts.config.me.node(), index, term, len = info.len, "goes on from a snapshot");
+    out.counters_mut().snapshots_installed += 1;
+    // Entries from before this process started were mostly executed long ago. They may be older than
+    // anything that a leader remembers, so ordering them again could execute them twice.
+    let own = raft.log().last().saturating_sub(parts.execution.replace_log(index));
+    let replaced = parts.replica.restore(meta.log_after(&parts.config.membership), meta.known_in);
+    out.counters_mut().entries_replaced += replaced.len() as u64;
+    let remembered = meta.remembered(parts.now, parts.config.limits.plain);
+    parts.bodies.restore(parts.now, remembered, replaced.into_iter().take(own as usize), out);
+    parts.follower.drop_pending();
+    parts.snapshots.log_replaced();
+    verify!(
+        parts.bodies.unordered().len() as u64 <= own && parts.bodies.missing() == 0,
+        "after a snapshot, which may contain any request, only those of replaced entries wait"
+    );
+    parts.execution.install(info, parts.replica.raft().log(), out);
+    parts.advance();
+    if let Some((leader, installed)) = Follower::installed(parts.raft()) {
+        parts.replica.promise(leader, installed, &mut parts.out);
+    }
+}
+
+/// Handles a hash of this replica's state.
+pub(crate) fn handle_digest(parts: &mut Parts, digest: StateDigest) {
+    let cx = context!(parts);
+    if let Some(index) = parts.execution.check_replay(cx.now, digest, parts.snapshots.newest_begun(), cx.out) {
+        parts.snapshots.want(index);
+    }
+    if parts.execution.share_digest(digest, parts.peers.members(), cx) {
+        judge_state(parts);
+    }
+}
+
+/// Compares the hashes of all members, and stores one that a quorum has confirmed.
+pub(super) fn judge_state(parts: &mut Parts) {
+    if let Some(hash) = parts.execution.judge_state(parts.snapshots.newest_begun(), context!(parts)) {
+        parts.replica.store_hash(hash, &parts.peers.take_storage_news());
+    }
+}
+
+/// Hands over leadership and fetches a fresh state, because this replica's has diverged.
+pub(super) fn repair_state(parts: &mut Parts) {
+    hand_over(parts, parts.leader.as_ref().and_then(|leader| leader.abdicate(parts.now, parts.raft())));
+    if let Some(min) = parts.execution.repair_state(parts.snapshots.kept(), context!(parts)) {
+        let followers = if parts.execution.divergence().defers() { &[] } else { parts.peers.sources() };
+        parts.transfer.fetch(parts.now, min, followers, parts.replica.raft());
+    }
+}

@@ -1,0 +1,115 @@
+//! Carries out changes of the members, the settings and the leader, whether an operator commands them
+//! or the leader begins them itself. [`Changes`] decides on them.
+
+use super::elections::hand_over;
+use crate::consensus::Consensus;
+use crate::id::{LogIndex, MemberId};
+use crate::log::LogRecord;
+use crate::log::entry::EntryKind;
+use crate::node::changes::{Change, Changes, CommandError};
+use crate::node::context::context;
+use crate::node::parts::Parts;
+
+/// Carries out a change. Returns the identity of an added member, once it is committed.
+pub(crate) fn carry_out(parts: &mut Parts, change: Change) -> Result<Option<MemberId>, CommandError> {
+    match change {
+        Change::None => {}
+        Change::Admitted(member) => return Ok(Some(member)),
+        Change::Propose(entry) => {
+            let is_membership = entry.entry.kind == EntryKind::Membership;
+            let from = parts.raft().settings().service_version();
+            if !parts.propose(vec![entry]) {
+                return Err(CommandError::NotNow);
+            }
+            parts.out.counters_mut().memberships_proposed += u64::from(is_membership);
+            let to = parts.raft().settings().service_version();
+            if to > from {
+                tracing::info!(node = %parts.config.me.node(), from, to, "service version");
+                parts.out.counters_mut().versions_proposed += 1;
+            }
+            parts.is_unsettled = true;
+        }
+        Change::Transfer(to) => {
+            hand_over(parts, Some(to));
+            parts.is_unsettled = true;
+        }
+        Change::StepDown(successor) => {
+            hand_over(parts, successor);
+            parts.is_unsettled |= successor.is_some();
+            return Err(CommandError::NotNow);
+        }
+        Change::Recover(record) => continue_alone(parts, record),
+        Change::AcceptTime => {
+            parts.time.accept_time(parts.now);
+            parts.is_unsettled = true;
+        }
+        Change::AcceptState => parts.execution.defer_to_leader(),
+        Change::Snapshot(enough) => _ = want_snapshot(parts, enough),
+    }
+    Ok(None)
+}
+
+/// Carries out the change that `decide` returns, if that is possible now. The caller tries again at
+/// the next tick.
+pub(super) fn try_change(parts: &mut Parts, decide: impl FnOnce(Changes<'_>) -> Result<Change, CommandError>) {
+    _ = decide(parts.changes()).and_then(|change| carry_out(parts, change));
+}
+
+/// As the leader, proposes the entries that no client has asked for: the first settings, the next
+/// step of a change of the members, and upkeep.
+pub(super) fn propose_own_changes(parts: &mut Parts) {
+    if let Some(change) = parts.changes().founding_settings(&parts.time) {
+        _ = carry_out(parts, change);
+    }
+    if let Some(change) = parts.changes().next_step() {
+        _ = carry_out(parts, change);
+    }
+    parts.time.probe_clients(parts.now, parts.execution.applied(), &mut parts.out);
+    if !parts.time.knows_time_of_day() {
+        check_time_of_day(parts);
+    }
+    let Some(leader) = &mut parts.leader else { return };
+    let Some(entry) = parts.time.next_entry(parts.now, leader, &parts.replica, &parts.peers, &parts.execution) else {
+        return;
+    };
+    if parts.propose(vec![entry]) {
+        parts.out.counters_mut().upkeep_entries_proposed += 1;
+    } else if let Some(leader) = &mut parts.leader {
+        leader.orderer_mut().retract(parts.replica.raft().log().last() + 1);
+    }
+}
+
+/// As the leader, compares the agreed time of day with the members' clocks.
+pub(super) fn check_time_of_day(parts: &mut Parts) {
+    let Some(leader) = &parts.leader else { return };
+    if let Some(next) = parts.time.check_time_of_day(leader, parts.execution.applied(), context!(parts)) {
+        try_change(parts, |changes| changes.settings(&next));
+    }
+}
+
+/// Asks for a snapshot, unless the last one has everything or reaches the index `enough`. Returns
+/// whether one will be taken.
+pub(crate) fn want_snapshot(parts: &mut Parts, enough: LogIndex) -> bool {
+    let is_new = parts.snapshots.want(parts.execution.dispatched().min(enough));
+    parts.is_unsettled |= is_new;
+    is_new
+}
+
+/// Appends a membership without other members, and begins a new cluster with the present state.
+fn continue_alone(parts: &mut Parts, membership: LogRecord) {
+    let raft = parts.raft();
+    tracing::warn!(
+        node = %parts.config.me.node(), last = raft.log().last(), members = ?raft.membership().members.keys(),
+        "continuing alone, as commanded; requests that other nodes acknowledged without this node are lost"
+    );
+    parts.replica.append_alone(membership);
+    parts.out.counters_mut().recoveries += 1;
+    parts.peers.continue_alone(&mut parts.replica, &mut parts.out);
+    if parts.execution.accept_state(&mut parts.out) {
+        // A replay of the log would not give this state again.
+        parts.snapshots.want(parts.replica.raft().log().last());
+    }
+    parts.advance();
+    parts.step(Consensus::campaign);
+    parts.is_unsettled = true;
+}

@@ -1,0 +1,56 @@
+//! Suspicion of the leader, votes, and leader transfers (protocol.md §7.3).
+
+use crate::consensus::Consensus;
+use crate::id::{MemberId, Term};
+use crate::message::Vote;
+use crate::node::election::{Rivalry, SuspicionReason};
+use crate::node::parts::Parts;
+
+/// Handles the end of the process that this node has heard as `member`.
+pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
+    let raft = parts.replica.raft();
+    if let Some(leader) = &mut parts.leader {
+        leader.replicator_mut().note_exit(member);
+        leader.inherit_from(member, raft.log(), parts.out.cluster());
+        parts.time.note_failure(raft.log().last());
+    } else if raft.leader() == Some(member) {
+        suspect_leader(parts, SuspicionReason::ConnectionEnded);
+    }
+}
+
+/// Gives up the leader, answers the pre-votes that were refused because of it, and waits for the
+/// turn to stand for election.
+pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
+    for (from, term, vote) in parts.election.suspect(parts.now, reason, &mut parts.replica, &mut parts.out) {
+        handle_vote(parts, from, term, &vote);
+    }
+    stand_in_turn(parts);
+}
+
+/// Handles a request for this node's vote, or the question whether it would vote for the sender.
+pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &Vote) {
+    match parts.election.rivalry(parts.now, from, term, vote, parts.raft()) {
+        Rivalry::Answer => {}
+        Rivalry::GiveWay => parts.step(Consensus::give_way),
+        Rivalry::Withhold => return parts.out.counters_mut().votes_withheld += 1,
+    }
+    parts.step(|raft| raft.step_vote(from, term, vote));
+    parts.election.note_vote(parts.now, from, term, vote, parts.replica.raft());
+}
+
+/// Stands for election if it is this node's turn, and repeats requests for votes that may have been
+/// lost.
+pub(super) fn stand_in_turn(parts: &mut Parts) {
+    if parts.election.take_turn(parts.now, parts.replica.raft()) && parts.peers.may_stand(parts.now) {
+        parts.step(Consensus::campaign);
+    }
+    parts.election.repeat_requests(parts.now, &parts.replica, &mut parts.out);
+}
+
+/// Begins a leader transfer to `successor`, if there is one. Raft completes it as soon as that member
+/// has the whole log.
+pub(super) fn hand_over(parts: &mut Parts, successor: Option<MemberId>) {
+    if let Some(to) = successor {
+        parts.step(|raft| raft.transfer(to));
+    }
+}

@@ -1,0 +1,94 @@
+//! A node that repairs the damage that it has found at its start (protocol.md §7.5). It neither votes
+//! nor executes, and to clients it is down.
+
+use super::timeouts::Deadline;
+use super::{archive, commands, messages};
+use crate::id::MemberId;
+use crate::message::Message;
+use crate::node::changes::{Change, CommandError};
+use crate::node::context::context;
+use crate::node::parts::Parts;
+use crate::node::repair::Repair;
+use crate::snapshot::{ArchiveEvent, Sealed};
+
+/// Drops the complete messages of clients. Those of operators go to the driver.
+pub(crate) fn take_requests(parts: &mut Parts) {
+    while parts.intake.poll(&parts.bodies, context!(parts)).is_some() {}
+}
+
+/// Handles the message of the member `from`.
+pub(crate) fn handle_message(parts: &mut Parts, repair: &mut Repair, from: MemberId, message: Message) {
+    match message {
+        Message::RepairFetch(fetch) => {
+            parts.repair_source.handle_fetch(from, fetch, Some(repair.stored()), context!(parts));
+        }
+        Message::RepairReply(reply) => repair.handle_reply(parts.now, from, reply, &mut parts.replica, &mut parts.out),
+        other => messages::handle_transfer(parts, from, other),
+    }
+}
+
+/// Handles a report of the archive.
+pub(crate) fn handle_archive(parts: &mut Parts, repair: &mut Repair, event: ArchiveEvent) {
+    match event {
+        ArchiveEvent::JournalRead(first, read) if parts.repair_source.awaits(first) => {
+            _ = parts.repair_source.handle_read(read, context!(parts));
+        }
+        ArchiveEvent::JournalRead(first, read) => repair.handle_read(parts.now, first, read, &mut parts.out),
+        ArchiveEvent::Sealed { sealed: Sealed::Whole(info), meta } => {
+            archive::take_snapshot(parts, info, |parts| {
+                repair.handle_snapshot(parts.now, info, meta.unwrap_or_default())
+            });
+        }
+        other => archive::handle(parts, other),
+    }
+}
+
+/// Adds the timers of the repair to `deadline`.
+pub(crate) fn next_timeout(parts: &Parts, repair: &Repair, deadline: Deadline) -> Deadline {
+    deadline
+        .or(Some(parts.next_tick), "tick")
+        .or(repair.next_due(), "ask again for a damaged entry")
+        .or(parts.transfer.next_due(), "ask again for a snapshot")
+}
+
+/// Handles all timers that are due.
+pub(crate) fn handle_timeout(parts: &mut Parts) {
+    if parts.now >= parts.next_tick {
+        parts.next_tick = parts.now + parts.config.timing.tick;
+        parts.peers.tick(parts.now, |_| false, &mut parts.replica, &mut parts.out);
+        parts.repair_source.tick(parts.now);
+        parts.advance();
+    }
+    parts.transfer.advance(&parts.execution, context!(parts));
+}
+
+/// Carries out the one command that ends a repair, and refuses all others.
+pub(crate) fn carry_out(parts: &mut Parts, repair: &mut Repair, change: &Change) -> Result<(), CommandError> {
+    parts.is_unsettled = true;
+    match change {
+        Change::Recover(_) => repair.give_up(&mut parts.replica, &mut parts.out),
+        _ => Err(CommandError::Damaged(repair.position())),
+    }
+}
+
+/// Acts on all inputs since the last call. Returns whether the repair is complete.
+pub(crate) fn settle(parts: &mut Parts, repair: &mut Repair) -> bool {
+    if repair.advance(parts.now, &parts.peers, &parts.replica, &mut parts.transfer, &mut parts.out) {
+        return true;
+    }
+    parts.snapshots.export_if_wanted(parts.now, &parts.execution, &mut parts.out);
+    parts.replica.persist_without_compaction(&mut parts.snapshots, &mut parts.out);
+    parts.observe_load(None);
+    false
+}
+
+/// Lets the node run with the log of a complete repair.
+pub(crate) fn finish(parts: &mut Parts, repair: Repair) {
+    let continues_alone = repair.is_given_up();
+    let (restored, stored) = repair.finish();
+    parts.resume(restored, stored);
+    if continues_alone {
+        // The operator waits until this node reports itself as the only member.
+        commands::try_change(parts, |changes| changes.recover());
+    }
+}

@@ -1,0 +1,143 @@
+//! The timers of a running node, and the work of each tick.
+
+use r2p2::Instant;
+
+use super::archive;
+use super::commands::{check_time_of_day, try_change};
+use super::elections::{hand_over, stand_in_turn, suspect_leader};
+use crate::consensus::Consensus;
+use crate::node::context::context;
+use crate::node::election::SuspicionReason;
+use crate::node::leader::Leader;
+use crate::node::parts::Parts;
+
+/// The earliest of some timers, and what is due then.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Deadline(pub(crate) Instant, pub(crate) &'static str);
+
+impl Deadline {
+    /// The deadline without any timer.
+    pub(crate) const NEVER: Self = Self(Instant::FAR_FUTURE, "nothing");
+
+    /// Adds a timer.
+    #[must_use]
+    pub(crate) fn or(self, timer: Option<Instant>, why: &'static str) -> Self {
+        timer.filter(|at| *at < self.0).map_or(self, |at| Self(at, why))
+    }
+}
+
+/// Adds the timers of all parts to `deadline`.
+pub(crate) fn next(parts: &Parts, deadline: Deadline) -> Deadline {
+    let (raft, leader) = (parts.raft(), parts.leader.as_ref());
+    let aggregator_due = parts.out.aggregator().and(leader).and_then(|leader| leader.aggregator_due(raft));
+    deadline
+        .or(parts.intake.forwarders().next_announcement(), "report to gateways or routers")
+        .or(parts.time.wake_at(), "fire timers, or keep sessions alive")
+        .or(Some(parts.next_tick), "tick")
+        .or(parts.election.next_due(), "suspect the leader, or stand for election")
+        .or(parts.bodies.next_due(), "ask for missing bodies")
+        .or(parts.follower.next_overdue(raft), "give up on a missing Append")
+        .or(parts.follower.report_at(), "report applied entries")
+        .or(leader.and_then(|leader| leader.replicator().next_repeat()), "repeat an unacknowledged Append")
+        .or(aggregator_due, "arm the aggregator, or continue without it")
+        .or(parts.transfer.next_due(), "ask again for a snapshot")
+}
+
+/// Tells gateways and routers the members, if that is due.
+pub(super) fn announce(parts: &mut Parts) {
+    let members = || parts.peers.located(parts.peers.shareable_membership(parts.replica.raft()));
+    parts.intake.forwarders_mut().announce(parts.now, parts.peers.cluster(), members, &mut parts.out);
+}
+
+/// Handles all timers that are due.
+pub(crate) fn handle(parts: &mut Parts) {
+    let now = parts.now;
+    announce(parts);
+    if let Some(leader) = &mut parts.leader {
+        leader.aggregation_mut().check_deadline(now);
+    }
+    if now >= parts.next_tick {
+        // A process that was paused does not make up for the ticks that it has missed. It would
+        // conclude from its own absence that the leader has failed, although datagrams of the leader
+        // may be waiting in its sockets.
+        if now.since(parts.next_tick) >= parts.config.timing.tick {
+            parts.election.note_missed_tick();
+            if parts.leader.is_some() {
+                parts.election.note_stall_as_leader(now.since(parts.next_tick));
+            }
+        }
+        parts.next_tick = now + parts.config.timing.tick;
+        tick(parts);
+    }
+    if parts.election.take_overdue(now) {
+        suspect_leader(parts, SuspicionReason::Silence);
+    }
+    if let Some(append) = parts.follower.take_overdue(now, parts.replica.raft())
+        && let Some(leader) = parts.raft().leader()
+    {
+        parts.step(|raft| raft.step_append(leader, raft.term(), append));
+    }
+    stand_in_turn(parts);
+    let cx = context!(parts);
+    parts.bodies.fetch(parts.peers.sources(), cx);
+    if let Some(leader) = &mut parts.leader {
+        leader.repeat_unacknowledged(cx);
+    }
+    parts.transfer.advance(&parts.execution, cx);
+}
+
+/// Advances Raft's clock by one tick, and lets each part do its periodic work.
+fn tick(parts: &mut Parts) {
+    let now = parts.now;
+    if let Some(leader) = &mut parts.leader {
+        leader.replicator_mut().count_silence(now, &mut parts.election, &mut parts.replica);
+    } else if parts.election.is_leader_silent(parts.replica.raft()) {
+        suspect_leader(parts, SuspicionReason::Silence);
+    }
+    if parts.peers.may_stand(now) {
+        parts.replica.step(Consensus::tick);
+    }
+    parts.advance();
+    parts.bodies.expire(now, parts.leader.is_some(), &mut parts.out);
+    parts.reads.tick(now, parts.execution.applied());
+    if parts.leader.is_some() {
+        tick_as_leader(parts);
+    } else {
+        parts.follower.send_hint(&parts.bodies, context!(parts));
+    }
+    parts.peers.tick(now, Leader::silence(parts.leader.as_ref(), now), &mut parts.replica, &mut parts.out);
+    parts.execution.repeat_state_hash(parts.peers.members(), context!(parts));
+    if parts.execution.divergence().diverged_at().is_some() && !parts.out.is_stopped() {
+        archive::repair_state(parts);
+    }
+    parts.snapshots.tick(now, &parts.execution, &mut parts.out);
+    parts.scrubber.tick(now, parts.snapshots.restorable().last(), &mut parts.out);
+    parts.recall.tick(now, &mut parts.replica);
+    parts.repair_source.tick(now);
+    parts.intake.set_acknowledging(parts.acknowledges_handshakes());
+}
+
+/// Does the periodic work of a leader: it checks the clocks, its own health, and the addresses and
+/// programs of the members.
+fn tick_as_leader(parts: &mut Parts) {
+    let (now, raft) = (parts.now, parts.replica.raft());
+    if parts.leader.as_ref().is_some_and(|leader| leader.has_quorum(now, raft)) {
+        parts.execution.note_commit_of_leader(now, raft.commit(), raft);
+    }
+    check_time_of_day(parts);
+    let Some(leader) = &mut parts.leader else { return };
+    leader.watch_catching_up(now, parts.replica.raft());
+    let successor = leader.watch_for_deafness(&mut parts.election, context!(parts));
+    hand_over(parts, successor);
+    let Some(leader) = &mut parts.leader else { return };
+    let successor = leader.watch_for_standstill(parts.execution.applied(), context!(parts));
+    hand_over(parts, successor);
+    let may_change = parts.changes().may_change().is_ok();
+    if let Some(next) = parts.peers.moved_membership(now, may_change, parts.replica.raft()) {
+        try_change(parts, |changes| changes.membership(&next));
+    }
+    let agrees = parts.execution.agrees_to_upgrade();
+    if parts.leader.as_mut().is_some_and(|leader| leader.watch_upgrade(now, agrees, parts.replica.raft())) {
+        try_change(parts, |changes| changes.upgrade());
+    }
+}

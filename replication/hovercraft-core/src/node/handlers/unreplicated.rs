@@ -1,0 +1,64 @@
+//! A node in mode `unreplicated`. It has no log, and executes requests in the order of their arrival.
+
+use super::timeouts::{self, Deadline};
+use crate::node::context::context;
+use crate::node::intake::{ClientRequest, Incoming};
+use crate::node::parts::Parts;
+
+/// Hands each complete message of a client to the applier.
+pub(crate) fn take_requests(parts: &mut Parts) {
+    while let Some(incoming) = parts.intake.poll(&parts.bodies, context!(parts)) {
+        match incoming {
+            Incoming::Request(_, request) | Incoming::DirectRead(request) => execute(parts, request),
+            Incoming::SessionUpdate { head, body, .. } => {
+                parts.time.update_alone(parts.now, &head, &body, &mut parts.execution, &mut parts.out);
+            }
+            Incoming::Handshake { from, rid, extensions } => parts.intake.acknowledge(from, rid, &extensions),
+        }
+    }
+}
+
+/// Executes a request, unless it is a copy of a waiting read, or the applier has too much work.
+fn execute(parts: &mut Parts, request: ClientRequest) {
+    let Parts { now, intake, execution, time, out, .. } = parts;
+    let (head, deadline) = (&request.head, request.arrival.deadline);
+    if *now >= deadline {
+        out.counters_mut().requests_refused_given_up += 1;
+        return intake.forwarders_mut().finished(head);
+    }
+    if execution.has_read(head) {
+        return out.counters_mut().requests_duplicate += 1;
+    }
+    if execution.is_window_full() || !execution.is_in_time(*now, deadline) {
+        out.counters_mut().requests_refused_full += 1;
+        return intake.refuse(head, out);
+    }
+    time.set_time_alone(*now, execution, out);
+    intake.execute_alone(*now, request, execution, out);
+}
+
+/// Confirms that the clock is right, although it has jumped.
+pub(crate) fn accept_time(parts: &mut Parts) {
+    parts.time.accept_time(parts.now);
+    parts.time.set_time_alone(parts.now, &mut parts.execution, &mut parts.out);
+    parts.is_unsettled = true;
+}
+
+/// Fires the timers that are due.
+pub(crate) fn settle(parts: &mut Parts) {
+    parts.time.keep_up_alone(parts.now, &mut parts.execution, &mut parts.out);
+    parts.observe_load(Some(0));
+}
+
+/// Adds the timers of the node to `deadline`.
+pub(crate) fn next_timeout(parts: &Parts, deadline: Deadline) -> Deadline {
+    deadline
+        .or(parts.intake.forwarders().next_announcement(), "report to gateways or routers")
+        .or(parts.time.wake_at(), "fire timers, or keep sessions alive")
+}
+
+/// Handles all timers that are due.
+pub(crate) fn handle_timeout(parts: &mut Parts) {
+    timeouts::announce(parts);
+    parts.time.keep_up_alone(parts.now, &mut parts.execution, &mut parts.out);
+}

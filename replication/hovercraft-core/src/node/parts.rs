@@ -1,0 +1,302 @@
+//! The parts of a node, and the steps of Raft, whose results concern many of them.
+
+use std::sync::Arc;
+
+use r2p2::Instant;
+
+use super::bodies::Bodies;
+use super::changes::Changes;
+use super::context::context;
+use super::election::Election;
+use super::execution::Execution;
+use super::follower::Follower;
+use super::intake::Intake;
+use super::leader::Leader;
+use super::load::{Load, Progress};
+use super::output::Outbox;
+use super::peers::Peers;
+use super::reads::Reads;
+use super::recall::Recall;
+use super::repair::{Repair, RepairSource};
+use super::replica::{Duty, Replica, Restored};
+use super::report::Report;
+use super::scrubber::Scrubber;
+use super::snapshots::{Snapshots, Transfer};
+use super::status::Queue;
+use super::time::Timekeeper;
+use crate::config::{Mode, NodeConfig};
+use crate::consensus::{Consensus, Role};
+use crate::id::Term;
+use crate::message::{AppendAck, AppendEntry, Message};
+use crate::storage::Stored;
+use crate::storage::starts::{Start, Starts};
+
+/// All that a node has in each of its states. The [handlers](super::handlers) borrow the fields one
+/// by one.
+pub(super) struct Parts {
+    pub(super) config: Arc<NodeConfig>,
+    /// Time of the input that is being handled.
+    pub(super) now: Instant,
+    pub(super) next_tick: Instant,
+    /// Whether inputs have come since the node has last settled.
+    pub(super) is_unsettled: bool,
+    /// False until a damaged storage is repaired.
+    is_log_complete: bool,
+    pub(super) follower: Follower,
+    pub(super) time: Timekeeper,
+    /// State as the leader; `None` in any other role.
+    pub(super) leader: Option<Leader>,
+    pub(super) election: Election,
+    pub(super) repair_source: RepairSource,
+    pub(super) peers: Peers,
+    pub(super) recall: Recall,
+    pub(super) scrubber: Scrubber,
+    pub(super) replica: Replica,
+    pub(super) snapshots: Snapshots,
+    pub(super) transfer: Transfer,
+    pub(super) intake: Intake,
+    pub(super) execution: Execution,
+    pub(super) reads: Reads,
+    pub(super) bodies: Bodies,
+    pub(super) load: Load,
+    pub(super) out: Outbox,
+}
+
+/// The start of a node.
+impl Parts {
+    /// Creates the parts from what the node has `stored`, and from the log that was `restored` from
+    /// that. Without `is_log_complete` the applier gets nothing before [`Self::resume`].
+    pub(super) fn new(
+        now: Instant,
+        config: &Arc<NodeConfig>,
+        intake: Intake,
+        stored: Stored,
+        Restored { log, sessionless, written }: Restored,
+        is_log_complete: bool,
+        mut out: Outbox,
+    ) -> Self {
+        let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info);
+        let start = Start { process: config.process(), loaded: stored.number };
+        let starts: Starts = stored.starts.iter().chain([start]).filter(|_| config.durable).collect();
+        let execution = Execution::new(config, is_log_complete.then_some(&log));
+        let mut replica = Replica::new(config, log, stored.hard_state, stored.number, starts.clone());
+        let mut parts = Self {
+            config: Arc::clone(config),
+            now,
+            next_tick: now + config.timing.tick,
+            // The first output of a durable node is the batch with its start.
+            is_unsettled: config.durable || snapshot.is_some(),
+            is_log_complete,
+            follower: Follower::new(config),
+            time: Timekeeper::new(config),
+            leader: None,
+            election: Election::new(config),
+            repair_source: RepairSource::new(config),
+            peers: Peers::new(now, config, &stored, starts, &mut replica, &mut out),
+            recall: Recall::new(now, config),
+            scrubber: Scrubber::new(now, config),
+            snapshots: Snapshots::new(now, config, snapshot, stored.log.base().0, written),
+            transfer: Transfer::new(config),
+            intake,
+            execution,
+            reads: Reads::new(config),
+            bodies: Bodies::new(config, sessionless),
+            load: Load::new(now, config.me),
+            replica,
+            out,
+        };
+        stored.damaged_snapshots.iter().for_each(|info| parts.snapshots.replace(*info, &mut parts.out));
+        parts.begin(stored);
+        parts
+    }
+
+    /// Continues with the log that a repair has completed.
+    pub(super) fn resume(&mut self, Restored { log, sessionless, written }: Restored, stored: Stored) {
+        self.execution = Execution::new(&self.config, Some(&log));
+        self.bodies = Bodies::new(&self.config, sessionless);
+        self.snapshots.resume(written);
+        self.replica.resume(log);
+        (self.is_log_complete, self.is_unsettled) = (true, true);
+        self.begin(stored);
+    }
+
+    /// Lets all parts begin with the restored log. Execution begins only if that is complete.
+    fn begin(&mut self, stored: Stored) {
+        if stored.snapshot.as_ref().is_some_and(|(info, _)| stored.log.is_replaced_by((info.index, info.term))) {
+            self.replica.await_snapshot_in_journal();
+        }
+        let log = self.replica.raft().log();
+        let fits = self.execution.can_execute_all(log, &mut self.out);
+        if self.is_log_complete {
+            self.execution.expect_hashes(stored.hashes, log, &mut self.out);
+            if let Some((info, _)) = stored.snapshot.filter(|_| fits) {
+                self.snapshots.remove_leftovers(info, &mut self.out);
+                self.execution.install(info, log, &mut self.out);
+            }
+        } else {
+            self.snapshots.suspend();
+            self.out.withhold_answers(true);
+        }
+        self.peers.follow_request_max(self.replica.raft().settings());
+        self.intake.follow_settings(self.peers.cluster(), self.replica.raft().settings());
+        self.follow_membership();
+    }
+}
+
+/// Steps of Raft, and their results.
+impl Parts {
+    /// The Raft state: term, role, log and commit index.
+    pub(super) fn raft(&self) -> &Consensus {
+        self.replica.raft()
+    }
+
+    /// Lets Raft take a step, and carries out its results.
+    pub(super) fn step(&mut self, step: impl FnOnce(&mut Consensus)) {
+        verify!(self.is_log_complete, "Raft takes no step with an incomplete log");
+        self.replica.step(step);
+        self.advance();
+    }
+
+    /// Proposes entries. Returns whether Raft has taken them; it does not during a leader transfer.
+    pub(super) fn propose(&mut self, entries: Vec<AppendEntry>) -> bool {
+        let is_taken = self.replica.propose(entries);
+        assert!(!is_taken || self.replica.is_term_safe(), "a leader proposes only in a persisted term");
+        if is_taken {
+            self.advance();
+        }
+        is_taken
+    }
+
+    /// Stores Raft's new entries, sends its messages, and follows changes of settings, role and
+    /// membership.
+    pub(super) fn advance(&mut self) {
+        for message in self.replica.store(self.now, &mut self.bodies, &mut self.execution, &mut self.out) {
+            match (self.replica.translate(message, |id| self.peers.process_of(id), &mut self.out), &mut self.leader) {
+                (Some(Duty::Probe { to, prev }), Some(leader)) => leader.replicator_mut().owe_probe(to, prev),
+                (Some(Duty::Heartbeat), Some(leader)) => leader.replicator_mut().owe_heartbeat(),
+                (Some(Duty::Acknowledge), _) => self.follower.owe_ack(),
+                (Some(Duty::AnswerHeartbeat), _) => self.follower.owe_heartbeat_ack(),
+                (Some(Duty::Reject { to, term, reject }), _) => {
+                    let ack = self.follower.make_ack(&self.replica, &self.execution, &self.time, context!(self));
+                    self.out.send(to, term, &Message::AppendAck(AppendAck { reject: Some(reject), ..ack }));
+                }
+                (Some(Duty::Probe { .. } | Duty::Heartbeat), None) | (None, _) => {}
+            }
+        }
+        self.peers.follow_settings(&mut self.replica, &mut self.out);
+        self.intake.follow_settings(self.peers.cluster(), self.replica.raft().settings());
+        if let Some(before) = self.replica.take_role_change(&mut self.out) {
+            self.follow_role(before);
+        }
+        if self.replica.take_membership_change() || self.peers.is_outdated(self.raft()) {
+            self.follow_membership();
+        }
+    }
+
+    /// Ends what belongs to the term and role `before`, and begins the new ones.
+    fn follow_role(&mut self, before: (Term, Role)) {
+        let (now, raft, applied) = (self.now, self.replica.raft(), self.execution.applied());
+        self.election.follow_role(before, context!(self));
+        self.follower.reset();
+        self.bodies.forget_missing();
+        self.reads.forget_questions();
+        verify!(
+            self.follower.is_reset() && self.bodies.missing() == 0 && !self.reads.has_questions(),
+            "no statement of the last leader, and no question to it, outlasts its term"
+        );
+        if let Some(leader) = self.leader.take() {
+            self.time.step_down(now, before.0, leader.time(now));
+            self.election.note_stall_as_leader(now.since(self.next_tick));
+        }
+        if raft.is_leader() {
+            self.follower.drop_pending();
+            self.bodies.expire(now, true, &mut self.out);
+            let time = self.time.begin_to_lead(now, raft.log(), applied);
+            let leader =
+                self.leader.insert(Leader::new(now, &self.config, time, raft, applied, &self.peers, &self.bodies));
+            leader.set_halted(self.execution.halted().is_some());
+            if let Some(gone) = self.election.suspected_leader() {
+                leader.inherit_from(gone, raft.log(), self.out.cluster());
+            }
+        }
+        self.intake.set_acknowledging(self.acknowledges_handshakes());
+    }
+
+    /// Adopts the latest memberships of the log in all parts that depend on them.
+    fn follow_membership(&mut self) {
+        self.intake.forwarders_mut().announce_now(self.now);
+        if !self.peers.follow_membership(context!(self)) {
+            return;
+        }
+        if let Some(leader) = &mut self.leader {
+            leader.set_members(self.now, self.peers.members(), self.replica.raft());
+        }
+        self.intake.set_acknowledging(self.acknowledges_handshakes());
+    }
+
+    /// Whether this node acknowledges the first packet of a sessionless request of several packets.
+    /// Exactly one node of a group must do so: a leader that has lately heard a quorum (§3.2).
+    pub(super) fn acknowledges_handshakes(&self) -> bool {
+        let is_unrivalled = |leader: &Leader| leader.is_unrivalled(self.now, self.raft());
+        self.config.mode == Mode::Unreplicated || self.leader.as_ref().is_some_and(is_unrivalled)
+    }
+
+    /// Tells the part `load` how far entries have come, and how many requests are `pending`.
+    pub(super) fn observe_load(&mut self, pending: Option<usize>) {
+        let at = Progress { dispatched: self.execution.dispatched(), applied: self.execution.applied(), pending };
+        self.load.observe(self.now, at, self.replica.raft(), self.out.counters());
+    }
+}
+
+/// Views that only read the parts.
+impl Parts {
+    /// The view that decides on commands and other changes.
+    pub(super) fn changes(&self) -> Changes<'_> {
+        let Self { config, replica, leader, peers, execution, snapshots, .. } = self;
+        Changes { now: self.now, config, replica, leader: leader.as_ref(), peers, execution, snapshots }
+    }
+
+    /// The view that makes reports.
+    pub(super) fn report<'a>(&'a self, repair: Option<&'a Repair>) -> Report<'a> {
+        let Self { config, election, peers, intake, bodies, execution, time, load, out, .. } = self;
+        let (raft, leader) = (self.raft(), self.leader.as_ref());
+        let snapshot = self.execution.trusted(self.snapshots.restorable()).last().map_or(0, |info| info.index);
+        Report { snapshot, repair, config, raft, leader, election, peers, intake, bodies, execution, time, load, out }
+    }
+
+    /// See [`Node::queues`](super::Node::queues).
+    pub(super) fn queues(&self) -> impl Iterator<Item = Queue> {
+        [self.replica.queue(), self.transfer.queue(), self.reads.queue(), self.time.queue()]
+            .into_iter()
+            .chain([Recall::queue(self.raft().log())])
+            .chain(self.follower.queues())
+            .chain(self.bodies.queues())
+            .chain(self.intake.queues())
+            .chain(self.peers.queues())
+            .chain(self.execution.queues())
+            .chain(self.snapshots.queues())
+            .chain(self.leader.iter().flat_map(Leader::queues))
+    }
+
+    /// Checks the invariants of all parts.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let raft = self.raft();
+        invariant!(
+            self.leader.is_some() == raft.is_leader(),
+            "the leader's state does not fit the role {:?}",
+            raft.role()
+        );
+        self.leader.iter().try_for_each(|leader| leader.check(self.peers.members(), raft))?;
+        self.replica.check()?;
+        self.follower.check(raft)?;
+        self.election.check(raft)?;
+        self.peers.check(raft, &self.out)?;
+        self.intake.check(self.peers.cluster(), raft.settings())?;
+        self.bodies.check()?;
+        self.execution.check(raft)?;
+        self.reads.check(raft)?;
+        self.snapshots.check(raft)?;
+        self.transfer.check()?;
+        self.time.check(raft)
+    }
+}
