@@ -262,7 +262,7 @@ impl Roster {
             }
             heard.stored = 0;
         }
-        let has_started = heard.stored == 0 && stored > 0;
+        let has_started = heard.stored == 0 && (stored > 0 || heard.process != Some(process));
         heard.process = Some(process);
         heard.is_news |= stored > heard.stored;
         heard.stored = heard.stored.max(stored);
@@ -427,6 +427,13 @@ mod tests {
         assert_eq!(hear(1, 9, None), Process::Unintroduced, "a late message of the earlier process");
         assert_eq!(roster.take_news(), [PeerStorage { member: member(2), process: 2, stored: 11 }]);
         assert_eq!(roster.take_news(), []);
+    }
+
+    #[test]
+    fn a_process_that_has_stored_nothing_yet_counts_as_a_start_too() {
+        let mut roster = Roster::new(member(1), group(1, &[1, 2]), [], &[]);
+        let heard = [1, 2, 2].map(|process| roster.identify(&envelope(2, 20, process, 0), None));
+        assert_eq!(heard, [Process::New, Process::Started, Process::Known]);
     }
 
     #[test]
