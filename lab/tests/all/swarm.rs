@@ -121,6 +121,11 @@ fn recent_seeds_are_clean() {
         453_074_462_244,
         // A power loss with `os` left batches of the next segment in the spare file.
         18_442_242_177_836_884_078,
+        // A process that had stored nothing yet was welcomed, while the disk named its predecessor.
+        619_742_411_449,
+        18_442_251_083_631_051_629,
+        // After an outage, the pieces of a body waited out their backoff one by one.
+        740_545_695_852,
     ] {
         let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");

@@ -292,6 +292,18 @@ impl Fetcher {
                 self.flow.lost(now, sent, earlier.len);
             }
         }
+        // The path works again, so the other pieces of the body do not wait out the backoff of an
+        // outage. They count as asked for twice, which still tells that an answer is ambiguous.
+        let slowness = self.wanted.get(&piece.0).map_or(1, Wanted::slowness);
+        let timeout = self.limits.retry(1).saturating_mul(slowness).max(source.round_trip.timeout());
+        for (id, other) in self.questions.range_mut((piece.0, 0)..=(piece.0, u32::MAX)) {
+            let [_, .., _, (_, last)] = other.asked[..] else { continue };
+            other.asked.drain(..other.asked.len() - 2);
+            self.again.remove(&other.due);
+            self.ticket += 1;
+            other.due = (other.due.0.min(last + timeout), self.ticket);
+            self.again.insert(other.due, *id);
+        }
         true
     }
 
@@ -591,6 +603,22 @@ mod tests {
             items.any(|item| item.piece == 0)
         };
         assert_eq!([round_trip, round_trip * 5 / 4].map(|time| asks_for_first(asked + time)), [false, true]);
+    }
+
+    #[test]
+    fn the_first_piece_after_an_outage_ends_the_backoff_of_the_others() {
+        let (mut fetcher, peer) = (Fetcher::new(FetchLimits::default(), 1), &peers()[..1]);
+        let body = Bytes::from(vec![0; 16 * PIECE_LEN]);
+        let head = RequestHead { identity: Digest(1), body_len: body.len() as u32, ..RequestHead::NONE };
+        fetcher.want(Instant::ZERO, Missing::of_entry(&head, 1));
+        let mut asked = Instant::ZERO;
+        while fetcher.questions.is_empty() || fetcher.questions.values().any(|question| question.asked.len() < 6) {
+            asked = fetcher.next_due().unwrap();
+            fetcher.ask(asked, peer);
+        }
+        fetcher.received(asked + Duration::from_millis(1), peer[0], Piece::of(head, &body, 0));
+        let is_soon = |question: &Question| question.due.0 < asked + Duration::from_millis(150);
+        assert!(fetcher.in_flight() > 0 && fetcher.questions.values().all(is_soon));
     }
 
     #[test]
