@@ -28,7 +28,8 @@ pub const REQUEST_LEN: usize = 9;
 impl Request {
     /// Encodes the request, padded to at least `len` bytes.
     pub fn encode(&self, len: usize) -> Bytes {
-        let mut bytes = vec![self.partition << 1 | u8::from(self.write)];
+        let mut bytes = Vec::with_capacity(len.max(REQUEST_LEN));
+        bytes.push(self.partition << 1 | u8::from(self.write));
         bytes.extend_from_slice(&self.spin.to_be_bytes());
         bytes.extend_from_slice(&self.reply_len.to_be_bytes());
         bytes.resize(len.max(REQUEST_LEN), 0);

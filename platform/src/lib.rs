@@ -64,10 +64,16 @@ fn check(result: libc::c_int) -> io::Result<()> {
 }
 
 /// Reads a clock that every system of its kind has.
-#[inline]
 fn read_clock(clock: libc::clockid_t) -> std::time::Duration {
+    std::time::Duration::from_nanos(read_nanos(clock) as u64)
+}
+
+/// The same in nanoseconds.
+#[inline]
+#[allow(clippy::unnecessary_cast, reason = "the fields have 32 bits on some targets")]
+fn read_nanos(clock: libc::clockid_t) -> i64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call writes only to `time`. It cannot fail, because the clock exists.
     unsafe { libc::clock_gettime(clock, &raw mut time) };
-    std::time::Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    (time.tv_sec as i64).wrapping_mul(1_000_000_000).wrapping_add(time.tv_nsec as i64)
 }

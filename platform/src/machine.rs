@@ -12,14 +12,29 @@ pub fn uptime() -> Duration {
     crate::read_clock(libc::CLOCK_MONOTONIC)
 }
 
+/// Returns the nanoseconds on the clock of [`std::time::Instant`], in half the time that type needs.
+#[inline]
+pub fn monotonic_nanos() -> u64 {
+    #[cfg(target_os = "macos")]
+    return crate::read_nanos(libc::CLOCK_UPTIME_RAW) as u64;
+    #[cfg(not(target_os = "macos"))]
+    return crate::read_nanos(libc::CLOCK_MONOTONIC) as u64;
+}
+
+/// Returns the microseconds since the Unix epoch, or 0 before it.
+#[inline]
+pub fn unix_micros() -> u64 {
+    u64::try_from(crate::read_nanos(libc::CLOCK_REALTIME)).unwrap_or(0) / 1000
+}
+
 /// Returns a number that changes at least every 10 ms, and mostly every 1 or 4 ms. On Linux it is several
 /// times cheaper than a precise clock.
 #[inline]
 pub fn coarse_ticks() -> u32 {
     #[cfg(target_os = "linux")]
-    return crate::read_clock(libc::CLOCK_MONOTONIC_COARSE).subsec_nanos();
+    return crate::read_nanos(libc::CLOCK_MONOTONIC_COARSE) as u32;
     #[cfg(not(target_os = "linux"))]
-    return crate::read_clock(libc::CLOCK_MONOTONIC).subsec_millis();
+    return (monotonic_nanos() / 1_000_000) as u32;
 }
 
 /// Returns whether a service such as NTP keeps the time of day right, or `None` if the system does

@@ -117,6 +117,32 @@ pub fn path_mtu(socket: &UdpSocket) -> Option<usize> {
     None
 }
 
+/// Tells when the interfaces, addresses or routes of this machine change.
+#[derive(Debug)]
+pub struct InterfaceWatch(Option<Socket>);
+
+impl InterfaceWatch {
+    /// Begins to watch the network namespace of this thread.
+    pub fn start() -> Self {
+        Self(Self::subscribe())
+    }
+
+    fn subscribe() -> Option<Socket> {
+        prefer_linux!(network::subscribe_to_changes().ok());
+        None
+    }
+
+    /// Returns whether anything may have changed since the last call. Where the system does not tell,
+    /// that is always so. `removed` gets the index of each interface that has gone, even if it is back.
+    pub fn has_changed(&mut self, removed: &mut dyn FnMut(u32)) -> bool {
+        if let Some(socket) = &self.0 {
+            prefer_linux!(network::read_changes(socket, removed));
+            _ = (socket, removed);
+        }
+        true
+    }
+}
+
 /// Creates a socket that sends whole IPv4 packets and receives nothing.
 ///
 /// # Errors

@@ -13,7 +13,7 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
 /// first, then internal messages with their codes (protocol.md §4). A datagram that arrives with a
 /// flipped bit counts as garbage, whatever it looks like. The kind `guard` stands for challenges,
 /// proofs, and the packets that a guard repeats after a proof (§3.5).
-pub const KINDS: [(&str, &[u8]); 39] = [
+pub const KINDS: [(&str, &[u8]); 37] = [
     ("request", &[]),
     ("response", &[]),
     ("event", &[]),
@@ -43,8 +43,6 @@ pub const KINDS: [(&str, &[u8]); 39] = [
     ("arm", &[20]),
     ("armed", &[21]),
     ("agg_commit", &[22]),
-    ("read_index", &[23]),
-    ("read_place", &[24]),
     ("state_hash", &[25]),
     ("locate", &[26]),
     ("located", &[27]),

@@ -263,7 +263,10 @@ impl Group {
         let Self { nodes, wire, .. } = self;
         let Member { node, applier, timeout } = &mut nodes[index];
         let answer = |wire: &mut VecDeque<_>, packet| {
-            wire.push_back(Datagram::Answer { from: requests_at(from), packet: r2p2::wire::stamp(now, packet) })
+            wire.push_back(Datagram::Answer {
+                from: requests_at(from),
+                packet: r2p2::wire::stamp(now, r2p2::wire::Mark::NONE, packet),
+            })
         };
         loop {
             match node.poll_output(now) {

@@ -17,7 +17,7 @@ use crate::common::{call_pair, read_pairs_at_once};
 /// Number of pairs of writes that are counted.
 const PAIRS: u64 = 1_000;
 
-/// Datagrams sent and received per pair of writes.
+/// Datagrams sent and received per pair of writes, without the answers to the client.
 #[derive(Clone, Copy, Debug)]
 struct Cost {
     leader_sent: f64,
@@ -45,15 +45,16 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
     let leader = world.elect();
     write(&mut world, 100);
     let counts = |world: &World| {
+        let answers = |id| world.applier(id).expect("the node runs").counters().replies_sent;
         (1..=nodes)
-            .map(|id| world.host(id).packets())
-            .map(|packets| (packets.sent, packets.received))
+            .map(|id| (world.host(id).packets().sent - answers(id), world.host(id).packets().received))
             .collect::<Vec<_>>()
     };
     let (before, began) = (counts(&world), world.now());
     write(&mut world, PAIRS);
     let after = counts(&world);
-    // Heartbeats and their answers depend on time, not on operations, so they are subtracted.
+    // Heartbeats and their answers depend on time, not on operations, so they are subtracted. Under
+    // load, followers answer every second one.
     let heartbeats = world.now().since(began).as_secs_f64() / Duration::from_millis(10).as_secs_f64();
     let others = f64::from(nodes - 1);
     // Receivers of a heartbeat sent by unicast: the other nodes, and the aggregator if there is
@@ -65,9 +66,9 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
     for (at, (now, then)) in after.iter().zip(&before).enumerate() {
         let (sent, received) = (now.0 - then.0, now.1 - then.1);
         if at as u16 + 1 == leader {
-            of_leader = (per_pair(sent, heartbeats * copies), per_pair(received, heartbeats * others));
+            of_leader = (per_pair(sent, heartbeats * copies), per_pair(received, heartbeats * others / 2.0));
         } else {
-            follower.0 += per_pair(sent, heartbeats) / others;
+            follower.0 += per_pair(sent, heartbeats / 2.0) / others;
             follower.1 += per_pair(received, heartbeats) / others;
         }
     }
@@ -88,7 +89,7 @@ fn write(world: &mut World, count: u64) {
 }
 
 /// Datagrams that the leader sends and receives for a pair of writes, derived by hand. With all
-/// replier queues empty, the leader itself answers, and the other nodes learn the commit index from
+/// replier queues empty, the replier needs no notice, and the other nodes learn the commit index from
 /// the next Append.
 fn by_hand(mode: Mode, unicast: bool, nodes: u16) -> (f64, f64) {
     let others = f64::from(nodes - 1);
@@ -102,8 +103,8 @@ fn by_hand(mode: Mode, unicast: bool, nodes: u16) -> (f64, f64) {
         Mode::Hovercraft | Mode::Raft => (others, others),
         Mode::Unreplicated => (0.0, 0.0),
     };
-    // The leader also sends two answers, and receives two requests.
-    (appends + 2.0, acknowledgements + 2.0)
+    // The leader also receives two requests.
+    (appends, acknowledgements + 2.0)
 }
 
 #[test]

@@ -126,6 +126,14 @@ fn recent_seeds_are_clean() {
         18_442_251_083_631_051_629,
         // After an outage, the pieces of a body waited out their backoff one by one.
         740_545_695_852,
+        // A full pass found work: a follower had just got in step, a queue had grown, a question was due.
+        4_947_507_906,
+        864_732_922_641,
+        317_051_886_858,
+        // The aggregator told all nodes of each late acknowledgement.
+        426_848_803_214,
+        // The drill began before a node with a wrong clock had announced itself to a new gateway.
+        1_092_001_589_787,
     ] {
         let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");

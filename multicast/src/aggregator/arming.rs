@@ -171,15 +171,19 @@ impl Arming {
         Ok(())
     }
 
-    /// Returns the message that is due now, if any.
-    pub(super) fn take_due(&mut self, now: Instant, counters: &mut Counters) -> Option<AggCommit> {
-        if self.risen {
+    /// Returns the message that is due now, if any, and its receivers. Followers need only a new commit
+    /// index.
+    pub(super) fn take_due(&mut self, now: Instant, counters: &mut Counters) -> Option<(To, AggCommit)> {
+        let to = if self.risen {
             counters.commits_announced += 1;
+            self.to.clone()
         } else if self.forward_at.is_some_and(|at| now >= at) {
             counters.changes_forwarded += 1;
+            let leader = self.members.iter().find(|member| member.id == self.leader);
+            leader.map_or_else(|| self.to.clone(), |leader| To::One(leader.address))
         } else {
             return None;
-        }
+        };
         self.risen = false;
         self.forward_at = None;
         let figures = |member: &Member| Figures {
@@ -188,12 +192,8 @@ impl Arming {
             applied: member.applied,
             tag: member.tag,
         };
-        Some(AggCommit {
-            arm: self.id,
-            epoch: self.epoch,
-            commit: self.commit,
-            members: self.members.iter().map(figures).collect(),
-        })
+        let members = self.members.iter().map(figures).collect();
+        Some((to, AggCommit { arm: self.id, epoch: self.epoch, commit: self.commit, members }))
     }
 
     /// Returns when the next message or expiry is due.

@@ -6,7 +6,7 @@
 //! gets an arm id. Its next Appends carry this id, and followers acknowledge them to the aggregator
 //! instead of the leader. When a majority of the voters has acknowledged a new index of the term,
 //! the aggregator sends [`AggCommit`] with the commit index and the acknowledgements of all
-//! members. It forwards other changes at most every [`AggregatorConfig::forward_after`].
+//! members. It tells the leader of other changes at most every [`AggregatorConfig::forward_after`].
 //!
 //! # Contract
 //! The core implements [`Role`]. It must receive all datagrams to its own address and all datagrams
@@ -352,8 +352,8 @@ impl Role for Aggregator {
         }
         for at in 0..self.armed.len() {
             let Some(arming) = &mut self.armed[at] else { continue };
-            let Some(commit) = arming.take_due(now, &mut self.counters) else { continue };
-            let (cluster, term, to) = (arming.cluster, arming.term, arming.to.clone());
+            let Some((to, commit)) = arming.take_due(now, &mut self.counters) else { continue };
+            let (cluster, term) = (arming.cluster, arming.term);
             return Output::Send { to, packet: self.agg_commit(at, cluster, term, &commit) };
         }
         let next = self.armed.iter().flatten().filter_map(|arming| arming.next_due(&self.config)).min();

@@ -64,6 +64,24 @@ impl Attachment {
         }
     }
 
+    /// Notes that the interface with this index has gone. If it returns unchanged before the next
+    /// [`renew`](Self::renew), it has lost its memberships all the same.
+    pub fn note_removed(&mut self, index: u32) {
+        self.interface.iter_mut().filter(|known| known.index == index).for_each(|known| known.up = false);
+    }
+
+    /// Sets whether the datagrams of a sender also reach the sockets of this host, as they do at first
+    /// and after its interface has changed. Without that, a member does not receive its own.
+    pub fn set_loopback(&self, is_on: bool) {
+        if let (Group::Multicast { address, .. }, Some(_)) = (&self.group, self.ttl) {
+            // If the system refuses, the sender keeps the setting with which it has worked so far.
+            _ = match address.ip() {
+                IpAddr::V4(_) => self.socket.set_multicast_loop_v4(is_on),
+                IpAddr::V6(_) => self.socket.set_multicast_loop_v6(is_on),
+            };
+        }
+    }
+
     /// Leaves the group and joins it again. A socket can have only 20 memberships, and those on
     /// interfaces that are gone count too.
     fn rejoin(&self, group: IpAddr, now: &LocalInterface) -> io::Result<()> {

@@ -46,6 +46,11 @@ pub struct AppendAck {
     /// Mean time for which entries have lately waited for the sender's disk, in microseconds. Only
     /// the answer to a Heartbeat carries it.
     pub disk_wait_us: u32,
+    /// Mean time for which entries have lately waited for the sender's service, in microseconds. Only
+    /// the answer to a Heartbeat carries it.
+    pub service_wait_us: u32,
+    /// Number of the sender's question for a read index, or 0 (protocol.md §5.8). 0 with an arm id.
+    pub read_question: u64,
     /// Last index of an Append for catching up that has arrived since the last acknowledgement, or
     /// 0. The follower may not have taken it into its log yet. 0 with an arm id.
     pub arrived: LogIndex,
@@ -65,9 +70,17 @@ pub struct Reject {
 }
 
 impl AppendAck {
+    /// Length of the fields in bytes.
+    #[inline]
+    pub fn encoded_len(&self) -> usize {
+        let optional =
+            [(self.heartbeat, 12), (self.reject.is_some(), 24), (self.arrived > 0, 8), (self.read_question > 0, 8)];
+        54 + optional.iter().map(|(is_present, len)| usize::from(*is_present) * len).sum::<usize>()
+    }
+
     /// Writes the fields.
     pub fn emit(&self, to: &mut Writer) {
-        to.u8(u8::from(self.heartbeat) + u8::from(self.of_copy));
+        to.u8(u8::from(self.heartbeat) + u8::from(self.of_copy) + 4 * u8::from(self.read_question > 0));
         to.u8(u8::from(self.reject.is_some()) + 2 * u8::from(self.arrived > 0) + 4 * (self.format.number() - 1));
         for number in [self.matched, self.applied, self.commit, self.arm] {
             to.u64(number);
@@ -78,6 +91,7 @@ impl AppendAck {
         if self.heartbeat {
             to.u32(self.socket_wait_us);
             to.u32(self.disk_wait_us);
+            to.u32(self.service_wait_us);
         }
         if let Some(reject) = self.reject {
             for number in [reject.index, reject.hint, reject.hint_term] {
@@ -87,6 +101,9 @@ impl AppendAck {
         if self.arrived > 0 {
             to.u64(self.arrived);
         }
+        if self.read_question > 0 {
+            to.u64(self.read_question);
+        }
     }
 
     /// Parses the fields.
@@ -94,7 +111,7 @@ impl AppendAck {
     /// # Errors
     /// [`MessageError`] if a field is missing or invalid.
     pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let heartbeat = from.u8()?;
+        let (heartbeat, asks) = from.u8().map(|first| (first & !4, first & 4 != 0))?;
         if heartbeat > 2 {
             return Err(MessageError::BadValue("heartbeat"));
         }
@@ -117,11 +134,13 @@ impl AppendAck {
             of_copy,
             socket_wait_us: 0,
             disk_wait_us: 0,
+            service_wait_us: 0,
+            read_question: 0,
             arrived: 0,
             reject: None,
         };
         if ack.arm != 0 {
-            if heartbeat || rejects || has_arrived {
+            if heartbeat || rejects || has_arrived || asks {
                 return Err(MessageError::BadValue("acknowledgement with an arm id"));
             }
             (ack.epoch, ack.tag) = (from.u64()?, from.u64()?);
@@ -129,7 +148,7 @@ impl AppendAck {
             (ack.clock, ack.fingerprint) = (from.u64()?, from.u64()?);
         }
         if heartbeat {
-            (ack.socket_wait_us, ack.disk_wait_us) = (from.u32()?, from.u32()?);
+            (ack.socket_wait_us, ack.disk_wait_us, ack.service_wait_us) = (from.u32()?, from.u32()?, from.u32()?);
         }
         if rejects {
             ack.reject = Some(Reject { index: from.number()?, hint: from.number()?, hint_term: from.number()? });
@@ -138,6 +157,12 @@ impl AppendAck {
             ack.arrived = from.number()?;
             if ack.arrived == 0 {
                 return Err(MessageError::BadValue("index of an Append that has arrived"));
+            }
+        }
+        if asks {
+            ack.read_question = from.number()?;
+            if ack.read_question == 0 {
+                return Err(MessageError::BadValue("number of a question"));
             }
         }
         Ok(ack)

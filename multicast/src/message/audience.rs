@@ -3,16 +3,23 @@
 
 use r2p2::wire::{Extensions, Header, MessageType, Packet};
 
-use super::{Seen, kind};
+use super::{ENVELOPE_LEN, kind};
 
-/// Returns whether the aggregator has to read this packet of a node.
+/// Returns whether the aggregator has to read this packet, which the calling node has written.
+///
+/// Every packet between nodes passes here before it is sealed. So this parses nothing, and looks only
+/// at the kind and the arm id.
 pub fn is_for_aggregator(packet: &[u8]) -> bool {
-    whole_message(packet).is_some_and(|(_, body)| match Seen::parse(body) {
-        Ok((_, Seen::Append(append))) => append.arm != 0,
-        Ok((_, Seen::AppendAck(ack))) => ack.arm != 0,
-        Ok((_, Seen::Arm(_))) => true,
-        Ok((_, Seen::Other)) | Err(_) => false,
-    })
+    let Ok(view) = Packet::new_checked(packet) else { return false };
+    let body = view.payload();
+    let has_arm =
+        |at: usize| body.get(ENVELOPE_LEN + at..).and_then(<[u8]>::first_chunk).is_some_and(|arm| *arm != [0; 8]);
+    let is_read = match body.get(1) {
+        Some(&kind::APPEND) => has_arm(4 * 8),
+        Some(&kind::APPEND_ACK) => has_arm(2 + 3 * 8),
+        other => other == Some(&kind::ARM),
+    };
+    is_read && view.kind() == MessageType::RaftMessage && view.is_first() && view.is_last()
 }
 
 /// Returns whether a node accepts this packet although an aggregator may have written it.

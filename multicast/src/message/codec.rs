@@ -32,47 +32,58 @@ pub enum MessageError {
 pub struct Writer(Vec<u8>);
 
 impl Writer {
-    /// Creates an empty writer with space for `len` bytes.
-    pub fn with_capacity(len: usize) -> Self {
-        Self(Vec::with_capacity(len))
+    /// Creates a writer that begins behind so many zeros of `room`, and has space for `len` bytes.
+    #[inline]
+    pub fn behind(room: usize, len: usize) -> Self {
+        let mut bytes = Vec::with_capacity(room + len);
+        bytes.resize(room, 0);
+        Self(bytes)
     }
 
     /// Makes space for `len` more bytes.
+    #[inline]
     pub fn reserve(&mut self, len: usize) {
         self.0.reserve(len);
     }
 
     /// Writes one byte.
+    #[inline]
     pub fn u8(&mut self, value: u8) {
         self.0.push(value);
     }
 
     /// Writes two bytes.
+    #[inline]
     pub fn u16(&mut self, value: u16) {
         self.0.extend_from_slice(&value.to_be_bytes());
     }
 
     /// Writes four bytes.
+    #[inline]
     pub fn u32(&mut self, value: u32) {
         self.0.extend_from_slice(&value.to_be_bytes());
     }
 
     /// Writes eight bytes.
+    #[inline]
     pub fn u64(&mut self, value: u64) {
         self.0.extend_from_slice(&value.to_be_bytes());
     }
 
     /// Writes sixteen bytes.
+    #[inline]
     pub fn u128(&mut self, value: u128) {
         self.0.extend_from_slice(&value.to_be_bytes());
     }
 
     /// Writes `bytes` unchanged.
+    #[inline]
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 
     /// Returns the written bytes.
+    #[inline]
     pub fn finish(self) -> Vec<u8> {
         self.0
     }
@@ -87,11 +98,13 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Creates a reader at the start of `bytes`.
+    #[inline]
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { bytes, at: 0 }
     }
 
     /// Returns the number of bytes that were not read yet.
+    #[inline]
     pub fn remaining(&self) -> usize {
         self.bytes.len() - self.at
     }
@@ -100,6 +113,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`MessageError::Truncated`] if fewer bytes are left. This applies to all methods below.
+    #[inline]
     pub fn slice(&mut self, len: usize) -> Result<&'a [u8], MessageError> {
         let slice = self.bytes[self.at..].get(..len).ok_or(MessageError::Truncated)?;
         self.at += len;
@@ -110,6 +124,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// See [`slice`](Self::slice).
+    #[inline]
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], MessageError> {
         let slice = self.slice(N)?;
         slice.try_into().map_err(|_| MessageError::Truncated)
@@ -119,6 +134,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// See [`slice`](Self::slice).
+    #[inline]
     pub fn u8(&mut self) -> Result<u8, MessageError> {
         Ok(self.array::<1>()?[0])
     }
@@ -127,6 +143,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`MessageError::BadValue`] for other values. See also [`slice`](Self::slice).
+    #[inline]
     pub fn bool(&mut self) -> Result<bool, MessageError> {
         match self.u8()? {
             0 => Ok(false),
@@ -139,6 +156,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// See [`slice`](Self::slice).
+    #[inline]
     pub fn u16(&mut self) -> Result<u16, MessageError> {
         Ok(u16::from_be_bytes(self.array()?))
     }
@@ -147,6 +165,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// See [`slice`](Self::slice).
+    #[inline]
     pub fn u32(&mut self) -> Result<u32, MessageError> {
         Ok(u32::from_be_bytes(self.array()?))
     }
@@ -155,6 +174,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// See [`slice`](Self::slice).
+    #[inline]
     pub fn u64(&mut self) -> Result<u64, MessageError> {
         Ok(u64::from_be_bytes(self.array()?))
     }
@@ -163,6 +183,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// See [`slice`](Self::slice).
+    #[inline]
     pub fn u128(&mut self) -> Result<u128, MessageError> {
         Ok(u128::from_be_bytes(self.array()?))
     }
@@ -171,6 +192,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`MessageError::BadValue`] for other bytes. See also [`slice`](Self::slice).
+    #[inline]
     pub fn padding(&mut self) -> Result<u16, MessageError> {
         let len = self.u16()?;
         self.slice(len.into())?.iter().all(|byte| *byte == 0).then_some(len).ok_or(MessageError::BadValue("padding"))
@@ -180,6 +202,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`MessageError::BadValue`] for greater values. See also [`slice`](Self::slice).
+    #[inline]
     pub fn number(&mut self) -> Result<u64, MessageError> {
         let number = self.u64()?;
         if number < NUMBER_MAX { Ok(number) } else { Err(MessageError::BadValue("term or index")) }
@@ -206,6 +229,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`MessageError::TrailingBytes`] if there are any.
+    #[inline]
     pub fn end(&self) -> Result<(), MessageError> {
         match self.remaining() {
             0 => Ok(()),

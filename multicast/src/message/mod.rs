@@ -27,7 +27,7 @@ use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId, Term};
 ///
 /// A changed layout needs a new version, and a new [`Format`](crate::Format) in which nodes write
 /// it.
-pub const VERSION: u8 = 8;
+pub const VERSION: u8 = 9;
 
 /// Length of the envelope in bytes.
 pub const ENVELOPE_LEN: usize = 48;
@@ -80,7 +80,13 @@ impl Envelope {
 
     /// Starts a message of this kind.
     pub fn emit(&self, kind: u8) -> Writer {
-        let mut to = Writer::with_capacity(128);
+        let mut to = Writer::behind(0, 128);
+        self.write(kind, &mut to);
+        to
+    }
+
+    /// Writes the envelope of a message of this kind.
+    pub fn write(&self, kind: u8, to: &mut Writer) {
         to.u8(VERSION);
         to.u8(kind);
         to.u16(self.from.node().0);
@@ -91,7 +97,6 @@ impl Envelope {
         to.u64(self.stored);
         to.u32(self.group.0);
         to.u32(self.process);
-        to
     }
 
     /// Parses an envelope, and returns it with the number of the message's kind.

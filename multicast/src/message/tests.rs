@@ -16,7 +16,7 @@ fn armed_has_the_documented_layout() {
     let mut to = envelope.emit(kind::ARMED);
     Armed { request: 8, arm: 0x99 }.emit(&mut to);
     let expected: [u8; ENVELOPE_LEN + 16] = [
-        8, 21, 0, 0, 0, 0, 0, 0, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22, 0x22, 0x33, 0x33,
+        9, 21, 0, 0, 0, 0, 0, 0, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22, 0x22, 0x33, 0x33,
         0x44, 0x44, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 2, 3, 4, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0, 8, 0,
         0, 0, 0, 0, 0, 0, 0x99,
     ];
@@ -60,7 +60,7 @@ fn member_count_at_the_limit_and_one_past_it() {
         let members =
             (1..=count as u16).map(|node| Figures { id: member(node), matched: 1, applied: 1, tag: 7 }).collect();
         let commit = AggCommit { arm: 1, epoch: 1, commit: 1, members };
-        let mut to = Writer::with_capacity(0);
+        let mut to = Writer::behind(0, 0);
         commit.emit(&mut to);
         assert_eq!(AggCommit::parse(&mut Reader::new(&to.finish())).is_ok(), good, "{count}");
     }
@@ -78,7 +78,7 @@ fn index_0_and_arm_id_0_are_invalid() {
     let arm = Arm { request: 1, epoch: 1, first: 0, unicast: false, members: vec![any_of(1)] };
     let bytes = emit(kind::ARM, |to| arm.emit(to));
     assert_eq!(Seen::parse(&bytes), Err(MessageError::BadValue("first index of the term")));
-    let mut to = Writer::with_capacity(0);
+    let mut to = Writer::behind(0, 0);
     Armed { request: 1, arm: 0 }.emit(&mut to);
     assert_eq!(Armed::parse(&mut Reader::new(&to.finish())), Err(MessageError::BadValue("arm id")));
 }
@@ -92,7 +92,7 @@ proptest! {
 
     #[test]
     fn parse_inverts_emit_for_messages_of_the_aggregator(request in any::<u64>(), commit in any_commit()) {
-        let mut to = Writer::with_capacity(0);
+        let mut to = Writer::behind(0, 0);
         let armed = Armed { request, arm: commit.arm };
         armed.emit(&mut to);
         commit.emit(&mut to);
@@ -198,7 +198,8 @@ fn any_seen() -> impl Strategy<Value = Seen> {
     let number = || 0..NUMBER_MAX;
     let append = (1..NUMBER_MAX, 1..1000u64, number(), number(), any::<u64>(), any::<u32>()).prop_map(
         |(prev, prev_term, commit, persisted, arm, count)| {
-            Seen::Append(AppendHead { prev, prev_term, commit, persisted, arm, entries_term: prev_term + 1, count })
+            let (entries_term, count) = (prev_term + 1, count >> 8);
+            Seen::Append(AppendHead { prev, prev_term, commit, persisted, arm, entries_term, count, read_indexes: 0 })
         },
     );
     let reject = (number(), number(), number()).prop_map(|(index, hint, hint_term)| Reject { index, hint, hint_term });
@@ -223,6 +224,8 @@ fn any_seen() -> impl Strategy<Value = Seen> {
                 of_copy,
                 socket_wait_us: if heartbeat { matched as u32 } else { 0 },
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
+                service_wait_us: if heartbeat { commit as u32 } else { 0 },
+                read_question: if arm == 0 { commit % 3 } else { 0 },
                 arrived: if heartbeat { applied } else { 0 },
                 reject,
             })

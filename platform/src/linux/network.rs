@@ -1,7 +1,7 @@
 //! Sockets and namespaces on Linux.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::net::UdpSocket;
 use std::os::fd::AsRawFd;
 
@@ -24,6 +24,38 @@ pub(crate) fn path_mtu(socket: &UdpSocket) -> Option<usize> {
     let result = unsafe { libc::getsockopt(socket.as_raw_fd(), level, option, (&raw mut mtu).cast(), &raw mut len) };
     // Some sandboxes lack the option.
     (result == 0).then_some(mtu as usize)
+}
+
+/// Returns a socket that gets a message for every change of a link, an address or a route.
+pub(crate) fn subscribe_to_changes() -> io::Result<Socket> {
+    let socket = Socket::new(libc::AF_NETLINK.into(), Type::RAW.nonblocking(), Some(libc::NETLINK_ROUTE.into()))?;
+    let (addresses, routes) =
+        (libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR, libc::RTMGRP_IPV4_ROUTE | libc::RTMGRP_IPV6_ROUTE);
+    // SAFETY: the address consists of integers, and the kernel reads as many bytes as it has.
+    check(unsafe {
+        let mut address: libc::sockaddr_nl = std::mem::zeroed();
+        address.nl_family = libc::AF_NETLINK as libc::sa_family_t;
+        address.nl_groups = (libc::RTMGRP_LINK | addresses | routes) as u32;
+        libc::bind(socket.as_raw_fd(), (&raw const address).cast(), size_of_val(&address) as libc::socklen_t)
+    })?;
+    Ok(socket)
+}
+
+pub(crate) fn read_changes(mut socket: &Socket, removed: &mut dyn FnMut(u32)) -> bool {
+    // A router may change its routes faster than this reads.
+    const READS_MAX: usize = 1024;
+    for count in 0..READS_MAX {
+        // An `nlmsghdr`, and the start of an `ifinfomsg`. The kernel discards the rest.
+        let mut start = [0; 24];
+        if socket.read(&mut start).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            return count > 0;
+        }
+        let [_, _, _, _, low, high, .., a, b, c, d] = start;
+        if u16::from_ne_bytes([low, high]) == libc::RTM_DELLINK {
+            removed(u32::from_ne_bytes([a, b, c, d]));
+        }
+    }
+    true
 }
 
 pub(crate) fn raw_socket() -> io::Result<UdpSocket> {

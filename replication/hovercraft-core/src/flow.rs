@@ -130,6 +130,11 @@ impl RoundTrip {
         self.estimator.timeout().min(self.wait_max())
     }
 
+    /// The smoothed round trip, once one was measured.
+    pub(crate) fn smoothed(&self) -> Option<Duration> {
+        self.estimator.smoothed()
+    }
+
     /// Records an answer that came `elapsed` after the first copy of its message.
     ///
     /// If the message was repeated, the round trip may be shorter. Such answers still raise the

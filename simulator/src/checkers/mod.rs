@@ -54,7 +54,7 @@
 //! | 3.8 | a client keeps the deadline, the kind and the end of each operation | [`own_fate`] |
 //! | 4 | no two processes answer each other for ever | [`exchanges`] |
 //! | 5.7 | the replier alone answers, with the reply of the service, which the session keeps | [`answers`] |
-//! | 5.8 | the place of a direct read is proposed after the question | [`read_places`] |
+//! | 5.8 | the place of a direct read is proposed after the question | [`process::direct_reads`] |
 //! | 5.8 | a direct read runs behind an entry that is proposed after it was sent | [`stated`] |
 //! | 5.10, 5.11 | the service learns of each session and its end; nodes keep its messages | [`calls`] |
 //! | 7.4 | a snapshot and a log hold the membership and the settings of their index | [`snapshots`] |
@@ -121,7 +121,6 @@ pub mod plain_once;
 pub mod pre_vote;
 pub mod process;
 pub mod read_only;
-pub mod read_places;
 pub mod recent;
 pub mod replier_queue;
 pub mod restored;
@@ -194,7 +193,6 @@ pub struct Checkers {
     matched: matched::Matched,
     same_log: same_log::SameLog,
     read_only: read_only::ReadOnly,
-    read_places: read_places::ReadPlaces,
     same_state: same_state::SameState,
     snapshots: snapshots::Snapshots,
     replier_queue: replier_queue::ReplierQueue,
@@ -237,7 +235,6 @@ impl Checkers {
             matched: matched::Matched::default(),
             same_log: same_log::SameLog::default(),
             read_only: read_only::ReadOnly::default(),
-            read_places: read_places::ReadPlaces::default(),
             same_state: same_state::SameState::default(),
             snapshots: snapshots::Snapshots::new(config.limits.plain),
             replier_queue: replier_queue::ReplierQueue::default(),
@@ -414,9 +411,6 @@ impl Checkers {
         let from = envelope.from;
         match message {
             Message::AppendAck(ack) => self.replier_queue.reported(to, from.node(), ack.applied),
-            Message::ReadIndex(question) => {
-                self.read_places.asked(to, envelope.term, question, self.seen.get(&to).map_or(0, |seen| seen.last))
-            }
             Message::AggCommit(said) => {
                 for of in &said.members {
                     self.replier_queue.reported(to, of.id.node(), of.applied);
@@ -434,7 +428,6 @@ impl Checkers {
         let id = me.node();
         match message {
             Message::Members(membership) => self.epochs.told(id, membership),
-            Message::ReadPlace(place) => self.read_places.answers(id, term, place),
             Message::Arm(arm) => {
                 let membership = node.membership();
                 let committed = node.committed_membership() == membership;
@@ -462,18 +455,7 @@ impl Checkers {
     /// Returns whether [`Checkers::sent`] and [`Checkers::received`] use messages of this name, as
     /// [`crate::Flight::what`] gives it. Other messages need not be parsed.
     pub fn inspects(what: &str) -> bool {
-        matches!(
-            what,
-            "append_ack"
-                | "vote"
-                | "vote_reply"
-                | "members"
-                | "arm"
-                | "agg_commit"
-                | "read_index"
-                | "read_place"
-                | "installed"
-        )
+        matches!(what, "append_ack" | "vote" | "vote_reply" | "members" | "arm" | "agg_commit" | "installed")
     }
 
     /// Records that an attacker sends a recorded packet from the address `from`.

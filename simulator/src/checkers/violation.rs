@@ -478,9 +478,6 @@ pub enum Violation {
     /// A node has the entry in its log that removes it from the group.
     #[error("a node does not take the entry that removes it (protocol.md §7.6): {node} has it at index {index}")]
     OwnRemovalStored { node: NodeId, index: LogIndex },
-    /// See [`super::read_places`].
-    #[error("a read place is a new entry (protocol.md §5.8): {leader} had {last} entries, and names entry {index}")]
-    OldReadPlace { leader: NodeId, index: LogIndex, last: LogIndex },
     /// See [`crate::twin::Twin`].
     #[error("workers change no result (protocol.md §5.12): {node} differs with {workers} workers: {what}")]
     WorkersDiffer { node: NodeId, workers: usize, what: String },

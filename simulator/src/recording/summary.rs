@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use bytes::Bytes;
-use hovercraft_core::message::{AppendAck, Envelope, Holding, Message, ReadPlace, Refusal};
+use hovercraft_core::message::{AppendAck, Envelope, Holding, Message, Refusal};
 use r2p2::Digest;
 use r2p2::wire::{Feedback, Header, Items, MessageType, Nodes, Packet, ReplyStatus};
 
@@ -105,7 +105,9 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             };
             let under = if append.arm == 0 { String::new() } else { format!(", arm id {:08x}", append.arm >> 32) };
             let (prev_term, commit) = (append.prev_term, append.commit);
-            format!("term {term}: {what} after {prev} of term {prev_term}, commit {commit}{under}")
+            let reads = append.read_indexes.iter().map(|of| format!(", read index {} of {}", of.number, of.node));
+            let reads: String = reads.collect();
+            format!("term {term}: {what} after {prev} of term {prev_term}, commit {commit}{under}{reads}")
         }
         Message::AppendAck(ack) => acknowledgement(term, ack),
         Message::Heartbeat(heartbeat) => format!("term {term}: last {}, commit {}", heartbeat.last, heartbeat.commit),
@@ -154,10 +156,6 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             Refusal::Unintroduced => "the process has not introduced itself".to_owned(),
             Refusal::Removed => "the node has been removed from the group".to_owned(),
         },
-        Message::ReadIndex(question) => format!("term {term}: read index request {}", question.number),
-        Message::ReadPlace(ReadPlace { number, index, term: of, .. }) => {
-            format!("term {term}: read index answer {number}: read after entry {index} of term {of}")
-        }
         Message::Behind(behind) => format!("term {term}: a snapshot at index {} or later is needed", behind.min),
         Message::SnapshotFetch(fetch) => {
             let which = if fetch.id == 0 {
@@ -214,7 +212,9 @@ fn acknowledgement(term: u64, ack: &AppendAck) -> String {
     };
     let answers = if *heartbeat { " (heartbeat)" } else { "" };
     let under = if *arm == 0 { String::new() } else { format!(", arm id {:08x}", arm >> 32) };
-    format!("term {term}: {says}, commit {commit}, applied {applied}{answers}{under}")
+    let asks =
+        if ack.read_question == 0 { String::new() } else { format!(", asks for read index {}", ack.read_question) };
+    format!("term {term}: {says}, commit {commit}, applied {applied}{answers}{under}{asks}")
 }
 
 /// The first 32 bits of a request's identity, which is enough to tell requests apart.

@@ -21,7 +21,7 @@ use crate::world::{Sent, Traffic};
 /// timeout may end just before the answer arrives.
 const SLACK: f64 = 1.25;
 /// Interval at which nodes state their hashes, and announce themselves to a gateway or router.
-const ANNOUNCED_EVERY: Duration = Duration::from_millis(250);
+pub(super) const ANNOUNCED_EVERY: Duration = Duration::from_millis(250);
 /// Shortest interval at which a node asks another one for the members, or introduces itself.
 const ASKED_EVERY: Duration = Duration::from_millis(100);
 /// Shortest interval at which a client probes its paths to the nodes.

@@ -16,7 +16,7 @@ use r2p2::client::{Kind, NotExecuted, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
 
-use super::budget::Meter;
+use super::budget::{ANNOUNCED_EVERY, Meter};
 use super::fault_kinds::LastingFault;
 use super::options::Options;
 use super::workload::Workload;
@@ -94,8 +94,13 @@ type Result = std::result::Result<(), String>;
 impl Drill<'_> {
     fn all(&mut self, world: &mut World) -> Result {
         world.run_for(world.last_arrival().since(world.now()) + REST);
-        // A late packet of a long request takes a credit, which only its deadline returns.
         if let Some(gateway) = &self.options.gateway {
+            // A new gateway refuses the FEEDBACK of a node with a wrong clock until that node has
+            // announced itself (protocol.md §3.5).
+            if self.options.seals && self.options.guard_clocks {
+                world.run_for(ANNOUNCED_EVERY);
+            }
+            // A late packet of a long request takes a credit, which only its deadline returns.
             let is_free = |world: &mut World| world.gateway().is_none_or(|gateway| gateway.in_flight() == 0);
             world.run_until(gateway.credit_deadline, is_free);
         }
@@ -121,7 +126,7 @@ impl Drill<'_> {
         }
         let before = elections(world);
         let start = (Meter::start(world), self.workload.operations.len(), setbacks(world, self.is_healthy));
-        // Nodes repeat no question for a read place. So the drill's reads release those that still wait.
+        // Nodes repeat no question for a read index. So the drill's reads release those that still wait.
         let has_earlier_work = holds_direct_reads(world);
         // In mode `raft` a sessionless client does not find the leader, because it never sends
         // again.

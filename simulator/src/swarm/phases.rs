@@ -71,7 +71,8 @@ pub(crate) fn run_plan(
     let (mut slot, mut workload) = (None, None);
     let watch = ErrorWatch::of(options);
     let verdict = panics::catch(|| {
-        let config = WorldConfig { recording, workers: true, restores: plan.is_deterministic, ..options.world() };
+        let restores = plan.is_deterministic;
+        let config = WorldConfig { recording, workers: true, varied_drivers: true, restores, ..options.world() };
         let workload = workload.insert(Workload::new(options, plan.clone(), logs.clone()));
         let world = slot.insert(observed_world(options, config, plan, &logs));
         let waits_for = watch.over(|| run_phases(options, world, workload, &watch));

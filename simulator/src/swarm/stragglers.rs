@@ -38,7 +38,7 @@ const KINDS: &[&[&str]] = &[
     &["append_ack"],
     &["heartbeat", "commit_notice", "agg_commit"],
     &["vote", "vote_reply", "timeout_now"],
-    &["read_index", "read_place"],
+    &["append", "append_ack"],
     &["fetch", "bodies", "hint"],
     &["arm", "armed", "members", "members_query", "welcome", "refused", "state_hash"],
     &["behind", "snapshot_chunk", "snapshot_missing", "receiving", "installed"],

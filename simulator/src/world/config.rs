@@ -100,6 +100,9 @@ pub struct WorldConfig {
     /// Whether each process of a service with partitions draws a number of workers, and gets a
     /// [`Twin`](crate::twin::Twin) with these. The twin's service is created with the node id 0.
     pub workers: bool,
+    /// Whether each process draws two habits of its driver. It may report the applier's progress as late
+    /// as an apply thread does. And it may check after each turn that its node has forgotten no work.
+    pub varied_drivers: bool,
     /// Whether each process gets a copy of its applier that is [restored](crate::checkers::restored)
     /// from snapshots. The copy's service is created with the node id 0, and must be deterministic.
     pub restores: bool,
@@ -156,6 +159,7 @@ impl WorldConfig {
             loopback: true,
             read_at_once: 1,
             workers: false,
+            varied_drivers: false,
             restores: false,
             may_halt: false,
             checks: true,

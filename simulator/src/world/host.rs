@@ -505,7 +505,10 @@ impl Host {
         if let Some(store) = self.volume.archive().store() {
             applier = applier.with_store(Arc::clone(store));
         }
-        self.process = Some(Process::new(node, applier, copies, checkers, self.settings.may_halt));
+        let process = self.process.insert(Process::new(node, applier, copies, checkers, self.settings.may_halt));
+        if world.varied_drivers {
+            process.draw_habits(&mut stream(world.seed, "driver", number));
+        }
 
         self.is_gone &= self.member() == Some(me);
         self.identity = Some((me, first));
@@ -595,6 +598,11 @@ impl Host {
         true
     }
 
+    /// Tells the node of the progress that has waited for its next input.
+    pub(super) fn take_left_report(&mut self, now: Instant) {
+        self.process.iter_mut().for_each(|process| process.take_left_report(self.timer.local(now)));
+    }
+
     // Output of the node.
 
     /// Takes the node's outputs until it has none left. Carries out those that stay on the host,
@@ -671,12 +679,15 @@ impl Host {
                 Output::Timeout(..) if process.service_due() <= now => {
                     process.serve(now, self.volume.archive(), checkers, drained);
                 }
-                Output::Timeout(..) if self.settings.service_delay.is_zero() && process.owes_report() => {
+                Output::Timeout(..) if self.settings.service_delay.is_zero() && process.is_report_due() => {
                     process.end_batch(now, drained);
                     process.report_applied(now);
                 }
                 Output::Timeout(deadline, _) => {
                     process.end_batch(now, drained);
+                    if self.settings.service_delay.is_zero() {
+                        process.leave_report(now);
+                    }
                     return End::Waits(deadline.min(process.service_due()));
                 }
                 output @ (Output::Peers { .. } | Output::Client { .. }) => {

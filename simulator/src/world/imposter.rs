@@ -303,8 +303,6 @@ fn spoil(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
         }
         Message::VoteReply(reply) if pick < 2 => reply.commit = NUMBER_MAX,
         Message::VoteReply(reply) => reply.commit_term = NUMBER_MAX,
-        Message::ReadPlace(place) if pick == 0 => place.process ^= 1,
-        Message::ReadPlace(place) => *[&mut place.number, &mut place.index, &mut place.term][pick - 1] = NUMBER_MAX,
         Message::Installed(installed) if pick < 2 => installed.index = NUMBER_MAX,
         Message::Installed(installed) => installed.term = NUMBER_MAX,
         Message::Armed(armed) => armed.request = FAR,

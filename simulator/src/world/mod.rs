@@ -1005,6 +1005,7 @@ impl World {
     }
 
     fn wake_node(&mut self, id: u16) {
+        self.hosts[slot(id)].take_left_report(self.timeline.now());
         self.call_node(id, |node, now| {
             node.handle_timeout(now);
             node.probe_paths(now);
@@ -1076,6 +1077,7 @@ impl World {
         let is_running = self.node(id).is_some();
         let sender = self.record_delivery(&datagram, is_running);
         let Some(datagram) = &is_running.then(|| self.open(datagram)).flatten() else { return };
+        self.hosts[slot(id)].take_left_report(self.timeline.now());
         if sender != Party::Raw
             && Checkers::inspects(datagram.what)
             && let Some((envelope, message)) = message(&datagram.packet)
@@ -1121,8 +1123,8 @@ impl World {
         let host = &mut self.hosts[slot(id)];
         host.schedule_storage_work(Notice::Synced, drained.sync, &mut self.timeline);
         host.schedule_storage_work(Notice::Archived, drained.archive, &mut self.timeline);
-        let local = host.timer().local(now);
-        let replies = drained.replies.into_iter().map(|(to, packet)| (to, r2p2::wire::stamp(local, packet)));
+        let (local, load) = (host.timer().local(now), host.node().map(Node::load).unwrap_or_default());
+        let replies = drained.replies.into_iter().map(|(to, packet)| (to, r2p2::wire::stamp(local, load, packet)));
         drained.sends.into_iter().for_each(|output| self.send(id, output));
         self.flush(Party::Node(id), Thread::Network);
         replies.chain(drained.feedback).for_each(|(to, packet)| self.send(id, Output::Client { to, packet }));

@@ -4,13 +4,16 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, ApplyPanic, Committed, Effect, RestoreError, SLICE, StateDigest, Work};
+use hovercraft_core::applier::{
+    Agenda, Applier, ApplyPanic, Committed, Effect, RestoreError, SLICE, StateDigest, Work,
+};
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::StopReason;
-use hovercraft_core::snapshot::{ArchiveEvent, SnapshotInfo};
+use hovercraft_core::snapshot::{ArchiveEvent, ArchiveWork, SnapshotInfo};
 use hovercraft_core::storage::{StorageError, Stored};
 use hovercraft_core::{Node, Output};
 use r2p2::{Address, Instant};
+use rand::Rng;
 
 use super::addresses::PEER_PORT;
 use super::archive::{Archive, Job};
@@ -24,7 +27,7 @@ use crate::checkers::notices::{self, Knowledge};
 use crate::checkers::process::ProcessCheckers;
 use crate::checkers::restored::Restored;
 use crate::checkers::self_check::SelfCheck;
-use crate::checkers::{self, Checkers};
+use crate::checkers::{self, Checkers, Violation};
 use crate::flight::{Party, message};
 use crate::twin::Twin;
 
@@ -101,6 +104,14 @@ pub(super) struct Process {
     may_halt: bool,
     /// Whether a damaged snapshot has left the applier without a state, so that the node stops.
     has_lost_state: bool,
+    /// Whether progress that the node does not await waits for its next input, as with an apply thread.
+    reports_late: bool,
+    /// Since when such progress waits.
+    report_left: Option<Instant>,
+    /// The agenda that the node knows.
+    agenda: Agenda,
+    /// Whether each turn ends with a [full pass](Self::pass_again).
+    passes_again: bool,
 }
 
 impl Process {
@@ -127,7 +138,16 @@ impl Process {
             checkers,
             may_halt,
             has_lost_state: false,
+            reports_late: false,
+            report_left: None,
+            agenda: Agenda::default(),
+            passes_again: false,
         }
+    }
+
+    /// See [`WorldConfig::varied_drivers`](super::WorldConfig::varied_drivers).
+    pub(super) fn draw_habits(&mut self, rng: &mut impl Rng) {
+        (self.reports_late, self.passes_again) = (rng.random_ratio(1, 2), rng.random_ratio(1, 4));
     }
 
     pub(super) fn node(&self) -> &Node {
@@ -148,6 +168,9 @@ impl Process {
         if address.port() != PEER_PORT {
             self.node.handle_client_packet(now, arrived, via, from, packet);
             return Ok(());
+        }
+        if what == "append" {
+            self.checkers.iter_mut().for_each(|checkers| checkers.receives_append(packet));
         }
         let before = Knowledge::at(what, self.node.consensus());
         let deliver = |node: &mut Node| node.handle_peer_packet(now, from, packet);
@@ -183,9 +206,38 @@ impl Process {
 
     /// Takes the next output of the node, and checks it. The disk of the node has `stored`.
     pub(super) fn poll_output(&mut self, now: Instant, stored: Option<&Stored>, drained: &mut Drained) -> Output {
-        let output = self.node.poll_output(now);
+        let output = match self.node.poll_output(now) {
+            Output::Timeout(due, _) if self.passes_again && due > now && self.node.is_steady() => {
+                self.pass_again(now, due, drained)
+            }
+            output => output,
+        };
         if let Some(checkers) = &mut self.checkers {
             drained.judge(checkers.output(now, &self.node, (self.applier.applied(), stored), &output));
+        }
+        output
+    }
+
+    /// Lets a steady node that wants to sleep until `due` ask all its parts, and returns the first output.
+    /// Forgotten work would be a stall that the next tick hides.
+    fn pass_again(&mut self, now: Instant, due: Instant, drained: &mut Drained) -> Output {
+        let too_old = self.node.counters().requests_refused_waited_too_long;
+        self.node.unsettle();
+        let output = self.node.poll_output(now);
+        let may_wait = match &output {
+            Output::Timeout(at, _) => *at >= due,
+            Output::Apply(work) => matches!(work, Work::Probe { .. } | Work::Snapshot(_) | Work::Checkpoint(_)),
+            Output::Archive(work) => matches!(work, ArchiveWork::Export),
+            Output::Persist(batch) => {
+                batch.compacted.is_some() && batch.records.is_empty() && batch.hard_state.is_none()
+            }
+            _ => self.node.counters().requests_refused_waited_too_long > too_old,
+        };
+        if !may_wait {
+            let rule = "a turn leaves only the work that may wait for a tick (architecture.md)";
+            let sent = if let Output::Peers { packet, .. } = &output { message(packet) } else { None };
+            let what = format!("would sleep until {due:?}, but a full pass gives {output:?} {sent:?}");
+            drained.judge(Err(Violation::RuleBroken { rule, node: self.node.me().node(), what }));
         }
         output
     }
@@ -466,10 +518,29 @@ impl Process {
         self.applier.applied() > self.node.applied()
     }
 
+    /// Returns whether the node must learn of such entries before its next input.
+    pub(super) fn is_report_due(&mut self) -> bool {
+        self.owes_report()
+            && (!self.reports_late || self.node.awaits_applied() || self.applier.agenda().is_urgent_after(&self.agenda))
+    }
+
+    /// Leaves a report that is owed for the next input.
+    pub(super) fn leave_report(&mut self, now: Instant) {
+        self.report_left = self.owes_report().then_some(now);
+    }
+
+    /// Makes the report that was left, unless answers have begun to wait since.
+    pub(super) fn take_left_report(&mut self, now: Instant) {
+        if self.report_left.is_some() && !self.is_unflushed {
+            self.report_applied(now);
+        }
+    }
+
     /// Tells the node how far the applier has come.
     pub(super) fn report_applied(&mut self, now: Instant) {
-        self.node.handle_agenda(self.applier.agenda());
-        self.node.handle_applied(now, self.applier.applied());
+        self.agenda = self.applier.agenda();
+        self.node.handle_agenda(self.agenda);
+        self.node.handle_applied_at(now, self.report_left.take().unwrap_or(now), self.applier.applied());
     }
 
     /// Lets the twin's workers finish, and compares their state with that of the applier.

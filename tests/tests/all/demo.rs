@@ -15,7 +15,7 @@ fn demo(args: &[&str]) -> (Finished, Value) {
     let last = finished.stdout.lines().last().unwrap_or_default();
     let value = serde_json::from_str(last).unwrap_or_else(|error| panic!("{error}: {finished:?}"));
     for file in ["report.html", "report.json"] {
-        assert!(directory.join(file).is_file(), "{file}");
+        assert!(directory.join(file).is_file(), "no {file}: {finished:?}");
     }
     std::fs::remove_dir_all(directory).expect("the directory can be removed");
     (finished, value)

@@ -59,7 +59,9 @@ fn each_operation_is_measured_once_and_its_stages_add_up() {
         let stages = ["order", "commit", "execute", "answer"]
             .map(|stage| sum(&status, &format!("/latency/operation.stage_duration.{stage}/sum_us")));
         let rest = sum(&status, "/latency/operation.duration/sum_us") - stages.iter().sum::<f64>();
-        assert!(rest.abs() < 0.01 && stages[1..].iter().all(|time| *time > 0.0), "{stages:?}, {rest}");
+        // A follower of three commits an entry in the turn in which it receives it.
+        let times = [stages[0] + stages[1], stages[2], stages[3]];
+        assert!(rest.abs() < 0.01 && times.iter().all(|time| *time > 0.0), "{stages:?}, {rest}");
     }
 }
 

@@ -24,6 +24,9 @@ impl Tokens {
 
     /// Returns the token for the client with this key and address. Never 0.
     pub(crate) fn issue(&mut self, now: WallTime, client: u32, address: Address) -> u64 {
+        // A NAT may choose another port for each node. But on loopback only the port tells users
+        // apart.
+        let address = if address.ip().is_loopback() { address } else { Address::new(address.ip(), 0) };
         let period = now / PERIOD;
         if let Some((_, token)) = self.last.filter(|(input, _)| *input == (client, address, period)) {
             return token;
@@ -31,10 +34,7 @@ impl Tokens {
         let mut bytes = [0; 6 + Address::LEN];
         bytes[..4].copy_from_slice(&client.to_be_bytes());
         bytes[4..6].copy_from_slice(&(period as u16).to_be_bytes());
-        // A NAT may choose another port for each node. But on loopback only the port tells users
-        // apart.
-        let port = if address.ip().is_loopback() { address.port() } else { 0 };
-        bytes[6..].copy_from_slice(&Address::new(address.ip(), port).to_bytes());
+        bytes[6..].copy_from_slice(&address.to_bytes());
         let token = self.key.tag(&bytes).max(1);
         self.last = Some(((client, address, period), token));
         token

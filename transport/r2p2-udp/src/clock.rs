@@ -1,5 +1,6 @@
 //! The clock of all threads that do I/O.
 
+use hovercraft_platform::machine::monotonic_nanos;
 use r2p2::Instant;
 
 /// Monotonic clock (`CLOCK_MONOTONIC`) that starts at [`Instant::ZERO`] when it is created. Copies
@@ -9,19 +10,19 @@ use r2p2::Instant;
 /// comparable.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    zero: std::time::Instant,
+    zero: u64,
 }
 
 impl Clock {
     /// Creates a clock whose time is [`Instant::ZERO`] now.
-    #[allow(clippy::disallowed_methods, reason = "all other code takes the time from here")]
     pub fn new() -> Self {
-        Self { zero: std::time::Instant::now() }
+        Self { zero: monotonic_nanos() }
     }
 
     /// Returns the current time.
+    #[inline]
     pub fn now(&self) -> Instant {
-        Instant::ZERO + self.zero.elapsed()
+        Instant::from_nanos(monotonic_nanos().saturating_sub(self.zero))
     }
 }
 

@@ -53,7 +53,7 @@ impl<D: Queues> Queues for Guarded<D> {
         // A datapath may fail after it has appended datagrams. They must not stay there unchecked.
         let taken = self.inner.receive(socket, budget, batch).inspect_err(|_| batch.filter(first, |_, _, _| None))?;
         let Some(guard) = self.guard.as_mut().filter(|_| batch.len() > first) else { return Ok(taken) };
-        let now = wall_time();
+        let now = batch.time_of_day().unwrap_or_else(wall_time);
         batch.filter(first, |socket, from, bytes| guard.open(now, socket.0, from, bytes));
         if guard.has_control() {
             let together = Batch { now, random: random::draw() };
@@ -89,10 +89,9 @@ impl Outbound for Outgoing {
 }
 
 /// Returns the time since the Unix epoch.
-#[expect(clippy::disallowed_methods, reason = "salts have a time, and no replicated state depends on it")]
+#[inline]
 pub fn wall_time() -> WallTime {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    now.map_or(0, |since| since.as_micros() as WallTime)
+    hovercraft_platform::machine::unix_micros()
 }
 
 #[cfg(test)]

@@ -20,10 +20,14 @@ pub struct RttEstimator {
     floor: Duration,
 }
 
+/// Longest round trip that counts, in nanoseconds. No sum with it overflows.
+const NANOS_MAX: u128 = 1 << 60;
+
+/// Times in nanoseconds.
 #[derive(Clone, Copy, Debug)]
 struct Measured {
-    smoothed: Duration,
-    variation: Duration,
+    smoothed: u64,
+    variation: u64,
 }
 
 impl RttEstimator {
@@ -36,6 +40,8 @@ impl RttEstimator {
     /// Records the round trip of a request that was sent once.
     pub fn sample(&mut self, rtt: Duration) {
         self.floor = Duration::ZERO;
+        // Divisions of a `Duration` would cost several times as much.
+        let rtt = rtt.as_nanos().min(NANOS_MAX) as u64;
         let measured = match self.measured {
             None => Measured { smoothed: rtt, variation: rtt / 2 },
             Some(Measured { smoothed, variation }) => Measured {
@@ -43,8 +49,13 @@ impl RttEstimator {
                 smoothed: smoothed * 7 / 8 + rtt / 8,
             },
         };
-        let margin = measured.variation.saturating_mul(4).max(measured.smoothed / 4);
-        (self.measured, self.estimate) = (Some(measured), measured.smoothed.saturating_add(margin));
+        let margin = (measured.variation * 4).max(measured.smoothed / 4);
+        (self.measured, self.estimate) = (Some(measured), Duration::from_nanos(measured.smoothed + margin));
+    }
+
+    /// Returns the smoothed round trip, or `None` before the first sample.
+    pub fn smoothed(&self) -> Option<Duration> {
+        self.measured.map(|measured| Duration::from_nanos(measured.smoothed))
     }
 
     /// Records that no answer arrived within `waited`.

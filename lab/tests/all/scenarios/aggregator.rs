@@ -43,6 +43,25 @@ fn begin(s: &mut Scenario) {
     assert_eq!(call_pair(s, 0, Add(1, 1)), 1);
 }
 
+/// §8: once entries overlap, single ones pass the aggregator too, and half of the heartbeats need no
+/// answer.
+#[test]
+fn under_load_the_leader_hears_little_from_its_followers() {
+    let mut s = cluster(9).registers();
+    let [leader, ..] = s.cast::<9>();
+    begin(&mut s);
+    let (entries, answers) =
+        (s.watch("append_ack").to(leader).which(is_no_heartbeat), s.watch("append_ack").to(leader));
+    let follower = s.followers()[0];
+    let heartbeats = s.watch("heartbeat").to(follower);
+    while heartbeats.hits() < 20 {
+        call_pair(&mut s, 0, Add(1, 1));
+        s.client(0).value(Add(1, 1));
+    }
+    assert_eq!(entries.hits(), 0);
+    assert!((8 * 8..=8 * 12).contains(&answers.hits()), "{} answers to 20 heartbeats", answers.hits());
+}
+
 #[test]
 fn the_leader_receives_acknowledgements_as_one_message() {
     let mut s = cluster(5).registers();

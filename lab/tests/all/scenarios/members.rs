@@ -263,7 +263,7 @@ fn a_node_that_waits_for_its_vote_is_not_ready() {
     s.until("the learner is ready", |world| world.node(4).is_some_and(|node| node.ready_until().is_some()));
     admit(&mut s, 5);
     // Without a majority the leader cannot commit the promotion, but it still sends heartbeats.
-    let held = [n2, n3].map(|voter| s.hold("the messages of a voter").from(voter));
+    let held = [n2, n3].map(|voter| s.hold("append_ack").from(voter));
     let status = |world: &World| world.node(5).expect("the node runs").status(world.now());
     s.until("the new node has executed the log", |world| status(world).behind_us.is_some());
     assert_eq!(status(&s).unready().as_deref(), Some("it has no vote yet"));

@@ -193,6 +193,7 @@ mod forgetful;
 mod introductions;
 mod leaders;
 mod leases;
+mod lone_writes;
 mod long_messages;
 mod members;
 mod messages;

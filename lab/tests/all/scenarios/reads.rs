@@ -123,20 +123,22 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
         s.client(1).begin_many(24, Get(1));
         assert_eq!(s.client(1).values(24), [10; 24]);
     }
-    let places = s.hold("read_place").to(n2);
+    let places = s.hold("append").to(n2);
     s.client(1).begin_many(24, Get(1));
     s.run_for(Duration::from_millis(2));
     s.kill(n2);
+    s.stop(&places);
     for value in 11..=30 {
         assert_eq!(s.client(0).value(Set(1, value)), value - 1);
     }
-    let appends = s.hold("append").to(n2);
+    let appends = s.hold("append").to(n2).not_from(Party::Raw);
     s.start(n2);
     s.run_for(Duration::from_millis(1));
     let later = s.client(1).begin_many(24, Get(1));
     s.run_for(Duration::from_millis(1));
     s.release(&places);
     s.run_for(Duration::from_micros(200));
+    assert!(s.counters(n2).read_indexes_outdated > 0);
     s.release(&appends);
     let ended = s.client(1).end(48);
     let later: Vec<_> = ended.iter().filter(|done| later.contains(&done.ticket)).collect();

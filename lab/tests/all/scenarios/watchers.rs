@@ -242,6 +242,8 @@ fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
         });
         let outage = watch.lose(1.0);
         watch.publish(50, (LONG / len) as u64, len);
+        // The messages fill the link, which slows the writer down. Its last ones would be no backlog.
+        assert!(watch.world.run_until(100 * MS, |world| world.client(WRITER).outstanding() == 0));
         watch.world.remove_rule(outage);
         watch.event_bytes.set(0);
         // The link needs 260 ms for the backlog.

@@ -93,6 +93,16 @@ pub struct Agenda {
     pub table_growth: u64,
 }
 
+impl Agenda {
+    /// Whether the node must learn of this agenda at once, if it knows the one `before`. A later
+    /// `due` can wait, because the node wakes at the earlier time anyway.
+    pub fn is_urgent_after(&self, before: &Self) -> bool {
+        self.due < before.due
+            || (self.clock, self.has_messages, self.has_timers)
+                != (before.clock, before.has_messages, before.has_timers)
+    }
+}
+
 impl Default for Agenda {
     fn default() -> Self {
         Self {

@@ -269,6 +269,12 @@ impl Consensus {
         messages
     }
 
+    /// Takes back the empty vector of [`Self::take_messages`], before the next step.
+    pub(crate) fn reuse(&mut self, messages: Vec<Message>) {
+        verify!(messages.is_empty() && self.raft.msgs.is_empty(), "no message is sent twice, and none is dropped");
+        self.raft.msgs = messages;
+    }
+
     /// Whether the last step has left entries to store or messages to send.
     pub(crate) fn has_output(&self) -> bool {
         !self.raft.raft_log.unstable_entries().is_empty() || !self.raft.msgs.is_empty()

@@ -174,15 +174,16 @@ impl Membership {
     /// Whether the members accepted by `those` are a quorum: a majority, or both majorities of a
     /// joint membership.
     pub fn is_quorum(&self, those: impl Fn(MemberId) -> bool) -> bool {
-        let majority = |half: &mut dyn Iterator<Item = MemberId>| {
-            let (mut all, mut here) = (0, 0);
-            for id in half {
-                all += 1;
-                here += usize::from(those(id));
-            }
-            here > all / 2
-        };
-        majority(&mut self.incoming()) && majority(&mut self.outgoing())
+        // Each member counts 1 if it is one of `those`, and otherwise -1.
+        let (mut incoming, mut outgoing) = (0, 0);
+        for (id, member) in
+            self.members.iter().filter(|(_, member)| member.role.is_incoming() || member.role.is_outgoing())
+        {
+            let vote = if those(*id) { 1 } else { -1 };
+            incoming += if member.role.is_incoming() { vote } else { 0 };
+            outgoing += if member.role.is_outgoing() { vote } else { 0 };
+        }
+        incoming > 0 && outgoing > 0
     }
 
     /// Whether the member may lead: only if it votes after the present change.
@@ -193,7 +194,12 @@ impl Membership {
     /// Whether there are exactly three voters and no change is in progress. Any two of them are
     /// then a majority (protocol.md §5.6).
     pub fn has_three_voters(&self) -> bool {
-        self.incoming().count() == 3 && !self.is_joint()
+        let voters = self.members.values().try_fold(0, |voters, member| match member.role {
+            MemberRole::Voter => Some(voters + 1),
+            MemberRole::Learner { .. } => Some(voters),
+            MemberRole::Joining | MemberRole::Leaving => None,
+        });
+        voters == Some(3)
     }
 
     /// Whether this identity was a member and no longer is.

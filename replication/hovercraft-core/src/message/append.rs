@@ -4,7 +4,7 @@ use bytes::Bytes;
 use hovercraft_multicast::message::{AppendHead, Reader, Writer};
 
 use super::MessageError;
-use crate::id::{LogIndex, Term};
+use crate::id::{LogIndex, NodeId, Term};
 use crate::log::entry::{ENTRY_LEN, Entry};
 
 /// Entries to append after `prev` (protocol.md §5.4). All entries are of one term. If the term
@@ -26,6 +26,23 @@ pub struct Append {
     pub entries_term: Term,
     /// The entries.
     pub entries: AppendEntries,
+    /// The questions whose read index is the last of the entries. The leader has proposed it after
+    /// they arrived (protocol.md §5.8). There are none with an arm id, and none without entries.
+    pub read_indexes: Vec<ReadIndex>,
+}
+
+/// Length of a [`ReadIndex`] in bytes.
+pub const READ_INDEX_LEN: usize = 2 + 4 + 8;
+
+/// A follower's question for a read index.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReadIndex {
+    /// The follower.
+    pub node: NodeId,
+    /// Random number of its process. A restarted process numbers its questions anew.
+    pub process: u32,
+    /// Number of the question, ascending from 1. The answer also applies to all earlier questions.
+    pub number: u64,
 }
 
 /// The entries of an Append.
@@ -58,7 +75,9 @@ impl Append {
     /// Length of the fields after the envelope, in bytes.
     pub fn encoded_len(&self) -> usize {
         let item_len = |item: &AppendEntry| ENTRY_LEN + 1 + item.body.as_ref().map_or(0, Bytes::len);
-        super::APPEND_LEN + self.entries.0.iter().map(item_len).sum::<usize>()
+        super::APPEND_LEN
+            + self.entries.0.iter().map(item_len).sum::<usize>()
+            + READ_INDEX_LEN * self.read_indexes.len()
     }
 
     pub(super) fn emit(&self, to: &mut Writer) {
@@ -70,8 +89,8 @@ impl Append {
             arm: self.arm,
             entries_term: self.entries_term,
             count: self.entries.0.len() as u32,
+            read_indexes: self.read_indexes.len() as u8,
         };
-        to.reserve(self.encoded_len());
         head.emit(to);
         for item in &self.entries.0 {
             to.bytes(&item.entry.to_bytes());
@@ -83,11 +102,17 @@ impl Append {
                 }
             }
         }
+        for answer in &self.read_indexes {
+            to.u16(answer.node.0);
+            to.u32(answer.process);
+            to.u64(answer.number);
+        }
     }
 
     /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
-    pub(super) fn parse(message: &Bytes, from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let AppendHead { prev, prev_term, commit, persisted, arm, entries_term, count } = AppendHead::parse(from)?;
+    pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
+        let AppendHead { prev, prev_term, commit, persisted, arm, entries_term, count, read_indexes } =
+            AppendHead::parse(from)?;
         let count = count as usize;
         if count > from.remaining() / (ENTRY_LEN + 1) {
             return Err(MessageError::Truncated);
@@ -102,6 +127,11 @@ impl Append {
             }
             entries.push(AppendEntry { entry, body });
         }
-        Ok(Self { prev, prev_term, commit, persisted, arm, entries_term, entries: AppendEntries(entries) })
+        let mut answers = Vec::new();
+        for _ in 0..read_indexes {
+            answers.push(ReadIndex { node: NodeId(from.u16()?), process: from.u32()?, number: from.number()? });
+        }
+        let entries = AppendEntries(entries);
+        Ok(Self { prev, prev_term, commit, persisted, arm, entries_term, entries, read_indexes: answers })
     }
 }

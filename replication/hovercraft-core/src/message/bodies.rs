@@ -131,7 +131,7 @@ impl Bodies {
     }
 
     /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
-    pub(super) fn parse(message: &Bytes, from: &mut Reader<'_>) -> Result<Self, MessageError> {
+    pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let missing = parse_identities(from)?;
         let found_count = count(from, PIECE_HEAD_LEN)?;
         let mut found = Vec::with_capacity(found_count);

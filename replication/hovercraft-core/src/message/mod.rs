@@ -15,17 +15,19 @@ mod located;
 mod repair;
 mod snapshot;
 
+use std::cell::OnceCell;
+
 use bytes::Bytes;
 use r2p2::Instant;
 use r2p2::wire::Packet;
 
-pub use append::{Append, AppendEntries, AppendEntry};
+pub use append::{Append, AppendEntries, AppendEntry, READ_INDEX_LEN, ReadIndex};
 pub use bodies::{Bodies, Fetch, FetchItem, Hint, ITEMS_MAX, PIECE_LEN, Piece};
-use hovercraft_multicast::message::Reader;
 pub use hovercraft_multicast::message::{
     APPEND_LEN, AggCommit, AppendAck, Arm, ArmMember, Armed, ENVELOPE_LEN, Envelope, Figures, MessageError, NUMBER_MAX,
     Reject, VERSION,
 };
+use hovercraft_multicast::message::{Reader, Writer};
 pub use located::Located;
 pub use repair::{Holding, RepairFetch, RepairReply};
 pub use snapshot::{Behind, CHUNKS_MAX, Installed, Receiving, SnapshotChunk, SnapshotFetch, SnapshotMissing};
@@ -34,6 +36,9 @@ use crate::config::Program;
 use crate::id::{LogIndex, Term};
 use crate::membership::Membership;
 use crate::storage::starts::{STARTS_MAX, Start, Starts};
+
+/// Room for most messages after their envelope, in bytes.
+const USUAL_LEN: usize = 80;
 
 /// A message between nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -79,10 +84,6 @@ pub enum Message {
     /// A leader hands over because it is deaf to clients. The value is the number of recent
     /// transfers for that reason, this one included.
     Deaf(u8),
-    /// A node that received direct reads asks the leader after which entry it may execute them.
-    ReadIndex(ReadIndex),
-    /// Answer to a ReadIndex.
-    ReadPlace(ReadPlace),
     /// The receiver needs a snapshot.
     Behind(Behind),
     /// Hash of the sender's replicated state.
@@ -114,6 +115,9 @@ pub enum Message {
 pub struct Heartbeat {
     /// Whether it is a copy for a single follower, which multicast may not reach.
     pub is_copy: bool,
+    /// Whether a follower that has acknowledged entries since the last heartbeat need not answer.
+    /// Never set in a copy.
+    pub is_optional: bool,
     /// The leader's last index. A follower that is behind answers with the index up to which its
     /// log matches.
     pub last: LogIndex,
@@ -163,30 +167,6 @@ pub struct VoteReply {
     pub boot_id: u64,
     /// Process number of that candidate. A durable node keeps its boot id when it restarts.
     pub process: u32,
-}
-
-/// A node that received direct reads asks the leader after which entry it may execute them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ReadIndex {
-    /// Random number of the asking process. A restarted process numbers its questions anew and may
-    /// keep its boot id, so that id is not sufficient here.
-    pub process: u64,
-    /// Number of the question, ascending. The answer also applies to all earlier questions.
-    pub number: u64,
-}
-
-/// The entry after which direct reads may be executed. The leader proposed it after the question
-/// arrived.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ReadPlace {
-    /// The process that asked.
-    pub process: u64,
-    /// Number of the question.
-    pub number: u64,
-    /// Index of the entry.
-    pub index: LogIndex,
-    /// Term of the entry. If another leader's entry is committed at this index, the answer is void.
-    pub term: Term,
 }
 
 /// Request for the current membership.
@@ -282,8 +262,6 @@ impl Message {
             Self::Probe(_) => "probe",
             Self::Probed(_) => "probed",
             Self::Deaf(_) => "deaf",
-            Self::ReadIndex(_) => "read_index",
-            Self::ReadPlace(_) => "read_place",
             Self::Behind(_) => "behind",
             Self::StateHash(_) => "state_hash",
             Self::SnapshotFetch(_) => "snapshot_fetch",
@@ -301,12 +279,24 @@ impl Message {
 
     /// Encodes the message.
     pub fn emit(&self, envelope: &Envelope) -> Vec<u8> {
-        let mut to = envelope.emit(self.kind());
+        self.emit_behind(0, envelope)
+    }
+
+    /// Encodes the message behind so many bytes of room for the header of its packet.
+    pub(crate) fn emit_behind(&self, room: usize, envelope: &Envelope) -> Vec<u8> {
+        // A vector that is exactly full becomes a packet without a second allocation.
+        let len = match self {
+            Self::Append(append) => append.encoded_len(),
+            Self::AppendAck(ack) => ack.encoded_len(),
+            _ => USUAL_LEN,
+        };
+        let mut to = Writer::behind(room, ENVELOPE_LEN + len);
+        envelope.write(self.kind(), &mut to);
         match self {
             Self::Append(append) => append.emit(&mut to),
             Self::AppendAck(ack) => ack.emit(&mut to),
             Self::Heartbeat(heartbeat) => {
-                to.u8(heartbeat.is_copy.into());
+                to.u8(if heartbeat.is_copy { 1 } else { 2 * u8::from(heartbeat.is_optional) });
                 to.u64(heartbeat.last);
                 to.u64(heartbeat.commit);
                 to.u64(heartbeat.time.as_nanos());
@@ -361,15 +351,6 @@ impl Message {
             }
             Self::Deaf(count) => to.u8(*count),
             Self::Probed(padding) => to.u16(*padding),
-            Self::ReadIndex(question) => {
-                to.u64(question.process);
-                to.u64(question.number);
-            }
-            Self::ReadPlace(place) => {
-                for number in [place.process, place.number, place.index, place.term] {
-                    to.u64(number);
-                }
-            }
             Self::Behind(Behind { min: index }) | Self::Receiving(Receiving { index }) => to.u64(*index),
             Self::StateHash(state) => {
                 to.u64(state.index);
@@ -400,7 +381,17 @@ impl Message {
     /// # Errors
     /// See [`MessageError`], which says what is wrong with the bytes.
     pub fn parse(bytes: &Bytes) -> Result<(Envelope, Self), MessageError> {
-        let mut from = Reader::new(bytes);
+        Self::parse_from(&Source { bytes, shared: OnceCell::from(bytes.clone()) })
+    }
+
+    /// Decodes a message in a borrowed datagram. It is copied only if the result contains bodies.
+    #[inline]
+    pub(crate) fn parse_borrowed(bytes: &[u8]) -> Result<(Envelope, Self), MessageError> {
+        Self::parse_from(&Source { bytes, shared: OnceCell::new() })
+    }
+
+    fn parse_from(bytes: &Source<'_>) -> Result<(Envelope, Self), MessageError> {
+        let mut from = Reader::new(bytes.bytes);
         let (envelope, kind) = Envelope::parse(&mut from)?;
         // The raft crate treats term 0 as a local message and skips every check of terms.
         if envelope.term == 0
@@ -425,12 +416,21 @@ impl Message {
         let message = match kind {
             kind::APPEND => Self::Append(Append::parse(bytes, &mut from)?),
             kind::APPEND_ACK => Self::AppendAck(AppendAck::parse(&mut from)?),
-            kind::HEARTBEAT => Self::Heartbeat(Heartbeat {
-                is_copy: from.bool()?,
-                last: from.number()?,
-                commit: from.number()?,
-                time: Instant::from_nanos(from.number()?),
-            }),
+            kind::HEARTBEAT => {
+                let (is_copy, is_optional) = match from.u8()? {
+                    0 => (false, false),
+                    1 => (true, false),
+                    2 => (false, true),
+                    _ => return Err(MessageError::BadValue("flag")),
+                };
+                Self::Heartbeat(Heartbeat {
+                    is_copy,
+                    is_optional,
+                    last: from.number()?,
+                    commit: from.number()?,
+                    time: Instant::from_nanos(from.number()?),
+                })
+            }
             kind::COMMIT_NOTICE => Self::CommitNotice(CommitNotice { commit: from.number()? }),
             kind::VOTE => Self::Vote(Vote {
                 pre: from.bool()?,
@@ -481,13 +481,6 @@ impl Message {
             kind::PROBE => Self::Probe(from.padding()?),
             kind::DEAF => Self::Deaf(from.u8()?),
             kind::PROBED => Self::Probed(from.u16()?),
-            kind::READ_INDEX => Self::ReadIndex(ReadIndex { process: from.u64()?, number: from.number()? }),
-            kind::READ_PLACE => Self::ReadPlace(ReadPlace {
-                process: from.u64()?,
-                number: from.number()?,
-                index: from.number()?,
-                term: from.number()?,
-            }),
             kind::BEHIND => Self::Behind(Behind { min: from.number()? }),
             kind::STATE_HASH => {
                 let (index, replies) = (from.number()?, from.u64()?);
@@ -532,8 +525,6 @@ impl Message {
             Self::Probe(_) => kind::PROBE,
             Self::Probed(_) => kind::PROBED,
             Self::Deaf(_) => kind::DEAF,
-            Self::ReadIndex(_) => kind::READ_INDEX,
-            Self::ReadPlace(_) => kind::READ_PLACE,
             Self::Behind(_) => kind::BEHIND,
             Self::StateHash(_) => kind::STATE_HASH,
             Self::SnapshotFetch(_) => kind::SNAPSHOT_FETCH,
@@ -547,6 +538,21 @@ impl Message {
             Self::Armed(_) => kind::ARMED,
             Self::AggCommit(_) => kind::AGG_COMMIT,
         }
+    }
+}
+
+/// The bytes of a message that is being parsed.
+struct Source<'a> {
+    bytes: &'a [u8],
+    /// The same bytes, once a result shares them.
+    shared: OnceCell<Bytes>,
+}
+
+impl Source<'_> {
+    /// Returns a `part` of the bytes that outlasts them.
+    fn slice_ref(&self, part: &[u8]) -> Bytes {
+        let start = part.as_ptr().addr() - self.bytes.as_ptr().addr();
+        self.shared.get_or_init(|| Bytes::copy_from_slice(self.bytes)).slice(start..start + part.len())
     }
 }
 

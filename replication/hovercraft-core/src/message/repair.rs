@@ -83,7 +83,7 @@ impl RepairReply {
     }
 
     /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
-    pub(super) fn parse(message: &Bytes, from: &mut Reader<'_>) -> Result<Self, MessageError> {
+    pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let fetch = RepairFetch::parse(from)?;
         let holding = match from.u8()? {
             0 => {

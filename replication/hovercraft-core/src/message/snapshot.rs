@@ -1,7 +1,6 @@
 //! Messages for the transfer of snapshots, to nodes that need entries which the leader has removed
 //! (protocol.md §7.4).
 
-use bytes::Bytes;
 use hovercraft_multicast::message::{Reader, Writer};
 
 use super::MessageError;
@@ -98,7 +97,7 @@ impl SnapshotChunk {
     }
 
     /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
-    pub(super) fn parse(message: &Bytes, from: &mut Reader<'_>) -> Result<Self, MessageError> {
+    pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let info = SnapshotInfo::parse(&from.array()?);
         if info.index >= super::NUMBER_MAX || info.term >= super::NUMBER_MAX || info.id == 0 || info.len == 0 {
             return Err(MessageError::BadValue("snapshot"));

@@ -20,7 +20,7 @@ fn a_commit_notice_byte_by_byte() {
     };
     let bytes = Message::CommitNotice(CommitNotice { commit: 0x99 }).emit(&envelope);
     let expected: [u8; ENVELOPE_LEN + 8] = [
-        8, 4, 0, 5, 0, 0, 0, 6, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22, 0x22, 0x33, 0x33,
+        9, 4, 0, 5, 0, 0, 0, 6, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22, 0x22, 0x33, 0x33,
         0x44, 0x44, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 2, 3, 4, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0, 0x99,
     ];
     assert_eq!(bytes, expected);
@@ -44,7 +44,13 @@ fn another_version_is_refused_before_anything_else_is_read() {
 
 #[test]
 fn term_zero_is_refused_because_the_raft_crate_treats_it_as_local() {
-    let message = Message::Heartbeat(Heartbeat { is_copy: false, last: 1, commit: 1, time: Instant::from_nanos(1) });
+    let message = Message::Heartbeat(Heartbeat {
+        is_copy: false,
+        is_optional: false,
+        last: 1,
+        commit: 1,
+        time: Instant::from_nanos(1),
+    });
     let bytes = Bytes::from(message.emit(&Envelope { term: 0, ..envelope() }));
     assert_eq!(Message::parse(&bytes), Err(MessageError::BadValue("term")));
 }
@@ -67,6 +73,7 @@ fn an_append_with_an_index_but_no_term_before_it_is_refused() {
         arm: 0,
         entries_term: 1,
         entries: AppendEntries::default(),
+        read_indexes: Vec::new(),
     };
     let bytes = Bytes::from(Message::Append(append).emit(&envelope()));
     assert_eq!(Message::parse(&bytes), Err(MessageError::BadValue("previous term")));
@@ -186,12 +193,15 @@ fn any_message() -> impl Strategy<Value = Message> {
     let append =
         (1..NUMBER_MAX, 1..1000u64, number(), number(), any::<u64>(), prop::collection::vec(any_append_entry(), 0..5))
             .prop_map(|(prev, prev_term, commit, persisted, arm, entries)| {
+                let answer = |node| ReadIndex { node: NodeId(node), process: commit as u32, number: prev };
+                let answers = if entries.is_empty() { 0 } else { persisted % 3 };
                 Message::Append(Append {
+                    read_indexes: (1..=answers as u16).map(answer).collect(),
                     prev,
                     prev_term,
                     commit,
                     persisted,
-                    arm,
+                    arm: if answers == 0 { arm } else { 0 },
                     entries_term: prev_term + 1,
                     entries: AppendEntries(entries),
                 })
@@ -218,6 +228,8 @@ fn any_message() -> impl Strategy<Value = Message> {
                 of_copy,
                 socket_wait_us: if heartbeat { matched as u32 } else { 0 },
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
+                service_wait_us: if heartbeat { commit as u32 } else { 0 },
+                read_question: if is_direct { commit % 3 } else { 0 },
                 arrived: if heartbeat { applied } else { 0 },
                 reject,
             })
@@ -250,7 +262,13 @@ fn any_message() -> impl Strategy<Value = Message> {
         items,
         bodies,
         (any::<bool>(), number(), number(), number()).prop_map(|(is_copy, last, commit, time)| {
-            Message::Heartbeat(Heartbeat { is_copy, last, commit, time: Instant::from_nanos(time) })
+            Message::Heartbeat(Heartbeat {
+                is_copy,
+                is_optional: !is_copy && last > commit,
+                last,
+                commit,
+                time: Instant::from_nanos(time),
+            })
         }),
         number().prop_map(|commit| Message::CommitNotice(CommitNotice { commit })),
         Just(Message::TimeoutNow),
@@ -302,9 +320,6 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
         chunk,
         fetch,
         missing,
-        (any::<u64>(), number()).prop_map(|(process, number)| Message::ReadIndex(ReadIndex { process, number })),
-        (any::<u64>(), number(), number(), number())
-            .prop_map(|(process, number, index, term)| Message::ReadPlace(ReadPlace { process, number, index, term })),
         number().prop_map(|min| Message::Behind(Behind { min })),
         any::<u64>().prop_map(Message::Locate),
         (0..100u16).prop_map(Message::Probe),

@@ -330,13 +330,18 @@ impl Changes<'_> {
         self.leader?.replicator().successor(self.now, self.raft())
     }
 
+    /// Whether no change of the membership has a next step.
+    pub(super) fn is_idle(&self) -> bool {
+        let membership = self.raft().membership();
+        !membership.is_joint() && !membership.members.values().any(|member| member.role == WANTS_VOTE)
+    }
+
     /// Returns the next step of the change that is under way, or the promotion of a learner that
     /// has caught up.
     #[inline]
     pub(super) fn next_step(&self) -> Option<Change> {
         let membership = self.raft().membership();
-        let is_idle = !membership.is_joint() && !membership.members.values().any(|member| member.role == WANTS_VOTE);
-        if is_idle || self.may_change().is_err() {
+        if self.is_idle() || self.may_change().is_err() {
             return None;
         }
         if let Some(next) = membership.settled() {

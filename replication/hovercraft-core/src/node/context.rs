@@ -1,4 +1,4 @@
-//! What a part of the node borrows while it handles one input.
+//! The context that a part of the node borrows while it handles one input.
 
 use r2p2::Instant;
 

@@ -190,7 +190,7 @@ impl Parts {
         leader.replicate(
             0,
             &self.peers,
-            &Reads::new(&self.config),
+            &mut Reads::new(&self.config),
             &mut Context::new(now, self.replica.raft(), &mut self.out),
         );
         self.sent()
@@ -291,7 +291,16 @@ pub(super) fn blanks(count: usize) -> Vec<AppendEntry> {
 /// An Append of term 1 that commits nothing.
 pub(super) fn append(prev: LogIndex, entries: Vec<AppendEntry>) -> Append {
     let entries = AppendEntries(entries);
-    Append { prev, prev_term: prev.min(1), commit: 0, persisted: 0, arm: 0, entries_term: 1, entries }
+    Append {
+        prev,
+        prev_term: prev.min(1),
+        commit: 0,
+        persisted: 0,
+        arm: 0,
+        entries_term: 1,
+        entries,
+        read_indexes: Vec::new(),
+    }
 }
 
 /// The request of a candidate with an empty log for a vote, or with `pre` for a pre-vote.

@@ -16,7 +16,6 @@ use r2p2::{Digest, Instant};
 use super::bodies::Bodies;
 use super::context::Context;
 use super::execution::Execution;
-use super::load::Load;
 use super::output::Outbox;
 use super::peers::Peers;
 use super::replica::Replica;
@@ -70,6 +69,8 @@ struct InTerm {
     heartbeat_ack_due: bool,
     /// Whether an unanswered heartbeat has come to the group, and not only as a copy.
     heard_group: bool,
+    /// The index that this node could acknowledge when the last heartbeat came.
+    matched_at_heartbeat: LogIndex,
     /// Last index of an Append for catching up that has arrived since the last acknowledgement.
     arrived: LogIndex,
     /// Whether the next batch reports the gaps that have become overdue.
@@ -163,6 +164,11 @@ impl Follower {
         out.counters_mut().appends_received += 1;
         out.counters_mut().peer_messages_ignored_unexpected += u64::from(!is_possible);
         is_possible
+    }
+
+    /// Whether an Append waits for an earlier one or for a body.
+    pub(super) fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
     }
 
     /// Removes and returns a pending Append that may fit the log now.
@@ -416,7 +422,15 @@ impl Follower {
 
 /// The commit index.
 impl Follower {
-    /// Follows a heartbeat of the current leader, which Raft has been given.
+    /// Whether this node answers a heartbeat of its leader. It leaves out an optional one, if it lacks
+    /// nothing and has acknowledged entries since the last one.
+    pub(super) fn must_answer(&mut self, heartbeat: &Heartbeat, raft: &Consensus) -> bool {
+        let matched = raft.verified().min(raft.persisted());
+        let has_acknowledged = std::mem::replace(&mut self.term.matched_at_heartbeat, matched) < matched;
+        !(heartbeat.is_optional && has_acknowledged && raft.verified() >= heartbeat.commit && self.pending.is_empty())
+    }
+
+    /// Follows a heartbeat of the current leader.
     pub(super) fn handle_heartbeat(&mut self, now: Instant, heartbeat: &Heartbeat, replica: &mut Replica) {
         self.term.heard_group |= !heartbeat.is_copy;
         self.take_notice(heartbeat.commit, replica);
@@ -541,7 +555,13 @@ impl Follower {
         if term.unreported > 0 {
             term.unreported_since.get_or_insert(now);
         }
-        term.ack_due |= term.unreported >= self.config.limits.replier_queue_max.min(QUEUE_MIN).div_ceil(4);
+        self.term.ack_due |= self.would_report(std::iter::empty());
+    }
+
+    /// Whether an acknowledgement is due at once when `further` replies have been sent too.
+    pub(super) fn would_report(&self, further: impl Iterator<Item = usize>) -> bool {
+        let enough = self.config.limits.replier_queue_max.min(QUEUE_MIN).div_ceil(4);
+        self.term.unreported + further.take(enough).sum::<usize>() >= enough
     }
 
     /// When sent replies must be reported at the latest.
@@ -557,41 +577,34 @@ impl Follower {
         (term.new_gaps_due, term.all_gaps_due) = (false, false);
     }
 
-    /// Sends the acknowledgement that is due to the leader: one for all datagrams since the last.
-    pub(super) fn acknowledge(
-        &mut self,
-        replica: &Replica,
-        peers: &Peers,
-        execution: &Execution,
-        time: &Timekeeper,
-        load: &Load,
-        cx: &mut Context<'_>,
-    ) {
-        let (now, raft) = (cx.now, cx.raft);
-        let is_report_due = self.report_at().is_some_and(|at| now >= at);
-        let gaps = self.take_gaps(now, raft);
+    /// Returns the gaps to report, if an acknowledgement is due.
+    pub(super) fn take_due(&mut self, peers: &Peers, cx: &Context<'_>) -> Option<Vec<Reject>> {
+        let is_report_due = self.report_at().is_some_and(|at| cx.now >= at);
+        let gaps = self.take_gaps(cx.now, cx.raft);
         if !self.term.ack_due && !is_report_due && gaps.is_empty() {
-            return;
+            return None;
         }
         // An old copy may have stored entries before it was refused, and must not count for them.
-        let Some(leader) = raft.other_leader().filter(|_| peers.old_copy().is_none()) else {
+        if cx.raft.other_leader().is_none() || peers.old_copy().is_some() {
             // The next leader rebuilds the queues of the repliers from its log.
             self.forget_reports();
-            return;
-        };
-        let mut ack = self.make_ack(replica, execution, time, cx);
-        if ack.heartbeat {
-            load.state_waits(&mut ack);
+            return None;
         }
-        self.term.heartbeat_ack_due = false;
-        self.term.heard_group = false;
+        Some(gaps)
+    }
+
+    /// Sends an acknowledgement, and a rejection for each of the `gaps`.
+    pub(super) fn acknowledge(&mut self, ack: AppendAck, gaps: Vec<Reject>, peers: &Peers, cx: &mut Context<'_>) {
+        let Some(leader) = cx.raft.other_leader() else { return };
+        (self.term.heartbeat_ack_due, self.term.heard_group) = (false, false);
         // The answer to a heartbeat always goes to the leader too, because nothing else tells it
         // that this node lives.
-        if !self.acknowledge_folded(&ack, peers, cx) || ack.heartbeat || ack.arrived > 0 {
+        let is_direct = ack.heartbeat || ack.arrived > 0 || ack.read_question != 0;
+        if !self.acknowledge_folded(&ack, is_direct, peers, cx) || is_direct {
             cx.send(leader.node(), &Message::AppendAck(ack));
         }
         for gap in gaps {
-            let ack = AppendAck { heartbeat: false, of_copy: false, reject: Some(gap), ..ack };
+            let ack = AppendAck { heartbeat: false, of_copy: false, read_question: 0, reject: Some(gap), ..ack };
             cx.counters().acks_sent += 1;
             cx.send(leader.node(), &Message::AppendAck(ack));
         }
@@ -652,6 +665,8 @@ impl Follower {
             of_copy: self.term.heartbeat_ack_due && !self.term.heard_group,
             socket_wait_us: 0,
             disk_wait_us: 0,
+            service_wait_us: 0,
+            read_question: 0,
             arrived: std::mem::take(&mut self.term.arrived),
             reject: None,
         }
@@ -659,7 +674,7 @@ impl Follower {
 
     /// Sends an acknowledgement to the aggregator, if the last Append was armed and the leader has
     /// welcomed this process. Returns whether it was sent.
-    fn acknowledge_folded(&mut self, ack: &AppendAck, peers: &Peers, cx: &mut Context<'_>) -> bool {
+    fn acknowledge_folded(&mut self, ack: &AppendAck, is_direct: bool, peers: &Peers, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let arm = self.term.arm;
         let membership = raft.membership();
@@ -671,14 +686,24 @@ impl Follower {
             return false;
         }
         let epoch = membership.epoch;
-        // The answer to a heartbeat goes to the leader. The aggregator gets a copy only if that
-        // tells it something new.
+        // If the leader gets the acknowledgement too, the aggregator gets it only if it is news.
         let contents = (arm, ack.matched, ack.applied);
-        if std::mem::replace(&mut self.term.folded, contents) == contents && ack.heartbeat {
+        if std::mem::replace(&mut self.term.folded, contents) == contents && is_direct {
             return false;
         }
         let tag = peers.ack_tag(self.config.me, arm, ack.matched, raft).unwrap_or(0);
-        let ack = AppendAck { arm, epoch, tag, clock: 0, fingerprint: 0, heartbeat: false, arrived: 0, ..*ack };
+        let ack = AppendAck {
+            arm,
+            epoch,
+            tag,
+            clock: 0,
+            fingerprint: 0,
+            heartbeat: false,
+            of_copy: false,
+            arrived: 0,
+            read_question: 0,
+            ..*ack
+        };
         cx.counters().acks_sent_to_aggregator += 1;
         cx.out.send_to_aggregator(raft.term(), &Message::AppendAck(ack));
         true
@@ -897,8 +922,11 @@ mod tests {
             take(&mut parts, &mut follower, append(0, blanks(1)));
             parts.sent();
             follower.owe_ack();
-            let (time, load) = (Timekeeper::new(&parts.config), Load::new(START, member(1)));
-            follower.acknowledge(&parts.replica, &parts.peers, &parts.execution, &time, &load, context!(parts, START));
+            let (time, cx) = (Timekeeper::new(&parts.config), context!(parts, START));
+            if let Some(gaps) = follower.take_due(&parts.peers, cx) {
+                let ack = follower.make_ack(&parts.replica, &parts.execution, &time, cx);
+                follower.acknowledge(ack, gaps, &parts.peers, cx);
+            }
             assert_eq!(parts.sent().len(), acks);
         }
     }
@@ -918,7 +946,7 @@ mod tests {
             take(&mut parts, &mut follower, append(0, blanks(1)));
             take(&mut parts, &mut follower, append(9, blanks(1)));
             if is_heartbeat {
-                let heartbeat = Heartbeat { is_copy: false, last: 10, commit: 0, time: START };
+                let heartbeat = Heartbeat { is_copy: false, is_optional: false, last: 10, commit: 0, time: START };
                 follower.handle_heartbeat(at(1), &heartbeat, &mut parts.replica);
             } else {
                 follower.take_overdue(at(1), parts.replica.raft());
@@ -973,7 +1001,7 @@ mod tests {
             take(&mut parts, &mut follower, append(prev, blanks(1)));
         }
         let reported = |parts: &mut Parts, follower: &mut Follower| {
-            let heartbeat = Heartbeat { is_copy: false, last: 6, commit: 0, time: START };
+            let heartbeat = Heartbeat { is_copy: false, is_optional: false, last: 6, commit: 0, time: START };
             follower.handle_heartbeat(at(1), &heartbeat, &mut parts.replica);
             follower.take_gaps(at(1), parts.replica.raft()).len()
         };

@@ -1,5 +1,7 @@
 //! Decides whether the group is overloaded, and which resource limits it (protocol.md §9).
 //!
+//! The part also measures the load that each answer states, by which clients spread their reads (§5.8).
+//!
 //! The verdict only informs operators. Clients react to the marks of single requests, and an
 //! overloaded node is as ready as any other.
 //!
@@ -28,6 +30,7 @@ use std::time::Duration;
 
 use r2p2::Instant;
 use r2p2::congestion::TARGET_DELAY;
+use r2p2::wire::Mark;
 
 use super::output::Counters;
 use super::status::Bottleneck;
@@ -63,6 +66,8 @@ const NOTICEABLE: Duration = TARGET_DELAY.checked_div(2).expect("the divisor is 
 const STALL: Duration = Duration::from_millis(125);
 /// Number of periods that are kept, with those of stalls. A longer stall is a failure.
 const PERIODS_MAX: usize = 32;
+/// Number of datagrams over which the stated load is averaged.
+const MARKS_OVER: u32 = 32;
 
 /// The waits of requests and entries on this node, and the evidence of the last periods.
 #[derive(Debug)]
@@ -75,6 +80,12 @@ pub(super) struct Load {
     commit: Stage,
     /// Times entries from the moment when the applier gets them until they are executed.
     service: Stage,
+    /// See [`Self::service_wait`].
+    service_wait: Duration,
+    /// [`MARKS_OVER`] times the moving average of the marks of the waits in the sockets.
+    marks: u32,
+    /// When the last datagram of those was read.
+    read_at: Instant,
     /// Whether the last batch has left requests in the leader's queue.
     is_stalled: bool,
     /// Number of requests that were marked or refused up to the last batch.
@@ -236,6 +247,9 @@ impl Load {
             disk: Stage::default(),
             commit: Stage::default(),
             service: Stage::default(),
+            service_wait: Duration::ZERO,
+            marks: 0,
+            read_at: Instant::FAR_FUTURE,
             is_stalled: false,
             slowed: 0,
             own: Waits::default(),
@@ -245,17 +259,41 @@ impl Load {
         }
     }
 
-    /// Notes that a datagram of a client has waited in its socket for this time.
+    /// Notes that a datagram of a client has waited in its socket until `now`. Without `is_load`, that
+    /// was no sign of a busy node.
     #[inline]
-    pub(super) fn note_socket_wait(&mut self, wait: Duration) {
+    pub(super) fn note_socket_wait(&mut self, now: Instant, wait: Duration, is_load: bool) {
         self.period.socket.add(wait);
         self.period.late += u64::from(wait > TARGET_DELAY);
+        if is_load {
+            // The first datagram of a batch has only waited for this thread to wake up.
+            let is_queued = std::mem::replace(&mut self.read_at, now) == now;
+            let mark = Mark::of(is_queued.then_some(wait)).to_bits();
+            self.marks = self.marks - self.marks / MARKS_OVER + u32::from(mark);
+        }
+    }
+
+    /// The load that this node states to clients: the geometric mean of the last waits in its sockets.
+    /// One long pause of the process hardly changes that.
+    pub(super) fn stated(&self) -> Mark {
+        Mark::from_bits((self.marks / MARKS_OVER) as u8)
+    }
+
+    /// Notes that the applier has executed the entries up to `index` `at` that time.
+    pub(super) fn note_applied(&mut self, at: Instant, index: LogIndex) {
+        self.service.leave(at, index);
+    }
+
+    /// Mean time for which entries have waited for the applier, in the last period that had any.
+    pub(super) fn service_wait(&self) -> Duration {
+        self.service_wait
     }
 
     /// Adds the waits of this node to its answer to a heartbeat.
     pub(super) fn state_waits(&self, ack: &mut AppendAck) {
         let micros = |wait: Duration| u32::try_from(wait.as_micros()).unwrap_or(u32::MAX);
         (ack.socket_wait_us, ack.disk_wait_us) = (micros(self.own.socket), micros(self.own.disk));
+        ack.service_wait_us = micros(self.service_wait);
     }
 
     /// Notes the waits in a follower's answer to a heartbeat.
@@ -300,6 +338,7 @@ impl Load {
         let has_stalled = longest >= STALL.max(period.socket.longest * 2);
         self.own = Waits { socket: period.socket.get(), disk: if has_stalled { longest } else { mean } };
         let (commit, service) = (self.commit.take(now), self.service.take(now));
+        self.service_wait = if service.is_zero() && at.applied == period.applied { self.service_wait } else { service };
         let waits = self.waits(commit, service, raft);
         self.followers.clear();
         let received = counts.received - period.counts.received;
@@ -376,11 +415,17 @@ impl Stage {
     #[inline]
     fn observe(&mut self, now: Instant, entered: LogIndex, left: LogIndex) {
         // Another leader may have removed the entry.
-        if let Some((_, since)) = self.timed.take_if(|(index, _)| entered.min(*index) <= left) {
-            self.waits.add(now.since(since));
-        }
+        self.leave(now, if entered <= left { LogIndex::MAX } else { left });
         if entered > left && self.timed.is_none() {
             self.timed = Some((entered, now));
+        }
+    }
+
+    /// Notes that the entries up to `left` have left the stage.
+    #[inline]
+    fn leave(&mut self, now: Instant, left: LogIndex) {
+        if let Some((_, since)) = self.timed.take_if(|(index, _)| *index <= left) {
+            self.waits.add(now.since(since));
         }
     }
 
@@ -445,7 +490,7 @@ mod tests {
             let (now, applied) = (at(250 * period), if executes { period } else { 0 });
             counters.requests_received += 1000;
             count(period, &mut counters);
-            load.note_socket_wait(socket);
+            load.note_socket_wait(Instant::ZERO, socket, false);
             let progress = Progress { dispatched: applied, applied, pending: Some(0) };
             load.observe(now, progress, parts.replica.raft(), &counters);
             load.overload(now)
@@ -525,7 +570,7 @@ mod tests {
         let stated = |socket| {
             let ((parts, _), mut load) = (Parts::leading(|_| {}), Load::new(START, member(1)));
             [200, 1, 1, 2].into_iter().for_each(|millis| load.disk.waits.add(Duration::from_millis(millis)));
-            load.note_socket_wait(Duration::from_millis(socket));
+            load.note_socket_wait(Instant::ZERO, Duration::from_millis(socket), false);
             let progress = Progress { dispatched: 0, applied: 0, pending: None };
             load.end_period(at(250), progress, Counts::default(), parts.replica.raft());
             load.own.disk.as_millis()

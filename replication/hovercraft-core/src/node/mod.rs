@@ -40,8 +40,9 @@
 //!   [`NodeConfig::durable`] return it.
 //! - [`Output::Apply`] is work for an [`Applier`](crate::applier::Applier), which may run on
 //!   another thread. Entries are reported to [`Node::handle_applied`] and [`Node::handle_agenda`]
-//!   after their answers have been sent. Hashes of the state are reported to
-//!   [`Node::handle_digest`], and snapshots to [`Node::handle_archive`].
+//!   after their answers have been sent, at once if the node [awaits](Node::awaits_applied) them.
+//!   Hashes of the state are reported to [`Node::handle_digest`], and snapshots to
+//!   [`Node::handle_archive`].
 //! - [`Output::Archive`] is work for an [`Archive`](crate::snapshot::Archive) or for the
 //!   [`Journal`], which may be slow and must not block the network. It is reported
 //!   to [`Node::handle_archive`].
@@ -84,6 +85,10 @@
 //! | `load` | whether the group is overloaded, and which resource limits it |
 //! | `output` | outputs for the driver, and the counters |
 //!
+//! A node is *steady* while no change is under way. An input of an operation then causes only the work
+//! of that operation, and the earliest of the other timers is kept. Every other input, and each tick,
+//! makes the node ask all its parts.
+//!
 //! `changes` and `report` only read the parts. Only a handler lets Raft take a step, whose results are
 //! carried out at once (`Parts::step`).
 
@@ -91,6 +96,7 @@ mod bodies;
 mod changes;
 mod clocks;
 mod context;
+mod deadline;
 mod election;
 mod execution;
 #[cfg(test)]
@@ -120,11 +126,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use r2p2::server::Via;
+use r2p2::wire::Mark;
 use r2p2::{Address, Instant};
 
 use self::changes::{Change, Changes};
 use self::context::context;
-use self::handlers::timeouts::Deadline;
+use self::deadline::Deadline;
 use self::handlers::{archive, commands, elections, messages, repairing, replication, timeouts, unreplicated};
 use self::intake::Intake;
 use self::leader::Leader;
@@ -240,9 +247,28 @@ impl Node {
         }
     }
 
-    /// Notes that an input has come `now`. Returns false if the node has stopped, and must ignore it.
+    /// Makes the next [`Self::poll_output`] ask all parts for work and for their timers, also those
+    /// that the last inputs cannot have concerned.
+    ///
+    /// No driver needs this. The simulator proves with it that a steady node forgets nothing. Only
+    /// probes of clients, snapshots, checkpoints, compaction and the refusal of requests that have
+    /// become too old may wait for the next input or tick.
+    pub fn unsettle(&mut self) {
+        self.parts.unsettle();
+    }
+
+    /// Notes that a rare input has come `now`. Returns false if the node has stopped, and must ignore
+    /// it.
     fn takes_input(&mut self, now: Instant) -> bool {
-        (self.parts.now, self.parts.is_unsettled) = (now, true);
+        self.parts.unsettle();
+        self.takes_routine_input(now)
+    }
+
+    /// The same for an input that may belong to an operation. On a steady node, its handler decides
+    /// whether the node has to settle.
+    fn takes_routine_input(&mut self, now: Instant) -> bool {
+        self.parts.now = now;
+        self.parts.is_unsettled |= self.parts.steady.is_none();
         !self.is_stopped()
     }
 
@@ -250,7 +276,7 @@ impl Node {
     fn settle(&mut self, now: Instant) {
         let parts = &mut self.parts;
         parts.now = now;
-        match &mut self.state {
+        let has_become_steady = match &mut self.state {
             State::Running => replication::settle(parts),
             State::Unreplicated => unreplicated::settle(parts),
             State::Repairing(repair) => {
@@ -259,18 +285,29 @@ impl Node {
                 {
                     repairing::finish(parts, *repair);
                 }
+                false
             }
-        }
+        };
         parts.intake.forwarders_mut().flush(&mut parts.out);
+        if has_become_steady && !parts.is_unsettled {
+            self.parts.steady = Some(self.rare_deadline());
+        }
     }
 
     /// The earliest timer of all parts.
     fn deadline(&self) -> Deadline {
-        let deadline = Deadline::NEVER.or(self.parts.intake.server().next_timeout(), "forget incomplete requests");
+        let rare = self.parts.steady.unwrap_or_else(|| self.rare_deadline());
+        let deadline = rare.or(self.parts.intake.server().next_timeout(), "forget incomplete requests");
+        timeouts::next_of_operations(&self.parts, deadline)
+    }
+
+    /// The earliest of the timers that no operation sets.
+    #[inline(never)]
+    fn rare_deadline(&self) -> Deadline {
         match &self.state {
-            State::Running => timeouts::next(&self.parts, deadline),
-            State::Unreplicated => unreplicated::next_timeout(&self.parts, deadline),
-            State::Repairing(repair) => repairing::next_timeout(&self.parts, repair, deadline),
+            State::Running => timeouts::next_rare(&self.parts),
+            State::Unreplicated => unreplicated::next_timeout(&self.parts),
+            State::Repairing(repair) => repairing::next_timeout(&self.parts, repair),
         }
     }
 
@@ -295,13 +332,16 @@ impl Node {
     /// Handles a datagram that has `arrived` in a socket to which clients send requests. Without
     /// that time the node cannot see the queue in its socket.
     pub fn handle_client_packet(&mut self, now: Instant, arrived: Instant, via: Via, from: Address, packet: &[u8]) {
-        if !self.takes_input(now) {
+        if !self.takes_routine_input(now) {
             return;
         }
         if now >= arrived + STALE_AFTER {
             self.parts.follower.note_behind(now);
         }
-        self.parts.load.note_socket_wait(now.since(arrived));
+        self.parts.is_unsettled = true;
+        // The requests for all nodes may have waited for an Append on purpose.
+        let is_load = via == Via::Unicast || self.parts.raft().other_leader().is_none();
+        self.parts.load.note_socket_wait(now, now.since(arrived), is_load);
         self.parts.intake.handle_packet(now, arrived.min(now), via, from, packet);
         let is_for_log = self.take_requests() || Intake::is_part_for_log(packet);
         let is_for_all = via == Via::Group || self.parts.config.unicast;
@@ -336,7 +376,7 @@ impl Node {
 
     /// Handles a datagram that arrived where other nodes and the aggregator send their messages.
     pub fn handle_peer_packet(&mut self, now: Instant, from: Address, packet: &[u8]) {
-        if !self.takes_input(now) {
+        if !self.takes_routine_input(now) {
             return;
         }
         let parts = &mut self.parts;
@@ -344,7 +384,8 @@ impl Node {
             (Received::Member(from, term, message), State::Running) => messages::handle(parts, from, term, message),
             (Received::Aggregator(term, message), State::Running) => messages::handle_aggregator(parts, term, message),
             (Received::Welcome, State::Running) => {
-                parts.follower.commit_early(&mut parts.replica, &parts.peers, &mut parts.out)
+                parts.follower.commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
+                parts.unsettle();
             }
             (Received::Member(from, _, message), State::Repairing(repair)) => {
                 repairing::handle_message(parts, repair, from, message)
@@ -358,8 +399,12 @@ impl Node {
                     parts.election.note_packet(now, member, &mut parts.replica);
                 }
             }
-            (Received::News, _) => parts.advance(),
-            (Received::Nothing | Received::Welcome, _) => {}
+            (Received::News, _) => {
+                parts.unsettle();
+                parts.advance();
+            }
+            (Received::Nothing | Received::Welcome, _) => parts.unsettle(),
+            (Received::Own, _) => {}
         }
     }
 
@@ -419,7 +464,8 @@ impl Node {
     /// Handles the report that the batches up to this number are persisted, as the durability
     /// policy demands; see [`crate::storage`].
     pub fn handle_persisted(&mut self, now: Instant, number: u64) {
-        if self.takes_input(now) {
+        if self.takes_routine_input(now) {
+            self.parts.is_unsettled = true;
             replication::handle_persisted(&mut self.parts, number);
         }
     }
@@ -435,20 +481,38 @@ impl Node {
     /// Handles the report that the applier has executed all entries up to `index`, and has sent the
     /// answers.
     pub fn handle_applied(&mut self, now: Instant, index: LogIndex) {
-        if index <= self.applied() || !self.takes_input(now) {
+        self.handle_applied_at(now, now, index);
+    }
+
+    /// The same for a report that has waited since the time `at`; see [`Self::awaits_applied`].
+    pub fn handle_applied_at(&mut self, now: Instant, at: Instant, index: LogIndex) {
+        if index <= self.applied() || !self.takes_routine_input(now) {
             return;
         }
+        self.parts.load.note_applied(at, index);
         match self.state {
-            State::Running => replication::handle_applied(&mut self.parts, index),
-            State::Unreplicated | State::Repairing(_) => _ = self.parts.execution.handle_applied(now, index),
+            State::Running => replication::handle_applied(&mut self.parts, at, index),
+            State::Unreplicated | State::Repairing(_) => _ = self.parts.execution.handle_applied(at, index),
         }
+    }
+
+    /// Whether the node waits for the applier to execute entries.
+    ///
+    /// Otherwise an applier on another thread need not wake the driver for its progress, unless it
+    /// has a hash, has halted, or its agenda [is urgent](Agenda::is_urgent_after). The driver reports
+    /// that progress before the next input.
+    pub fn awaits_applied(&self) -> bool {
+        self.parts.steady.is_none() || matches!(self.state, State::Running) && replication::awaits_applied(&self.parts)
     }
 
     /// Handles the report of [`Applier::agenda`](crate::applier::Applier::agenda). The driver
     /// passes it together with the applied index.
     pub fn handle_agenda(&mut self, agenda: Agenda) {
         self.parts.snapshots.handle_table_growth(agenda.table_growth);
-        self.parts.is_unsettled |= self.parts.time.set_agenda(agenda);
+        let before = self.parts.time.set_agenda(agenda);
+        if agenda.is_urgent_after(&before) || agenda != before && self.parts.steady.is_none() {
+            self.parts.unsettle();
+        }
     }
 
     /// Handles the applier's report that the service has panicked on an entry, or that its state
@@ -458,7 +522,7 @@ impl Node {
     /// entry is skipped, because the service panics on every replica (protocol.md §7.9).
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
         if self.parts.execution.handle_halted(halt, &mut self.parts.out) {
-            self.parts.is_unsettled = true;
+            self.parts.unsettle();
             if let Some(leader) = &mut self.parts.leader {
                 leader.set_halted(halt.is_some());
             }
@@ -668,6 +732,7 @@ impl Node {
     pub fn handle_role_addresses(&mut self, aggregator: Option<Address>, forwarders: Vec<Address>) {
         self.parts.out.set_aggregator(aggregator);
         self.parts.intake.set_forwarders(forwarders, &mut self.parts.out);
+        self.parts.unsettle();
     }
 
     /// Sets the longest UDP payload that this machine can send to all members without IP fragments,
@@ -782,6 +847,17 @@ impl Node {
     /// The snapshots in the archive, by index, without those that may contain a diverged state.
     pub fn snapshots(&self) -> impl Iterator<Item = SnapshotInfo> {
         self.parts.execution.trusted(self.parts.snapshots.kept())
+    }
+
+    /// Whether only operations have come since this node has found that nothing rare is under way.
+    /// Its role, its members and its addresses are then unchanged.
+    pub fn is_steady(&self) -> bool {
+        self.parts.steady.is_some()
+    }
+
+    /// The load of this node, which the driver [stamps](r2p2::wire::stamp) on its answers.
+    pub fn load(&self) -> Mark {
+        self.parts.load.stated()
     }
 
     /// The counters since the start.

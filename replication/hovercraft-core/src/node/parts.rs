@@ -7,6 +7,7 @@ use r2p2::Instant;
 use super::bodies::Bodies;
 use super::changes::Changes;
 use super::context::context;
+use super::deadline::Deadline;
 use super::election::Election;
 use super::execution::Execution;
 use super::follower::Follower;
@@ -40,6 +41,11 @@ pub(super) struct Parts {
     pub(super) next_tick: Instant,
     /// Whether inputs have come since the node has last settled.
     pub(super) is_unsettled: bool,
+    /// While the node is steady, the earliest of the timers that no operation sets.
+    ///
+    /// A node is *steady* while nothing rare is under way, and only operations have come since it
+    /// has found that out. It then does only the work of operations; see [`Self::unsettle`].
+    pub(super) steady: Option<Deadline>,
     /// False until a damaged storage is repaired.
     is_log_complete: bool,
     pub(super) follower: Follower,
@@ -86,6 +92,7 @@ impl Parts {
             next_tick: now + config.timing.tick,
             // The first output of a durable node is the batch with its start.
             is_unsettled: config.durable || snapshot.is_some(),
+            steady: None,
             is_log_complete,
             follower: Follower::new(config),
             time: Timekeeper::new(config),
@@ -150,6 +157,11 @@ impl Parts {
         self.replica.raft()
     }
 
+    /// Notes an input that may cause rare work, or set any timer. The node then asks all parts.
+    pub(super) fn unsettle(&mut self) {
+        (self.is_unsettled, self.steady) = (true, None);
+    }
+
     /// Lets Raft take a step, and carries out its results.
     pub(super) fn step(&mut self, step: impl FnOnce(&mut Consensus)) {
         verify!(self.is_log_complete, "Raft takes no step with an incomplete log");
@@ -170,7 +182,8 @@ impl Parts {
     /// Stores Raft's new entries, sends its messages, and follows changes of settings, role and
     /// membership.
     pub(super) fn advance(&mut self) {
-        for message in self.replica.store(self.now, &mut self.bodies, &mut self.execution, &mut self.out) {
+        let mut messages = self.replica.store(self.now, &mut self.bodies, &mut self.execution, &mut self.out);
+        for message in messages.drain(..) {
             match (self.replica.translate(message, |id| self.peers.process_of(id), &mut self.out), &mut self.leader) {
                 (Some(Duty::Probe { to, prev }), Some(leader)) => leader.replicator_mut().owe_probe(to, prev),
                 (Some(Duty::Heartbeat), Some(leader)) => leader.replicator_mut().owe_heartbeat(),
@@ -182,6 +195,17 @@ impl Parts {
                 }
                 (Some(Duty::Probe { .. } | Duty::Heartbeat), None) | (None, _) => {}
             }
+        }
+        self.replica.reuse(messages);
+        if self.steady.is_none() || self.replica.has_changed() {
+            self.follow_changes();
+        }
+    }
+
+    /// Follows changes of settings, role and membership.
+    fn follow_changes(&mut self) {
+        if self.steady.is_some() {
+            self.unsettle();
         }
         self.peers.follow_settings(&mut self.replica, &mut self.out);
         self.intake.follow_settings(self.peers.cluster(), self.replica.raft().settings());

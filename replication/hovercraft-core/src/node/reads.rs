@@ -8,6 +8,8 @@
 //! acknowledged before the read lies before it. If another leader had acknowledged writes that this
 //! leader did not know, the entry could not have been committed any more.
 //!
+//! The question rides on an acknowledgement, and its answer on the first Append with that entry.
+//!
 //! Each node has one question in flight, and the leader one entry without contents. Reads that come
 //! in the meantime share the next one. So the cost per read falls with their number. Nothing here
 //! is repeated: if a message is lost, the client sends the read to all nodes after a timeout, and
@@ -28,9 +30,9 @@ use super::status::Queue;
 use crate::applier::Work;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
-use crate::id::{LogIndex, MemberId, Term};
+use crate::id::{LogIndex, NodeId, Term};
 use crate::log::entry::RequestHead;
-use crate::message::{Message, ReadIndex, ReadPlace};
+use crate::message::{Append, ReadIndex};
 
 /// Time after which an unanswered question counts as lost.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(2);
@@ -57,8 +59,10 @@ pub(super) struct Reads {
     bytes: Shares,
     /// Number of the last question.
     number: u64,
-    /// On a leader: the last question of each follower, until it is answered.
-    questions: Vec<(MemberId, ReadIndex)>,
+    /// On a leader: the last question of each follower, until an entry is proposed behind it.
+    questions: Vec<ReadIndex>,
+    /// On a leader: the questions that the next Append answers. It ends with their entry.
+    answers: Vec<ReadIndex>,
     /// On a leader: index of the last entry in this term that was proposed only to be a place.
     proposed: LogIndex,
     /// On a leader: the last place that a follower was given.
@@ -123,6 +127,7 @@ impl Reads {
             bytes: Shares::default(),
             number: 0,
             questions: Vec::new(),
+            answers: Vec::new(),
             proposed: 0,
             given: 0,
         }
@@ -153,37 +158,45 @@ impl Reads {
         });
     }
 
-    /// As a follower: asks the leader for a place, if there are new reads and no question is in
-    /// flight.
-    pub(super) fn request_place(&mut self, cx: &mut Context<'_>) {
-        let is_answered = self.asked.back().is_none_or(|last| cx.now.since(last.since) >= ASK_AGAIN_AFTER);
-        if self.fresh.is_empty() || !is_answered {
-            return;
+    /// As a follower: returns the number of a question for the leader, if there are new reads and no
+    /// question is in flight. Otherwise returns 0.
+    pub(super) fn ask(&mut self, cx: &mut Context<'_>) -> u64 {
+        let is_in_flight = |last: &Asked| cx.now.since(last.since) < ASK_AGAIN_AFTER;
+        if self.fresh.is_empty() || self.asked.back().is_some_and(is_in_flight) || cx.raft.other_leader().is_none() {
+            return 0;
         }
-        let Some(leader) = cx.raft.other_leader() else { return };
         self.number += 1;
-        let (number, fresh) = (self.number, std::mem::take(&mut self.fresh));
-        self.asked.push_back(Asked { question: number, since: cx.now, reads: fresh });
+        self.asked.push_back(Asked { question: self.number, since: cx.now, reads: std::mem::take(&mut self.fresh) });
         cx.counters().read_indexes_requested += 1;
-        let question = ReadIndex { process: self.config.feedback_epoch, number };
-        cx.send(leader.node(), &Message::ReadIndex(question));
+        self.number
     }
 
-    /// As the leader: notes a follower's question. It is answered when the next entry has been
-    /// proposed.
-    pub(super) fn handle_question(&mut self, from: MemberId, question: ReadIndex) {
+    /// As a follower: when [`Self::ask`] will have a question, if nothing else happens.
+    pub(super) fn next_question(&self, now: Instant, raft: &Consensus) -> Option<Instant> {
+        let has_question = !self.fresh.is_empty() && raft.other_leader().is_some();
+        has_question.then(|| self.asked.back().map_or(now, |last| last.since + ASK_AGAIN_AFTER))
+    }
+
+    /// As the leader: notes the question of a follower's process. It is answered when the next entry
+    /// has been proposed.
+    pub(super) fn handle_question(&mut self, node: NodeId, process: u32, number: u64) {
         // The answer to the last question of a process answers all earlier ones too.
-        match self.questions.iter_mut().find(|(asker, _)| *asker == from) {
-            Some((_, last)) if last.process == question.process => last.number = last.number.max(question.number),
-            Some((_, last)) => *last = question,
-            None => self.questions.push((from, question)),
+        match self.questions.iter_mut().find(|last| last.node == node) {
+            Some(last) if last.process == process => last.number = last.number.max(number),
+            Some(last) => *last = ReadIndex { node, process, number },
+            None => self.questions.push(ReadIndex { node, process, number }),
         }
+    }
+
+    /// As the leader: whether reads or questions wait for an entry.
+    pub(super) fn need_entry(&self) -> bool {
+        !self.fresh.is_empty() || !self.questions.is_empty()
     }
 
     /// As the leader: tells whether places can be given. `before` was the last index when the
     /// questions came, so a later entry is needed.
     pub(super) fn need(&self, before: LogIndex, raft: &Consensus) -> PlaceNeed {
-        if self.fresh.is_empty() && self.questions.is_empty() {
+        if !self.need_entry() {
             PlaceNeed::Wait
         } else if raft.log().last() != before {
             PlaceNeed::Ready
@@ -202,32 +215,33 @@ impl Reads {
 
     /// As the leader: gives the last entry of the log as a place to all followers that have asked,
     /// and to its own reads.
-    pub(super) fn assign_places(&mut self, cx: &mut Context<'_>) {
-        let log = cx.raft.log();
-        let index = log.last();
-        let Some(term) = log.term_at(index) else { return };
-        let fresh = std::mem::take(&mut self.fresh);
-        self.place((index, term), fresh);
-        for (asker, ReadIndex { process, number }) in std::mem::take(&mut self.questions) {
-            self.given = index;
-            let place = ReadPlace { process, number, index, term };
-            cx.send(asker.node(), &Message::ReadPlace(place));
+    pub(super) fn assign_places(&mut self, raft: &Consensus) {
+        let (index, fresh) = (raft.log().last(), std::mem::take(&mut self.fresh));
+        self.place((index, raft.term()), fresh);
+        if !self.questions.is_empty() {
+            (self.given, self.answers) = (index, std::mem::take(&mut self.questions));
         }
     }
 
-    /// As a follower: takes the place that the leader has given.
-    pub(super) fn handle_place(&mut self, place: &ReadPlace, out: &mut Outbox) {
+    /// As the leader: removes the answers that belong to the last entry of the log. No later Append
+    /// has them, so a retransmission answers no question.
+    pub(super) fn take_answers(&mut self) -> Vec<ReadIndex> {
+        std::mem::take(&mut self.answers)
+    }
+
+    /// As a follower: removes the answers from an Append, and takes the one to this node.
+    #[inline]
+    pub(super) fn handle_read_indexes(&mut self, append: &mut Append, out: &mut Outbox) {
+        let (me, answers) = (self.config.me.node(), std::mem::take(&mut append.read_indexes));
+        let Some(answer) = answers.iter().find(|answer| answer.node == me) else { return };
         // The answer to a question of an earlier process of this node would be too old for the
         // reads of this process.
-        if place.process != self.config.feedback_epoch {
-            out.counters_mut().peer_messages_ignored_process_ended += 1;
-            return;
+        if answer.process != self.config.process() {
+            return out.counters_mut().read_indexes_outdated += 1;
         }
-        while let Some(asked) = self.asked.front()
-            && asked.question <= place.number
-        {
+        while self.asked.front().is_some_and(|asked| asked.question <= answer.number) {
             let reads = self.asked.pop_front().map_or_else(Vec::new, |asked| asked.reads);
-            self.place((place.index, place.term), reads);
+            self.place((append.last(), append.entries_term), reads);
         }
     }
 
@@ -299,6 +313,7 @@ impl Reads {
         let found = lengths.fold((0, 0), |(count, bytes), len| (count + 1, bytes + len));
         let counted = (self.counts.total(), self.bytes.total());
         invariant!(found == counted, "there are {found:?} direct reads and bytes, but {counted:?} are counted");
+        invariant!(self.answers.is_empty(), "the answers to questions have missed the Append of their entry");
         invariant!(raft.is_leader() || self.questions.is_empty(), "a follower has questions for places");
         Ok(())
     }
@@ -408,29 +423,27 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         let mut reads = Reads::new(&parts.config);
         reads.add(read(0), READS_MAX, usize::MAX);
-        reads.request_place(context!(parts, START));
-        assert!(matches!(parts.sent()[..], [(To::Member(2), Message::ReadIndex(ReadIndex { number: 1, .. }))]));
+        assert_eq!(reads.ask(context!(parts, START)), 1);
         (parts, reads)
     }
 
     #[test]
     fn the_question_of_a_new_process_replaces_that_of_its_predecessor() {
-        let (mut parts, _) = Parts::leading(|_| {});
+        let (parts, _) = Parts::leading(|_| {});
         let mut reads = Reads::new(&parts.config);
-        reads.handle_question(member(2), ReadIndex { process: 1, number: 9 });
-        reads.handle_question(member(2), ReadIndex { process: 2, number: 1 });
-        reads.assign_places(context!(parts, START));
-        assert!(matches!(parts.sent()[..], [(_, Message::ReadPlace(ReadPlace { process: 2, number: 1, .. }))]));
+        reads.handle_question(NodeId(2), 1, 9);
+        reads.handle_question(NodeId(2), 2, 1);
+        reads.assign_places(parts.replica.raft());
+        assert_eq!(reads.take_answers(), [ReadIndex { node: NodeId(2), process: 2, number: 1 }]);
     }
 
     #[test]
     fn a_second_question_waits_until_the_first_counts_as_lost() {
         let (mut parts, mut reads) = asking();
         reads.add(read(0), READS_MAX, usize::MAX);
-        for (millis, questions) in [(1, 0), (2, 1)] {
-            reads.request_place(context!(parts, at(millis)));
-            assert_eq!(parts.sent().len(), questions);
-        }
+        assert_eq!(reads.next_question(START, parts.replica.raft()), Some(at(2)));
+        assert_eq!([1, 2].map(|millis| reads.ask(context!(parts, at(millis)))), [0, 2]);
+        assert_eq!(reads.next_question(START, parts.replica.raft()), None);
     }
 
     #[test]
@@ -438,8 +451,9 @@ mod tests {
         for (behind, term, other_process, executed) in [(2, 1, 0, 1), (1, 1, 0, 0), (2, 2, 0, 0), (2, 1, 1, 0)] {
             let (mut parts, mut reads) = asking();
             parts.extend(blanks(2));
-            let process = parts.config.feedback_epoch + other_process;
-            reads.handle_place(&ReadPlace { process, number: 1, index: 2, term }, &mut parts.out);
+            let answer = ReadIndex { node: NodeId(1), process: parts.config.process() ^ other_process, number: 1 };
+            let mut append = Append { entries_term: term, read_indexes: vec![answer], ..append(0, blanks(2)) };
+            reads.handle_read_indexes(&mut append, &mut parts.out);
             reads.dispatch(behind, context!(parts, START));
             assert_eq!(parts.work().len(), executed, "{behind} {term} {other_process}");
         }
@@ -449,16 +463,14 @@ mod tests {
     fn a_place_is_proposed_after_the_question_and_one_at_a_time() {
         let (mut parts, _) = Parts::leading(|_| {});
         let mut reads = Reads::new(&parts.config);
-        reads.handle_question(member(2), ReadIndex { process: 5, number: 1 });
+        reads.handle_question(NodeId(2), 5, 1);
         assert_eq!(reads.need(1, parts.replica.raft()), PlaceNeed::Entry);
         parts.extend(blanks(1));
         reads.note_proposed(2, &mut parts.out);
         assert_eq!([1, 2].map(|before| reads.need(before, parts.replica.raft())), [PlaceNeed::Ready, PlaceNeed::Wait]);
-        reads.assign_places(context!(parts, START));
-        assert_eq!(
-            parts.sent(),
-            [(To::Member(2), Message::ReadPlace(ReadPlace { process: 5, number: 1, index: 2, term: 1 }))]
-        );
+        reads.assign_places(parts.replica.raft());
+        assert_eq!(reads.take_answers(), [ReadIndex { node: NodeId(2), process: 5, number: 1 }]);
+        assert_eq!(reads.take_answers(), [], "a repeated Append answers no question");
     }
 
     #[test]

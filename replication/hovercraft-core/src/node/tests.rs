@@ -88,7 +88,13 @@ fn requests_from_before_a_restart_are_not_ordered_again_after_a_snapshot() {
     core.receive(
         2,
         2,
-        &Message::Heartbeat(crate::message::Heartbeat { is_copy: false, last: 0, commit: 0, time: Instant::ZERO }),
+        &Message::Heartbeat(crate::message::Heartbeat {
+            is_copy: false,
+            is_optional: false,
+            last: 0,
+            commit: 0,
+            time: Instant::ZERO,
+        }),
     );
     let (info, mut giving) = snapshot(6, 2, 2);
     core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
@@ -136,7 +142,16 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
     // In the meantime the node has caught up by Appends. It learns of both before it settles.
     let item = || AppendEntry { entry: Entry::term_start(), body: None };
     let entries = AppendEntries((0..4).map(|_| item()).collect());
-    let append = Append { prev: 3, prev_term: 1, commit: 0, persisted: 0, arm: 0, entries_term: 2, entries };
+    let append = Append {
+        prev: 3,
+        prev_term: 1,
+        commit: 0,
+        persisted: 0,
+        arm: 0,
+        entries_term: 2,
+        entries,
+        read_indexes: Vec::new(),
+    };
     core.receive(2, 2, &Message::Append(append));
     core.node.handle_archive(core.now, held.remove(0));
     let batches = |core: &mut Core| -> Vec<Persist> {
@@ -346,7 +361,13 @@ impl Core {
         core.receive(
             2,
             term,
-            &Message::Heartbeat(crate::message::Heartbeat { is_copy: false, last: 0, commit: 0, time: Instant::ZERO }),
+            &Message::Heartbeat(crate::message::Heartbeat {
+                is_copy: false,
+                is_optional: false,
+                last: 0,
+                commit: 0,
+                time: Instant::ZERO,
+            }),
         );
         core.outputs();
         core
@@ -372,7 +393,16 @@ impl Core {
         let item = || AppendEntry { entry: Entry::term_start(), body: None };
         let entries = AppendEntries(terms.iter().map(|_| item()).collect());
         let entries_term = terms.first().copied().unwrap_or(prev_term);
-        let append = Append { prev, prev_term, commit: 0, persisted: 0, arm: 0, entries_term, entries };
+        let append = Append {
+            prev,
+            prev_term,
+            commit: 0,
+            persisted: 0,
+            arm: 0,
+            entries_term,
+            entries,
+            read_indexes: Vec::new(),
+        };
         self.receive(from, term, &Message::Append(append));
         self.outputs();
     }

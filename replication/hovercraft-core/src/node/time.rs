@@ -97,6 +97,8 @@ pub(super) struct Timekeeper {
     waiting: Waiting,
     /// When to order the next upkeep entry, if nothing happens before.
     wake: Option<Instant>,
+    /// Whether the time for an upkeep entry has passed, so that `wake` does not cover it.
+    is_overdue: bool,
     /// When to look for clients to probe.
     probe_at: Instant,
     /// Index of the last entry whose messages a failed node may have had to send. When it is
@@ -176,6 +178,7 @@ impl Timekeeper {
             refused_median_s: None,
             waiting: Waiting::default(),
             wake: None,
+            is_overdue: false,
             probe_at: Instant::ZERO,
             probe_all_after: None,
         }
@@ -213,9 +216,14 @@ impl Timekeeper {
         self.probe_all_after = Some(last);
     }
 
-    /// Takes the applier's report of its timers, sessions and clock. Returns whether it is new.
-    pub(super) fn set_agenda(&mut self, agenda: Agenda) -> bool {
-        std::mem::replace(&mut self.agenda, agenda) != agenda
+    /// Takes the applier's report of its timers, sessions and clock. Returns the last one.
+    pub(super) fn set_agenda(&mut self, agenda: Agenda) -> Agenda {
+        std::mem::replace(&mut self.agenda, agenda)
+    }
+
+    /// Whether no upkeep entry and no probe of all clients waits for anything but [`Self::wake_at`].
+    pub(super) fn is_steady(&self) -> bool {
+        !self.is_overdue && self.correction.is_none() && self.probe_all_after.is_none() && self.waiting.since.is_none()
     }
 
     /// When the next upkeep entry is due, if nothing happens before.
@@ -484,15 +492,15 @@ impl Timekeeper {
         let due = self.agenda.due;
         let collected = self.waiting.since.map(|at| at + COLLECT_FOR);
         let expires_in = (due > time && due != Instant::FAR_FUTURE).then(|| now + due.since(time));
-        self.wake = expires_in.into_iter().chain(collected.filter(|at| *at > now)).min();
         let is_collected = collected.is_some_and(|at| at <= now) || self.waiting.updates.len() >= UPDATES_MAX;
         let corrects = self.correction.is_some() && (has_requests || now < self.confirmed_until);
         let log = raft.log();
         // No upkeep entry is needed if the last entry is late enough to fire the timer.
         let fires = due <= time && log.get(log.last()).is_none_or(|record| record.entry.time < due);
-        let records = self.config.durable
-            && execution.halted().is_none()
-            && self.must_record(time.since(log.time_at(log.last())));
+        let records_in = self.records_in(time.since(log.time_at(log.last()))).filter(|_| execution.halted().is_none());
+        let (records, later) = (records_in == Some(Duration::ZERO), [collected, records_in.map(|wait| now + wait)]);
+        self.wake = expires_in.into_iter().chain(later.into_iter().flatten().filter(|at| *at > now)).min();
+        self.is_overdue = due <= time || records;
         (fires || is_collected || corrects || records).then_some(fires || is_collected)
     }
 
@@ -537,10 +545,10 @@ impl Timekeeper {
         Upkeep { clock, goes_back, updates: self.waiting.take(now) }
     }
 
-    /// Whether a durable cluster, whose last entry is `age` old, has to record log time.
-    fn must_record(&self, age: Duration) -> bool {
+    /// Time after which a durable cluster, whose last entry is `age` old, has to record log time.
+    fn records_in(&self, age: Duration) -> Option<Duration> {
         let age_max = if self.agenda.has_timers { UNRECORDED_WITH_TIMERS } else { UNRECORDED_WITH_SESSIONS };
-        self.agenda.due != Instant::FAR_FUTURE && age >= age_max
+        (self.config.durable && self.agenda.due != Instant::FAR_FUTURE).then(|| age_max.saturating_sub(age))
     }
 }
 
@@ -554,6 +562,7 @@ impl Timekeeper {
         if due <= now && execution.dispatched() == execution.applied() {
             self.execute_alone(now, &Upkeep::default(), execution, out);
         }
+        self.is_overdue = due <= now;
         let probes = has_messages.then_some(self.probe_at);
         self.wake = probes.into_iter().chain([due]).filter(|at| *at > now).min();
     }

@@ -297,7 +297,8 @@ impl Fetcher {
         let slowness = self.wanted.get(&piece.0).map_or(1, Wanted::slowness);
         let timeout = self.limits.retry(1).saturating_mul(slowness).max(source.round_trip.timeout());
         for (id, other) in self.questions.range_mut((piece.0, 0)..=(piece.0, u32::MAX)) {
-            let [_, .., _, (_, last)] = other.asked[..] else { continue };
+            // Fewer requests are usual if the nearest node lacks the body, or the round trip is long.
+            let [_, _, _, _, .., (_, last)] = other.asked[..] else { continue };
             other.asked.drain(..other.asked.len() - 2);
             self.again.remove(&other.due);
             self.ticket += 1;

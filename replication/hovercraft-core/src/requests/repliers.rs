@@ -42,6 +42,8 @@ pub enum ReplierChoice {
 #[derive(Debug)]
 pub struct Repliers {
     choice: ReplierChoice,
+    /// The node whose answer would reach the client of an idle group first.
+    first: NodeId,
     /// B: maximum number of entries per replier that it has not reported as applied.
     queue_max: usize,
     /// Maximum number of entries per replier that the speed of the service allows.
@@ -60,7 +62,13 @@ struct Run {
     client: Address,
     node: NodeId,
     len: usize,
+    /// Time after which the next write begins another run.
+    until: Instant,
 }
+
+/// Maximum time between two writes of a run. A later one may follow a timeout that the replier of the
+/// run has caused.
+const RUN_GAP_MAX: Duration = Duration::from_millis(1);
 
 /// Maximum number of operations in a run, so that long replies are spread over all nodes too.
 const RUN_MAX: usize = 8;
@@ -75,6 +83,9 @@ struct Queue {
     /// Sum of their weights.
     weight: usize,
     applied: LogIndex,
+    /// Time until which the only entry of the queue counts as answered; see
+    /// [`Repliers::acknowledged`].
+    answered_until: Instant,
     /// Number of the last choice that selected this node.
     last_chosen: u64,
     window: Window,
@@ -96,6 +107,7 @@ struct Owed {
     operations: u8,
     /// The amount that counts against [`QUEUE_MIN`].
     weight: u8,
+    has_reads: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -114,6 +126,7 @@ impl Queue {
             operations: 0,
             weight: 0,
             applied: 0,
+            answered_until: Instant::ZERO,
             last_chosen: 0,
             window: Window::new(WindowLimits { unit: min, initial: min, min, max: queue_max }),
             bound: min,
@@ -128,6 +141,11 @@ impl Queue {
     fn has_room(&self, operations_max: usize) -> bool {
         let is_within_bound = self.operations < self.bound || self.weight < QUEUE_MIN;
         is_within_bound && self.operations < operations_max || mutated!(QueueUnbounded)
+    }
+
+    /// Number of the operations that the node has probably not answered yet.
+    fn len(&self, now: Instant) -> usize {
+        if now < self.answered_until { 0 } else { self.operations }
     }
 
     fn remove(&mut self, owed: Owed) {
@@ -161,11 +179,18 @@ impl Queue {
 }
 
 impl Repliers {
-    /// Creates empty queues for `nodes`.
-    pub fn new(nodes: impl IntoIterator<Item = NodeId>, choice: ReplierChoice, queue_max: usize, seed: u64) -> Self {
+    /// Creates empty queues for `nodes`. At first the `leader` answers in an idle group.
+    pub fn new(
+        leader: NodeId,
+        nodes: impl IntoIterator<Item = NodeId>,
+        choice: ReplierChoice,
+        queue_max: usize,
+        seed: u64,
+    ) -> Self {
         let queues = nodes.into_iter().map(|node| Queue::new(node, queue_max)).collect();
         Self {
             choice,
+            first: leader,
             queue_max,
             work_max: usize::MAX,
             queues,
@@ -187,10 +212,21 @@ impl Repliers {
         }
     }
 
+    /// The node that answers in an idle group.
+    pub fn first(&self) -> NodeId {
+        self.first
+    }
+
+    /// Sets the node that answers in an idle group.
+    pub fn set_first(&mut self, node: NodeId) {
+        self.first = node;
+    }
+
     /// Chooses the replier of the next entry: the node with the shortest queue, among those that
     /// `eligible` accepts and whose queue has room.
     ///
-    /// Ties go to `leader` if all queues are empty, otherwise to the least recently chosen node.
+    /// Ties go to the [first](Self::first) node if the queues of all eligible nodes are empty, otherwise
+    /// to the least recently chosen node.
     ///
     /// Unless all queues are empty, successive writes of the same `writer` go to the same node.
     /// Their answers then pass through the kernels of both hosts as one buffer. This puts no extra
@@ -198,22 +234,23 @@ impl Repliers {
     /// executes it, so reads are spread one by one.
     pub fn choose(
         &mut self,
-        leader: NodeId,
+        now: Instant,
         writer: Option<Address>,
         eligible: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
         let room = |queue: &Queue| queue.has_room(work_max) && eligible(queue.node);
-        let idle = self.queues.iter().all(|queue| queue.owed.is_empty());
-        let run = self.run.filter(|run| !idle && Some(run.client) == writer && run.len < RUN_MAX);
+        let idle = self.queues.iter().all(|queue| queue.len(now) == 0 || !eligible(queue.node));
+        let run = self.run.filter(|run| !idle && Some(run.client) == writer && run.len < RUN_MAX && now <= run.until);
         let picked = match self.choice {
             ReplierChoice::Jbsq => {
                 match run.and_then(|run| self.queues.iter().position(|queue| queue.node == run.node && room(queue))) {
                     Some(at) => self.queues.get_mut(at),
-                    None => self.queues.iter_mut().filter(|queue| room(queue)).min_by_key(|queue| {
-                        let leader_first = idle && queue.node != leader;
-                        (queue.operations, leader_first, queue.last_chosen)
-                    }),
+                    None => self
+                        .queues
+                        .iter_mut()
+                        .filter(|queue| room(queue))
+                        .min_by_key(|queue| (queue.len(now), idle && queue.node != self.first, queue.last_chosen)),
                 }
             }
             ReplierChoice::Random => {
@@ -229,7 +266,7 @@ impl Repliers {
         self.chosen += 1;
         picked.last_chosen = self.chosen;
         let (node, len) = (picked.node, run.filter(|run| run.node == picked.node).map_or(0, |run| run.len));
-        self.run = writer.map(|client| Run { client, node, len: len + 1 });
+        self.run = writer.map(|client| Run { client, node, len: len + 1, until: now + RUN_GAP_MAX });
         Some(node)
     }
 
@@ -257,7 +294,8 @@ impl Repliers {
             && index > queue.applied
         {
             let weight = operations.min(reads + 1);
-            queue.owed.push_back(Owed { index, operations, weight });
+            queue.owed.push_back(Owed { index, operations, weight, has_reads: reads > 0 });
+            queue.answered_until = Instant::ZERO;
             queue.operations += usize::from(operations);
             queue.weight += usize::from(weight);
             queue.timed.get_or_insert(Timed { index, ordered: None, committed: None });
@@ -298,8 +336,23 @@ impl Repliers {
         }
     }
 
+    /// Records that `node` has acknowledged the log up to `matched`.
+    ///
+    /// A follower that commits by itself executes an entry right after that, and reports it with its
+    /// next acknowledgement. So a single write counts as answered until its report is `due`. Otherwise
+    /// the next write of a lone client would always go to another node.
+    pub fn acknowledged(&mut self, node: NodeId, matched: LogIndex, due: Instant) {
+        let is_first = node == self.first;
+        if let Some(queue) = self.queue(node).filter(|queue| is_first && queue.owed.len() == 1)
+            && queue.owed.front().is_some_and(|owed| owed.index <= matched && !owed.has_reads)
+            && queue.answered_until == Instant::ZERO
+        {
+            queue.answered_until = due;
+        }
+    }
+
     /// Records that `node` has applied everything up to `index`.
-    pub fn applied(&mut self, node: NodeId, index: LogIndex) {
+    pub fn applied(&mut self, now: Instant, node: NodeId, index: LogIndex) {
         if let Some(queue) = self.queue(node) {
             queue.applied = queue.applied.max(index);
             while let Some(&owed) = queue.owed.front().filter(|owed| owed.index <= queue.applied) {
@@ -307,6 +360,7 @@ impl Repliers {
                 queue.remove(owed);
                 queue.reported += usize::from(owed.operations);
             }
+            queue.measure(now, 0);
         }
     }
 
@@ -337,9 +391,9 @@ mod tests {
     #[test]
     fn the_writes_of_a_bundle_count_once_for_the_least_size_of_a_queue() {
         for (reads, queue_max, entries) in [(0, 1024, 32), (7, 1024, 4), (16, 1024, 2), (0, 100, 7)] {
-            let mut repliers = Repliers::new([NodeId(1)], ReplierChoice::Jbsq, queue_max, 0);
+            let mut repliers = Repliers::new(NodeId(1), [NodeId(1)], ReplierChoice::Jbsq, queue_max, 0);
             let announce = |index: &u64| {
-                let chosen = repliers.choose(NodeId(1), None, |_| true);
+                let chosen = repliers.choose(Instant::ZERO, None, |_| true);
                 chosen.map(|node| repliers.announce(node, *index, 16, reads)).is_some()
             };
             assert_eq!((1..).take_while(announce).count(), entries);
@@ -348,9 +402,9 @@ mod tests {
 
     #[test]
     fn a_bundle_counts_with_all_its_operations_in_a_run() {
-        let mut repliers = Repliers::new([1, 2].map(NodeId), ReplierChoice::Jbsq, 32, 0);
+        let mut repliers = Repliers::new(NodeId(1), [1, 2].map(NodeId), ReplierChoice::Jbsq, 32, 0);
         let chosen = [(1, 4), (2, 4), (3, 1)].map(|(index, operations)| {
-            let node = repliers.choose(NodeId(1), Some(Address::NONE), |_| true).unwrap();
+            let node = repliers.choose(Instant::ZERO, Some(Address::NONE), |_| true).unwrap();
             repliers.announce(node, index, operations, operations);
             node.0
         });
@@ -359,19 +413,32 @@ mod tests {
 
     #[test]
     fn behind_a_full_link_the_nodes_take_turns_although_their_queues_differ() {
-        let mut repliers = Repliers::new([1, 2, 3].map(NodeId), ReplierChoice::Jbsq, 2, 0);
+        let mut repliers = Repliers::new(NodeId(1), [1, 2, 3].map(NodeId), ReplierChoice::Jbsq, 2, 0);
         repliers.announce(NodeId(2), 1, 1, 1);
         repliers.announce(NodeId(3), 2, 2, 2);
         assert_eq!([(); 4].map(|()| repliers.choose_in_turn(|_| true).unwrap().0), [1, 2, 1, 2]);
     }
 
     #[test]
-    fn an_idle_group_answers_from_its_leader() {
+    fn an_idle_group_answers_from_its_first_node() {
         let mut repliers = jbsq(4);
+        repliers.set_first(NodeId(2));
         for index in 1..=3 {
-            assert_eq!(repliers.choose(NodeId(2), None, |_| true), Some(NodeId(2)));
+            assert_eq!(repliers.choose(Instant::ZERO, None, |_| true), Some(NodeId(2)));
             repliers.announce(NodeId(2), index, 1, 1);
-            repliers.applied(NodeId(2), index);
+            repliers.applied(Instant::ZERO, NodeId(2), index);
+        }
+    }
+
+    #[test]
+    fn an_acknowledged_write_counts_as_answered_until_its_report_is_due() {
+        let due = Instant::from_nanos(9);
+        for (reads, matched, now, chosen) in [(0, 1, 8, 2), (0, 1, 9, 1), (0, 0, 8, 1), (1, 1, 8, 1)] {
+            let mut repliers = jbsq(4);
+            repliers.set_first(NodeId(2));
+            repliers.announce(NodeId(2), 1, 1, reads);
+            repliers.acknowledged(NodeId(2), matched, due);
+            assert_eq!(repliers.choose(Instant::from_nanos(now), None, |_| true), Some(NodeId(chosen)));
         }
     }
 
@@ -380,7 +447,7 @@ mod tests {
         let mut repliers = jbsq(4);
         let mut counts = [0; 4];
         for index in 1..=12 {
-            let node = repliers.choose(NodeId(1), None, |_| true).unwrap();
+            let node = repliers.choose(Instant::ZERO, None, |_| true).unwrap();
             repliers.announce(node, index, 1, 1);
             counts[usize::from(node.0)] += 1;
         }
@@ -395,7 +462,7 @@ mod tests {
             let writer = (client > 0).then(|| Address::v4([127, 0, 0, 1].into(), client));
             let mut chosen = Vec::new();
             for _ in 0..count {
-                let node = repliers.choose(NodeId(1), writer, |_| true).unwrap();
+                let node = repliers.choose(Instant::ZERO, writer, |_| true).unwrap();
                 index += 1;
                 repliers.announce(node, index, 1, 1);
                 chosen.push(node.0);
@@ -416,16 +483,17 @@ mod tests {
     fn a_run_ends_when_its_node_is_not_eligible_and_when_all_queues_are_empty() {
         let writer = Some(Address::v4([127, 0, 0, 1].into(), 7));
         let mut repliers = jbsq(2);
-        assert_eq!(repliers.choose(NodeId(1), writer, |node| node == NodeId(3)), Some(NodeId(3)));
+        assert_eq!(repliers.choose(Instant::ZERO, writer, |node| node == NodeId(3)), Some(NodeId(3)));
         repliers.announce(NodeId(3), 1, 1, 1);
-        assert_eq!(repliers.choose(NodeId(1), writer, |_| true), Some(NodeId(3)));
+        assert_eq!(repliers.choose(Instant::ZERO, writer, |_| true), Some(NodeId(3)));
         repliers.announce(NodeId(3), 2, 1, 1);
-        assert_eq!(repliers.choose(NodeId(1), writer, |_| true), Some(NodeId(1)), "the queue of n3 is full");
-        repliers.applied(NodeId(3), 2);
+        assert_eq!(repliers.choose(Instant::ZERO, writer, |_| true), Some(NodeId(1)), "the queue of n3 is full");
+        repliers.applied(Instant::ZERO, NodeId(3), 2);
+        repliers.set_first(NodeId(2));
         assert_eq!(
-            repliers.choose(NodeId(2), writer, |_| true),
+            repliers.choose(Instant::ZERO, writer, |_| true),
             Some(NodeId(2)),
-            "an idle group answers from its leader"
+            "an idle group answers from its first node"
         );
     }
 
@@ -434,14 +502,14 @@ mod tests {
         let mut repliers = jbsq(2);
         let only_two = |node| node == NodeId(2);
         for index in [5, 6] {
-            assert_eq!(repliers.choose(NodeId(1), None, only_two), Some(NodeId(2)));
+            assert_eq!(repliers.choose(Instant::ZERO, None, only_two), Some(NodeId(2)));
             repliers.announce(NodeId(2), index, 1, 1);
         }
-        assert_eq!(repliers.choose(NodeId(1), None, only_two), None);
-        repliers.applied(NodeId(2), 4);
-        assert_eq!(repliers.choose(NodeId(1), None, only_two), None);
-        repliers.applied(NodeId(2), 5);
-        assert_eq!(repliers.choose(NodeId(1), None, only_two), Some(NodeId(2)));
+        assert_eq!(repliers.choose(Instant::ZERO, None, only_two), None);
+        repliers.applied(Instant::ZERO, NodeId(2), 4);
+        assert_eq!(repliers.choose(Instant::ZERO, None, only_two), None);
+        repliers.applied(Instant::ZERO, NodeId(2), 5);
+        assert_eq!(repliers.choose(Instant::ZERO, None, only_two), Some(NodeId(2)));
         assert_eq!(repliers.owed(NodeId(2)), 1);
     }
 
@@ -458,10 +526,10 @@ mod tests {
     #[test]
     fn random_uses_every_eligible_node_and_no_other() {
         let nodes = [1, 2, 3].map(NodeId);
-        let mut repliers = Repliers::new(nodes, ReplierChoice::Random, 1000, 7);
+        let mut repliers = Repliers::new(NodeId(1), nodes, ReplierChoice::Random, 1000, 7);
         let mut counts = [0; 4];
         for _ in 0..300 {
-            counts[usize::from(repliers.choose(NodeId(1), None, |node| node != NodeId(3)).unwrap().0)] += 1;
+            counts[usize::from(repliers.choose(Instant::ZERO, None, |node| node != NodeId(3)).unwrap().0)] += 1;
         }
         assert!(counts[1] > 100 && counts[2] > 100, "{counts:?}");
         assert_eq!(counts[3], 0);
@@ -475,8 +543,8 @@ mod tests {
         for millis in 0..9000usize {
             let commit = millis.checked_sub(commit_ms).map_or(0, |then| lasts[then]);
             applied = commit.min(applied + rate);
-            repliers.applied(node, applied);
-            while repliers.choose(node, None, |other| other == node).is_some() {
+            repliers.applied(Instant::ZERO + Duration::from_millis(millis as u64), node, applied);
+            while repliers.choose(Instant::ZERO, None, |other| other == node).is_some() {
                 last += 1;
                 repliers.announce(node, last, 1, 1);
             }
@@ -495,6 +563,6 @@ mod tests {
     }
 
     fn jbsq(queue_max: usize) -> Repliers {
-        Repliers::new([1, 2, 3].map(NodeId), ReplierChoice::Jbsq, queue_max, 1)
+        Repliers::new(NodeId(1), [1, 2, 3].map(NodeId), ReplierChoice::Jbsq, queue_max, 1)
     }
 }

@@ -259,7 +259,7 @@ impl Connection {
         let budget = if self.expects_nothing && self.clock.now() < self.timeout { 0 } else { RECEIVE_BUDGET };
         let taken = self.datapath.receive(SOCKET, budget, &mut self.received)?;
         let more = taken >= RECEIVE_BUDGET;
-        let now = self.clock.now();
+        let now = self.received.read_at().unwrap_or_else(|| self.clock.now());
         for received in self.received.iter() {
             self.core.handle_waiting_datagram(now, received.arrived.unwrap_or(now), received.from, received.bytes);
         }

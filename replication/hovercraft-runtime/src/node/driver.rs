@@ -56,12 +56,9 @@ impl Driver {
             // This way, everything that a process sent is handled before its exit.
             let ended = process.ended_peers();
             let unread = process.receive(!ended.is_empty(), !group.is_leader())?;
-            let began = process.now();
+            let began = process.received_at();
             group.deliver(began, process.client_datagrams(), process.peer_datagrams(), ended);
-            group.advance(began, process)?;
-
-            let now = process.now();
-            group.end_turn(now, process)?;
+            let now = group.advance(began, process)?;
 
             let sleeps = !unread.from_clients && !unread.from_peers && group.may_sleep();
             let deadline = sleeps.then(|| match self.phase {

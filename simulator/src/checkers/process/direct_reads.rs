@@ -1,16 +1,21 @@
 //! A node executes a direct read behind a read index that was asked for after the read had arrived
 //! (protocol.md §5.8). The entry there must be the one that the leader has named.
+//!
+//! The leader must have proposed that entry after the question had arrived. An earlier one gives a
+//! stale answer only if the leader is deposed just then, so the history hardly ever shows it.
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use hovercraft_core::applier::Work;
-use hovercraft_core::message::Message;
-use hovercraft_core::{LogIndex, Node, NodeConfig, Term};
+use hovercraft_core::message::{Envelope, Message};
+use hovercraft_core::{LogIndex, Node, NodeConfig, NodeId, Term};
 use r2p2::Instant;
 
 use super::require;
 use crate::checkers::Result;
 use crate::checkers::recent::Recent;
+use crate::flight::message;
 
 /// Number of questions and of read indexes that are remembered: four windows of entries.
 const KEPT_MAX: usize = 1 << 14;
@@ -18,10 +23,14 @@ const KEPT_MAX: usize = 1 << 14;
 /// The account of one process.
 #[derive(Debug)]
 pub struct DirectReads {
-    /// The number that the questions of this process carry.
-    process: u64,
+    /// The node, and the number of this process.
+    me: (NodeId, u32),
     /// When each question was sent.
     questions: Recent<u64, Instant, KEPT_MAX>,
+    last_asked: Option<Instant>,
+    /// The end of the log when each question of a follower first arrived, by term, node, process and
+    /// number.
+    asked_by: Recent<(Term, NodeId, u32, u64), LogIndex, KEPT_MAX>,
     /// Each read index with its term, and when it was asked for. A leader's own entries count too.
     indexes: VecDeque<(Instant, LogIndex, Term)>,
     /// The last entry that the applier was given.
@@ -31,23 +40,51 @@ pub struct DirectReads {
 impl DirectReads {
     /// Creates the account of a process that has not asked yet.
     pub fn new(config: &NodeConfig) -> Self {
-        Self { process: config.feedback_epoch, questions: Recent::default(), indexes: VecDeque::new(), dispatched: 0 }
+        let (questions, asked_by, indexes) = Default::default();
+        Self { me: (config.me.node(), config.process()), questions, last_asked: None, asked_by, indexes, dispatched: 0 }
     }
 
-    /// Records a message that the node sends.
-    pub fn sends(&mut self, now: Instant, message: &Message) {
-        if let Message::ReadIndex(question) = message {
-            self.questions.get_or_insert_with(question.number, || now);
+    /// Checks a message that the node sends.
+    ///
+    /// # Errors
+    /// It answers a question with an entry that is older than that question.
+    pub fn sends(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) -> Result {
+        match message {
+            Message::AppendAck(ack) if ack.read_question != 0 => {
+                self.last_asked = Some(*self.questions.get_or_insert_with(ack.read_question, || now));
+            }
+            Message::Append(append) => {
+                for of in &append.read_indexes {
+                    let before = self.asked_by.get(&(envelope.term, of.node, of.process, of.number));
+                    let rule = "a read index is an entry that is proposed after its question (protocol.md §5.8)";
+                    require(before.is_some_and(|before| *before < append.last()), node, rule, || {
+                        format!("answers {of:?} with entry {}; the log ended at {before:?} then", append.last())
+                    })?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Records a message for the node that is no Append.
+    pub fn received(&mut self, node: &Node, envelope: &Envelope, message: &Message) {
+        if let Message::AppendAck(ack) = message
+            && ack.read_question != 0
+        {
+            let question = (envelope.term, envelope.from.node(), envelope.process, ack.read_question);
+            self.asked_by.get_or_insert_with(question, || node.consensus().log().last());
         }
     }
 
-    /// Records a message for the node.
-    pub fn received(&mut self, message: &Message) {
-        if let Message::ReadPlace(answer) = message
-            && answer.process == self.process
-            && let Some(&asked) = self.questions.get(&answer.number)
-        {
-            self.proposed(asked, answer.index, answer.term);
+    /// Records the first packet of an Append for the node.
+    pub fn receives_append(&mut self, packet: &Bytes) {
+        let Some(last_asked) = self.last_asked else { return };
+        // An Append of several packets is not read. It may answer any question with any entry.
+        let Some((_, Message::Append(append))) = message(packet) else { return self.proposed(last_asked, 0, 0) };
+        let answer = append.read_indexes.iter().find(|of| (of.node, of.process) == self.me);
+        if let Some(&asked) = answer.and_then(|answer| self.questions.get(&answer.number)) {
+            self.proposed(asked, append.last(), append.entries_term);
         }
     }
 

@@ -14,6 +14,7 @@ pub mod restart;
 pub mod statements;
 pub mod witness;
 
+use bytes::Bytes;
 use hovercraft_core::applier::Work;
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::storage::Stored;
@@ -72,7 +73,6 @@ impl ProcessCheckers {
                 | "vote_reply"
                 | "members_query"
                 | "welcome"
-                | "read_place"
         )
     }
 
@@ -98,7 +98,7 @@ impl ProcessCheckers {
         let may_commit = is_timeless || envelope.term == node.consensus().term();
         let rule = "a message of another term commits nothing (protocol.md §6.6)";
         require(may_commit || node.consensus().commit() == commit, node, rule, || format!("follows {message:?}"))?;
-        self.reads.received(message);
+        self.reads.received(node, envelope, message);
         let is_of_member = envelope.from != node.me() && envelope.from.node() != NodeId::NONE;
         if ignored(node) > before || node.is_stopped() || node.old_copy().is_some() || !is_of_member {
             return Ok(());
@@ -108,6 +108,11 @@ impl ProcessCheckers {
             self.proposals.accepted(now, envelope, message);
         }
         self.witness.accepted(node, envelope, message)
+    }
+
+    /// Records the first packet of an Append for the node.
+    pub fn receives_append(&mut self, packet: &Bytes) {
+        self.reads.receives_append(packet);
     }
 
     /// Records that the batches up to `number` are safe.
@@ -209,7 +214,7 @@ impl ProcessCheckers {
         self.statements.sends(node, to, envelope, message)?;
         stored.map_or(Ok(()), |stored| self.statements.of_disk(node, stored, to, message))?;
         self.time.sends(now, node, envelope, message)?;
-        self.reads.sends(now, message);
+        self.reads.sends(now, node, envelope, message)?;
         self.witness.sends(to, envelope);
         self.restart.sends(node, envelope, message)
     }

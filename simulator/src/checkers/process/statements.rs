@@ -133,7 +133,6 @@ impl Statements {
                 | Message::Heartbeat(_)
                 | Message::CommitNotice(_)
                 | Message::TimeoutNow
-                | Message::ReadPlace(_)
                 | Message::Behind(_)
                 | Message::Arm(_)
         );
@@ -178,7 +177,6 @@ impl Statements {
             }
             Message::VoteReply(reply) => reply.commit == 0 || is_committed(reply.commit, reply.commit_term),
             Message::Installed(installed) => is_committed(installed.index, installed.term),
-            Message::ReadPlace(place) => place.term == term,
             Message::StateHash(hash) => hash.index <= raft.commit(),
             _ => true,
         };

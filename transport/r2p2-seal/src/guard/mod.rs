@@ -54,6 +54,8 @@ pub struct Guard {
     recent: VecDeque<Recent>,
     /// Time of its first request, or of the last challenge.
     unsure_since: Option<WallTime>,
+    /// The last address that a seal has named, with its [`receiver`]. A follower names only its leader.
+    last_receiver: (Address, u32),
     control: VecDeque<Control>,
     counters: GuardCounters,
 }
@@ -111,6 +113,7 @@ impl Guard {
             tokens: Vec::new(),
             recent: VecDeque::new(),
             unsure_since: None,
+            last_receiver: (Address::NONE, receiver(Address::NONE)),
             control: VecDeque::new(),
             counters: GuardCounters::default(),
             config,
@@ -307,13 +310,16 @@ impl Guard {
     }
 
     /// Binds a packet to its receiver, if there is only one.
-    fn addressed(&self, to: Address, shared: bool) -> Options {
+    fn addressed(&mut self, to: Address, shared: bool) -> Options {
         if self.config.frontend == Some(to) {
             Options { flags: FORWARDABLE, ..Options::default() }
         } else if shared || to.ip().is_multicast() || mutated!(ReceiverUnnamed) {
             Options::default()
         } else {
-            Options { receiver: receiver(to), ..Options::default() }
+            if self.last_receiver.0 != to {
+                self.last_receiver = (to, receiver(to));
+            }
+            Options { receiver: self.last_receiver.1, ..Options::default() }
         }
     }
 }

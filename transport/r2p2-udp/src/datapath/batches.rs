@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::ops::Range;
 
 use bytes::Bytes;
+use r2p2::wire::Mark;
 use r2p2::{Address, Instant};
 
 use super::SocketId;
@@ -46,6 +47,8 @@ pub struct ReceiveBatch {
     used: usize,
     datagrams: Vec<Slot>,
     lent: Vec<Box<dyn Buffer>>,
+    /// The clock and the time of day after the last read, if the datapath has needed them itself.
+    read_at: Option<(Instant, u64)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +75,7 @@ impl ReceiveBatch {
             self.give_back();
         }
         self.datagrams.clear();
-        self.used = 0;
+        (self.used, self.read_at) = (0, None);
     }
 
     fn give_back(&mut self) {
@@ -87,6 +90,22 @@ impl ReceiveBatch {
     /// Returns whether there are no datagrams.
     pub fn is_empty(&self) -> bool {
         self.datagrams.is_empty()
+    }
+
+    /// Returns the time at which the last datagrams were read, if the datapath has noted it. That
+    /// saves the caller a look at the clock.
+    pub fn read_at(&self) -> Option<Instant> {
+        self.read_at.map(|(now, _)| now)
+    }
+
+    /// The same in µs since the Unix epoch.
+    pub(crate) fn time_of_day(&self) -> Option<u64> {
+        self.read_at.map(|(_, time_of_day)| time_of_day)
+    }
+
+    #[cfg(target_os = "linux")]
+    pub(crate) fn set_read_at(&mut self, now: Instant, time_of_day: u64) {
+        self.read_at = Some((now, time_of_day));
     }
 
     /// Returns the datagrams in the order in which they were received.
@@ -247,10 +266,12 @@ impl TransmitBatch {
         self.datagrams.drain(..)
     }
 
-    /// Completes the responses among the datagrams, which leave `now`; see [`r2p2::wire::stamp`].
-    pub fn stamp(&mut self, now: Instant) {
+    /// Completes the responses among the datagrams, which leave a server with this `load` `now`; see
+    /// [`r2p2::wire::stamp`].
+    #[doc(hidden)]
+    pub fn stamp(&mut self, now: Instant, load: Mark) {
         for Outgoing { packet, .. } in &mut self.datagrams {
-            *packet = r2p2::wire::stamp(now, std::mem::take(packet));
+            *packet = r2p2::wire::stamp(now, load, std::mem::take(packet));
         }
     }
 

@@ -154,7 +154,7 @@ pub struct SocketId(pub usize);
 /// Reason why [`Datapath::wait`] returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wake {
-    /// At least one socket is readable.
+    /// At least one socket is readable, and no wake-up was consumed.
     Readable,
     /// Another thread used the waker. Sockets may be readable too, which the next `wait` reports.
     Woken,

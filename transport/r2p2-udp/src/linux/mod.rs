@@ -147,6 +147,7 @@ impl Datapath for Linux {
             }
             let (mut received, mut bytes, mut truncated) = (0, 0, 0);
             let (now, time_of_day) = (self.clock.now(), wall_time());
+            batch.set_read_at(now, time_of_day);
             for (i, &sys::Head { from, len, segment, arrived }) in self.heads.iter().enumerate() {
                 let Some(from) = from else {
                     counters.receive_errors.add(1);
@@ -176,9 +177,10 @@ impl Datapath for Linux {
             counters.received_bytes.add(bytes);
             counters.received_buffers.add(self.heads.len());
             counters.datagrams_dropped_too_long.add(truncated);
-            // Preparing a buffer costs time too. One more than needed shows that the socket is
-            // empty.
-            self.places[id.0] = if taken > 1 { sys::RECEIVE_MAX } else { (self.places[id.0] - 1).max(2) };
+            // Preparing a buffer costs time too. One more than needed shows that the socket is empty, so the
+            // number doubles at once and falls slowly.
+            let places = &mut self.places[id.0];
+            *places = (2 * self.heads.len()).max(*places - 1).clamp(2, sys::RECEIVE_MAX);
             if self.heads.len() < count {
                 self.emptied[id.0] = now;
                 break;
@@ -195,8 +197,9 @@ impl Datapath for Linux {
         let start = self.clock.now();
         self.losses.report(start, self.sockets.all().iter().map(|socket| (socket.plain(), socket.counters())));
         let wake = self.wait_until(start, deadline)?;
-        let waited = self.clock.now().since(start);
-        self.spin.learn(waited, wake != Wake::Deadline);
+        if !self.spin.is_paused() {
+            self.spin.learn(self.clock.now().since(start), wake != Wake::Deadline);
+        }
         Ok(wake)
     }
 

@@ -53,15 +53,15 @@ impl<'a> Run<'a> {
         &self.window[self.mask.trailing_zeros() as usize]
     }
 
-    /// Returns whether `next` may be appended to this run, which has `bytes` bytes.
-    fn may_go_on(self, bytes: usize, next: &Outgoing) -> bool {
+    /// Returns whether `next` may be appended to this run.
+    fn may_go_on(self, next: &Outgoing) -> bool {
         let (first, len) = (self.first(), next.packet.len());
         let segment = first.packet.len();
         first.to == next.to
             && (1..=segment).contains(&len)
             // No shorter datagram has ended the run.
-            && bytes == segment * self.len()
-            && bytes + len <= DATAGRAM_MAX
+            && self.window[self.mask.ilog2() as usize].packet.len() == segment
+            && segment * self.len() + len <= DATAGRAM_MAX
     }
 }
 
@@ -69,15 +69,8 @@ impl<'a> Run<'a> {
 /// Datagrams to one receiver keep their order.
 pub(super) struct Runs<'a> {
     window: &'a [Outgoing],
-    runs: [Plan; WINDOW],
+    runs: [Mask; WINDOW],
     len: usize,
-}
-
-#[derive(Clone, Copy, Default)]
-struct Plan {
-    mask: Mask,
-    /// Total length of the datagrams in bytes.
-    bytes: u32,
 }
 
 impl<'a> Runs<'a> {
@@ -86,38 +79,35 @@ impl<'a> Runs<'a> {
     ///
     /// # Panics
     /// If the window has more than [`WINDOW`] datagrams.
+    #[inline]
     pub(super) fn new(window: &'a [Outgoing], mask: Mask, alone: Mask, segment_max: usize) -> Self {
-        let mut runs = Self { window, runs: [Plan::default(); WINDOW], len: 0 };
+        let mut runs = Self { window, runs: [0; WINDOW], len: 0 };
         // Latest run for each hash of a receiver. If two receivers have the same hash, they replace
         // each other's entry, which only leads to more runs.
         let mut latest = [u8::MAX; BUCKETS];
         for (index, datagram) in window.iter().enumerate().filter(|(index, _)| mask >> index & 1 == 1) {
             let latest = &mut latest[bucket(datagram.to)];
-            let joins = runs.get(usize::from(*latest)).is_some_and(|(run, bytes)| {
+            let joins = runs.get(usize::from(*latest)).is_some_and(|run| {
                 (run.mask | 1 << index) & alone == 0
                     && run.first().packet.len() <= segment_max
-                    && run.may_go_on(bytes, datagram)
+                    && run.may_go_on(datagram)
             });
             if !joins {
                 *latest = runs.len as u8;
                 runs.len += 1;
             }
-            let run = &mut runs.runs[usize::from(*latest)];
-            run.mask |= 1 << index;
-            run.bytes += datagram.packet.len() as u32;
+            runs.runs[usize::from(*latest)] |= 1 << index;
         }
         runs
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Run<'a>> {
         let window = self.window;
-        self.runs[..self.len].iter().map(move |plan| Run { window, mask: plan.mask })
+        self.runs[..self.len].iter().map(move |&mask| Run { window, mask })
     }
 
-    /// Returns a run and its length in bytes.
-    fn get(&self, run: usize) -> Option<(Run<'a>, usize)> {
-        let &Plan { mask, bytes } = self.runs[..self.len].get(run)?;
-        Some((Run { window: self.window, mask }, bytes as usize))
+    fn get(&self, run: usize) -> Option<Run<'a>> {
+        Some(Run { window: self.window, mask: *self.runs[..self.len].get(run)? })
     }
 }
 
@@ -133,9 +123,9 @@ fn bucket(to: Address) -> usize {
 /// datagram.
 pub(super) fn cut(len: usize, segment: Option<NonZeroUsize>) -> impl Iterator<Item = Range<usize>> {
     // An empty buffer is one empty datagram.
-    let whole = len.max(1);
-    let segment = segment.map_or(whole, NonZeroUsize::get);
-    (0..whole).step_by(segment).map(move |start| start..len.min(start.saturating_add(segment)))
+    let segment = segment.map_or(len, NonZeroUsize::get);
+    let from = move |start: usize| start..len.min(start.saturating_add(segment));
+    std::iter::successors(Some(from(0)), move |last| (last.end < len).then(|| from(last.end)))
 }
 
 #[cfg(test)]

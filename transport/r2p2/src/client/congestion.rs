@@ -279,7 +279,7 @@ impl Congestion {
             has_requests: claim.is_some_and(|claim| claim.follows),
             copies: BYTE_TIME * (copies * bytes.min(PACKET)) as u32,
         };
-        let delay = timing.map(|timing| arrived.since(sent).saturating_sub(timing.duration()));
+        let delay = timing.map(|timing| arrived.since(sent).saturating_sub(timing.held()));
         let in_network = delay.and_then(|delay| self.observe(now, from, delay, bytes, ahead));
         if in_network.is_some() {
             self.link_queue = Some(now);

@@ -842,7 +842,10 @@ impl Client {
         let is_direct = self.config.direct_reads
             && request.attempts() == 0
             && request.kind() == Kind::Read
-            && !(self.config.orders_lone_reads && is_alone && !self.congestion.sees_overload(now))
+            && (!self.config.orders_lone_reads
+                || !is_alone
+                || self.congestion.sees_overload(now)
+                || self.routing.sees_load(now))
             && self.sessions.may_skip_log(now, request.role(), self.config.session_idle);
         let to = match (part, request.path()) {
             (Part::Round(_), Path::Reader(node)) => routing::Destinations::reader(node),
@@ -1270,7 +1273,7 @@ impl Client {
         let Some(request) = self.requests.find(id) else { return };
         let (role, sent) = (request.role(), request.first_sent());
         // The servers may have held the request since before its latest copy.
-        let is_earlier_copy = answer.timing.is_some_and(|timing| arrived - timing.duration() < request.last_sent());
+        let is_earlier_copy = answer.timing.is_some_and(|timing| arrived - timing.held() < request.last_sent());
         if let Some(round_trip) = request.round_trip(self.downloads.began(id).unwrap_or(now)) {
             self.rtt.sample(round_trip);
         }
@@ -1293,7 +1296,13 @@ impl Client {
         if !role.is_admin() {
             (self.heard, self.refusal) = (now, None);
             self.updates.heard();
-            self.routing.answered(now, from, request, &self.config);
+            self.routing.answered(
+                now,
+                from,
+                answer.timing.map(Timing::load).unwrap_or_default(),
+                request,
+                &self.config,
+            );
             self.paths.heard(from);
             // A copy that was withheld says nothing about the path to the group.
             let has_tried_group = request.attempts() > self.config.unicast_after;

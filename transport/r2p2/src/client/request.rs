@@ -623,10 +623,10 @@ mod tests {
     fn a_long_request_without_a_session_waits_for_one_ack() {
         let (mut request, config, mut packets) = (started(PLAIN, 4000), ClientConfig::default(), Vec::new());
         request.write_copy(
-            (Instant::ZERO, Part::Whole, Path::Full),
-            (None, None),
-            0,
-            (&config, &mut BundleWriter::default()),
+            Instant::ZERO,
+            Transmission { part: Part::Whole, path: Path::Full, session: None, timing: None, cluster: 0 },
+            &config,
+            &mut BundleWriter::default(),
             &mut |packet| packets.push(packet),
         );
         assert_eq!(packets.len(), 1);

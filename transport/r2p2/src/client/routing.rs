@@ -1,11 +1,21 @@
 //! Choice of the destinations for each copy of a request.
 
+use std::time::Duration;
+
 use super::config::{ClientConfig, Route};
 use super::group_loss::GroupLoss;
 use super::outcome::{Kind, Target, Ticket};
 use super::readers::Readers;
 use super::request::{Path, Request, Role};
 use crate::{Address, Instant};
+
+/// Stated load from which the nodes count as busy. A lone client causes none.
+const LOAD_MIN: Duration = Duration::from_micros(32);
+/// Time for which they then count as busy.
+const LOADED_FOR: Duration = Duration::from_secs(1);
+/// Factor with which the load of a node adds to the time for its answer. The reads of all nodes wait
+/// for a busy leader, so their times alone do not tell it from its followers.
+const LOAD_WEIGHT: u32 = 16;
 
 /// The destinations of one copy of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,12 +50,19 @@ pub(super) struct Routing {
     sticky: Option<Address>,
     readers: Readers,
     group_loss: GroupLoss,
+    /// Time until which the nodes count as busy.
+    loaded_until: Instant,
 }
 
 impl Routing {
     /// Creates the state of a new client. `first_reader` selects the node for its first direct reads.
     pub(super) fn new(nodes: &[Address], first_reader: usize) -> Self {
-        Self { sticky: None, readers: Readers::new(nodes, first_reader), group_loss: GroupLoss::new() }
+        Self {
+            sticky: None,
+            readers: Readers::new(nodes, first_reader),
+            group_loss: GroupLoss::new(),
+            loaded_until: Instant::ZERO,
+        }
     }
 
     /// Chooses the destinations of the next copy of `request`. `unreached` are the nodes that
@@ -89,10 +106,26 @@ impl Routing {
         Destinations { target, path, copies, to_each, in_turn }
     }
 
-    /// Records that the node `from` has answered `request`.
-    pub(super) fn answered(&mut self, now: Instant, from: Address, request: &Request, config: &ClientConfig) {
+    /// Whether a node has lately stated so much load that reads should spare the log.
+    pub(super) fn sees_load(&self, now: Instant) -> bool {
+        now < self.loaded_until
+    }
+
+    /// Records that the node `from` has answered `request`, and has stated this `load`.
+    pub(super) fn answered(
+        &mut self,
+        now: Instant,
+        from: Address,
+        load: Duration,
+        request: &Request,
+        config: &ClientConfig,
+    ) {
         if config.direct_reads {
-            let took = (request.path() == Path::Reader(from)).then(|| now.since(request.first_sent()));
+            if load >= LOAD_MIN {
+                self.loaded_until = now + LOADED_FOR;
+            }
+            let took =
+                (request.path() == Path::Reader(from)).then(|| now.since(request.first_sent()) + load * LOAD_WEIGHT);
             self.readers.answered(now, from, took);
         }
         // The node that answers a direct read need not be the leader, so it does not become the
@@ -160,14 +193,14 @@ mod tests {
     const NOW: Instant = Instant::ZERO;
 
     fn write() -> Request {
-        Request::new(NOW, Role::Session { client: 1, seq: 1 }, Kind::Write, 0, std::time::Duration::ZERO, [].into())
+        Request::new(NOW, Role::Session { client: 1, seq: 1 }, Kind::Write, 0, Duration::ZERO, [].into())
     }
 
     #[test]
     fn first_copies_follow_the_latest_answer_until_that_node_is_silent() {
         let config = ClientConfig { nodes: NODES.to_vec(), fan_out: Route::Sticky, ..ClientConfig::default() };
         let (mut routing, mut request) = (Routing::new(&NODES, 0), write());
-        routing.answered(NOW, NODES[1], &write(), &config);
+        routing.answered(NOW, NODES[1], Duration::ZERO, &write(), &config);
         let to = routing.choose(NOW, Ticket(0), &request, false, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Address(NODES[1]), &[][..]));
         request.sent(NOW, to.path, to.to_each);
@@ -177,10 +210,20 @@ mod tests {
     }
 
     #[test]
+    fn a_stated_load_counts_from_its_minimum_and_for_a_while() {
+        let config = ClientConfig { nodes: NODES.to_vec(), direct_reads: true, ..ClientConfig::default() };
+        let mut routing = Routing::new(&NODES, 0);
+        routing.answered(NOW, NODES[1], LOAD_MIN / 2, &write(), &config);
+        assert!(!routing.sees_load(NOW));
+        routing.answered(NOW, NODES[1], LOAD_MIN, &write(), &config);
+        assert!(routing.sees_load(NOW + LOADED_FOR / 2) && !routing.sees_load(NOW + LOADED_FOR));
+    }
+
+    #[test]
     fn first_copies_do_not_follow_an_answer_from_a_stranger() {
         let config = ClientConfig { nodes: NODES.to_vec(), fan_out: Route::Sticky, ..ClientConfig::default() };
         let mut routing = Routing::new(&NODES, 0);
-        routing.answered(NOW, Address::v4(Ipv4Addr::LOCALHOST, 3), &write(), &config);
+        routing.answered(NOW, Address::v4(Ipv4Addr::LOCALHOST, 3), Duration::ZERO, &write(), &config);
         assert_eq!(routing.choose(NOW, Ticket(0), &write(), false, &[], &config).target, Target::Group);
     }
 

@@ -239,13 +239,23 @@ impl Reassembler {
 
     /// Checks a message of one packet, and returns a copy of its body.
     pub(crate) fn pass_through(&self, header: &Header, body: &[u8]) -> Result<Bytes, Reject> {
+        self.check_whole(header, body).map(|()| short::copy(body))
+    }
+
+    /// Checks a message of one packet, for a caller that needs no copy of its body.
+    ///
+    /// # Errors
+    ///
+    /// [`Reject`] if the message is too long, or if its digest does not match.
+    #[inline]
+    pub fn check_whole(&self, header: &Header, body: &[u8]) -> Result<(), Reject> {
         if body.len() > self.limits.message_max && body.len() > self.limits.len_max(header) {
             return Err(Reject::MessageTooLong { len: body.len(), limit: self.limits.len_max(header) });
         }
-        self.check_digest(&header.extensions, body)?;
-        Ok(short::copy(body))
+        self.check_digest(&header.extensions, body)
     }
 
+    #[inline]
     fn check_digest(&self, extensions: &Extensions, body: &[u8]) -> Result<(), Reject> {
         let Some(stated) = extensions.digest else { return Ok(()) };
         let session = extensions.session.map(|session| (session.client, session.seq));

@@ -69,6 +69,7 @@ impl Header {
     /// # Errors
     ///
     /// [`ParseError`] if an extension is malformed, unknown in its value, or repeated.
+    #[inline]
     pub fn parse<T: AsRef<[u8]>>(packet: &Packet<T>) -> Result<Self, ParseError> {
         let with = |extensions| Self {
             kind: packet.kind(),
@@ -79,6 +80,9 @@ impl Header {
             order: packet.order(),
             extensions,
         };
+        if packet.header_len() == HEADER_LEN {
+            return Ok(with(Extensions::default()));
+        }
         let raw = packet.raw_extensions();
         match Extensions::parse_usual(raw.clone()) {
             Some(extensions) => Ok(with(extensions)),
@@ -96,6 +100,7 @@ impl Header {
     /// # Panics
     ///
     /// If `buffer` is shorter than [`header_len`](Self::header_len).
+    #[inline]
     pub fn emit(&self, buffer: &mut [u8]) {
         let len = self.header_len();
         let buffer = &mut buffer[..len];
@@ -106,7 +111,9 @@ impl Header {
         fixed[field::FLAGS] = if self.first { field::FIRST } else { 0 } | if self.last { field::LAST } else { 0 };
         fixed[field::RID].copy_from_slice(&self.rid.to_be_bytes());
         fixed[field::ORDER].copy_from_slice(&self.order.to_be_bytes());
-        self.extensions.emit(extensions);
+        if !extensions.is_empty() {
+            self.extensions.emit(extensions);
+        }
     }
 
     /// Returns whether the client waits for an ACK before it sends the remaining packets

@@ -15,6 +15,16 @@ use crate::Instant;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Mark(u8);
 
+/// The square roots of the powers of two.
+const ROOTS: [u32; 64] = {
+    let (mut roots, mut step) = ([0; 64], 0);
+    while step < roots.len() {
+        roots[step] = (1_u64 << step).isqrt() as u32;
+        step += 1;
+    }
+    roots
+};
+
 impl Mark {
     /// No standing queue.
     pub const NONE: Self = Self(0);
@@ -31,7 +41,7 @@ impl Mark {
     /// Returns the time by which the queue exceeds the target delay, or `None` without a queue.
     #[inline]
     pub fn excess(self) -> Option<Duration> {
-        self.0.checked_sub(1).map(|step| Duration::from_micros((1_u64 << step).isqrt()))
+        self.0.checked_sub(1).map(|step| Duration::from_micros(ROOTS[usize::from(step)].into()))
     }
 
     /// Decodes the lowest 6 bits.
@@ -67,11 +77,15 @@ impl From<Mark> for Pressure {
     }
 }
 
+/// Number of the lowest bits in which a response states how long its request was held.
+const HELD_BITS: u32 = 26;
+const HELD_MAX: u32 = (1 << HELD_BITS) - 1;
+
 /// The timing of an operation, in the first packet of its request and of its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
     /// In a request: the time until the client gives up, in µs. In a response: the time for which
-    /// the server has held the request, from its first packet on, in µs.
+    /// the server has [held](Self::held) the request, and in the highest 6 bits its [load](Self::load).
     pub micros: u32,
     /// In a request: the [`Pressure`] on the client. In a response: the queue that the request has
     /// met in the servers.
@@ -93,10 +107,24 @@ impl Timing {
         Self { micros: micros_of(arrived).wrapping_neg(), mark }
     }
 
-    /// Returns [`micros`](Self::micros) as a duration.
+    /// Returns the time until the client of a request gives up.
     #[inline]
-    pub const fn duration(self) -> Duration {
+    pub const fn left(self) -> Duration {
         Duration::from_micros(self.micros as u64)
+    }
+
+    /// Returns the time for which the server of a response has held the request, from its first packet
+    /// on. More than 67 s count as 67 s.
+    #[inline]
+    pub const fn held(self) -> Duration {
+        Duration::from_micros((self.micros & HELD_MAX) as u64)
+    }
+
+    /// Returns the load of the server of a response: about the time for which datagrams of clients
+    /// have lately waited behind others in its sockets.
+    #[inline]
+    pub fn load(self) -> Duration {
+        Mark::from_bits((self.micros >> HELD_BITS) as u8).excess().unwrap_or_default()
     }
 }
 
@@ -107,17 +135,19 @@ impl fmt::Display for Timing {
     }
 }
 
-/// Completes the [`Timing`] of a response that leaves `now`, and returns any other packet unchanged.
+/// Completes the [`Timing`] of a response that leaves a server with this `load` `now`. Returns any
+/// other packet unchanged.
 ///
 /// A driver calls this once for each packet to a client, as late as possible. The code that writes
 /// a response reads no clock, and cannot know how long the execution and the batch have taken.
 #[inline]
-pub fn stamp(now: Instant, packet: Bytes) -> Bytes {
+pub fn stamp(now: Instant, load: Mark, packet: Bytes) -> Bytes {
     let response = Packet::new_checked(&packet[..]).ok().filter(|view| view.kind() == MessageType::Response);
     let Some(at) = response.and_then(|view| timing_offset(&packet[..view.header_len()])) else { return packet };
     let mut packet = BytesMut::from(packet);
     if let Some(micros) = packet[at..].first_chunk_mut() {
-        *micros = u32::from_be_bytes(*micros).wrapping_add(micros_of(now)).to_be_bytes();
+        let held = u32::from_be_bytes(*micros).wrapping_add(micros_of(now)).min(HELD_MAX);
+        *micros = (u32::from(load.0) << HELD_BITS | held).to_be_bytes();
     }
     packet.freeze()
 }
@@ -151,7 +181,7 @@ mod tests {
         let timing = Some(Timing::of_response(arrived, Mark::NONE));
         let mut stamped = Vec::new();
         write_response(7, Extensions { session, timing, ..Extensions::default() }, &[0xd; 200], 150, &mut |packet| {
-            let packet = stamp(arrived + Duration::from_micros(70), packet);
+            let packet = stamp(arrived + Duration::from_micros(70), Mark::NONE, packet);
             let packet = Packet::new_checked(&packet[..]).unwrap();
             assert!(packet.payload().iter().all(|byte| *byte == 0xd));
             stamped.push(Header::parse(&packet).unwrap().extensions.timing.map(|timing| timing.micros));

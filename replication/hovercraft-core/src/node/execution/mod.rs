@@ -128,6 +128,11 @@ impl Execution {
         last.saturating_sub(self.applied) + self.bundles.surplus()
     }
 
+    /// The number of operations in each entry that this node has yet to answer.
+    pub(super) fn owed(&self) -> impl Iterator<Item = usize> {
+        self.owed.iter().map(|(_, operations)| usize::from(*operations))
+    }
+
     /// Whether the applier has a whole window of operations that it has not executed yet.
     pub(super) fn is_window_full(&self) -> bool {
         self.operations_until(self.dispatched) >= self.config.limits.window_entries_max as u64

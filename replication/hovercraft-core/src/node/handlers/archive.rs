@@ -55,7 +55,7 @@ pub(crate) fn handle(parts: &mut Parts, event: ArchiveEvent) {
         ArchiveEvent::Installed(info) => {
             parts.execution.handle_installed(info.index);
             if info.index > parts.execution.applied() {
-                replication::handle_applied(parts, info.index);
+                replication::handle_applied(parts, now, info.index);
             }
         }
     }

@@ -27,21 +27,21 @@ pub(crate) fn carry_out(parts: &mut Parts, change: Change) -> Result<Option<Memb
                 tracing::info!(node = %parts.config.me.node(), from, to, "service version");
                 parts.out.counters_mut().versions_proposed += 1;
             }
-            parts.is_unsettled = true;
+            parts.unsettle();
         }
         Change::Transfer(to) => {
             hand_over(parts, Some(to));
-            parts.is_unsettled = true;
+            parts.unsettle();
         }
         Change::StepDown(successor) => {
             hand_over(parts, successor);
-            parts.is_unsettled |= successor.is_some();
+            parts.unsettle();
             return Err(CommandError::NotNow);
         }
         Change::Recover(record) => continue_alone(parts, record),
         Change::AcceptTime => {
             parts.time.accept_time(parts.now);
-            parts.is_unsettled = true;
+            parts.unsettle();
         }
         Change::AcceptState => parts.execution.defer_to_leader(),
         Change::Snapshot(enough) => _ = want_snapshot(parts, enough),
@@ -91,7 +91,7 @@ pub(super) fn check_time_of_day(parts: &mut Parts) {
 /// whether one will be taken.
 pub(crate) fn want_snapshot(parts: &mut Parts, enough: LogIndex) -> bool {
     let is_new = parts.snapshots.want(parts.execution.dispatched().min(enough));
-    parts.is_unsettled |= is_new;
+    parts.unsettle();
     is_new
 }
 
@@ -111,5 +111,5 @@ fn continue_alone(parts: &mut Parts, membership: LogRecord) {
     }
     parts.advance();
     parts.step(Consensus::campaign);
-    parts.is_unsettled = true;
+    parts.unsettle();
 }

@@ -24,7 +24,9 @@ pub(crate) fn handle(parts: &mut Parts, from: MemberId, term: Term, message: Mes
 }
 
 /// Handles a message that no write needs.
+#[inline(never)]
 fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) {
+    parts.unsettle();
     let is_present = term == parts.raft().term();
     // Replication has its own signs of life, and a node that takes part in an election neither leads
     // nor follows.
@@ -56,8 +58,6 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
             leader.handle_hint(from, &hint, &mut parts.bodies, cx);
             parts.bodies.fetch(parts.peers.sources(), cx);
         }
-        (Message::ReadIndex(question), Some(_)) => parts.reads.handle_question(from, question),
-        (Message::ReadPlace(place), _) => parts.reads.handle_place(&place, cx.out),
         (Message::Behind(Behind { min }), _) => {
             if parts.follower.handle_behind(from, term, min, &parts.replica, cx) {
                 parts.transfer.catch_up(min, parts.peers.sources(), &parts.execution, cx);
@@ -100,17 +100,21 @@ pub(super) fn handle_transfer(parts: &mut Parts, from: MemberId, message: Messag
 /// Handles a message of the aggregator about `term`.
 pub(crate) fn handle_aggregator(parts: &mut Parts, term: Term, message: Message) {
     match (message, &mut parts.leader) {
-        (Message::AggCommit(commit), _) => replication::handle_agg_commit(parts, term, &commit),
+        (Message::AggCommit(commit), _) => return replication::handle_agg_commit(parts, term, &commit),
         (Message::Armed(armed), Some(leader)) => leader.aggregation_mut().handle_armed(term, armed, context!(parts)),
         (Message::Armed(_), None) => parts.out.counters_mut().aggregator_arms_confirmed_late += 1,
         _ => parts.out.counters_mut().peer_messages_ignored_unexpected += 1,
     }
-    parts.advance();
+    parts.unsettle();
 }
 
 fn handle_heartbeat(parts: &mut Parts, from: MemberId, term: Term, heartbeat: &Heartbeat) {
     if accepts_leader(parts, from, term) {
-        parts.step(|raft| raft.step_heartbeat(from, term));
+        if parts.follower.must_answer(heartbeat, parts.replica.raft()) {
+            parts.step(|raft| raft.step_heartbeat(from, term));
+        } else {
+            parts.replica.excuse_leader();
+        }
         parts.time.follow(parts.now, term, heartbeat.time);
         parts.follower.handle_heartbeat(parts.now, heartbeat, &mut parts.replica);
         parts.execution.note_commit_of_leader(parts.now, heartbeat.commit, parts.replica.raft());

@@ -1,12 +1,12 @@
 //! A node that repairs the damage that it has found at its start (protocol.md §7.5). It neither votes
 //! nor executes, and to clients it is down.
 
-use super::timeouts::Deadline;
 use super::{archive, commands, messages};
 use crate::id::MemberId;
 use crate::message::Message;
 use crate::node::changes::{Change, CommandError};
 use crate::node::context::context;
+use crate::node::deadline::Deadline;
 use crate::node::parts::Parts;
 use crate::node::repair::Repair;
 use crate::snapshot::{ArchiveEvent, Sealed};
@@ -43,9 +43,9 @@ pub(crate) fn handle_archive(parts: &mut Parts, repair: &mut Repair, event: Arch
     }
 }
 
-/// Adds the timers of the repair to `deadline`.
-pub(crate) fn next_timeout(parts: &Parts, repair: &Repair, deadline: Deadline) -> Deadline {
-    deadline
+/// Returns the earliest timer of the repair.
+pub(crate) fn next_timeout(parts: &Parts, repair: &Repair) -> Deadline {
+    Deadline::NEVER
         .or(Some(parts.next_tick), "tick")
         .or(repair.next_due(), "ask again for a damaged entry")
         .or(parts.transfer.next_due(), "ask again for a snapshot")
@@ -64,7 +64,7 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
 
 /// Carries out the one command that ends a repair, and refuses all others.
 pub(crate) fn carry_out(parts: &mut Parts, repair: &mut Repair, change: &Change) -> Result<(), CommandError> {
-    parts.is_unsettled = true;
+    parts.unsettle();
     match change {
         Change::Recover(_) => repair.give_up(&mut parts.replica, &mut parts.out),
         _ => Err(CommandError::Damaged(repair.position())),

@@ -7,7 +7,11 @@
 //! | durable ones | the entry is on disk: [`handle_persisted`] | acknowledges or counts it |
 //! | leader | an acknowledgement: [`handle_ack`] | gives committed entries to the applier, as on all nodes |
 //! | all | the entry is executed: [`handle_applied`] | uses the room that has become free |
+//!
+//! These inputs leave a [steady](Parts::steady) node steady, unless they show something rare. Each of
+//! them says whether it needs a [`settle`] at all.
 
+use r2p2::Instant;
 use r2p2::server::Via;
 use r2p2::wire::Mark;
 
@@ -34,7 +38,12 @@ pub(crate) fn take_requests(parts: &mut Parts) -> bool {
                 handle_request(parts, via, request);
             }
             Incoming::DirectRead(request) => take_direct_read(parts, request),
-            Incoming::SessionUpdate { via, head, body } => parts.time.take_update(via, head, body, context!(parts)),
+            Incoming::SessionUpdate { via, head, body } => {
+                parts.time.take_update(via, head, body, context!(parts));
+                if parts.leader.is_some() {
+                    parts.unsettle();
+                }
+            }
             Incoming::Handshake { from, rid, extensions } if parts.acknowledges_handshakes() => {
                 parts.intake.acknowledge(from, rid, &extensions);
             }
@@ -90,20 +99,16 @@ fn take_direct_read(parts: &mut Parts, request: ClientRequest) {
     parts.reads.take(request, mark, parts.execution.applied(), capacity, &mut parts.out);
 }
 
-/// Acts on all inputs since the last call, as one batch.
-pub(crate) fn settle(parts: &mut Parts) {
+/// Acts on all inputs since the last call, as one batch. Returns whether the node has become steady.
+pub(crate) fn settle(parts: &mut Parts) -> bool {
+    let (is_checked, before) = (parts.steady.is_none(), parts.raft().log().last());
+    if is_checked {
+        do_rare_work(parts);
+    }
     if parts.leader.is_some() {
-        lead(parts);
+        lead(parts, before)
     } else {
-        parts.follower.acknowledge(
-            &parts.replica,
-            &parts.peers,
-            &parts.execution,
-            &parts.time,
-            &parts.load,
-            context!(parts),
-        );
-        parts.reads.request_place(context!(parts));
+        acknowledge(parts)
     }
     let cx = context!(parts);
     if parts.snapshots.permits_execution(&parts.execution, cx.out) {
@@ -115,34 +120,73 @@ pub(crate) fn settle(parts: &mut Parts) {
     parts.replica.persist(&mut parts.snapshots, &parts.execution, &mut parts.out);
     parts.recall.read_if_wished(&mut parts.replica, &mut parts.out);
     parts.observe_load(parts.leader.as_ref().map(Leader::pending));
+    is_checked && is_steady(parts)
 }
 
-/// Proposes and sends everything that has become possible since the last batch of inputs.
-fn lead(parts: &mut Parts) {
-    let (before, applied) = (parts.raft().log().last(), parts.execution.applied());
-    parts.follower.forget_reports();
+/// Does the work of a batch that no operation causes.
+#[inline(never)]
+fn do_rare_work(parts: &mut Parts) {
+    parts.advance();
+    let applied = parts.execution.applied();
     while let Some((head, body)) =
         parts.leader.as_mut().and_then(|leader| leader.take_inherited(applied, &mut parts.out))
     {
         take_request(parts, ClientRequest::at(parts.now, head, body));
     }
-    commands::propose_own_changes(parts);
+    if parts.leader.is_some() {
+        parts.follower.forget_reports();
+        commands::propose_own_changes(parts);
+    }
+    if let Some(leader) = &mut parts.leader {
+        leader.maintain_aggregator(&parts.peers, context!(parts));
+        parts.election.note_first_commit(parts.now, parts.replica.raft());
+    }
+}
+
+/// Whether no operation can cause [rare work](do_rare_work), or set a rare timer, without a sign.
+#[inline(never)]
+fn is_steady(parts: &Parts) -> bool {
+    let (raft, log) = (parts.raft(), parts.raft().log());
+    let is_unchanged = log.settings_since().max(log.membership_since()) <= raft.commit();
+    let is_replayed = parts.execution.is_verified() && parts.execution.applied() + 1 >= log.first();
+    let is_role_steady = match &parts.leader {
+        Some(leader) => {
+            leader.is_steady(raft) && may_order(parts) && parts.time.is_steady() && parts.changes().is_idle()
+        }
+        None => raft.leader().is_some() && !parts.follower.has_pending(),
+    };
+    is_unchanged && is_replayed && is_role_steady && parts.bodies.missing() == 0
+}
+
+/// Proposes and sends everything that has become possible. The log ended at `before` when the last
+/// input came.
+fn lead(parts: &mut Parts, before: LogIndex) {
     order(parts);
     let need = parts.reads.need(before, parts.raft());
     if need == PlaceNeed::Ready || need == PlaceNeed::Entry && propose_place(parts) {
-        parts.reads.assign_places(context!(parts));
+        parts.reads.assign_places(parts.replica.raft());
     }
-    if let Some(leader) = &mut parts.leader {
-        leader.replicate(applied, &parts.peers, &parts.reads, context!(parts));
+    while let Some(leader) = &mut parts.leader {
+        leader.replicate(parts.execution.applied(), &parts.peers, &mut parts.reads, context!(parts));
+        // Ordering and replication adapt the bounds of the queues, so stalled requests may fit now.
+        let sent = parts.raft().log().last();
+        order(parts);
+        if parts.raft().log().last() == sent {
+            return;
+        }
     }
-    parts.election.note_first_commit(parts.now, parts.replica.raft());
+}
+
+fn may_order(parts: &Parts) -> bool {
+    parts.leader.as_ref().is_some_and(|leader| leader.may_order(&parts.replica, &parts.peers))
+        && parts.time.knows_time_of_day()
 }
 
 /// Appends the pending requests to the log, with one proposal per batch.
 fn order(parts: &mut Parts) {
-    loop {
+    while parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0) {
+        let may_order = parts.steady.is_some() || may_order(parts);
         let Some(leader) = &mut parts.leader else { return };
-        let may_order = leader.may_order(&parts.replica, &parts.peers) && parts.time.knows_time_of_day();
         let cx = context!(parts);
         leader.orderer_mut().drop_unorderable(&mut parts.intake, &mut parts.bodies, cx);
         let batch = may_order.then(|| leader.next_batch(&parts.intake, &mut parts.execution, &parts.bodies, cx));
@@ -172,12 +216,17 @@ pub(super) fn propose_place(parts: &mut Parts) -> bool {
 }
 
 /// Handles the Append of the member `from`, who leads `term`.
-pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, append: Append) {
+pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, mut append: Append) {
     if Follower::admits(term, &append, &mut parts.out) && accepts_leader(parts, from, term) {
         parts.follower.note_arrival(&append, parts.replica.raft(), &parts.execution);
+        parts.reads.handle_read_indexes(&mut append, &mut parts.out);
         take_append(parts, from, append);
-        retry_pending_appends(parts);
+        if parts.follower.has_pending() || parts.bodies.missing() > 0 {
+            retry_pending_appends(parts);
+            parts.unsettle();
+        }
     }
+    parts.is_unsettled = true;
 }
 
 /// Follows `from` as the leader of `term`, and returns whether its message may be handled.
@@ -227,6 +276,23 @@ fn take_append(parts: &mut Parts, from: MemberId, append: Append) -> bool {
     true
 }
 
+/// Sends the acknowledgement that is due to the leader: one for all datagrams since the last. A
+/// question for a read index makes one due.
+fn acknowledge(parts: &mut Parts) {
+    let cx = context!(parts);
+    let read_question = parts.reads.ask(cx);
+    if read_question != 0 {
+        parts.follower.owe_ack();
+    }
+    let Some(gaps) = parts.follower.take_due(&parts.peers, cx) else { return };
+    let mut ack =
+        AppendAck { read_question, ..parts.follower.make_ack(&parts.replica, &parts.execution, &parts.time, cx) };
+    if ack.heartbeat {
+        parts.load.state_waits(&mut ack);
+    }
+    parts.follower.acknowledge(ack, gaps, &parts.peers, cx);
+}
+
 /// Handles the report that the batches up to this number are persisted.
 pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
     let (was_term_safe, before) = (parts.replica.is_term_safe(), parts.raft().persisted());
@@ -248,16 +314,20 @@ pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
 /// Lets the leader and Raft count a follower's acknowledgement.
 pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &AppendAck) {
     parts.out.counters_mut().acks_received += 1;
-    let ours = parts.raft().term();
+    let (ours, commit) = (parts.raft().term(), parts.raft().commit());
     if term > ours {
         // This node's term has ended. The numbers in the acknowledgement are about another leader's
         // log.
         return parts.step(|raft| raft.step_ack(from, term, &AppendAck::default()));
     }
     let Some(leader) = parts.leader.as_mut().filter(|_| term == ours) else { return };
+    let in_step = leader.replicator().in_step();
     let Some(counted) = leader.note_ack(from, ack, context!(parts)) else { return };
     if ack.heartbeat {
         parts.load.note_waits(from, ack);
+    }
+    if ack.read_question != 0 {
+        parts.reads.handle_question(from.node(), parts.peers.process_of(from).1, ack.read_question);
     }
     parts.step(|raft| raft.step_ack(from, term, &counted));
     if ack.reject.is_none() {
@@ -266,13 +336,22 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     if ack.heartbeat && parts.raft().peer(from).is_some_and(|(_, is_replicating)| !is_replicating) {
         parts.step(|raft| raft.step_heartbeat_ack(from, term));
     }
-    if let Some(leader) = &mut parts.leader {
-        leader.replicator_mut().follow_up_on_ack(from, ack, context!(parts));
+    let Some(leader) = &mut parts.leader else { return };
+    let is_in_step = leader.replicator_mut().follow_up_on_ack(from, ack, context!(parts));
+    if ack.heartbeat || ack.reject.is_some() || !is_in_step || leader.replicator().in_step() != in_step {
+        parts.unsettle();
     }
+    parts.is_unsettled |= parts.raft().commit() > commit || waits_for_room(parts) || !parts.replica.are_starts_safe();
+}
+
+/// Whether requests or reads wait, perhaps for room in the window or in the queue of a replier.
+fn waits_for_room(parts: &Parts) -> bool {
+    parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0 || parts.reads.need_entry())
 }
 
 /// Counts the figures in an AggCommit as acknowledgements, or as a follower takes it for a notice.
 pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommit) {
+    parts.is_unsettled = true;
     let Some(leader) = &mut parts.leader else {
         return parts.follower.handle_agg_commit(term, commit, &mut parts.replica, &parts.peers, &mut parts.out);
     };
@@ -293,15 +372,22 @@ pub(super) fn handle_agg_commit(parts: &mut Parts, term: Term, commit: &AggCommi
     }
 }
 
+/// Whether the progress of the applier would cause any output now.
+pub(crate) fn awaits_applied(parts: &Parts) -> bool {
+    let is_behind = parts.execution.dispatched() < parts.raft().applicable();
+    is_behind || waits_for_room(parts) || parts.leader.is_none() && parts.follower.would_report(parts.execution.owed())
+}
+
 /// Handles the report that the applier has executed all entries up to `index`, and has sent the
-/// answers.
-pub(crate) fn handle_applied(parts: &mut Parts, index: LogIndex) {
-    let answered = parts.execution.handle_applied(parts.now, index);
+/// answers `at` that time.
+pub(crate) fn handle_applied(parts: &mut Parts, at: Instant, index: LogIndex) {
+    parts.is_unsettled |= awaits_applied(parts);
+    let (now, answered) = (parts.now, parts.execution.handle_applied(at, index));
     parts.replica.applied(index);
-    parts.follower.note_replies(parts.now, answered);
-    if let Some(leader) = &mut parts.leader {
-        leader.handle_applied(index);
+    match &mut parts.leader {
+        Some(leader) => leader.handle_applied(at, index),
+        None => parts.follower.note_replies(at, answered),
     }
-    let held = parts.leader.as_ref().and_then(|leader| leader.replicator().held(parts.now));
+    let held = parts.leader.as_ref().and_then(|leader| leader.replicator().held(now));
     parts.replica.compact(index, parts.snapshots.hold_in_journal(held));
 }

@@ -1,46 +1,38 @@
 //! The timers of a running node, and the work of each tick.
 
-use r2p2::Instant;
-
 use super::archive;
 use super::commands::{check_time_of_day, try_change};
 use super::elections::{hand_over, stand_in_turn, suspect_leader};
 use crate::consensus::Consensus;
 use crate::node::context::context;
+use crate::node::deadline::Deadline;
 use crate::node::election::SuspicionReason;
 use crate::node::leader::Leader;
 use crate::node::parts::Parts;
 
-/// The earliest of some timers, and what is due then.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Deadline(pub(crate) Instant, pub(crate) &'static str);
-
-impl Deadline {
-    /// The deadline without any timer.
-    pub(crate) const NEVER: Self = Self(Instant::FAR_FUTURE, "nothing");
-
-    /// Adds a timer.
-    #[must_use]
-    pub(crate) fn or(self, timer: Option<Instant>, why: &'static str) -> Self {
-        timer.filter(|at| *at < self.0).map_or(self, |at| Self(at, why))
-    }
-}
-
-/// Adds the timers of all parts to `deadline`.
-pub(crate) fn next(parts: &Parts, deadline: Deadline) -> Deadline {
-    let (raft, leader) = (parts.raft(), parts.leader.as_ref());
-    let aggregator_due = parts.out.aggregator().and(leader).and_then(|leader| leader.aggregator_due(raft));
-    deadline
+/// Returns the earliest of the timers that no operation sets.
+pub(crate) fn next_rare(parts: &Parts) -> Deadline {
+    Deadline::NEVER
         .or(parts.intake.forwarders().next_announcement(), "report to gateways or routers")
         .or(parts.time.wake_at(), "fire timers, or keep sessions alive")
         .or(Some(parts.next_tick), "tick")
         .or(parts.election.next_due(), "suspect the leader, or stand for election")
         .or(parts.bodies.next_due(), "ask for missing bodies")
-        .or(parts.follower.next_overdue(raft), "give up on a missing Append")
-        .or(parts.follower.report_at(), "report applied entries")
-        .or(leader.and_then(|leader| leader.replicator().next_repeat()), "repeat an unacknowledged Append")
-        .or(aggregator_due, "arm the aggregator, or continue without it")
+        .or(parts.follower.next_overdue(parts.raft()), "give up on a missing Append")
         .or(parts.transfer.next_due(), "ask again for a snapshot")
+}
+
+/// Adds the timers that operations set and clear to `deadline`.
+pub(crate) fn next_of_operations(parts: &Parts, deadline: Deadline) -> Deadline {
+    let Some(leader) = &parts.leader else {
+        return deadline
+            .or(parts.follower.report_at(), "report applied entries")
+            .or(parts.reads.next_question(parts.now, parts.raft()), "ask for a read index");
+    };
+    let aggregator_due = parts.out.aggregator().and_then(|_| leader.aggregator_due(parts.raft()));
+    deadline
+        .or(leader.replicator().next_repeat(), "repeat an unacknowledged Append")
+        .or(aggregator_due, "arm the aggregator, or continue without it")
 }
 
 /// Tells gateways and routers the members, if that is due.
@@ -127,6 +119,7 @@ fn tick_as_leader(parts: &mut Parts) {
     check_time_of_day(parts);
     let Some(leader) = &mut parts.leader else { return };
     leader.watch_catching_up(now, parts.replica.raft());
+    leader.choose_first_replier(now, parts.load.service_wait(), parts.replica.raft());
     let successor = leader.watch_for_deafness(&mut parts.election, context!(parts));
     hand_over(parts, successor);
     let Some(leader) = &mut parts.leader else { return };

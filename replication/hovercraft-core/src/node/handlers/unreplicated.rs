@@ -1,7 +1,8 @@
 //! A node in mode `unreplicated`. It has no log, and executes requests in the order of their arrival.
 
-use super::timeouts::{self, Deadline};
+use super::timeouts;
 use crate::node::context::context;
+use crate::node::deadline::Deadline;
 use crate::node::intake::{ClientRequest, Incoming};
 use crate::node::parts::Parts;
 
@@ -41,18 +42,22 @@ fn execute(parts: &mut Parts, request: ClientRequest) {
 pub(crate) fn accept_time(parts: &mut Parts) {
     parts.time.accept_time(parts.now);
     parts.time.set_time_alone(parts.now, &mut parts.execution, &mut parts.out);
-    parts.is_unsettled = true;
+    parts.unsettle();
 }
 
-/// Fires the timers that are due.
-pub(crate) fn settle(parts: &mut Parts) {
-    parts.time.keep_up_alone(parts.now, &mut parts.execution, &mut parts.out);
+/// Acts on all inputs since the last call. Returns whether the node has become steady.
+pub(crate) fn settle(parts: &mut Parts) -> bool {
+    let is_checked = parts.steady.is_none();
+    if is_checked {
+        parts.time.keep_up_alone(parts.now, &mut parts.execution, &mut parts.out);
+    }
     parts.observe_load(Some(0));
+    is_checked && parts.time.is_steady()
 }
 
-/// Adds the timers of the node to `deadline`.
-pub(crate) fn next_timeout(parts: &Parts, deadline: Deadline) -> Deadline {
-    deadline
+/// Returns the earliest timer. No operation sets one.
+pub(crate) fn next_timeout(parts: &Parts) -> Deadline {
+    Deadline::NEVER
         .or(parts.intake.forwarders().next_announcement(), "report to gateways or routers")
         .or(parts.time.wake_at(), "fire timers, or keep sessions alive")
 }

@@ -229,7 +229,7 @@ impl Intake {
         let pressure = timing.map(|timing| Pressure::from(timing.mark)).unwrap_or_default();
         cx.counters().requests_over_full_link += u64::from(pressure.in_network);
         cx.counters().requests_held_by_client += u64::from(pressure.in_client);
-        let deadline = timing.map_or(Instant::FAR_FUTURE, |timing| self.arrived + timing.duration());
+        let deadline = timing.map_or(Instant::FAR_FUTURE, |timing| self.arrived + timing.left());
         let arrival = Arrival { began, queued: self.queued, deadline, is_link_full: pressure.in_network };
         if !head.updates_session() && self.is_direct_read(&head, &message) {
             return Some(Incoming::DirectRead(ClientRequest { arrival, head, body: message.body }));

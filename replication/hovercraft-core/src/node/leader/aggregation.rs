@@ -45,6 +45,10 @@ const LENIENT_FOR: Duration = Duration::from_secs(1);
 /// broken.
 const FRUITLESS_MAX: u32 = 3;
 
+/// Number of waits in a row that unarmed Appends may end. The leader then arms again, because among
+/// many reads it would never notice that the aggregator has failed.
+const EXCUSED_MAX: u32 = 4;
+
 /// Time after which the leader tries multicast to the aggregator again. A failed attempt delays one
 /// Append.
 const UNICAST_FOR: Duration = Duration::from_secs(5);
@@ -87,7 +91,11 @@ pub(crate) struct Aggregation {
     /// Consecutive armings with multicast that have ended without any commit index.
     fruitless: u32,
     /// Until when multicast to or from the aggregator counts as broken.
-    unicast_until: Instant,
+    unicast_until: Option<Instant>,
+    /// Until when the group counts as busy, so that single entries pass the aggregator too.
+    busy_until: Instant,
+    /// Number of waits for an AggCommit that an unarmed Append has ended, since the last AggCommit.
+    excused: u32,
 }
 
 /// How late the awaited AggCommit is.
@@ -137,7 +145,9 @@ impl Aggregation {
             figures: BTreeMap::new(),
             unicast: false,
             fruitless: 0,
-            unicast_until: Instant::ZERO,
+            unicast_until: None,
+            busy_until: Instant::ZERO,
+            excused: 0,
         }
     }
 
@@ -162,7 +172,8 @@ impl Aggregation {
         let may_arm = may_arm(cx.raft);
         let (epoch, heard) = (cx.raft.membership().epoch, peers.boot_id_count());
         let timing = self.config.timing;
-        let unicast = self.config.unicast || has_deaf_follower || now < self.unicast_until;
+        self.unicast_until.take_if(|until| now >= *until);
+        let unicast = self.config.unicast || has_deaf_follower || self.unicast_until.is_some();
         let is_off = matches!(self.state, State::Off { .. });
         if !may_arm {
             if !is_off {
@@ -208,7 +219,7 @@ impl Aggregation {
             _ if !may_arm(raft) => None,
             State::Off { ask_at } => Some(ask_at),
             State::Asked { again_at } => Some(again_at),
-            State::Armed { .. } => self.deadline(),
+            State::Armed { .. } => self.deadline().into_iter().chain(self.unicast_until).min(),
         }
     }
 
@@ -251,7 +262,7 @@ impl Aggregation {
         self.state = State::Off { ask_at };
         self.awaited = None;
         self.lateness = Lateness::InTime;
-        self.announced = 0;
+        (self.announced, self.excused) = (0, 0);
         self.figures.clear();
     }
 
@@ -273,17 +284,35 @@ impl Aggregation {
 
 /// Armed Appends and their AggCommits.
 impl Aggregation {
+    /// Returns the arm id with which the new entries up to `last` are sent now, or 0. With `is_direct` the
+    /// followers must acknowledge them to the leader.
+    ///
+    /// The aggregator adds a hop, so an idle group does without it. That is one whose entries have
+    /// each been committed before the next, for as long as a follower counts as fresh.
+    pub(crate) fn arm_for(&mut self, last: LogIndex, is_direct: bool, now: Instant, raft: &Consensus) -> u64 {
+        let Some(arm) = self.arm() else { return 0 };
+        if raft.commit() + 1 < last {
+            self.busy_until = now + self.config.timing.fresh;
+        }
+        if is_direct || now >= self.busy_until {
+            // These acknowledgements cover the earlier entries too, and the aggregator may get none.
+            self.excused += u32::from(self.awaited.take().is_some());
+            self.lateness = Lateness::InTime;
+            if self.excused >= EXCUSED_MAX {
+                self.disarm(now);
+            }
+            return 0;
+        }
+        self.sent(now, last, raft.persisted());
+        arm
+    }
+
     /// Notes that new entries up to `last` were sent with the arm id, and with them the persisted
     /// index of this node.
-    pub(crate) fn sent(&mut self, now: Instant, last: LogIndex, persisted: LogIndex) {
+    fn sent(&mut self, now: Instant, last: LogIndex, persisted: LogIndex) {
         self.sent = last;
         self.persisted_told = persisted;
         self.awaited.get_or_insert((last, now));
-    }
-
-    /// Whether an armed Append still waits for its AggCommit.
-    pub(crate) fn awaits(&self) -> bool {
-        self.awaited.is_some()
     }
 
     /// The commit index that the aggregator has announced to all nodes under this arm id.
@@ -322,6 +351,7 @@ impl Aggregation {
             return false;
         }
         counters.agg_commits_received += 1;
+        self.excused = 0;
         if !self.config.has_keys() {
             self.announce(cx.now, commit.commit.min(raft.log().last()));
         }
@@ -382,7 +412,7 @@ impl Aggregation {
                 tracing::warn!("the aggregator answers, but commits nothing by multicast; asking it to send copies");
             }
             if self.fruitless >= FRUITLESS_MAX {
-                self.unicast_until = now + UNICAST_FOR;
+                self.unicast_until = Some(now + UNICAST_FOR);
             }
         }
         self.leniency = (patience * 2).min(timing.append_retry_max);
@@ -469,8 +499,31 @@ mod tests {
         {
             let commit = AggCommit { arm, epoch, commit: 1, members: Vec::new() };
             assert_eq!(aggregation.accepts(term, &commit, context!(parts, START)), counts);
-            assert_eq!(aggregation.awaits(), !counts);
+            assert_eq!(aggregation.awaited.is_some(), !counts);
         }
+    }
+
+    #[test]
+    fn single_entries_pass_the_aggregator_only_while_the_group_is_busy() {
+        let (parts, mut aggregation) = armed();
+        let (next, idle) = (parts.replica.raft().commit() + 1, START + parts.config.timing.fresh);
+        let steps = [(START, next, false), (START, next + 1, false), (START, next, false), (START, next, true)];
+        let arms = steps.map(|(now, last, is_direct)| aggregation.arm_for(last, is_direct, now, parts.replica.raft()));
+        assert_eq!((arms, aggregation.awaited), ([0, 9, 9, 0], None));
+        assert_eq!(aggregation.arm_for(next, false, idle, parts.replica.raft()), 0);
+    }
+
+    #[test]
+    fn an_aggregator_that_is_always_overtaken_is_armed_again() {
+        let (parts, mut aggregation) = armed();
+        let last = parts.replica.raft().commit() + 2;
+        for _ in 0..EXCUSED_MAX {
+            assert_eq!(
+                [false, true].map(|direct| aggregation.arm_for(last, direct, START, parts.replica.raft())),
+                [9, 0]
+            );
+        }
+        assert_eq!((aggregation.arm(), aggregation.next_due(parts.replica.raft())), (None, Some(START)));
     }
 
     #[test]

@@ -131,11 +131,11 @@ impl Leader {
         self.replicator.heard_quorum(now, self.config.timing.election_min(), raft)
     }
 
-    /// Whether a quorum was heard within two heartbeats, which makes it unlikely that another node
-    /// leads too.
+    /// Whether a quorum was heard within three heartbeats. That makes it unlikely that another node
+    /// leads too, because followers wait for longer before they suspect their leader.
     pub(super) fn is_unrivalled(&self, now: Instant, raft: &Consensus) -> bool {
-        let two_heartbeats = self.config.timing.tick * 2 * Timing::HEARTBEAT_TICKS as u32;
-        self.replicator.heard_quorum(now, two_heartbeats, raft)
+        let within = self.config.timing.tick * 3 * Timing::HEARTBEAT_TICKS as u32;
+        self.replicator.heard_quorum(now, within, raft)
     }
 
     /// Returns the test whether a follower has acknowledged nothing for an election timeout. A node
@@ -255,8 +255,8 @@ impl Leader {
     }
 
     /// Notes that this node has executed the entries up to `index`, and has sent its answers.
-    pub(super) fn handle_applied(&mut self, index: LogIndex) {
-        self.orderer.repliers_mut().applied(self.config.me.node(), index);
+    pub(super) fn handle_applied(&mut self, now: Instant, index: LogIndex) {
+        self.orderer.repliers_mut().applied(now, self.config.me.node(), index);
         self.replicator.handle_applied(index);
     }
 
@@ -360,20 +360,37 @@ impl Leader {
 /// Replication.
 impl Leader {
     /// Sends the followers and the aggregator everything that is new since the last call.
-    pub(super) fn replicate(&mut self, applied: LogIndex, peers: &Peers, reads: &Reads, cx: &mut Context<'_>) {
-        let time = self.time(cx.now);
+    pub(super) fn replicate(&mut self, applied: LogIndex, peers: &Peers, reads: &mut Reads, cx: &mut Context<'_>) {
+        let (time, answers) = (self.time(cx.now), reads.take_answers());
         let Self { config, orderer, replicator, aggregation, .. } = self;
-        if cx.out.aggregator().is_some() && aggregation.maintain(replicator.has_deaf_follower(), peers, cx) {
-            replicator.repeat_now(aggregation, cx);
-        }
         orderer.repliers_mut().measure(cx.now, cx.raft.commit(), replicator.in_step());
         let is_awaited = |told, commit| {
             orderer.pending() > 0
                 || orderer.repliers().others_owe(config.me.node(), told, commit)
                 || reads.others_wait(told, commit)
         };
-        replicator.replicate(time, is_awaited, aggregation, cx);
+        replicator.replicate(time, answers, is_awaited, aggregation, cx);
         aggregation.report_persisted(applied, peers, cx);
+    }
+
+    /// Arms the aggregator, or continues without it.
+    pub(super) fn maintain_aggregator(&mut self, peers: &Peers, cx: &mut Context<'_>) {
+        if cx.out.aggregator().is_some() && self.aggregation.maintain(self.replicator.has_deaf_follower(), peers, cx) {
+            self.replicator.repeat_now(&self.aggregation, cx);
+        }
+    }
+
+    /// Whether this leader has committed an entry of its term, keeps leading, and owes no answer of a
+    /// failed member.
+    pub(super) fn is_steady(&self, raft: &Consensus) -> bool {
+        raft.commit_is_current() && !raft.is_transferring() && self.inherited.is_empty()
+    }
+
+    /// Decides at every tick which node answers a request in an idle group. Entries wait for the
+    /// service of this node for `service_wait`.
+    pub(super) fn choose_first_replier(&mut self, now: Instant, service_wait: Duration, raft: &Consensus) {
+        let first = self.replicator.first_to_answer(now, self.orderer.repliers().first(), service_wait, raft);
+        self.orderer.repliers_mut().set_first(first);
     }
 
     /// Decides at every tick whether clients must leave room for a follower that catches up.
@@ -395,7 +412,9 @@ impl Leader {
             return None;
         }
         let counted = self.replicator.note_ack(now, self.time(now), from, ack, cx.raft)?;
-        self.orderer.repliers_mut().applied(from.node(), ack.applied);
+        let repliers = self.orderer.repliers_mut();
+        repliers.applied(now, from.node(), ack.applied);
+        repliers.acknowledged(from.node(), ack.matched, now + self.config.timing.applied_report);
         if ack.heartbeat {
             self.health.note_disk_wait(now, from, Duration::from_micros(ack.disk_wait_us.into()));
         }
@@ -450,7 +469,7 @@ impl Leader {
         let Some(is_new) = self.replicator.note_figures(figures.id, figures.matched, figures.applied) else {
             return false;
         };
-        self.orderer.repliers_mut().applied(figures.id.node(), figures.applied);
+        self.orderer.repliers_mut().applied(cx.now, figures.id.node(), figures.applied);
         is_new
     }
 }

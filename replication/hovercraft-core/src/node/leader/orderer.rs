@@ -84,6 +84,7 @@ impl Orderer {
     /// unapplied entries owe their answers.
     pub(super) fn new(config: &Arc<NodeConfig>, raft: &Consensus, applied: LogIndex, bodies: &Bodies) -> Self {
         let mut repliers = Repliers::new(
+            config.me.node(),
             raft.membership().incoming().map(MemberId::node),
             config.replier_choice,
             config.limits.replier_queue_max,
@@ -267,11 +268,11 @@ impl Orderer {
         let can_reply =
             |node| if node == me { has_room } else { is_spread && replicator.can_reply(now, node, at.last) };
         let preferred = match (is_unheard, is_link_full) {
-            (true, _) => self.repliers.choose(me, writer, |node| node != me && can_reply(node)),
+            (true, _) => self.repliers.choose(now, writer, |node| node != me && can_reply(node)),
             (false, true) => self.repliers.choose_in_turn(can_reply),
             (false, false) => None,
         };
-        let replier = preferred.or_else(|| self.repliers.choose(me, writer, can_reply))?;
+        let replier = preferred.or_else(|| self.repliers.choose(now, writer, can_reply))?;
         self.repliers.announce(replier, at.last + 1, operations, reads);
         Some(replier)
     }

@@ -42,6 +42,11 @@ impl Reach {
         self.since_group > DOUBTED
     }
 
+    /// Whether the follower has answered the last heartbeat to the group that was counted here.
+    pub(super) fn has_answered(&self) -> bool {
+        self.since_group == 0
+    }
+
     /// Whether the follower gets copies of all other messages to the group: it answers copies, but
     /// not the heartbeats to the group.
     pub(super) fn needs_copies(&self) -> bool {

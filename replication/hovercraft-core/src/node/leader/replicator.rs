@@ -28,7 +28,7 @@ use crate::log::entry::ENTRY_LEN;
 use crate::log::{Log, LogRecord};
 use crate::message::{
     APPEND_LEN, Append, AppendAck, AppendEntries, AppendEntry, Behind, CommitNotice, ENVELOPE_LEN, Heartbeat, Message,
-    PIECE_LEN, Reject,
+    PIECE_LEN, READ_INDEX_LEN, ReadIndex, Reject,
 };
 use crate::node::clocks::Reading;
 use crate::node::context::Context;
@@ -62,6 +62,8 @@ pub(crate) struct Replicator {
     persisted_told: LogIndex,
     /// Whether the next batch sends a heartbeat.
     heartbeat_due: bool,
+    /// The commit index in the last heartbeat, if all followers had to answer that.
+    answered_at_commit: Option<LogIndex>,
     /// When this leader last noted that it had heard a quorum.
     quorum_at: Instant,
     /// Whether this leader has not heard a quorum for too long, so that it must not keep followers
@@ -136,6 +138,32 @@ impl Replicator {
         })
     }
 
+    /// The node whose answer would reach the client of an idle group first (§5.3). That was `before`
+    /// so far. Entries wait for the service of this node for `service_wait`.
+    ///
+    /// One of three voters commits an entry when its Append arrives, half a round trip before the
+    /// leader does. With disks it would have to wait for the leader's persisted index.
+    pub(super) fn first_to_answer(
+        &self,
+        now: Instant,
+        before: NodeId,
+        service_wait: Duration,
+        raft: &Consensus,
+    ) -> NodeId {
+        let me = self.config.me.node();
+        if !self.config.mode.is_spread() || self.config.durable || !raft.membership().has_three_voters() {
+            return me;
+        }
+        let voters = self.keeping_up(now).filter(|follower| raft.membership().may_lead(follower.member));
+        let measured = voters.filter_map(|follower| Some((follower, follower.round_trip.smoothed()?)));
+        let own = measured.clone().map(|(_, round_trip)| round_trip + service_wait).min();
+        let others =
+            measured.map(|(follower, round_trip)| (follower.member.node(), round_trip / 2 + follower.service_wait));
+        // Each change would wake a node whose path for answers is cold.
+        let favoured = |(node, delay): &(NodeId, Duration)| if *node == before { *delay * 7 / 8 } else { *delay };
+        own.map(|delay| (me, delay)).into_iter().chain(others).min_by_key(favoured).map_or(me, |(node, _)| node)
+    }
+
     /// The lowest index behind which the log is kept for a follower that receives a snapshot and
     /// was heard within an election timeout.
     pub(crate) fn held(&self, now: Instant) -> Option<LogIndex> {
@@ -144,7 +172,7 @@ impl Replicator {
     }
 
     /// Number of followers that are in step.
-    pub(super) fn in_step(&self) -> usize {
+    pub(crate) fn in_step(&self) -> usize {
         self.followers.iter().filter(|follower| follower.in_step).count()
     }
 
@@ -180,7 +208,7 @@ impl Replicator {
     }
 
     /// The followers that are in step and were heard lately.
-    fn keeping_up(&self, now: Instant) -> impl Iterator<Item = &Progress> {
+    fn keeping_up(&self, now: Instant) -> impl Iterator<Item = &Progress> + Clone {
         self.followers
             .iter()
             .filter(move |follower| follower.in_step && follower.is_fresh(now, self.config.timing.fresh))
@@ -213,6 +241,7 @@ impl Replicator {
             commit_told: 0,
             persisted_told: 0,
             heartbeat_due: true,
+            answered_at_commit: None,
             quorum_at: now,
             is_cut_off: false,
         }
@@ -287,6 +316,9 @@ impl Replicator {
         if ack.clock > 0 && (ack.heartbeat || follower.clock.is_none()) {
             follower.clock = Some(Reading::new(ack.clock, time));
         }
+        if ack.heartbeat {
+            follower.service_wait = Duration::from_micros(ack.service_wait_us.into());
+        }
         let is_deaf = follower.reach.acknowledged(ack);
         if is_deaf == Some(false) {
             tracing::info!(node = %me, member = %from.node(), "multicast reaches a member again");
@@ -314,15 +346,16 @@ impl Replicator {
 
     /// Updates the leader's view of a follower after Raft has counted its acknowledgement, and
     /// tells the follower if it needs a snapshot, or that its log matches. Repairs a reported gap.
-    pub(crate) fn follow_up_on_ack(&mut self, from: MemberId, ack: &AppendAck, cx: &mut Context<'_>) {
+    /// Returns whether the follower is in step.
+    pub(crate) fn follow_up_on_ack(&mut self, from: MemberId, ack: &AppendAck, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
-        let Some((matched, is_replicating)) = raft.peer(from) else { return };
+        let Some((matched, is_replicating)) = raft.peer(from) else { return false };
         let next = raft.next(from);
         let first = if next == Some(1) { self.snapshot_min(raft, None) + 1 } else { raft.log().oldest() };
         // The log no longer has the entries that the follower needs next, or that the next probe
         // would need.
         let is_out_of_reach = next.is_some_and(|next| next < first);
-        let Some(follower) = self.follower_mut(from) else { return };
+        let Some(follower) = self.follower_mut(from) else { return false };
         follower.acknowledged(cx.now, matched, ack.arrived);
         let needed_snapshot = follower.needs_snapshot;
         follower.needs_snapshot = matched + 1 < first && (is_out_of_reach || needed_snapshot);
@@ -346,6 +379,7 @@ impl Replicator {
         if needs_append {
             send_append_to(from.node(), append_after(matched, raft), cx);
         }
+        self.follower(from).is_some_and(|follower| follower.in_step)
     }
 
     /// Notes the applied index that the aggregator reports of a follower. Returns whether `matched`
@@ -435,11 +469,14 @@ impl Replicator {
     /// a heartbeat with the log time `time`. Followers that are not in step get as many entries as
     /// their windows allow.
     ///
+    /// The Append with the last entry has the `answers` to questions for a read index.
+    ///
     /// The notice is sent only if `is_awaited(told, commit)` says that a node waits for the entries
     /// between these indexes.
     pub(crate) fn replicate(
         &mut self,
         time: Instant,
+        answers: Vec<ReadIndex>,
         is_awaited: impl FnOnce(LogIndex, LogIndex) -> bool,
         aggregation: &mut Aggregation,
         cx: &mut Context<'_>,
@@ -455,33 +492,28 @@ impl Replicator {
             }
         }
         let from = self.next;
-        let in_step: Vec<NodeId> =
-            self.followers.iter().filter(|follower| follower.in_step).map(|follower| follower.member.node()).collect();
         let mut told = false;
-        if from <= last && !in_step.is_empty() {
+        if from <= last && self.in_step() > 0 {
             for follower in self.followers.iter_mut().filter(|follower| follower.in_step) {
                 follower.was_sent(now, last);
             }
             self.persisted_told = persisted;
-            let is_single = from == last && commit + 1 == from && !aggregation.awaits();
-            // Settings may need several datagrams, and the aggregator reads only single ones.
-            let has_settings = raft.log().settings_since() >= from;
-            let arm = aggregation.arm().filter(|_| !is_single && !has_settings);
-            if arm.is_some() {
-                aggregation.sent(now, last, persisted);
-            }
+            // Settings may need several datagrams, and the aggregator reads only single ones. Followers
+            // with reads acknowledge directly, because they ask their next question with it.
+            let is_direct = raft.log().settings_since() >= from || !answers.is_empty();
+            let arm = aggregation.arm_for(last, is_direct, now, raft);
             let entries = Entries { range: from..=last, bytes_max: usize::MAX };
-            self.send_entries(&in_step, entries, arm.unwrap_or(0), aggregation, cx);
+            self.send_entries(|follower| follower.in_step, entries, Shared { arm, answers }, aggregation, cx);
             told = true;
         }
         self.next = last + 1;
+        self.catch_up(cx);
         // Every follower has received what the aggregator has announced.
         self.commit_told = self.commit_told.max(aggregation.announced().min(commit));
-        if commit > self.commit_told && !in_step.is_empty() {
+        if commit > self.commit_told && self.in_step() > 0 {
             self.announce_commit(told, is_awaited, cx);
         }
         self.send_heartbeat(time, cx);
-        self.catch_up(cx);
     }
 
     /// Sends a commit notice if a node waits for it. `told` says that an Append has just carried
@@ -513,21 +545,30 @@ impl Replicator {
 
     /// Sends a heartbeat with the log time `time`, if one is due.
     fn send_heartbeat(&mut self, time: Instant, cx: &mut Context<'_>) {
-        let raft = cx.raft;
         // Heartbeats that reach some followers, but bring back no acknowledgements, would keep
         // these followers from electing a leader that does have a quorum (§7.7).
         if !std::mem::take(&mut self.heartbeat_due) || self.followers.is_empty() || self.is_cut_off {
             return;
         }
         cx.counters().heartbeats_sent += 1;
-        let heartbeat = Heartbeat { is_copy: false, last: raft.log().last(), commit: raft.commit(), time };
-        cx.out.send_to(Destination::Group, raft.term(), &Message::Heartbeat(heartbeat));
+        // Under load, every second heartbeat needs no answer of a follower that acknowledges entries.
+        // A lost answer must not make that follower look silent. After a lost Append, multicast may have
+        // failed, and only unanswered heartbeats show that.
+        let is_prompt =
+            |of: &Progress| of.reach.has_answered() && of.timed.is_none_or(|(.., was_repeated)| !was_repeated);
+        let (commit, timing) = (cx.raft.commit(), &self.config.timing);
+        let is_optional = self.answered_at_commit.is_some_and(|before| before < commit)
+            && self.followers.iter().all(|follower| !follower.in_step || is_prompt(follower))
+            && timing.fresh > timing.tick * 4 * Timing::HEARTBEAT_TICKS as u32;
+        self.answered_at_commit = (!is_optional).then_some(commit);
+        let heartbeat = Heartbeat { is_copy: false, is_optional, last: cx.raft.log().last(), commit, time };
+        cx.out.send_to(Destination::Group, cx.raft.term(), &Message::Heartbeat(heartbeat));
         if self.config.unicast {
             return;
         }
         // Each follower that may not receive the heartbeats to the group gets a copy.
-        let copy = Message::Heartbeat(Heartbeat { is_copy: true, ..heartbeat });
-        for follower in &mut self.followers {
+        let copy = Message::Heartbeat(Heartbeat { is_copy: true, is_optional: false, ..heartbeat });
+        for follower in self.followers.iter_mut().filter(|follower| !(is_optional && follower.in_step)) {
             if follower.reach.heartbeat() {
                 cx.counters().multicast_copies_sent += 1;
                 cx.send(follower.member.node(), &copy);
@@ -553,8 +594,13 @@ impl Replicator {
             if prev == 0 && self.snapshot_min(raft, None) > 0 {
                 continue;
             }
-            let appends =
-                self.appends(prev + 1..=raft.log().last(), 1, |_, record| self.is_repeated_with(record), raft, cx.out);
+            let appends = appends(
+                prev + 1..=raft.log().last(),
+                1,
+                entries_budget(&self.config, cx.out),
+                |_, record| self.is_repeated_with(record),
+                raft,
+            );
             let append = appends.into_iter().next().unwrap_or_else(|| append_after(prev, raft));
             let follower = &mut self.followers[at];
             (follower.timed, follower.sent) = (None, append.last());
@@ -670,10 +716,16 @@ impl Replicator {
                 send_append_to(self.followers[at].member.node(), append, cx);
             }
         }
-        let nodes: Vec<NodeId> = shared.iter().map(|(at, _)| self.followers[*at].member.node()).collect();
+        let members: Vec<MemberId> = shared.iter().map(|(at, _)| self.followers[*at].member).collect();
         if let Some(entries) = shared.into_iter().map(|(_, entries)| entries).reduce(Entries::merge) {
             // Repetitions carry no arm id, so that they never depend on the aggregator.
-            self.send_entries(&nodes, entries, 0, aggregation, cx);
+            self.send_entries(
+                |follower| members.contains(&follower.member),
+                entries,
+                Shared::default(),
+                aggregation,
+                cx,
+            );
         }
     }
 
@@ -685,38 +737,38 @@ impl Replicator {
         self.repeat_unacknowledged(aggregation, cx);
     }
 
-    /// Sends entries to several nodes: by one shared Append, or in mode `raft`, the baseline
-    /// without multicast, by one copy each. `arm` is the arm id of the aggregator, or 0.
+    /// Sends entries to the followers that `is_receiver` accepts: by one shared Append, or in mode
+    /// `raft`, the baseline without multicast, by one copy each.
     fn send_entries(
         &self,
-        nodes: &[NodeId],
+        is_receiver: impl Fn(&Progress) -> bool,
         Entries { range, bytes_max }: Entries,
-        arm: u64,
+        Shared { arm, answers }: Shared,
         aggregation: &Aggregation,
         cx: &mut Context<'_>,
     ) {
-        let raft = cx.raft;
-        match self.config.mode {
-            Mode::Raft | Mode::Unreplicated => {
-                for node in nodes {
-                    let brings_body = |index, record: &LogRecord| index >= self.next || self.is_repeated_with(record);
-                    for append in self.appends(range.clone(), bytes_max, brings_body, raft, cx.out) {
-                        send_append_to(*node, append, cx);
-                    }
-                }
+        let is_spread = self.config.mode.is_spread();
+        let brings_body =
+            |index, record: &LogRecord| !is_spread && (index >= self.next || self.is_repeated_with(record));
+        let budget = entries_budget(&self.config, cx.out).saturating_sub(answers.len() * READ_INDEX_LEN);
+        let mut appends = appends(range, bytes_max, budget, brings_body, cx.raft);
+        if let Some(last) = appends.last_mut() {
+            last.read_indexes = answers;
+        }
+        if !is_spread {
+            for follower in self.followers.iter().filter(|follower| is_receiver(follower)) {
+                appends.iter().for_each(|append| send_append_to(follower.member.node(), append.clone(), cx));
             }
-            Mode::Hovercraft | Mode::HovercraftPlusPlus => {
-                // Without multicast an armed aggregator makes the copies.
-                let through_aggregator = arm != 0 && aggregation.makes_copies();
-                for append in self.appends(range, bytes_max, |_, _| false, raft, cx.out) {
-                    cx.counters().appends_shared += 1;
-                    let message = Message::Append(Append { arm, ..append });
-                    if through_aggregator {
-                        cx.out.send_to_aggregator(raft.term(), &message);
-                    } else {
-                        self.send_to_group(&message, cx);
-                    }
-                }
+            return;
+        }
+        for append in appends {
+            cx.counters().appends_shared += 1;
+            let message = Message::Append(Append { arm, ..append });
+            // Without multicast an armed aggregator makes the copies.
+            if arm != 0 && aggregation.makes_copies() {
+                cx.out.send_to_aggregator(cx.raft.term(), &message);
+            } else {
+                self.send_to_group(&message, cx);
             }
         }
     }
@@ -750,7 +802,7 @@ impl Replicator {
             // snapshot, so the follower would ask them in vain.
             self.is_repeated_with(record) || follower.hold.is_some() || is_missed || is_waiting || is_short
         };
-        let appends = self.appends(range, bytes_max, brings_body, raft, out);
+        let appends = appends(range, bytes_max, entries_budget(&self.config, out), brings_body, raft);
         self.followers[at].fetched = fetched;
         appends
     }
@@ -759,45 +811,50 @@ impl Replicator {
     fn is_repeated_with(&self, record: &LogRecord) -> bool {
         self.config.mode == Mode::Raft && record.body.len() <= PIECE_LEN
     }
+}
 
-    /// Cuts a range of the log into Appends that fit one datagram each, until they have `bytes_max`
-    /// bytes. The bodies of requests travel with their entries if `brings_body` says so.
-    fn appends(
-        &self,
-        range: RangeInclusive<LogIndex>,
-        bytes_max: usize,
-        mut brings_body: impl FnMut(LogIndex, &LogRecord) -> bool,
-        raft: &Consensus,
-        out: &Outbox,
-    ) -> Vec<Append> {
-        let budget = entries_budget(&self.config, out.packet_max());
-        let log = raft.log();
-        let mut appends: Vec<Append> = Vec::new();
-        let (mut len, mut total) = (0, 0);
-        for index in log.oldest().max(*range.start())..=*range.end() {
-            let Some(record) = log.recall(index) else { break };
-            let has_body = record.entry.needs_body() && brings_body(index, record) || record.entry.brings_body();
-            let body = has_body.then(|| record.body.clone());
-            let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);
-            let fits =
-                appends.last().is_some_and(|append| append.entries_term == record.term) && len + item_len <= budget;
-            if !fits {
-                if total >= bytes_max {
-                    break;
-                }
-                let mut append = append_after(index - 1, raft);
-                append.entries_term = record.term;
-                append.entries.0.reserve((budget / item_len).min((range.end() - index + 1) as usize));
-                appends.push(append);
-                (len, total) = (0, total + APPEND_LEN);
+/// Cuts a range of the log into Appends with `budget` bytes of entries each, until they have
+/// `bytes_max` bytes. The bodies of requests travel with their entries if `brings_body` says so.
+fn appends(
+    range: RangeInclusive<LogIndex>,
+    bytes_max: usize,
+    budget: usize,
+    mut brings_body: impl FnMut(LogIndex, &LogRecord) -> bool,
+    raft: &Consensus,
+) -> Vec<Append> {
+    let log = raft.log();
+    let mut appends: Vec<Append> = Vec::with_capacity(1);
+    let (mut len, mut total) = (0, 0);
+    for index in log.oldest().max(*range.start())..=*range.end() {
+        let Some(record) = log.recall(index) else { break };
+        let has_body = record.entry.needs_body() && brings_body(index, record) || record.entry.brings_body();
+        let body = has_body.then(|| record.body.clone());
+        let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);
+        let fits = appends.last().is_some_and(|append| append.entries_term == record.term) && len + item_len <= budget;
+        if !fits {
+            if total >= bytes_max {
+                break;
             }
-            (len, total) = (len + item_len, total + item_len);
-            if let Some(append) = appends.last_mut() {
-                append.entries.0.push(AppendEntry { entry: record.entry, body });
-            }
+            let mut append = append_after(index - 1, raft);
+            append.entries_term = record.term;
+            append.entries.0.reserve((budget / item_len).min((range.end() - index + 1) as usize));
+            appends.push(append);
+            (len, total) = (0, total + APPEND_LEN);
         }
-        appends
+        (len, total) = (len + item_len, total + item_len);
+        if let Some(append) = appends.last_mut() {
+            append.entries.0.push(AppendEntry { entry: record.entry, body });
+        }
     }
+    appends
+}
+
+/// The fields that only the first transmission of new entries has.
+#[derive(Default)]
+struct Shared {
+    /// The arm id of the aggregator, or 0.
+    arm: u64,
+    answers: Vec<ReadIndex>,
 }
 
 /// Entries to send: a range of the log, or as much of its beginning as fills `bytes_max` bytes.
@@ -830,14 +887,15 @@ fn append_after(prev: LogIndex, raft: &Consensus) -> Append {
         arm: 0,
         entries_term: prev_term,
         entries: AppendEntries::default(),
+        read_indexes: Vec::new(),
     }
 }
 
 /// Number of bytes of entries that fit one datagram between nodes.
-fn entries_budget(config: &NodeConfig, packet_max: usize) -> usize {
+fn entries_budget(config: &NodeConfig, out: &Outbox) -> usize {
     let digest = (config.mode == Mode::HovercraftPlusPlus && config.has_keys()).then_some(Digest(0));
     let header_len = Extensions { digest, ..Extensions::default() }.header_len();
-    packet_max.saturating_sub(header_len + ENVELOPE_LEN + APPEND_LEN)
+    out.packet_max().saturating_sub(header_len + ENVELOPE_LEN + APPEND_LEN)
 }
 
 /// A follower as its leader sees it. Everything is forgotten when the term ends.
@@ -868,6 +926,8 @@ pub(crate) struct Progress {
     round_trip: RoundTrip,
     /// The index whose acknowledgement is being timed, when it was sent, and whether it was repeated.
     timed: Option<(LogIndex, Instant, bool)>,
+    /// Time for which entries wait for the follower's service, as it has stated last.
+    service_wait: Duration,
     catch_up: CatchUp,
     /// Whether the follower needs entries that the log no longer has.
     needs_snapshot: bool,
@@ -931,6 +991,7 @@ impl Progress {
             wait: min,
             round_trip: RoundTrip::new(min * 4, min, timing.append_retry_max),
             timed: None,
+            service_wait: Duration::ZERO,
             catch_up: CatchUp::new(),
             needs_snapshot: false,
             hold: None,
@@ -1130,6 +1191,7 @@ mod tests {
             let raft = parts.replica.raft();
             leader.replicator.replicate(
                 START,
+                Vec::new(),
                 |_, _| is_awaited,
                 &mut leader.aggregation,
                 &mut Context::new(START, raft, &mut parts.out),

@@ -24,6 +24,8 @@ r2p2::counters! {
     /// Questions to the leader for a place in the log. Each is for all direct reads since the one
     /// before.
     read_indexes_requested,
+    /// Read indexes that were ignored, because an earlier process of this node has asked for them.
+    read_indexes_outdated,
     /// Entries proposed, as leader, only to be places for direct reads.
     entries_proposed_for_reads,
     /// Requests longer than the limit.

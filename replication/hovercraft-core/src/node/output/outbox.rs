@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::server::write_response;
-use r2p2::wire::{BASE_PACKET_MAX, Extensions, MessageType, Policy};
+use r2p2::wire::{BASE_PACKET_MAX, Extensions, Header, MessageType, Policy};
+use r2p2::{Address, Digest};
 
 use super::{AdminRequest, Counters, Destination, Output, StopReason};
 use crate::applier::Work;
@@ -211,18 +211,19 @@ impl Outbox {
             stored: self.stored,
             process: self.process,
         };
-        let body = message.emit(&envelope);
         self.rid = self.rid.wrapping_add(1);
         let key = self.digest_key.filter(|_| matches!(message, Message::Append(append) if append.arm != 0));
-        let digest = key.map(|key| r2p2::digest(&key, None, &body));
-        let head = MessageHead {
-            kind: MessageType::RaftMessage,
-            policy: Policy::Fixed,
-            rid: self.rid,
-            extensions: Extensions { digest, ..Extensions::default() },
-        };
-        let outputs = &mut self.outputs;
-        let written = write_packets(&head, &body, packet_max, &mut |packet| {
+        let mut extensions = Extensions { digest: key.map(|_| Digest(0)), ..Extensions::default() };
+        let header_len = extensions.header_len();
+        let mut packet = message.emit_behind(header_len, &envelope);
+        extensions.digest = key.map(|key| r2p2::digest(&key, None, &packet[header_len..]));
+        let (kind, policy, rid, outputs) = (MessageType::RaftMessage, Policy::Fixed, self.rid, &mut self.outputs);
+        if packet.len() <= packet_max {
+            Header { kind, policy, first: true, last: true, rid, order: 1, extensions }.emit(&mut packet);
+            return outputs.push_back(Output::Peers { to, packet: packet.into() });
+        }
+        let head = MessageHead { kind, policy, rid, extensions };
+        let written = write_packets(&head, &packet[header_len..], packet_max, &mut |packet| {
             outputs.push_back(Output::Peers { to, packet });
         });
         verify!(written.is_ok(), "limits keep internal messages below the maximum R2P2 message");

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use r2p2::reassembly::{Reassembler, ReassemblyLimits};
 use r2p2::server::Misdirected;
-use r2p2::wire::{MessageType, Packet};
+use r2p2::wire::{Header, MessageType, Packet};
 use r2p2::{Address, Instant, Recurring, digest_of};
 
 use self::cluster_id::Belonging;
@@ -75,11 +75,19 @@ pub(super) struct Peers {
     told_stored: u64,
 }
 
+/// A message with its envelope, or the reason why its bytes are none.
+type Parsed = Result<(Envelope, Message), MessageError>;
+
+/// A datagram is no packet of a message between nodes.
+struct Malformed;
+
 /// The result of a datagram from another node or from the aggregator.
 #[derive(Debug)]
 pub(super) enum Received {
     /// The datagram was refused, or needs nothing further.
     Nothing,
+    /// This node's own multicast, looped back, or that of an earlier process with its identity.
+    Own,
     /// A part of a message, from the address of a member.
     Part,
     /// This node may have learnt a membership or an address, so the roster may be outdated.
@@ -352,15 +360,15 @@ impl Peers {
             out.counters_mut().peer_messages_ignored_unknown_sender += 1;
             return Received::Nothing;
         }
-        let message = match self.packets.accept(now, from, packet) {
-            Ok(Some(message)) if message.kind == MessageType::RaftMessage => message,
+        let parsed = match self.parse(now, from, packet) {
+            Ok(Some(parsed)) => parsed,
             Ok(None) => return Received::Part,
-            Ok(Some(_)) | Err(_) => {
+            Err(Malformed) => {
                 out.counters_mut().peer_packets_malformed += 1;
                 return Received::Nothing;
             }
         };
-        let (envelope, message) = match Message::parse(&message.body) {
+        let (envelope, message) = match parsed {
             Ok(parsed) => parsed,
             Err(error @ MessageError::Version { theirs, .. }) => {
                 out.counters_mut().peer_messages_ignored_other_version += 1;
@@ -379,9 +387,7 @@ impl Peers {
             return Received::Nothing;
         }
         if envelope.from == self.config.me {
-            // This node's own multicast, looped back, or that of an earlier process with its
-            // identity.
-            return Received::Nothing;
+            return Received::Own;
         }
         // An armed Append that the aggregator has passed on counts as sent by its leader.
         let is_passed_on =
@@ -405,6 +411,19 @@ impl Peers {
             return Received::Nothing;
         }
         self.handle_member(from, &envelope, message, replica, &mut Context::new(now, replica.raft(), out))
+    }
+
+    /// Parses the message that a packet completes. One of a single packet is read where it is.
+    #[inline]
+    fn parse(&mut self, now: Instant, from: Address, packet: &[u8]) -> Result<Option<Parsed>, Malformed> {
+        let packet = Packet::new_checked(packet).map_err(|_| Malformed)?;
+        let header = Header::parse(&packet).ok().filter(|of| of.kind == MessageType::RaftMessage).ok_or(Malformed)?;
+        if header.first && header.last {
+            self.packets.check_whole(&header, packet.payload()).map_err(|_| Malformed)?;
+            return Ok(Some(Message::parse_borrowed(packet.payload())));
+        }
+        let whole = self.packets.accept_parsed(now, from, &header, packet.payload()).map_err(|_| Malformed)?;
+        Ok(whole.map(|whole| Message::parse(&whole.body)))
     }
 
     /// Handles the messages of a member that are about processes and addresses, and returns all

@@ -385,7 +385,7 @@ mod tests {
         roster.update(&group(1, &[1, 2, 3]), &group(1, &[1, 2, 3]));
         let processes = [(2, 20), (2, 20), (2, 21), (3, 30), (3, 31)];
         let identified = processes.map(|(id, boot_id)| roster.identify(&envelope(id, boot_id, 1, 0), None));
-        assert_eq!(identified, [Process::New, Process::Known, Process::Other, Process::Known, Process::Other]);
+        assert_eq!(identified, [Process::New, Process::Known, Process::Other, Process::Started, Process::Other]);
         assert_eq!((roster.boot_id(member(2)), roster.boot_id_count()), (Some(20), 2));
         assert_eq!(roster.update(&group(2, &[1, 2]), &group(1, &[1, 2, 3])), [], "the change may be taken back");
         let without = Membership { removed: [(NodeId(3), member(3).incarnation())].into(), ..group(2, &[1, 2]) };

@@ -45,6 +45,8 @@ pub(super) struct Replica {
     last_role: (Term, Role),
     /// Whether Raft has adopted another membership since the node has last asked.
     has_new_membership: bool,
+    /// Whether the log has got settings or a membership, or has lost entries, since then.
+    has_rare_entries: bool,
 }
 
 /// A message that Raft wants to send, and that the leader or follower sends in its own way.
@@ -76,6 +78,7 @@ impl Replica {
             config: Arc::clone(config),
             last_role: (raft.term(), Role::Follower),
             has_new_membership: false,
+            has_rare_entries: false,
             raft,
             persistence,
         }
@@ -144,6 +147,8 @@ impl Replica {
         verify!(self.raft.log().term_at(first) != Some(term), "only a conflicting entry is replaced");
         let replaces = first <= self.raft.log().last();
         let may_change_members = replaces || entries.iter().any(|item| item.entry.kind == EntryKind::Membership);
+        self.has_rare_entries |=
+            may_change_members || entries.iter().any(|item| item.entry.kind == EntryKind::Settings);
         if replaces && !mutated!(TruncationSkipped) {
             execution.replace_from(first);
             for record in self.raft.log_mut().truncate(first) {
@@ -169,7 +174,18 @@ impl Replica {
 
     /// Whether Raft has adopted another membership since the last call.
     pub(super) fn take_membership_change(&mut self) -> bool {
+        self.has_rare_entries = false;
         std::mem::take(&mut self.has_new_membership)
+    }
+
+    /// Whether term, role, membership or settings may have changed since the node has followed them.
+    pub(super) fn has_changed(&self) -> bool {
+        self.has_rare_entries || self.has_new_membership || (self.raft.term(), self.raft.role()) != self.last_role
+    }
+
+    /// Takes back the empty vector of [`Self::store`], so that the next step allocates none.
+    pub(super) fn reuse(&mut self, messages: Vec<RaftMessage>) {
+        self.raft.reuse(messages);
     }
 
     /// Sends a message of Raft in this protocol's format, or returns it as a duty of the leader or

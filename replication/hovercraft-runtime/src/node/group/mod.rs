@@ -28,7 +28,7 @@ use r2p2_udp::datapath::ReceiveBatch;
 
 use archive::ArchiveThread;
 use destinations::Destinations;
-use execution::{Execution, Inline, OnPanic, Setup, Threaded, default_workers};
+use execution::{Execution, Inline, OnPanic, Progress, Setup, Threaded, default_workers};
 use status_requests::StatusRequests;
 
 use super::error::{NodeError, StartError};
@@ -51,6 +51,7 @@ pub(super) struct Group {
     old_copy: OldCopyMark,
     /// Tells the program that runs the node about its role and its progress.
     publisher: Publisher,
+    ready_until: Option<Instant>,
     destinations: Destinations,
     status_requests: StatusRequests,
     stopwatch: Stopwatch,
@@ -144,6 +145,7 @@ impl Group {
             archive,
             old_copy: OldCopyMark::new(directory, old_copy),
             publisher,
+            ready_until: None,
             destinations: Destinations::new(config),
             status_requests: StatusRequests::new(),
             stopwatch: Stopwatch::new(config.telemetry.trace_one_in),
@@ -166,8 +168,9 @@ impl Group {
         self.node.consensus().is_leader()
     }
 
-    /// Hands datagrams to the node core, and then the members whose processes have `ended`. The
-    /// datagrams of clients come first, so that the core does not treat a received body as missing.
+    /// Hands the applier's progress to the node core, then datagrams, and then the members whose
+    /// processes have `ended`. The datagrams of clients come first, so that the core does not treat a
+    /// received body as missing.
     pub(super) fn deliver(
         &mut self,
         now: Instant,
@@ -179,6 +182,7 @@ impl Group {
             self.node.set_time_of_day(now, uptime(), time_of_day());
             self.time_of_day_due = now + TIME_OF_DAY_EVERY;
         }
+        self.report_progress(now);
         for received in from_clients.iter() {
             let via = if received.socket == REQUESTS { Via::Unicast } else { Via::Group };
             self.node.handle_client_packet(now, received.arrived.unwrap_or(now), via, received.from, received.bytes);
@@ -192,49 +196,83 @@ impl Group {
         }
     }
 
-    /// Tells the node core about timeouts and the progress of other threads, carries out its
-    /// decisions, and then executes committed work.
-    pub(super) fn advance(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
+    /// Tells the node core about timeouts and the news of other threads, carries out its decisions, and
+    /// executes committed work. Returns the time after that.
+    ///
+    /// A turn with only datagrams does nothing but what they cause.
+    pub(super) fn advance(&mut self, mut now: Instant, process: &mut Process) -> Result<Instant, NodeError> {
+        // An unreplicated node may have no timeouts.
+        let is_rare = process.has_news() || now >= self.timeout || process.is_network_check_due(now);
+        if is_rare {
+            self.report_news(now, process);
+        }
+        self.report_persisted(now, process);
+        self.settle(now, process)?;
+        if self.execution.advance(process.answers(), self.node.load())? {
+            process.transmit(self.node.load())?;
+            now = process.now();
+            self.execution.answered(now);
+            if self.report_progress(now) {
+                self.settle(now, process)?;
+            }
+        }
+        if is_rare || self.status_requests.deadline() < Instant::FAR_FUTURE {
+            self.answer_status_requests(now, process)?;
+        }
+        if is_rare || !self.node.is_steady() {
+            self.look_around(now, process)?;
+        }
+        self.publisher.publish(self.node.role(), self.ready_until);
+        Ok(now)
+    }
+
+    /// Tells the node core about all that is no datagram and no progress of an operation.
+    #[inline(never)]
+    fn report_news(&mut self, now: Instant, process: &mut Process) {
         if process.is_network_check_due(now) {
             self.follow_network(now, process);
         }
         if now >= self.timeout {
             self.node.handle_timeout(now);
         }
-        self.report_applied(now);
-        self.report_persisted(now, process);
-        self.report_archived(now);
-        self.settle(now, process)?;
-        self.execution.advance(process.answers())?;
-        process.transmit()
-    }
-
-    /// Tells the node core what [`Group::advance`] has executed, answers status requests, and
-    /// publishes the role. `now` is a time after that execution.
-    pub(super) fn end_turn(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
-        self.execution.answered(now);
-        self.node.handle_halted(self.execution.halted());
-        if self.status_requests.are_due(now, self.execution.take_report()) {
-            let status = self.status(now, process).encode_to_vec();
-            for request in self.status_requests.drain() {
-                self.node.answer_admin(&request, &status);
+        loop {
+            match self.archive.next_event() {
+                Ok(Some(event)) => self.node.handle_archive(now, event),
+                Ok(None) => return,
+                Err(error) => return self.node.handle_storage_error(error),
             }
         }
-        process
-            .report_silent_addresses(now, self.node.consensus().leader().map(|_| self.node.counters().bodies_fetched));
-        self.report_applied(now);
-        self.settle(now, process)?;
+    }
+
+    /// Answers the waiting status requests, if the applier has reported or they have waited enough.
+    #[inline(never)]
+    fn answer_status_requests(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
+        if !self.status_requests.are_due(now, self.execution.take_report()) {
+            return Ok(());
+        }
+        let status = self.status(now, process).encode_to_vec();
+        for request in self.status_requests.drain() {
+            self.node.answer_admin(&request, &status);
+        }
+        self.settle(now, process)
+    }
+
+    /// Checks addresses, paths and readiness, which no operation changes.
+    #[inline(never)]
+    fn look_around(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
+        let fetched = self.node.consensus().leader().map(|_| self.node.counters().bodies_fetched);
+        process.report_silent_addresses(now, fetched, self.is_leader());
         if self.node.probe_paths(now) {
             self.settle(now, process)?;
         }
-        self.publisher.publish(self.node.role(), self.node.ready_until());
+        self.ready_until = self.node.ready_until();
         Ok(())
     }
 
     /// Returns whether the network thread may block. If so, the thread must call [`Group::resume`]
     /// after it has blocked.
     pub(super) fn may_sleep(&self) -> bool {
-        !self.execution.has_work() && self.execution.may_sleep()
+        !self.execution.has_work() && self.execution.may_sleep(&|| self.node.awaits_applied())
     }
 
     /// Notes that the network thread no longer blocks.
@@ -318,7 +356,7 @@ impl Group {
                 Output::Timeout(at, _) => {
                     self.timeout = at;
                     self.stopwatch.note_log(now, self.node.consensus().log().last());
-                    return process.transmit();
+                    return process.transmit(self.node.load());
                 }
             }
         }
@@ -339,15 +377,16 @@ impl Group {
         }
     }
 
-    /// Reports the applied index and the agenda to the node core. The index is read first, so that
-    /// the agenda is not older.
-    fn report_applied(&mut self, now: Instant) {
-        let applied = self.execution.applied();
-        self.node.handle_agenda(self.execution.agenda());
-        self.node.handle_applied(now, applied);
-        if let Some(digest) = self.execution.take_digest() {
+    /// Reports the progress of the applier to the node core. Returns whether there was any.
+    fn report_progress(&mut self, now: Instant) -> bool {
+        let Some(Progress { applied, at, agenda, digest, halt }) = self.execution.take_progress() else { return false };
+        self.node.handle_halted(halt);
+        self.node.handle_agenda(agenda);
+        self.node.handle_applied_at(now, at.min(now), applied);
+        if let Some(digest) = digest {
             self.node.handle_digest(now, digest);
         }
+        true
     }
 
     /// Reports the progress of the journal to the node core.
@@ -356,17 +395,6 @@ impl Group {
             Ok(Some(number)) => self.node.handle_persisted(now, number),
             Ok(None) => {}
             Err(error) => self.node.handle_storage_error(error),
-        }
-    }
-
-    /// Reports the finished jobs of the archive thread to the node core.
-    fn report_archived(&mut self, now: Instant) {
-        loop {
-            match self.archive.next_event() {
-                Ok(Some(event)) => self.node.handle_archive(now, event),
-                Ok(None) => return,
-                Err(error) => return self.node.handle_storage_error(error),
-            }
         }
     }
 

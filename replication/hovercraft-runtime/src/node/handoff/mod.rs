@@ -1,5 +1,5 @@
-//! Data that the network thread and the apply thread share besides their channels: the
-//! applied index ([`AppliedIndex`]), a sleep flag ([`WakeFlag`]) and a ring that returns buffers
+//! Data that the network thread and the apply thread share besides their channels: a
+//! sleep flag ([`WakeFlag`]) and a ring that returns buffers
 //! ([`return_ring`]). Workers share only a [`JobQueue`].
 //!
 //! Only that queue blocks, and nothing uses `unsafe`.
@@ -7,12 +7,10 @@
 //! are those of loom, and its `loom_tests` run through every interleaving and every value that the
 //! memory model permits.
 
-mod applied_index;
 mod job_queue;
 mod return_ring;
 mod wake_flag;
 
-pub use applied_index::AppliedIndex;
 pub use job_queue::JobQueue;
 pub use return_ring::{Returner, Returns, return_ring};
 pub use wake_flag::WakeFlag;

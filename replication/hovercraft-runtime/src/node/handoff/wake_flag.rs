@@ -14,7 +14,7 @@ use super::sync::{AtomicU8, Ordering};
 /// # let flag = WakeFlag::new();
 /// # for _ in 0..2 {
 /// process_queues();
-/// if flag.prepare_sleep() {
+/// if flag.prepare_sleep(false) {
 ///     wait_for_sockets_or_event(); // ppoll on the sockets and an eventfd, with a deadline
 ///     flag.awake();
 /// }
@@ -33,12 +33,14 @@ use super::sync::{AtomicU8, Ordering};
 #[derive(Debug)]
 pub struct WakeFlag(AtomicU8);
 
-/// The thread is awake, and `wake` was not called since it last processed its queues.
-const AWAKE: u8 = 0;
+/// The thread sleeps or is about to.
+const ASLEEP: u8 = 1;
+/// Progress ends that sleep.
+const AWAITS_PROGRESS: u8 = 2;
 /// `wake` was called since the thread last processed its queues.
-const WOKEN: u8 = 1;
-/// The thread sleeps or is about to, and `wake` was not called since.
-const ASLEEP: u8 = 2;
+const WOKEN: u8 = 4;
+/// `note_progress` was called since then.
+const PROGRESS: u8 = 8;
 
 impl WakeFlag {
     /// Creates the flag of a thread that is awake.
@@ -48,31 +50,30 @@ impl WakeFlag {
         reason = "a flag belongs to a particular thread, so no code should create one by default"
     )]
     pub fn new() -> Self {
-        Self(AtomicU8::new(AWAKE))
+        Self(AtomicU8::new(0))
     }
 
     /// Returns whether the thread may sleep now. After `false`, it must process its queues again,
-    /// because [`wake`](Self::wake) was called since it last did. Only the sleeping thread may call
-    /// this.
+    /// because something that ends this sleep has happened since it last did. Only the sleeping thread
+    /// may call this.
     #[must_use = "sleeping after `false` misses a wake-up"]
-    pub fn prepare_sleep(&self) -> bool {
-        // Relaxed is sufficient. On success there was no call of `wake`, so there is no new item.
-        // On failure, `awake` makes the item visible.
-        match self.0.compare_exchange(AWAKE, ASLEEP, Ordering::Relaxed, Ordering::Relaxed) {
-            Ok(_) => true,
-            Err(found) => {
-                debug_assert_eq!(found, WOKEN, "`awake` must be called after each sleep");
-                self.awake();
-                false
-            }
+    pub fn prepare_sleep(&self, awaits_progress: bool) -> bool {
+        let (sleep, ends) =
+            if awaits_progress { (ASLEEP | AWAITS_PROGRESS, WOKEN | PROGRESS) } else { (ASLEEP, WOKEN) };
+        // Relaxed is sufficient, because `awake` makes the items visible.
+        let before = self.0.fetch_or(sleep, Ordering::Relaxed);
+        debug_assert_eq!(before & ASLEEP, 0, "`awake` must be called after each sleep");
+        if before & ends != 0 {
+            self.awake();
         }
+        before & ends == 0
     }
 
     /// Notes that the thread has woken for any reason and will process its queues next. Only the
     /// sleeping thread may call this.
     pub fn awake(&self) {
-        // Acquire makes the items visible that belong to the erased calls of `wake`.
-        self.0.swap(AWAKE, Ordering::Acquire);
+        // Acquire makes the items visible that belong to the erased calls.
+        self.0.swap(0, Ordering::Acquire);
     }
 
     /// Requests a wake-up. Returns `true` if the thread sleeps and the caller must write to the
@@ -80,7 +81,13 @@ impl WakeFlag {
     #[must_use = "if this returns `true`, the thread sleeps on without a write to the eventfd"]
     pub fn wake(&self) -> bool {
         // Release makes the item visible that was queued before this call.
-        self.0.swap(WOKEN, Ordering::Release) == ASLEEP
+        self.0.fetch_or(WOKEN, Ordering::Release) & (ASLEEP | WOKEN) == ASLEEP
+    }
+
+    /// The same for an item that ends a sleep only if the thread awaits progress.
+    #[must_use = "if this returns `true`, the thread sleeps on without a write to the eventfd"]
+    pub fn note_progress(&self) -> bool {
+        self.0.fetch_or(PROGRESS, Ordering::Release) == ASLEEP | AWAITS_PROGRESS
     }
 }
 
@@ -92,25 +99,35 @@ mod tests {
     fn a_wake_up_before_the_sleep_prevents_one_sleep() {
         let flag = WakeFlag::new();
         assert!(!flag.wake(), "the thread is awake");
-        assert!(!flag.prepare_sleep(), "the thread must process its queues again");
-        assert!(flag.prepare_sleep(), "there was no further wake-up");
+        assert!(!flag.prepare_sleep(false), "the thread must process its queues again");
+        assert!(flag.prepare_sleep(false), "there was no further wake-up");
     }
 
     #[test]
     fn only_one_caller_wakes_the_thread() {
         let flag = WakeFlag::new();
-        assert!(flag.prepare_sleep());
+        assert!(flag.prepare_sleep(false));
         assert!(flag.wake());
         assert!(!flag.wake(), "another caller already wakes the thread");
         flag.awake();
-        assert!(flag.prepare_sleep(), "`awake` has cleared the earlier wake-ups");
+        assert!(flag.prepare_sleep(false), "`awake` has cleared the earlier wake-ups");
         assert!(flag.wake());
+    }
+
+    #[test]
+    fn progress_wakes_only_a_thread_that_awaits_it() {
+        let flag = WakeFlag::new();
+        assert!(!flag.note_progress() && flag.prepare_sleep(false) && !flag.note_progress());
+        assert!(flag.wake(), "progress hides no wake-up");
+        flag.awake();
+        assert!(!flag.note_progress() && !flag.prepare_sleep(true), "the awaited progress has come already");
+        assert!(flag.prepare_sleep(true) && flag.note_progress() && !flag.note_progress());
     }
 
     #[test]
     fn a_thread_that_woke_by_itself_needs_no_wake_up() {
         let flag = WakeFlag::new();
-        assert!(flag.prepare_sleep());
+        assert!(flag.prepare_sleep(false));
         flag.awake();
         assert!(!flag.wake());
     }
@@ -155,7 +172,8 @@ mod loom_tests {
                     // Each queue has one writer, so load and store need not be atomic together.
                     let before = shared.queues[waker].load(Ordering::Relaxed);
                     shared.queues[waker].store(before + 1, Ordering::Relaxed);
-                    if shared.flag.wake() {
+                    let must_write = if waker == 0 { shared.flag.note_progress() } else { shared.flag.wake() };
+                    if must_write {
                         shared.event.notify();
                     }
                 }
@@ -167,7 +185,7 @@ mod loom_tests {
             if seen == expected {
                 break;
             }
-            if shared.flag.prepare_sleep() {
+            if shared.flag.prepare_sleep(true) {
                 shared.event.wait();
                 shared.flag.awake();
             }

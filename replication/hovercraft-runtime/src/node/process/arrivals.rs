@@ -53,7 +53,11 @@ impl Arrivals {
     ///
     /// `fetched` is the number of requests that the node had to fetch, and `None` while it knows no
     /// leader. Nodes send only unicast then, so such an interval is no evidence.
-    pub(super) fn report(&mut self, now: Instant, sockets: &Sockets, fetched: Option<u64>) {
+    pub(super) fn report(&mut self, now: Instant, sockets: &Sockets, fetched: Option<u64>, is_leader: bool) {
+        if is_leader {
+            // Followers send it only unicast, and it may not receive its own multicast.
+            self.messages.skip_interval();
+        }
         let Some(bodies_fetched) = fetched else {
             [&mut self.requests, &mut self.messages].into_iter().for_each(Shared::skip_interval);
             return;

@@ -17,9 +17,10 @@ use hovercraft_core::membership::Membership;
 use hovercraft_core::node::Histogram;
 use hovercraft_core::storage::{Persist, StorageError};
 use hovercraft_multicast::fan_out::Attachment;
+use r2p2::wire::Mark;
 use r2p2::{Address, DigestKey, Instant};
 use r2p2_seal::{GuardConfig, Secret};
-use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch};
+use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch, Wake};
 use r2p2_udp::{Clock, Waker};
 
 pub(super) use network_changes::NetworkChange;
@@ -135,6 +136,7 @@ pub(super) struct Process {
     urgent: TransmitBatch,
     to_peers: TransmitBatch,
     to_clients: TransmitBatch,
+    has_news: bool,
     counters: LoopCounters,
 }
 
@@ -170,6 +172,7 @@ impl Process {
             urgent: TransmitBatch::new(),
             to_peers: TransmitBatch::new(),
             to_clients: TransmitBatch::new(),
+            has_news: true,
             counters: LoopCounters::default(),
         })
     }
@@ -179,9 +182,20 @@ impl Process {
         self.clock.now()
     }
 
+    /// Returns the time at which [`Process::receive`] has read the datagrams of this turn.
+    pub(super) fn received_at(&self) -> Instant {
+        self.from_clients.read_at().or(self.from_peers.read_at()).unwrap_or_else(|| self.now())
+    }
+
+    /// Whether other threads may have news. They wake this one for them, so there are none if a
+    /// datagram has ended its sleep.
+    pub(super) fn has_news(&self) -> bool {
+        self.has_news
+    }
+
     /// Returns the members whose processes have ended since the last call, with their boot ids.
     pub(super) fn ended_peers(&self) -> Vec<(MemberId, u64)> {
-        self.watch.ended().collect()
+        if self.has_news { self.watch.ended().collect() } else { Vec::new() }
     }
 
     /// Begins a turn by reading datagrams. Reads the sockets of peers first, so that every body
@@ -234,17 +248,16 @@ impl Process {
     }
 
     /// Sends the queued datagrams: the urgent ones, the others for nodes, and those for clients.
-    pub(super) fn transmit(&mut self) -> Result<(), NodeError> {
-        if !self.urgent.is_empty() {
-            self.sockets.transmit_urgent(&mut self.urgent).map_err(NodeError::Sockets)?;
+    /// Answers state the `load` of the node.
+    pub(super) fn transmit(&mut self, load: Mark) -> Result<(), NodeError> {
+        for (batch, is_urgent) in [(&mut self.urgent, true), (&mut self.to_peers, false)] {
+            if !batch.is_empty() {
+                self.sockets.transmit_to_peers(batch, is_urgent).map_err(NodeError::Sockets)?;
+            }
         }
         if !self.to_clients.is_empty() {
-            self.to_clients.stamp(self.clock.now());
-        }
-        for batch in [&mut self.to_peers, &mut self.to_clients] {
-            if !batch.is_empty() {
-                self.sockets.transmit(batch).map_err(NodeError::Sockets)?;
-            }
+            self.to_clients.stamp(self.clock.now(), load);
+            self.sockets.transmit(&mut self.to_clients).map_err(NodeError::Sockets)?;
         }
         Ok(())
     }
@@ -261,7 +274,9 @@ impl Process {
         self.from_peers.clear();
         self.from_clients.clear();
         self.sockets.defer(GROUP_REQUESTS, can_bodies_wait);
-        self.sockets.wait(Some(deadline.unwrap_or(Instant::ZERO))).map(drop).map_err(NodeError::Sockets)
+        let wake = self.sockets.wait(Some(deadline.unwrap_or(Instant::ZERO))).map_err(NodeError::Sockets)?;
+        self.has_news = deadline.is_none() || wake != Wake::Readable;
+        Ok(())
     }
 
     /// Hands a batch to the journal, if the node has one.
@@ -301,8 +316,8 @@ impl Process {
 
     /// Warns about addresses at which nothing arrives. `bodies_fetched` is the number of requests
     /// that the node had to fetch from other nodes so far, or `None` while it knows no leader.
-    pub(super) fn report_silent_addresses(&mut self, now: Instant, bodies_fetched: Option<u64>) {
-        self.arrivals.report(now, &self.sockets, bodies_fetched);
+    pub(super) fn report_silent_addresses(&mut self, now: Instant, bodies_fetched: Option<u64>, is_leader: bool) {
+        self.arrivals.report(now, &self.sockets, bodies_fetched, is_leader);
     }
 
     /// Returns the names and values of the counters of the process, for a status report.

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use hovercraft_core::id::{MemberId, NodeId};
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_multicast::fan_out::{Attachment, Route};
+use hovercraft_platform::network::InterfaceWatch;
 use r2p2::{Address, Instant};
 
 use super::sockets::Sockets;
@@ -19,11 +20,17 @@ use crate::network::{Found, Names, Periodic};
 /// Number of periodic checks between two look-ups of names, while the node hears from all members.
 const LOOK_UP_EVERY: u32 = 8;
 
+/// Number of periodic checks between two looks at this machine, while the system announces no change.
+/// It does not announce the MTU that a router has reported for a path.
+const LOOK_AGAIN_EVERY: u32 = 16;
+
 /// Values that the network thread exchanges with the threads for names and interfaces. No thread
 /// holds the lock during a system call.
 #[derive(Debug, Default)]
 struct Shared {
     peers: Vec<Address>,
+    /// The hosts of the other processes that may receive the multicast of this node.
+    listeners: Vec<IpAddr>,
     /// Host names from the configuration and from the membership.
     names: Names,
     misses_a_member: bool,
@@ -69,7 +76,8 @@ impl NetworkChanges {
     pub(super) fn spawn(config: &ClusterConfig, entry: NodeEntry, mut attached: Vec<Attachment>) -> io::Result<Self> {
         let peers = config.nodes.iter().map(|entry| entry.peers).collect();
         let names = config.names.clone();
-        let (shared, mut threads) = (Arc::new(Mutex::new(Shared { peers, names, ..Shared::default() })), Vec::new());
+        let shared = Shared { peers, listeners: listeners(config, &entry, &[]), names, ..Shared::default() };
+        let (shared, mut threads) = (Arc::new(Mutex::new(shared)), Vec::new());
         if !config.names.is_empty() || config.leaves_this_machine() {
             let (shared, mut turns) = (Arc::clone(&shared), (0..LOOK_UP_EVERY).cycle());
             let look = move || {
@@ -82,12 +90,24 @@ impl NetworkChanges {
             threads.push(Periodic::spawn(format!("{}-names", entry.node()), look)?.detached());
         }
         if config.leaves_this_machine() {
-            let shared = Arc::clone(&shared);
+            let (shared, mut turns) = (Arc::clone(&shared), (0..LOOK_AGAIN_EVERY).cycle());
+            let (mut watch, mut before) = (InterfaceWatch::start(), None);
             threads.push(Periodic::spawn(format!("{}-interfaces", entry.node()), move || {
-                attached.iter_mut().for_each(Attachment::renew);
-                let peers = lock(&shared).peers.clone();
-                let machine = Machine::toward(&peers);
-                lock(&shared).machine = Some(machine);
+                let (others, is_urgent) = {
+                    let shared = lock(&shared);
+                    ((shared.peers.clone(), shared.listeners.clone()), shared.misses_a_member)
+                };
+                let has_changed =
+                    watch.has_changed(&mut |index| attached.iter_mut().for_each(|of| of.note_removed(index)));
+                if turns.next() == Some(0) || has_changed || is_urgent || before.as_ref() != Some(&others) {
+                    let (peers, listeners) = before.insert(others);
+                    attached.iter_mut().for_each(Attachment::renew);
+                    let machine = Machine::toward(peers);
+                    // Behind a NAT, nodes of one host advertise an address that no interface has.
+                    let is_here = |ip: &IpAddr| machine.may_have(*ip) || *ip == entry.peers.ip();
+                    attached.iter().for_each(|attachment| attachment.set_loopback(listeners.iter().any(is_here)));
+                    lock(&shared).machine = Some(machine);
+                }
             })?);
         }
         let next = if threads.is_empty() { Instant::FAR_FUTURE } else { Instant::ZERO };
@@ -114,6 +134,7 @@ impl NetworkChanges {
             let mut shared = lock(&self.shared);
             let others = members.members.iter().filter(|(id, _)| **id != me);
             shared.peers = others.map(|(_, member)| member.addresses.peers).collect();
+            shared.listeners = listeners(&self.config, &self.entry, &shared.peers);
             shared.names = self.config.names.with_members(members, self.entry.node());
             shared.misses_a_member = misses_a_member;
             (shared.found.take(), shared.machine.take())
@@ -169,7 +190,18 @@ impl NetworkChanges {
     }
 }
 
+/// Returns the hosts of the other `members`, of the other configured nodes, and of the aggregator.
+fn listeners(config: &ClusterConfig, me: &NodeEntry, members: &[Address]) -> Vec<IpAddr> {
+    let configured = config.nodes.iter().filter(|entry| entry.id != me.id).map(|entry| entry.peers);
+    members.iter().copied().chain(configured).chain(config.aggregator()).map(|address| address.ip()).collect()
+}
+
 impl Machine {
+    /// Whether `ip` is an address of this machine, or the system has not listed them.
+    fn may_have(&self, ip: IpAddr) -> bool {
+        ip.is_loopback() || ip.is_unspecified() || self.ips.is_empty() || self.ips.contains(&ip)
+    }
+
     fn toward(peers: &[Address]) -> Self {
         let routes: Vec<Route> = peers.iter().filter_map(|peer| Route::to(*peer).ok()).collect();
         let all = hovercraft_multicast::fan_out::interfaces()

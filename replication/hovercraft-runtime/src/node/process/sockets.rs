@@ -45,13 +45,15 @@ pub(crate) struct Sockets {
     clock: Clock,
     /// Number of sockets.
     count: usize,
+    /// Whether the socket [`PEERS`] has the [`URGENT_DSCP`] at present.
+    is_marked: bool,
 }
 
 /// A datapath, with injected faults if the configuration has any.
 #[derive(Debug)]
 enum Network<D> {
     Plain(D),
-    Faulty(Faulty<D>),
+    Faulty(Box<Faulty<D>>),
 }
 
 /// The configuration of the guards of a node: of its network thread, and of its apply thread.
@@ -127,7 +129,7 @@ pub(crate) fn open(
     }
     let sender = datapath.sender();
     let queues = Guarded::new(Network::new(datapath, config, u64::from(entry.id)), guard.map(Guard::new));
-    Ok((Sockets { queues, sender, name: provider.name(), clock, count }, attached))
+    Ok((Sockets { queues, sender, name: provider.name(), clock, count, is_marked: false }, attached))
 }
 
 impl<D> Network<D> {
@@ -142,7 +144,7 @@ impl<D> Network<D> {
         let seed = stream.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut faulty = Faulty::new(inner, seed, receiving);
         faulty.set(REQUESTS, Faults { transmit_loss: loss, transmit_duplication: duplicate, ..receiving });
-        Self::Faulty(faulty)
+        Self::Faulty(Box::new(faulty))
     }
 
     fn inner(&self) -> &D {
@@ -165,7 +167,7 @@ impl Sockets {
     #[cfg(test)]
     pub(crate) fn plain(datapath: Box<dyn Datapath>, clock: Clock) -> Self {
         let (sender, queues) = (datapath.sender(), Guarded::new(Network::Plain(datapath), None));
-        Self { queues, sender, name: "", clock, count: 1 }
+        Self { queues, sender, name: "", clock, count: 1, is_marked: false }
     }
 
     pub(super) fn datapath(&self) -> &(dyn Datapath + 'static) {
@@ -235,15 +237,16 @@ impl Sockets {
         self.queues.inner_mut().inner_mut().defer(socket, deferred);
     }
 
-    /// Sends datagrams from the socket [`PEERS`] with a mark that asks the network for priority.
+    /// Sends datagrams from the socket [`PEERS`]. Urgent ones get a mark that asks the network for
+    /// priority. Others have none, or snapshots would displace the traffic of clients.
     ///
-    /// The socket has no mark otherwise, or snapshots would displace the traffic of clients.
-    pub(super) fn transmit_urgent(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
-        // If the system refuses the mark, the datagrams are still worth sending.
-        _ = self.sender.set_dscp(PEERS, URGENT_DSCP);
-        let result = self.transmit(batch);
-        _ = self.sender.set_dscp(PEERS, 0);
-        result
+    /// The socket keeps its mark until a batch needs the other one, so an idle node never changes it.
+    pub(super) fn transmit_to_peers(&mut self, batch: &mut TransmitBatch, is_urgent: bool) -> io::Result<()> {
+        if std::mem::replace(&mut self.is_marked, is_urgent) != is_urgent {
+            // If the system refuses the mark, the datagrams are still worth sending.
+            _ = self.sender.set_dscp(PEERS, if is_urgent { URGENT_DSCP } else { 0 });
+        }
+        self.transmit(batch)
     }
 
     pub(crate) fn clock(&self) -> Clock {

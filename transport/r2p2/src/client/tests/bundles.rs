@@ -256,7 +256,7 @@ fn each_operation_of_a_bundle_ends_at_its_own_deadline() {
     let since = [now - ms(20), now, now - ms(40)];
     let tickets = since.map(|since| world.client.submit_since(now, since, Kind::Write, "x".into()).unwrap());
     let request = world.only_sent();
-    assert_eq!(request.head.extensions.timing.unwrap().duration(), give_up - ms(40));
+    assert_eq!(request.head.extensions.timing.unwrap().left(), give_up - ms(40));
     for at in [2, 0, 1] {
         world.run_to(since[at] + give_up);
         assert_eq!(world.only_done().ticket, tickets[at]);

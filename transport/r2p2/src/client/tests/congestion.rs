@@ -239,7 +239,7 @@ fn each_copy_states_the_time_until_the_client_gives_up() {
     let deadline = world.now + config().give_up;
     world.submit("a");
     for _ in 0..2 {
-        let left = world.next_sent().head.extensions.timing.unwrap().duration();
+        let left = world.next_sent().head.extensions.timing.unwrap().left();
         assert_eq!(left.as_micros(), deadline.since(world.now).as_micros());
     }
 }

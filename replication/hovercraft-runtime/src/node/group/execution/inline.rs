@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, TryRecvError};
-use hovercraft_core::applier::{Agenda, Applier, Halt, RestoreError, Route, SLICE, StateDigest, Work};
-use hovercraft_core::id::LogIndex;
+use hovercraft_core::applier::{Applier, RestoreError, Route, SLICE, Work};
 use hovercraft_core::node::StopReason;
 use r2p2::Instant;
+use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch};
 
 use super::workers::Workers;
-use super::{Backlog, Execution, Job, OnPanic, Report, Setup, execute};
+use super::{Backlog, Execution, Job, OnPanic, Progress, Report, Setup, execute};
 use crate::metrics::telemetry::Recorder;
 use crate::node::NodeError;
 use crate::node::group::archive::ArchiveHandle;
@@ -28,8 +28,8 @@ const TURN_MAX: Duration = Duration::from_millis(2);
 /// Executes requests between two turns of the network loop.
 pub(in crate::node::group) struct Inline {
     applier: Slot,
-    applied: LogIndex,
-    agenda: Agenda,
+    /// The progress up to the last replies, until the network thread takes it.
+    progress: Option<Progress>,
     archive: ArchiveHandle,
     clock: Clock,
     on_panic: OnPanic,
@@ -58,8 +58,7 @@ impl Inline {
         Self {
             workers: Workers::new((node, on_panic), clock, applier.workers(), Arc::new(move || waker.wake())),
             is_waiting: true,
-            applied: applier.applied(),
-            agenda: Agenda::default(),
+            progress: None,
             applier: Slot::Ready(Box::new(applier)),
             archive,
             clock,
@@ -76,10 +75,7 @@ impl Inline {
         if let Slot::Restoring(restored) = &self.applier {
             match restored.try_recv() {
                 Ok(applier) => {
-                    let mut applier = applier?;
-                    self.applied = applier.applied();
-                    self.agenda = applier.agenda();
-                    self.applier = Slot::Ready(Box::new(applier));
+                    (self.applier, self.is_waiting) = (Slot::Ready(Box::new(applier?)), false);
                 }
                 // If the archive has failed, the applier never returns. The archive thread reports
                 // that error.
@@ -96,13 +92,12 @@ impl Execution for Inline {
         self.is_waiting = false;
     }
 
-    fn advance(&mut self, answers: &mut TransmitBatch) -> Result<(), NodeError> {
+    fn advance(&mut self, answers: &mut TransmitBatch, _: Mark) -> Result<bool, NodeError> {
         self.take_restored()?;
-        if let Slot::Ready(applier) = &mut self.applier {
-            self.is_waiting &= !self.workers.collect(applier, answers, &mut self.recorder);
-        }
+        let Slot::Ready(applier) = &mut self.applier else { return Ok(false) };
+        self.is_waiting &= !self.workers.collect(applier, answers, &mut self.recorder);
         if self.is_waiting {
-            return Ok(());
+            return Ok(false);
         }
         let begun = self.clock.now();
         let end_min = begun + self.paused_at.map_or(Duration::ZERO, |at| begun.since(at).min(TURN_MAX));
@@ -113,7 +108,6 @@ impl Execution for Inline {
             let route = applier.route(self.backlog.iter());
             if route == Route::Wait {
                 self.is_waiting = applier.is_idle() || !self.workers.advance(applier, answers, &mut self.recorder)?;
-                self.applied = applier.applied();
                 if self.is_waiting {
                     break;
                 }
@@ -133,6 +127,7 @@ impl Execution for Inline {
                 Work::Snapshot(wanted) => self.archive.take(wanted, applier.freeze()),
                 Work::Checkpoint(wanted) => self.archive.save(wanted, applier.freeze()),
                 Work::Install(info) => {
+                    self.progress = Some(Progress { halt: None, ..Progress::of(applier, now) });
                     let placeholder = Slot::Restoring(crossbeam_channel::never());
                     if let Slot::Ready(applier) = std::mem::replace(&mut self.applier, placeholder) {
                         self.applier = Slot::Restoring(self.archive.install(info, *applier));
@@ -144,7 +139,6 @@ impl Execution for Inline {
                         Ok(rest) => rest.into_iter().for_each(|rest| self.backlog.resume((rest, timeline.take()))),
                         Err(panic) => self.on_panic.handle(panic)?,
                     }
-                    self.applied = applier.applied();
                 }
             }
             now = self.clock.now();
@@ -153,10 +147,10 @@ impl Execution for Inline {
         self.paused_at = (now >= end && !self.backlog.is_empty()).then_some(now);
         if let Slot::Ready(applier) = &mut self.applier {
             applier.flush(&mut |to, packet| answers.push(REQUESTS, to, packet));
-            self.agenda = applier.agenda();
+            self.progress = Some(Progress::of(applier, now));
             self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
         }
-        self.archive.check_tables().map_err(|error| {
+        self.archive.check_tables().map(|()| true).map_err(|error| {
             answers.clear();
             StopReason::from(error).into()
         })
@@ -166,31 +160,15 @@ impl Execution for Inline {
         self.recorder.answered(now);
     }
 
-    fn applied(&self) -> LogIndex {
-        self.applied
-    }
-
-    fn agenda(&self) -> Agenda {
-        self.agenda
-    }
-
-    fn take_digest(&mut self) -> Option<StateDigest> {
-        let Slot::Ready(applier) = &mut self.applier else { return None };
-        applier.take_digest()
-    }
-
-    fn halted(&self) -> Option<Halt> {
-        match &self.applier {
-            Slot::Ready(applier) => applier.halt(),
-            Slot::Restoring(_) => None,
-        }
+    fn take_progress(&mut self) -> Option<Progress> {
+        self.progress.take()
     }
 
     fn has_work(&self) -> bool {
         matches!(self.applier, Slot::Ready(_)) && !self.is_waiting
     }
 
-    fn may_sleep(&self) -> bool {
+    fn may_sleep(&self, _: &dyn Fn() -> bool) -> bool {
         true
     }
 

@@ -12,6 +12,7 @@ use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::node::Histogram;
 use hovercraft_platform::machine::coarse_ticks;
 use r2p2::Instant;
+use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
 pub(super) use inline::Inline;
@@ -75,34 +76,25 @@ pub(super) trait Execution: Send {
     /// Queues work. It is executed in the order in which it was queued.
     fn push(&mut self, job: Job);
 
-    /// Executes queued work, or hands it to the apply thread. Replies that the network thread has
-    /// to send are added to `answers`.
-    fn advance(&mut self, answers: &mut TransmitBatch) -> Result<(), NodeError>;
+    /// Executes queued work, or hands it to the apply thread, whose replies will state this `load`.
+    ///
+    /// Returns whether this thread has executed any. It must then send the replies in `answers`, and
+    /// call [`Execution::answered`].
+    fn advance(&mut self, answers: &mut TransmitBatch, load: Mark) -> Result<bool, NodeError>;
 
     /// Notes that the network thread has sent the replies that [`Execution::advance`] added.
     fn answered(&mut self, now: Instant);
 
-    /// Highest log index up to which every entry has been executed and its reply sent. Only a read
-    /// on a view may still run.
-    fn applied(&self) -> LogIndex;
-
-    /// Work for the leader that follows from the applied state. It is at least as new as
-    /// [`Execution::applied`] was before this call.
-    fn agenda(&self) -> Agenda;
-
-    /// Takes the newest hash of the replicated state, if the applier has computed one since the
-    /// last call.
-    fn take_digest(&mut self) -> Option<StateDigest>;
-
-    /// The entry on which the service has panicked, until its state is restored.
-    fn halted(&self) -> Option<Halt>;
+    /// Takes the state of the applier, if it has done anything since the last call.
+    fn take_progress(&mut self) -> Option<Progress>;
 
     /// Whether another call of [`Execution::advance`] would make progress now.
     fn has_work(&self) -> bool;
 
     /// Returns whether the network thread may block. If so, the thread must call
-    /// [`Execution::resume`] after it has blocked.
-    fn may_sleep(&self) -> bool;
+    /// [`Execution::resume`] after it has blocked. Progress ends the sleep only if it is urgent, or
+    /// if the node core `awaits` it.
+    fn may_sleep(&self, awaits: &dyn Fn() -> bool) -> bool;
 
     /// Notes that the network thread no longer blocks.
     fn resume(&self);
@@ -119,6 +111,28 @@ pub(super) trait Execution: Send {
 
     /// Stops the execution. Queued work is discarded.
     fn finish(&mut self) -> Result<(), NodeError>;
+}
+
+/// All that the node core has to know about the applier.
+#[derive(Debug)]
+pub(super) struct Progress {
+    /// Highest log index up to which every entry has been executed and its reply sent (protocol.md
+    /// §6.5). Only a read on a view may still run.
+    pub(super) applied: LogIndex,
+    /// Time at which the replies were sent.
+    pub(super) at: Instant,
+    pub(super) agenda: Agenda,
+    /// The newest hash of the replicated state, unless it was reported before.
+    pub(super) digest: Option<StateDigest>,
+    /// The entry on which the service has panicked, until its state is restored.
+    pub(super) halt: Option<Halt>,
+}
+
+impl Progress {
+    fn of(applier: &mut Applier, at: Instant) -> Self {
+        let (applied, agenda, halt) = (applier.applied(), applier.agenda(), applier.halt());
+        Self { applied, at, agenda, digest: applier.take_digest(), halt }
+    }
 }
 
 /// The applier's part of a status report.

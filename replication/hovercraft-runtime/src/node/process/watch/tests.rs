@@ -2,7 +2,7 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use hovercraft_core::id::{Incarnation, NodeId};
+use hovercraft_core::id::{GroupId, Incarnation, NodeId};
 use hovercraft_core::membership::Addresses;
 use r2p2_udp::Datapath;
 

@@ -1,48 +1,44 @@
 //! The apply thread. It executes work, sends the replies itself and then publishes its progress.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded, select_biased};
-use hovercraft_core::applier::{Agenda, Applier, Route, SLICE, StateDigest, Work};
-use hovercraft_core::id::LogIndex;
+use hovercraft_core::applier::{Agenda, Applier, Halt, Route, SLICE, Work};
 use hovercraft_core::node::StopReason;
-use hovercraft_core::service::{AgreedClock, UnixTime};
 use r2p2::Instant;
+use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
 use crate::metrics::telemetry::Recorder;
 use crate::node::error::NodeError;
 use crate::node::group::archive::ArchiveHandle;
 use crate::node::group::execution::workers::{Workers, polling};
-use crate::node::group::execution::{Job, OnPanic, Report, Setup, execute, split_first};
-use crate::node::handoff::{AppliedIndex, Returner, WakeFlag};
+use crate::node::group::execution::{Job, OnPanic, Progress, Report, Setup, execute, split_first};
+use crate::node::handoff::{Returner, WakeFlag};
 use crate::node::process::{Answers, REQUESTS};
 
 /// Maximum time that a new applied index waits to be published while no reply is pending, if the
-/// service has a pipeline. Each flush wakes the network thread.
+/// service has a pipeline. A flush may wake the network thread.
 const PUBLISH_AFTER: Duration = Duration::from_millis(5);
 /// Number of times that the thread yields before it sleeps. Under load, that saves most wake-ups.
 const YIELDS: usize = 6;
 
 /// A message from the network thread to the apply thread.
 pub(super) enum Item {
-    Work(Vec<Job>),
+    /// Work, and the load that its replies state.
+    Work(Vec<Job>, Mark),
     /// Asks the apply thread for its part of a status report.
     Report,
 }
 
 /// State that both threads access.
 pub(super) struct Shared {
-    pub(super) applied: AppliedIndex,
-    pub(super) agenda: SharedAgenda,
-    /// The newest hash of the state. The network thread only tries this lock, so it never waits.
-    pub(super) digest: Mutex<Option<StateDigest>>,
-    /// Index of the entry on which the service has panicked, shifted left by one bit; 0 if there is
-    /// none, or the state was restored since. The lowest bit says whether the panic was in a timer.
-    pub(super) halted: AtomicU64,
+    /// The progress that the network thread has not taken yet, and whether it is urgent. That thread
+    /// only tries the lock, so it never waits. If it fails, the holder tells it of the progress again.
+    pub(super) progress: Mutex<Option<(Progress, bool)>>,
     /// Whether the network thread sleeps.
     pub(super) network: WakeFlag,
     /// Asks the apply thread to stop.
@@ -52,74 +48,9 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn new(applied: LogIndex) -> Self {
-        Self {
-            applied: AppliedIndex::new(applied),
-            agenda: SharedAgenda::default(),
-            digest: Mutex::default(),
-            halted: AtomicU64::new(0),
-            network: WakeFlag::new(),
-            stop: AtomicBool::new(false),
-            ended: AtomicBool::new(false),
-        }
-    }
-}
-
-/// The applier's agenda, which the apply thread publishes before the applied index.
-///
-/// A reader may see parts of two agendas. It soon reads a consistent one, and until then the leader
-/// orders at most one needless entry.
-#[derive(Debug)]
-pub(super) struct SharedAgenda {
-    due: AtomicU64,
-    clock: [AtomicU64; 2],
-    has_messages: AtomicBool,
-    has_timers: AtomicBool,
-    token_surplus: AtomicU64,
-    table_growth: AtomicU64,
-}
-
-impl Default for SharedAgenda {
-    fn default() -> Self {
-        let due = AtomicU64::new(Instant::FAR_FUTURE.as_nanos());
-        Self {
-            due,
-            clock: [AtomicU64::new(0), AtomicU64::new(0)],
-            has_messages: AtomicBool::new(false),
-            has_timers: AtomicBool::new(false),
-            token_surplus: AtomicU64::new(0),
-            table_growth: AtomicU64::new(0),
-        }
-    }
-}
-
-impl SharedAgenda {
-    fn publish(
-        &self,
-        Agenda { due, clock: AgreedClock { zero, floor }, has_messages, has_timers, token_surplus, table_growth }: Agenda,
-    ) {
-        self.due.store(due.as_nanos(), Ordering::Relaxed);
-        self.clock[0].store(zero.as_nanos(), Ordering::Relaxed);
-        self.clock[1].store(floor.as_nanos(), Ordering::Relaxed);
-        self.token_surplus.store(token_surplus, Ordering::Relaxed);
-        self.table_growth.store(table_growth, Ordering::Relaxed);
-        self.has_timers.store(has_timers, Ordering::Relaxed);
-        self.has_messages.store(has_messages, Ordering::Release);
-    }
-
-    pub(super) fn read(&self) -> Agenda {
-        let has_messages = self.has_messages.load(Ordering::Acquire);
-        let [zero, floor] = [&self.clock[0], &self.clock[1]];
-        let [zero, floor] = [zero, floor].map(|time| UnixTime::from_nanos(time.load(Ordering::Relaxed)));
-        let due = Instant::from_nanos(self.due.load(Ordering::Relaxed));
-        Agenda {
-            due,
-            clock: AgreedClock { zero, floor },
-            has_messages,
-            has_timers: self.has_timers.load(Ordering::Relaxed),
-            token_surplus: self.token_surplus.load(Ordering::Relaxed),
-            table_growth: self.table_growth.load(Ordering::Relaxed),
-        }
+    pub(super) fn new() -> Self {
+        let (progress, stop, ended) = Default::default();
+        Self { progress, network: WakeFlag::new(), stop, ended }
     }
 }
 
@@ -153,6 +84,9 @@ pub(super) struct ApplyThread {
     last_flush: Instant,
     /// Whether work was executed since the last flush.
     is_unflushed: bool,
+    /// The agenda and the halt in the last progress.
+    published: (Agenda, Option<Halt>),
+    load: Mark,
 }
 
 impl ApplyThread {
@@ -177,6 +111,8 @@ impl ApplyThread {
             batch,
             last_flush,
             is_unflushed: false,
+            published: Default::default(),
+            load: Mark::NONE,
         }
     }
 
@@ -203,7 +139,8 @@ impl ApplyThread {
                 Err(TryRecvError::Disconnected) => return Ok(()),
             };
             match item {
-                Item::Work(batch) => {
+                Item::Work(batch, load) => {
+                    self.load = load;
                     let mut batch = VecDeque::from(batch);
                     if !self.execute_batch(&mut batch)? {
                         return Ok(());
@@ -328,25 +265,33 @@ impl ApplyThread {
         let batch = &mut self.batch;
         self.applier.flush(&mut |to, packet| batch.push(REQUESTS, to, packet));
         if !self.batch.is_empty() {
-            self.batch.stamp(self.last_flush);
+            self.batch.stamp(self.last_flush, self.load);
             self.answers.transmit(&mut self.batch).map_err(NodeError::Sockets)?;
         }
-        self.recorder.answered(self.clock.now());
-        self.shared.agenda.publish(self.applier.agenda());
-        if let Some(digest) = self.applier.take_digest()
-            && let Ok(mut newest) = self.shared.digest.lock()
-        {
-            *newest = Some(digest);
-        }
-        // While the state before a panic is restored, the index is lower than before.
-        self.shared.applied.publish(self.applier.applied().max(self.shared.applied.read()));
-        let halt = self
-            .applier
-            .halt()
-            .map_or(0, |halt| halt.index << 6 | u64::from(halt.position) << 1 | u64::from(halt.is_in_timer));
-        self.shared.halted.store(halt, Ordering::Release);
-        self.wake();
+        let now = self.clock.now();
+        self.recorder.answered(now);
+        self.publish(now);
         Ok(())
+    }
+
+    /// Publishes the progress, and wakes the network thread if it waits for that.
+    fn publish(&mut self, now: Instant) {
+        let mut new = Progress::of(&mut self.applier, now);
+        let (agenda, halt) = std::mem::replace(&mut self.published, (new.agenda, new.halt));
+        let mut is_urgent = new.digest.is_some() || new.halt != halt || new.agenda.is_urgent_after(&agenda);
+        let mut slot = self.shared.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((old, was_urgent)) = slot.take() {
+            // While the state before a panic is restored, the index is lower than before.
+            (new.applied, new.digest) = (new.applied.max(old.applied), new.digest.or(old.digest));
+            is_urgent |= was_urgent;
+        }
+        *slot = Some((new, is_urgent));
+        drop(slot);
+        if is_urgent {
+            self.wake();
+        } else if self.shared.network.note_progress() {
+            self.waker.wake();
+        }
     }
 
     fn wake(&self) {

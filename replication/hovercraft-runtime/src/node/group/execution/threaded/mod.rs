@@ -11,14 +11,15 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
-use hovercraft_core::applier::{Agenda, Halt, StateDigest, Work};
-use hovercraft_core::id::{LogIndex, NodeId};
+use hovercraft_core::applier::Work;
+use hovercraft_core::id::NodeId;
 use r2p2::Instant;
+use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch};
 
 use self::apply::{ApplyThread, Item, Shared};
 use self::deferral::Deferral;
-use super::{Backlog, Execution, Job, Report, Setup};
+use super::{Backlog, Execution, Job, Progress, Report, Setup};
 use crate::node::error::NodeError;
 use crate::node::handoff::{Returns, return_ring};
 use crate::node::process::Answers;
@@ -67,7 +68,7 @@ impl Threaded {
         let (to_network, reports) = bounded(1);
         // A full channel, one batch that is being filled and one that is being executed.
         let (returner, returns) = return_ring(BATCHES_MAX + 2);
-        let shared = Arc::new(Shared::new(applier.applied()));
+        let shared = Arc::new(Shared::new());
         let has_pipeline = applier.has_pipeline();
         let apply = ApplyThread::new(setup, answers, Arc::clone(&shared));
         let thread = crate::node::service_thread(format!("{node}-apply"))
@@ -117,7 +118,7 @@ impl Execution for Threaded {
         self.backlog.push(job);
     }
 
-    fn advance(&mut self, _: &mut TransmitBatch) -> Result<(), NodeError> {
+    fn advance(&mut self, _: &mut TransmitBatch, load: Mark) -> Result<bool, NodeError> {
         if self.report == ReportRequest::Pending && self.send(Item::Report).is_ok() {
             self.report = ReportRequest::Sent;
         }
@@ -131,8 +132,8 @@ impl Execution for Threaded {
                 operations += if let Work::Apply(entry) = &job.0 { entry.count().into() } else { 1 };
                 batch.push(job);
             }
-            if let Err(item) = self.send(Item::Work(batch)) {
-                if let Item::Work(mut batch) = item {
+            if let Err(item) = self.send(Item::Work(batch, load)) {
+                if let Item::Work(mut batch, _) = item {
                     self.backlog.put_back(&mut batch);
                 }
                 self.is_full = true;
@@ -143,28 +144,15 @@ impl Execution for Threaded {
             }
         }
         if self.shared.ended.load(Ordering::Acquire) {
-            return self.join();
+            self.join()?;
         }
-        Ok(())
+        Ok(false)
     }
 
     fn answered(&mut self, _: Instant) {}
 
-    fn applied(&self) -> LogIndex {
-        self.shared.applied.read()
-    }
-
-    fn agenda(&self) -> Agenda {
-        self.shared.agenda.read()
-    }
-
-    fn take_digest(&mut self) -> Option<StateDigest> {
-        self.shared.digest.try_lock().ok()?.take()
-    }
-
-    fn halted(&self) -> Option<Halt> {
-        let word = self.shared.halted.load(Ordering::Acquire);
-        (word > 0).then_some(Halt { index: word >> 6, position: (word >> 1 & 31) as u8, is_in_timer: word & 1 == 1 })
+    fn take_progress(&mut self) -> Option<Progress> {
+        self.shared.progress.try_lock().ok()?.take().map(|(progress, _)| progress)
     }
 
     fn has_work(&self) -> bool {
@@ -173,8 +161,8 @@ impl Execution for Threaded {
             && !self.deferral.as_ref().is_some_and(|it| it.holds(self.clock.now()))
     }
 
-    fn may_sleep(&self) -> bool {
-        self.shared.network.prepare_sleep()
+    fn may_sleep(&self, awaits: &dyn Fn() -> bool) -> bool {
+        self.shared.network.prepare_sleep(self.is_full || awaits())
     }
 
     fn resume(&self) {

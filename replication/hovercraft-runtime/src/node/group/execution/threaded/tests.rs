@@ -14,7 +14,8 @@ use crate::node::group::execution::{OnPanic, execute, split_first};
 use crate::node::loopback_datapath;
 use crate::node::process::Sockets;
 use hovercraft_core::StateMachine;
-use hovercraft_core::applier::{ApplierConfig, Committed};
+use hovercraft_core::applier::{Applier, ApplierConfig, Committed};
+use hovercraft_core::id::LogIndex;
 use hovercraft_core::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{BoxError, Class, Context, QueryContext, Reply};
 use hovercraft_core::snapshot::MemoryArchive;
@@ -31,22 +32,22 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
     let total = 3 * BATCHES_MAX as u64;
     for index in 1..=total {
         execution.push((Work::Apply(committed(index)), None));
-        execution.advance(&mut none).unwrap();
+        execution.advance(&mut none, Mark::NONE).unwrap();
     }
     assert!(execution.is_full && !execution.backlog.is_empty());
     assert!(!execution.has_work(), "the network thread can only wait until the apply thread has made room");
-    assert_eq!(execution.applied(), 0);
+    assert!(execution.take_progress().is_none());
     gate.open();
     let (clock, mut last) = (sockets.clock(), 0);
     let end = clock.now() + GUARD;
-    while execution.applied() < total {
-        execution.advance(&mut none).unwrap();
-        if !execution.has_work() && execution.may_sleep() {
+    while last < total {
+        execution.advance(&mut none, Mark::NONE).unwrap();
+        if !execution.has_work() && execution.may_sleep(&|| true) {
             sockets.wait(Some(end)).unwrap();
             execution.resume();
         }
-        assert!(last <= execution.applied());
-        last = execution.applied();
+        let applied = execution.take_progress().map_or(last, |progress| progress.applied);
+        assert!(std::mem::replace(&mut last, applied) <= applied);
         assert!(clock.now() < end, "no progress beyond entry {last}");
     }
     assert!(execution.backlog.is_empty());
@@ -63,10 +64,10 @@ fn a_report_follows_the_work_queued_before_it() {
     for index in 1..=10 {
         execution.push((Work::Apply(committed(index)), None));
     }
-    execution.advance(&mut none).unwrap();
+    execution.advance(&mut none, Mark::NONE).unwrap();
     execution.request_report();
     execution.request_report();
-    execution.advance(&mut none).unwrap();
+    execution.advance(&mut none, Mark::NONE).unwrap();
     assert!(execution.take_report().is_none(), "the report has to wait for the work behind the gate");
     gate.open();
     let end = sockets.clock().now() + GUARD;
@@ -74,7 +75,7 @@ fn a_report_follows_the_work_queued_before_it() {
         if let Some(report) = execution.take_report() {
             break report;
         }
-        if execution.may_sleep() {
+        if execution.may_sleep(&|| false) {
             sockets.wait(Some(end)).unwrap();
             execution.resume();
         }
@@ -94,10 +95,10 @@ fn a_panic_outside_the_service_stops_the_node() {
     execution.push((Work::Apply(committed(2)), None));
     let end = sockets.clock().now() + GUARD;
     let error = loop {
-        if let Err(error) = execution.advance(&mut none) {
+        if let Err(error) = execution.advance(&mut none, Mark::NONE) {
             break error;
         }
-        if execution.may_sleep() {
+        if execution.may_sleep(&|| false) {
             sockets.wait(Some(end)).unwrap();
             execution.resume();
         }
@@ -127,13 +128,13 @@ fn a_report_waits_for_the_end_of_a_paused_bundle() {
     gate.open();
     let (sockets, mut execution) = spawn(Arc::clone(&gate));
     session_with_bundle().into_iter().for_each(|work| execution.push((work, None)));
-    execution.advance(&mut TransmitBatch::new()).unwrap();
+    execution.advance(&mut TransmitBatch::new(), Mark::NONE).unwrap();
     execution.request_report();
     let end = sockets.clock().now() + GUARD;
     let report = std::iter::repeat_with(|| {
         assert!(sockets.clock().now() < end, "hangs");
         std::thread::yield_now();
-        execution.advance(&mut TransmitBatch::new()).unwrap();
+        execution.advance(&mut TransmitBatch::new(), Mark::NONE).unwrap();
         execution.take_report()
     });
     assert_eq!(report.flatten().next().map(|report| report.applied), Some(2));

@@ -1,0 +1,18 @@
+//! The earliest of a node's timers.
+
+use r2p2::Instant;
+
+/// A time, and what is due then.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Deadline(pub(crate) Instant, pub(crate) &'static str);
+
+impl Deadline {
+    /// The deadline without any timer.
+    pub(crate) const NEVER: Self = Self(Instant::FAR_FUTURE, "nothing");
+
+    /// Adds a timer.
+    #[must_use]
+    pub(crate) fn or(self, timer: Option<Instant>, why: &'static str) -> Self {
+        timer.filter(|at| *at < self.0).map_or(self, |at| Self(at, why))
+    }
+}
