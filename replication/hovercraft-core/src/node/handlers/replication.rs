@@ -110,6 +110,7 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
     } else {
         acknowledge(parts)
     }
+    let displaced = parts.out.counters().direct_reads_displaced;
     let cx = context!(parts);
     if parts.snapshots.permits_execution(&parts.execution, cx.out) {
         parts.execution.dispatch(parts.snapshots.restorable(), &mut parts.bodies, cx);
@@ -117,6 +118,8 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
     let reads = if parts.execution.is_verified() { parts.reads.dispatch(parts.execution.dispatched(), cx) } else { 0 };
     parts.execution.end_round(cx.now, reads);
     parts.snapshots.take_if_due(&parts.execution, &parts.bodies, cx);
+    // Reads that have lost their place to another leader's entry need a new one.
+    parts.is_unsettled |= parts.out.counters().direct_reads_displaced > displaced;
     parts.replica.persist(&mut parts.snapshots, &parts.execution, &mut parts.out);
     parts.recall.read_if_wished(&mut parts.replica, &mut parts.out);
     parts.observe_load(parts.leader.as_ref().map(Leader::pending));
