@@ -167,6 +167,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="HovercraftDiskNearlyFull"}', value: 1}
 
+  - name: DiskLacksRoom
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_missing_room_bytes{job="hovercraft", node="1"}'
+        values: 0x19 1000000x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftDiskLacksRoom"}', value: 1}
+
   - name: Overloaded
     interval: 1m
     input_series:

@@ -108,6 +108,13 @@ groups:
           summary: 'The disk of n{{ $labels.node }} has {{ humanizePercentage $value }} left.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#disknearlyfull'
 
+      - alert: HovercraftDiskLacksRoom
+        expr: max_over_time(hovercraft_node_missing_room_bytes[2m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'The disk of n{{ $labels.node }} lacks at least {{ humanize1024 $value }}B of room.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#disklacksroom'
+
       - alert: HovercraftDiskDamaged
         expr: |
           increase(hovercraft_node_snapshots_damaged_total[1h]) > 0

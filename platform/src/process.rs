@@ -75,6 +75,16 @@ pub fn memory(pid: u32) -> io::Result<u64> {
     kib.map(|kib| kib << 10).map_err(|_| io::Error::other(format!("`ps` states no memory of process {pid}")))
 }
 
+/// Returns the bytes that a process has given to the disk so far.
+///
+/// # Errors
+/// The process does not exist, or the system is not Linux.
+pub fn written_bytes(pid: u32) -> io::Result<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
+    let bytes = text.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
+    bytes.ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
 /// Returns the resident memory of a process that no file backs, in bytes. Without Linux it is all
 /// resident memory.
 ///

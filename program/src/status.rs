@@ -102,6 +102,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             say(format_args!("n{node} is not ready: {reason}"));
         }
         reports.iter().filter_map(crate::health::overload_of).for_each(|finding| say(finding.what));
+        reports.iter().filter_map(crate::health::missing_room).for_each(|finding| say(finding.what));
         for report in &reports {
             if args.counters {
                 say(format_args!("\nn{} counters{}", report.node, counter_lines(&report.counters)));
@@ -350,6 +351,8 @@ fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {
         "reachable": true,
         "ready": report.unready().is_none(),
         "overloaded": report.bottleneck,
+        "missing_room_bytes": report.missing_room.as_ref().map(|missing| missing.bytes),
+        "tables_lost_at": report.tables_lost_at,
         "incarnation": report.incarnation,
         "group": report.group,
         "mode": report.mode,

@@ -190,6 +190,15 @@ impl Nodes {
         status_of(&self.path(), &processes)
     }
 
+    /// Writes 6 MB to the same 100 keys of `kv`, so many times. A node keeps the last 64 MiB of its journal.
+    #[track_caller]
+    pub fn write_bulk(&self, times: usize) {
+        let load = "bench run --workload kv --reads 0 --records 100 --value-size 60000 --rate 10 --duration 0.1 \
+                    --warm-up 0 --attempts 1 --give-up 600 --config";
+        let path = self.path();
+        (0..times).for_each(|_| _ = run(load.split_whitespace().chain(path.to_str())));
+    }
+
     /// Counter of a node; 0 if the node does not answer.
     pub fn counter(&self, id: u16, name: &str) -> u64 {
         let status = self.status();

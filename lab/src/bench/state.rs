@@ -2,7 +2,6 @@
 //! than the memory of a node. docs/measuring.md defines the figures.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -179,9 +178,13 @@ impl Run<'_> {
         let small = self.restarts(system, "40 MB: restart", SMALL, self.args.rate.unwrap_or(rate / 2.0))?;
         self.fill(system, records)?;
         self.writes(system, "hot writes", "kv", HOT)?;
+        let before = written(cluster(system));
         let rate = self.writes(system, "uniform writes", "kv", records)?;
         let rate = self.args.rate.unwrap_or(rate / 2.0);
         self.checkpoints(system, rate)?;
+        let [bytes, writes] = written(cluster(system));
+        let kilobytes = (bytes - before[0]) / (writes - before[1]) / 1e3;
+        self.figure("written per uniform write", kilobytes, "kB", Some(8.0), "by one node, with its journal");
         let large = self.restarts(system, "restart", records, rate)?;
         self.figure("restart, votes, against 40 MB", large[0] / small[0], "x", Some(2.0), "");
         self.figure("restart, answers, against 40 MB", large[1] / small[1], "x", Some(2.0), "");
@@ -345,13 +348,13 @@ impl Run<'_> {
         for directory in cluster.nodes.keys().filter_map(|id| cluster.config.node_dir(NodeId(*id)).ok()) {
             let files = std::fs::read_dir(directory.join("snapshots")).into_iter().flatten().flatten();
             let files = files.filter(|file| file.path().extension().is_some_and(|it| it == "tables"));
-            let taken: u64 = files.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum();
+            let taken: u64 = files.map(|file| machine::disk_taken(&file.path())).sum();
             tables = tables.max(taken);
             journal = journal.max(machine::disk_taken(&directory).saturating_sub(taken));
         }
         let data = self.args.records() * (KEY_LEN + VALUE_LEN) as u64;
         let note = format!("{} for {}", short_bytes(tables), short_bytes(data));
-        self.figure("disk, tables against data", tables as f64 / data as f64, "x", Some(2.5), &note);
+        self.figure("disk, tables against data", tables as f64 / data as f64, "x", Some(2.0), &note);
         self.figure("disk, journal", mib(journal), "MiB", None, "");
     }
 
@@ -470,6 +473,13 @@ impl Run<'_> {
 
 fn cluster(system: &mut System) -> &mut LocalCluster {
     system.cluster_mut().expect("this command starts its own cluster")
+}
+
+/// The bytes that the first node has written to its disk, and the writes that it has executed.
+fn written(cluster: &LocalCluster) -> [f64; 2] {
+    let bytes = cluster.nodes.values().next().and_then(|node| process::written_bytes(node.pid()).ok());
+    let writes = cluster.reports().first().map(|report| counter(report, "applier.writes_applied"));
+    [bytes, writes].map(|count| count.map_or(f64::NAN, |count| count as f64))
 }
 
 fn mib(bytes: u64) -> f64 {

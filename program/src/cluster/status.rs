@@ -71,7 +71,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             if let Some(reason) = status.unready() {
                 say(format_args!("{name} is not ready: {reason}"));
             }
-            if let Some(finding) = crate::health::overload_of(status) {
+            for finding in
+                [crate::health::overload_of(status), crate::health::missing_room(status)].into_iter().flatten()
+            {
                 say(finding.what);
             }
             if let Some(index) = status.diverged_at {

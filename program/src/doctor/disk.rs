@@ -37,7 +37,7 @@ fn space(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
     let what = format!("{} has {} of {} left", directory.display(), short_bytes(available), short_bytes(size));
     let log = 2 * config.limits.snapshot_bytes as u64;
     Ok(if is_nearly_full(available, size) {
-        Warning.of("disk", what).todo("Make room: a full disk stops the node.")
+        Warning.of("disk", what).todo("Make room: a node with a full disk takes no entries.")
     } else if available < log {
         let todo = format!("The log grows to {}. Make room, or lower `limits.snapshot_bytes`.", short_bytes(log));
         Advice.of("disk", what).todo(todo)

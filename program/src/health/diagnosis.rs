@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use hovercraft_core::node::{Bottleneck, StatusReport};
+use hovercraft_core::node::{Bottleneck, MissingRoom, StatusReport};
 use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 
 use super::finding::Finding;
@@ -40,6 +40,7 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
         }
         let rules = [diverged, halted, slow_disk, full_disk, damaged_disk, clock_jump, clock, wrong_key];
         findings.extend(rules.iter().filter_map(|rule| rule(node)));
+        findings.extend(missing_room(&node.now));
         findings.extend(missed_requests(interval, node));
         findings.extend(interval.leader().and_then(|leader| outdated(leader, node).or_else(|| behind(node))));
     }
@@ -189,6 +190,14 @@ fn slow_disk(node: &Activity) -> Option<Finding> {
             .of("DiskSlow", what)
             .todo("Stop other programs that use this disk, or move `data_dir` to a faster one."),
     )
+}
+
+/// Says what the disk of the node with this report lacks, if anything.
+pub(crate) fn missing_room(report: &StatusReport) -> Option<Finding> {
+    let MissingRoom { bytes, effect } = report.missing_room.as_ref()?;
+    let what = format!("the disk of n{} lacks at least {} of room, so {effect}", report.node, short_bytes(*bytes));
+    let todo = "Make room or enlarge the disk; the node then goes on by itself. Delete nothing in its data directory.";
+    Some(Warning.of("DiskLacksRoom", what).todo(todo))
 }
 
 fn full_disk(node: &Activity) -> Option<Finding> {

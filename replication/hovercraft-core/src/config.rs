@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use r2p2::reassembly::ReassemblyLimits;
 use r2p2::{Address, DigestKey};
 use serde::{Deserialize, Serialize};
 
@@ -248,6 +249,11 @@ pub struct SnapshotLimits {
     pub after_bytes: usize,
     /// A durable node takes a snapshot when it has written this many entries since the last one.
     pub after_entries: u64,
+    /// Upper bound on the bytes of changes after which a checkpoint is due. Four times as many may be in
+    /// memory.
+    pub checkpoint_bytes_max: usize,
+    /// Minimum number of bytes of journal that a node keeps behind its checkpoint: those of one segment.
+    pub journal_kept_min: usize,
     /// Maximum number of chunks that a node receiving a snapshot has requested and not yet stored.
     /// Its window grows up to this number.
     pub chunks_in_flight_max: usize,
@@ -255,10 +261,10 @@ pub struct SnapshotLimits {
     /// and the other node repeats them.
     pub reads_in_flight_max: usize,
     /// How long a snapshot that this node does not need itself is kept after another node has last
-    /// read from it.
+    /// read from it, and how long the log is kept for a node whose transfer makes no progress.
     pub keep_after_use: Duration,
-    /// Maximum number of entries that the leader keeps in its log for a node that is receiving a
-    /// snapshot.
+    /// Maximum number of entries that a node without a disk keeps in its log for a node that is
+    /// receiving a snapshot.
     pub hold_entries_max: usize,
     /// Maximum size of those entries and their bodies, in bytes.
     pub hold_bytes_max: usize,
@@ -275,7 +281,7 @@ impl SnapshotLimits {
     pub(crate) fn for_checkpoints(self) -> Self {
         let (bytes, entries) = Self::CHECKPOINT_RATIOS;
         Self {
-            after_bytes: (self.after_bytes / bytes).max(1),
+            after_bytes: (self.after_bytes / bytes).clamp(1, self.checkpoint_bytes_max),
             after_entries: (self.after_entries / entries).max(1),
             ..self
         }
@@ -294,6 +300,8 @@ impl Default for SnapshotLimits {
         Self {
             after_bytes: 512 << 20,
             after_entries: 8_000_000,
+            checkpoint_bytes_max: usize::MAX,
+            journal_kept_min: 0,
             chunks_in_flight_max: 1024,
             reads_in_flight_max: 2048,
             keep_after_use: Duration::from_secs(30),
@@ -338,6 +346,8 @@ pub struct Limits {
     /// Maximum number of pieces that other members have asked for, and that wait for the journal.
     /// Further ones count as lost, and are asked for again.
     pub deferred_pieces_max: usize,
+    /// Maximum size in bytes of the incomplete messages of clients, and of those of other nodes.
+    pub reassembly_bytes_max: usize,
     /// Requests that have no log entry yet.
     pub unordered: UnorderedLimits,
     /// Log entries kept in memory.
@@ -367,6 +377,7 @@ impl Default for Limits {
             direct_reads_max: 1024,
             session_updates_max: 65_536,
             deferred_pieces_max: 256,
+            reassembly_bytes_max: ReassemblyLimits::default().bytes_max,
             unordered: UnorderedLimits::default(),
             retention: Retention::default(),
             fetch: FetchLimits::default(),
@@ -374,6 +385,26 @@ impl Default for Limits {
             plain: SessionlessDedupLimits::default(),
             snapshots: SnapshotLimits::default(),
         }
+    }
+}
+
+impl Limits {
+    /// Returns these limits, lowered so that a durable node needs at most `memory` bytes (tables.md, "Memory").
+    /// A queue that must hold the longest request keeps room for two.
+    #[must_use]
+    pub fn within_memory(mut self, memory: usize) -> Self {
+        let least = 2 * (self.request_max + (64 << 10));
+        for (limit, share) in [
+            (&mut self.retention.bytes_max, 16),
+            (&mut self.unordered.bytes_max, 16),
+            (&mut self.window_bytes_max, 32),
+            (&mut self.held.bytes_max, 32),
+            (&mut self.reassembly_bytes_max, 64),
+        ] {
+            *limit = (*limit).min((memory / share).max(least));
+        }
+        self.snapshots.checkpoint_bytes_max = memory / 32;
+        self
     }
 }
 

@@ -104,6 +104,7 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
         hashes: Default::default(),
         compacted: None,
         starts_afresh: false,
+        follows_checkpoint: false,
         is_repair: false,
         first: 1,
         records: vec![record; per_batch as usize],

@@ -57,6 +57,7 @@ fn measure(directory: &Path, entries: u64) {
         hashes: Default::default(),
         compacted: None,
         starts_afresh: false,
+        follows_checkpoint: false,
         is_repair: false,
         first: 1,
         records: vec![record; entries as usize],

@@ -1,4 +1,4 @@
-//! The databases of a durable node: sled for its registers, and redb for its tables.
+//! The databases of a durable node: sled for its registers, and an LSM tree for its tables.
 //!
 //! The runtime knows them only as [`Engines`]. The crate `hovercraft` calls [`install`] before it
 //! starts a node or runs a command.
@@ -17,16 +17,16 @@ use hovercraft_runtime::storage::{self, Activity, Engines};
 use hovercraft_storage::file_system::Database;
 
 use self::database::Sled;
-use self::tables::Redb;
+use self::tables::{FILE_BYTES, Lsm};
 
 /// Lets the nodes of this process keep data on disk. Further calls change nothing.
 pub fn install() {
-    storage::install(&SledAndRedb);
+    storage::install(&SledAndLsm);
 }
 
-struct SledAndRedb;
+struct SledAndLsm;
 
-impl Engines for SledAndRedb {
+impl Engines for SledAndLsm {
     fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError> {
         Ok(Arc::new(Sled::open(directory)?))
     }
@@ -41,6 +41,6 @@ impl Engines for SledAndRedb {
         activity: &Arc<Activity>,
         is_read_only: bool,
     ) -> Result<Arc<dyn Engine>, StorageError> {
-        Ok(Arc::new(Redb::open(path, activity, is_read_only)?))
+        Ok(Arc::new(Lsm::open(path, activity, is_read_only, FILE_BYTES)?))
     }
 }

@@ -8,7 +8,7 @@ use crate::Safety;
 use crate::file_system::Files;
 
 /// Size at which a segment is full, in bytes.
-const SEGMENT_BYTES: u64 = 64 << 20;
+pub const SEGMENT_BYTES: u64 = 64 << 20;
 
 /// The file system, the policy and the random seed of a [`DiskStorage`](crate::DiskStorage).
 #[derive(Clone, Debug)]

@@ -55,6 +55,11 @@ impl Cursor {
         self.rest.start
     }
 
+    /// Reads nothing behind the offset `end`.
+    pub(super) fn limit(&mut self, end: u64) {
+        self.rest.end = self.rest.end.min(end);
+    }
+
     /// Returns the bytes of the segment's header, or fewer if the file is too short. The cursor must
     /// be at the start of the file.
     pub(super) fn header(&mut self) -> Result<Vec<u8>, StorageError> {

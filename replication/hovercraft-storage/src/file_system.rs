@@ -22,7 +22,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use hovercraft_core::storage::StorageError;
+use hovercraft_core::storage::{Room, StorageError};
 
 /// Size of a memory page in bytes. Everything written to a segment ends at a page boundary.
 pub const PAGE: u64 = 4096;
@@ -66,8 +66,11 @@ pub trait FileSystem: Debug + Send + Sync {
     /// Gives a file or directory another name, and replaces a file of that name.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Removes the name of a file. An open file remains readable.
+    /// Removes the name of a file, or a directory with its files. An open file remains readable.
     fn remove(&self, path: &Path) -> io::Result<()>;
+
+    /// Measures the file system that has `path`; `None` if that fails, or if it has no size.
+    fn room(&self, path: &Path) -> Option<Room>;
 
     /// Makes sure that `path` is a directory that no other user can change. Its parent exists.
     fn create_directory(&self, path: &Path) -> Result<(), StorageError>;

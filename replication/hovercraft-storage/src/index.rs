@@ -8,7 +8,7 @@
 //! of a segment and wherever entries are replaced. Further points limit what a reader must skip.
 //!
 //! Damage is the exception: the entries of a lost batch are missing, or are those that it has
-//! replaced. There is a point behind the damage, and a repair puts its own point in between.
+//! replaced. A reader skips that batch, and a repair puts its own point in between.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -46,10 +46,10 @@ pub(super) struct Extent {
 
 /// The place of a batch whose first record has the log index `first`.
 #[derive(Clone, Copy, Debug)]
-struct Point {
-    first: LogIndex,
-    segment: u64,
-    at: u64,
+pub(super) struct Point {
+    pub(super) first: LogIndex,
+    pub(super) segment: u64,
+    pub(super) at: u64,
 }
 
 /// Entries that follow each other in a segment, in the batches from the offset `at` on.
@@ -87,6 +87,11 @@ impl Index {
         contents.segments.front().copied().zip(contents.segments.back().copied())
     }
 
+    /// Number of safe bytes in all segments.
+    pub(super) fn size(&self) -> u64 {
+        self.lock().segments.iter().map(|segment| segment.end).sum()
+    }
+
     fn lock(&self) -> MutexGuard<'_, Contents> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -116,6 +121,17 @@ pub(super) struct IndexWriter {
 impl IndexWriter {
     pub(super) fn index(&self) -> Index {
         self.index.clone()
+    }
+
+    /// Returns the published segments and points.
+    pub(super) fn to_parts(&self) -> (Vec<Extent>, Vec<Point>) {
+        let contents = self.index.lock();
+        (contents.segments.iter().copied().collect(), contents.points.iter().copied().collect())
+    }
+
+    /// Takes the points that an earlier process has published.
+    pub(super) fn set_points(&mut self, points: Vec<Point>) {
+        self.index.lock().points = points.into();
     }
 
     /// Adds a segment that is safe up to the offset `end`. Further batches are in this segment.

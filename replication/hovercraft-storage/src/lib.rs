@@ -30,6 +30,7 @@ extern crate self as hovercraft_storage;
 
 pub mod archive;
 pub mod backups;
+mod bookmark;
 mod codec;
 mod config;
 mod contents;
@@ -39,6 +40,7 @@ pub mod file_system;
 #[cfg(test)]
 mod fixture;
 pub mod group_commit;
+mod high_water;
 mod identity;
 mod index;
 mod reader;
@@ -46,6 +48,7 @@ mod record;
 mod registers;
 mod replay;
 pub mod restore;
+mod room;
 mod safety;
 mod segment;
 // A link to the simulator's file system. The simulator depends on this crate, so the unit tests compile
@@ -56,7 +59,7 @@ pub mod store;
 pub mod tables;
 mod task;
 
-pub use config::StoreConfig;
+pub use config::{SEGMENT_BYTES, StoreConfig};
 pub use reader::DiskJournal;
 pub use safety::Safety;
 pub use store::DiskStorage;

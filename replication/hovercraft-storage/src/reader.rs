@@ -127,13 +127,23 @@ impl DiskJournal {
             return Ok(());
         }
         let mut cursor = Cursor::open(&self.files, &self.path, header.number, span.at..end)?;
+        let mut skipped = None;
         while gathered.wants_more_of(span) {
             let at = cursor.at();
-            let batch = next_record(&mut cursor, &header)?.payload()?.batch.into_owned();
+            let batch = match next_record(&mut cursor, &header).and_then(|record| record.payload()) {
+                // A start has not read the batches before its bookmark, so no point lies behind their damage.
+                Err(error @ StorageError::Damaged(_)) => {
+                    let later = cursor.find(header.salt)?.map(|record| record.payload());
+                    later.unwrap_or(Err(skipped.get_or_insert(error).clone()))?
+                }
+                payload => payload?,
+            };
+            let batch = batch.batch.into_owned();
             if batch.first > gathered.next && !batch.records.is_empty() {
-                return Err(StorageError::Damaged(format!("entry {} is missing from the journal", gathered.next)));
+                let missing = || StorageError::Damaged(format!("entry {} is missing from the journal", gathered.next));
+                return Err(skipped.unwrap_or_else(missing));
             }
-            if gathered.add(&batch, span) && cursor.at() - at > POINT_EVERY {
+            if gathered.add(&batch, span) && cursor.at() - at > POINT_EVERY && skipped.is_none() {
                 self.unfinished = Some(((header.number, at), batch));
             }
         }
@@ -202,6 +212,10 @@ impl Journal for DiskJournal {
         }
         self.pass = (pass.segment <= last).then_some(pass);
         Ok(self.pass.is_none())
+    }
+
+    fn size(&self) -> u64 {
+        self.index.size()
     }
 }
 

@@ -26,6 +26,13 @@ impl Replay {
         Self { contents: Contents::default(), next: 0, unknown_since: Some(0), registered: Some(registered) }
     }
 
+    /// Continues before the batch `next`, with a `summary` of all earlier ones.
+    pub(super) fn skip_to(&mut self, next: u64, summary: &Payload<'_>) {
+        self.registered.take_if(|(at, _)| *at <= next);
+        self.contents.adopt(summary);
+        (self.next, self.unknown_since) = (next, None);
+    }
+
     /// Number of the next batch.
     pub(super) fn next(&self) -> u64 {
         self.next

@@ -1,15 +1,16 @@
 //! Creation of a node's files from a snapshot.
 
-use std::io::{self, Write};
+use std::io::{self, Read as _, Write};
 use std::path::Path;
 
 use hovercraft_core::id::{ClusterId, GroupId, MemberId, NodeId, Term};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::service::SnapshotView;
-use hovercraft_core::snapshot::{Archive, Opened, SnapshotInfo};
+use hovercraft_core::snapshot::{Archive, Opened, SnapshotInfo, SnapshotWanted};
 use hovercraft_core::start::Identity;
 use hovercraft_core::start::restore::{RestoreRefusal, Restored};
 use hovercraft_core::storage::{HardState, Persist, StorageError};
+use hovercraft_core::table::{EngineFiles, Store, has_tables};
 
 use crate::archive::FileArchive;
 use crate::directory::SNAPSHOTS;
@@ -28,6 +29,9 @@ pub enum RestoreError {
     Storage(StorageError),
 }
 
+/// Returns the files of the tables in a directory.
+pub type TablesIn<'a> = dyn Fn(&Path) -> Box<dyn EngineFiles> + 'a;
+
 /// Returns whether a restore of `node` would overwrite data in the directory `path`.
 ///
 /// # Errors
@@ -37,7 +41,8 @@ pub fn has_data(files: &Files, path: &Path, group: GroupId, node: NodeId) -> Res
 }
 
 /// Creates the data of `node` in the directory `path` from `backup`. The node becomes a member of a
-/// new group, which consists of the nodes in `first`.
+/// new group, which consists of the nodes in `first`. If the backup has tables, they go straight into the
+/// files that `tables` returns for a directory.
 ///
 /// # Errors
 /// See [`RestoreError`].
@@ -46,14 +51,14 @@ pub fn restore(
     (group, node): (GroupId, NodeId),
     first: &Membership,
     backup: Opened,
-    config: &StoreConfig,
+    (config, tables): (&StoreConfig, &TablesIn<'_>),
 ) -> Result<SnapshotInfo, RestoreError> {
     if has_data(config.files(), path, group, node).map_err(RestoreError::Storage)? && !mutated!(RestoreOverwrites) {
         return Err(RestoreError::HasData);
     }
     let Restored { member, membership, meta, term } =
         Restored::new(node, first, &backup.info, &backup.meta).map_err(RestoreError::Refused)?;
-    write_files(path, (group, member, &membership), term, Opened { meta, ..backup }, config)
+    write_files(path, (group, member, &membership), term, Opened { meta, ..backup }, (config, tables))
         .map_err(RestoreError::Storage)
 }
 
@@ -64,9 +69,12 @@ fn write_files(
     (group, member, membership): (GroupId, MemberId, &Membership),
     term: Term,
     snapshot: Opened,
-    config: &StoreConfig,
+    (config, tables): (&StoreConfig, &TablesIn<'_>),
 ) -> Result<SnapshotInfo, StorageError> {
-    let Opened { info, meta, state } = snapshot;
+    let (Opened { info, meta, mut state }, mut start) = (snapshot, Vec::new());
+    let unreadable = |error| StorageError::Damaged(format!("the backup cannot be read: {error}"));
+    state.by_ref().take(size_of::<u16>() as u64).read_to_end(&mut start).map_err(unreadable)?;
+    let (has_tables, mut state) = (has_tables(&start), io::Cursor::new(start).chain(state));
     let first = Persist {
         number: 1,
         hard_state: Some(HardState { term, vote: None }),
@@ -80,7 +88,12 @@ fn write_files(
     // Write the snapshot first. If the process dies in between, a node refuses a directory without
     // a journal. A journal without a snapshot would start from an empty state instead.
     let mut archive = FileArchive::open(config.files(), &path.join(SNAPSHOTS), config.safety())?;
-    let restored = archive.put(info.index, info.term, &meta, Box::new(CopiedState(state)))?;
+    let restored = if has_tables {
+        let wanted = SnapshotWanted { index: info.index, term: info.term, meta };
+        Store::open(tables(&path.join(SNAPSHOTS)), boot_id)?.restore(&wanted, &mut state)?
+    } else {
+        archive.put(info.index, info.term, &meta, Box::new(CopiedState(Box::new(state))))?
+    };
     DiskStorage::create_with(path, identity, Some(&first), config)?;
     Ok(restored)
 }
@@ -168,7 +181,14 @@ mod tests {
         let config = |files: &Files| StoreConfig::new(files.clone(), Safety::Synced, 1).with_segment_bytes(4096);
         let work = |files: &Files| {
             let (mut source, info) = source();
-            write_files(path, (GroupId(1), N1, &first), 5, source.open(info.id)?.unwrap(), &config(files)).map(drop)
+            write_files(
+                path,
+                (GroupId(1), N1, &first),
+                5,
+                source.open(info.id)?.unwrap(),
+                (&config(files), &|_| panic!("there are no tables")),
+            )
+            .map(drop)
         };
         crash_everywhere(work, |files, is_done| match DiskStorage::open(path, GroupId(1), N1.node(), &config(files)) {
             Ok(Some(mut store)) => {

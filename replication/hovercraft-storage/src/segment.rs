@@ -22,6 +22,7 @@ use hovercraft_core::storage::{StorageError, io_error};
 
 use super::codec::Payload;
 use super::file_system::{Access, File, PAGE, WINDOW_BYTES, Window};
+use super::high_water::{self, HighWater};
 use super::record::{self, SegmentHeader};
 use super::{Safety, StoreConfig};
 
@@ -43,6 +44,8 @@ pub(super) struct Segment {
     end: u64,
     /// Offset up to which the blocks of the file have been written at least once.
     grown: u64,
+    /// Only a file that is longer than its records has a mark.
+    high_water: Option<HighWater>,
     buffer: Vec<u8>,
     /// Part of the file that can be written without blocking.
     window: Option<Box<dyn Window>>,
@@ -91,8 +94,17 @@ impl Segment {
     /// Returns a segment that continues at the offset `end`. All bytes before that offset must be
     /// safe.
     fn at(file: Box<dyn File>, salt: u64, end: u64, config: &StoreConfig) -> io::Result<Self> {
+        let grown = file.size()?;
+        let mut high_water = HighWater::new(salt, grown, end, config.segment_bytes() / 8);
+        // Without syncs a mark cannot stay ahead, so that of an earlier process must go.
+        if let Some(mut mark) = high_water.take_if(|_| config.safety() == Safety::Written)
+            && high_water::read(&*file, salt).is_some()
+        {
+            mark.raise_for(&*file, u64::MAX)?;
+        }
         Ok(Self {
-            grown: file.size()?,
+            grown,
+            high_water,
             file,
             salt,
             safety: config.safety(),
@@ -218,6 +230,7 @@ impl Segment {
         self.write()?;
         if self.safety == Safety::Synced {
             self.file.sync_data().map_err(|error| io_error(&error))?;
+            self.high_water.iter_mut().for_each(HighWater::synced);
         }
         self.has_unsafe = false;
         Ok(())
@@ -232,6 +245,7 @@ impl Segment {
         let padded = end.next_multiple_of(PAGE);
         self.buffer.resize((padded - self.end) as usize, 0);
         let mut write = || {
+            self.high_water.iter_mut().try_for_each(|mark| mark.raise_for(&*self.file, padded))?;
             if self.safety == Safety::Synced && padded > self.grown {
                 let grown = padded.next_multiple_of(self.stride);
                 put_zeros(&*self.file, padded, grown)?;

@@ -8,13 +8,19 @@ use std::sync::Arc;
 use hovercraft_core::storage::{StorageError, io_error};
 use hovercraft_core::table::{Engine, EngineFiles};
 
-use crate::directory::names_in;
-use crate::file_system::Files;
+use crate::codec::checksum;
+use crate::directory::{names_in, remove_file};
+use crate::file_system::{Access, Files};
 
 /// End of the name of a file of tables. A number precedes it.
 pub const SUFFIX: &str = ".tables";
-/// Name of a file that a running node could not read. It stays until a new file needs its room.
+/// Name of a file that a running node could not read, or has given up. It stays until the node has new
+/// tables, or until those need its room.
 pub const DAMAGED: &str = "damaged-tables";
+/// Name of the label of the newest checkpoint. Its checksum follows the label.
+pub const LABEL: &str = "checkpoint-label";
+/// Maximum length of that file in bytes.
+const LABEL_LEN_MAX: u64 = 8 << 20;
 
 /// Opens the file of an engine, or creates it.
 type Open = dyn Fn(&Path) -> Result<Arc<dyn Engine>, StorageError> + Send + Sync;
@@ -49,11 +55,6 @@ impl TableFiles {
         self
     }
 
-    fn remove_file(&self, path: &Path) -> Result<(), StorageError> {
-        let removed = self.files.remove(path);
-        removed.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(io_error(&error)) })
-    }
-
     fn path(&self, number: u64) -> PathBuf {
         self.directory.join(format!("{number:010}{SUFFIX}"))
     }
@@ -68,9 +69,6 @@ impl EngineFiles for TableFiles {
     /// A killed process may have created the file without syncing the directory, so every call
     /// syncs.
     fn open(&self, number: u64) -> Result<Arc<dyn Engine>, StorageError> {
-        if self.files.kind(&self.path(number)).is_none() && self.files.kind(&self.directory.join(DAMAGED)).is_some() {
-            self.remove_file(&self.directory.join(DAMAGED))?;
-        }
         let engine = (self.open)(&self.path(number))?;
         if !mutated!(TablesNameUnsynced) {
             self.files.sync_directory(&self.directory)?;
@@ -79,7 +77,7 @@ impl EngineFiles for TableFiles {
     }
 
     fn remove(&self, number: u64) -> Result<(), StorageError> {
-        self.remove_file(&self.path(number))
+        remove_file(&self.files, &self.path(number))
     }
 
     fn set_aside(&self, number: u64) -> Result<String, StorageError> {
@@ -87,8 +85,33 @@ impl EngineFiles for TableFiles {
             return Err(io_error(&ErrorKind::ReadOnlyFilesystem.into()));
         }
         let path = self.directory.join(DAMAGED);
+        self.remove_set_aside()?;
         self.files.rename(&self.path(number), &path).map_err(|error| io_error(&error))?;
-        Ok(path.display().to_string())
+        self.files.sync_directory(&self.directory).map(|()| path.display().to_string())
+    }
+
+    fn remove_set_aside(&self) -> Result<(), StorageError> {
+        let path = self.directory.join(DAMAGED);
+        self.files.kind(&path).map_or(Ok(()), |_| remove_file(&self.files, &path))
+    }
+
+    fn put_label(&self, label: &[u8]) -> Result<(), StorageError> {
+        let path = self.directory.join(LABEL);
+        let write = |part: &Path| {
+            let file = self.files.open(part, Access::Replace)?;
+            file.write_all_at(&[label, &checksum(label).to_be_bytes()].concat(), 0)?;
+            file.sync_all().and_then(|()| self.files.rename(part, &path))
+        };
+        write(&path.with_extension("part")).map_err(|error| io_error(&error))?;
+        self.files.sync_directory(&self.directory)
+    }
+
+    fn label(&self) -> Option<Vec<u8>> {
+        let file = self.files.open(&self.directory.join(LABEL), Access::Read).ok()?;
+        let mut bytes = vec![0; file.size().ok()?.min(LABEL_LEN_MAX) as usize];
+        file.read_exact_at(&mut bytes, 0).ok()?;
+        let (label, sum) = bytes.split_last_chunk()?;
+        (checksum(label).to_be_bytes() == *sum).then(|| label.to_vec())
     }
 }
 

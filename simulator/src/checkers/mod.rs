@@ -178,6 +178,7 @@ pub struct Checkers {
     are_on: bool,
     mode: Mode,
     limits: Limits,
+    is_durable: bool,
     digest_key: DigestKey,
     classifiers: Vec<(u32, Classifier)>,
     votes: votes::Votes,
@@ -220,6 +221,7 @@ impl Checkers {
             are_on: true,
             mode: config.mode,
             limits: config.limits,
+            is_durable: config.durable,
             digest_key: config.digest_key,
             classifiers,
             votes: votes::Votes::default(),
@@ -283,6 +285,11 @@ impl Checkers {
         self.read_only.started(node);
         self.replier_queue.started(node);
         self.same_state.settled(node, false);
+    }
+
+    /// Records that a node saves or installs the state of `index`.
+    pub(crate) fn has_state(&mut self, node: NodeId, index: LogIndex) {
+        self.snapshots.has_state(node, index);
     }
 
     /// Returns the checker of snapshots.
@@ -849,9 +856,8 @@ impl Checkers {
     fn check_memory(&mut self, node: &Node) -> Result {
         let (id, log) = (node.me().node(), node.consensus().log());
         let limits = &self.limits;
-        // A leader keeps more entries for nodes that receive a snapshot, and still has them after
-        // it becomes a follower.
-        let held = if node.counters().elections_won > 0 { limits.snapshots.hold_entries_max } else { 0 };
+        // A node without a journal keeps more entries for nodes that receive a snapshot.
+        let held = if self.is_durable { 0 } else { limits.snapshots.hold_entries_max };
         let ahead = log.last() - node.applied().min(log.last());
         // No snapshot can replace the entries before the first version of the service.
         let early = if log.may_compact(node.applied()) { 0 } else { node.applied() as usize };

@@ -5,19 +5,19 @@
 //! that names them. The header has the length and the checksum of all changes. It lies within one
 //! sector, so it is never torn.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes};
-use hovercraft_core::storage::{StorageError, io_error};
-use hovercraft_core::table::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, Version};
+use hovercraft_core::storage::{Room, StorageError, io_error};
+use hovercraft_core::table::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version};
 
 use hovercraft_storage::file_system::{Access, File, Files};
 use hovercraft_storage::tables::TableFiles;
 
 const HEADER_LEN: usize = 16;
-/// Stands in place of a length, for a deleted key or a cleared table.
+/// Stands in place of a length, for a deleted key, or for the key of a list of all tables.
 const NONE: u32 = u32::MAX;
 
 /// Lets the next lookup in an engine of one disk fail, as a bad sector does. Checkers read whole
@@ -51,6 +51,8 @@ struct SimulatedEngine {
     /// The file, with the length and the checksum of its changes.
     file: Mutex<(Box<dyn File>, u64, u32)>,
     contents: Mutex<Arc<Contents>>,
+    /// The file system and the path of the file.
+    place: (Files, PathBuf),
 }
 
 #[derive(Clone, Debug)]
@@ -82,11 +84,14 @@ impl SimulatedEngine {
             let mut part = || Some(rest.get_u32()).filter(|len| *len != NONE).map(|len| rest.split_to(len as usize));
             match (part(), part()) {
                 (Some(key), value) => pairs.write(table, &mut std::iter::once((key.into(), value)))?,
-                (None, _) => pairs.clear(table)?,
+                (None, ids) => {
+                    let size = |mut id: &[u8]| TableSize { id: id.get_u64(), len: 0, bytes: 0 };
+                    pairs.retain(&Vec::from_iter(ids.unwrap_or_default().chunks(size_of::<TableId>()).map(size)));
+                }
             }
         }
         let contents = Mutex::new(Arc::new(Contents { pairs, fault: fault.clone() }));
-        Ok(Self { file: Mutex::new((file, len, sum as u32)), contents })
+        Ok(Self { file: Mutex::new((file, len, sum as u32)), contents, place: (Arc::clone(files), path.to_owned()) })
     }
 }
 
@@ -97,8 +102,13 @@ impl Engine for SimulatedEngine {
 
     fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<(), StorageError> {
         let contents = Contents::clone(&self.contents.lock().expect("no panic holds the lock"));
-        let mut batch = Changes { contents, encoded: Vec::new() };
+        let mut batch = Changes { contents, encoded: Vec::new(), last: None };
         write(&mut batch)?;
+        // The real engine leaves as much to the journal.
+        let needed = |room: Room| room.floor() / 2 + batch.encoded.len() as u64;
+        if self.place.0.room(&self.place.1).is_some_and(|room| room.available < needed(room)) {
+            return Err(StorageError::Full("there is no room for the tables".to_owned()));
+        }
         let (file, len, sum) = &mut *self.file.lock().expect("no panic holds the lock");
         let mut hasher = crc32fast::Hasher::new_with_initial(*sum);
         hasher.update(&batch.encoded);
@@ -114,6 +124,18 @@ impl Engine for SimulatedEngine {
         (*len, *sum) = next;
         *self.contents.lock().expect("no panic holds the lock") = Arc::new(batch.contents);
         Ok(())
+    }
+
+    fn scrub(&self) -> Result<bool, StorageError> {
+        self.contents.lock().expect("no panic holds the lock").fault.check()?;
+        let (file, len, sum) = &*self.file.lock().expect("no panic holds the lock");
+        let mut bytes = vec![0; HEADER_LEN + *len as usize];
+        file.bypass_cache(0..bytes.len() as u64);
+        file.read_exact_at(&mut bytes, 0).map_err(|error| io_error(&error))?;
+        let (header, changes) = bytes.split_at(HEADER_LEN);
+        let is_intact =
+            header == [*len, (*sum).into()].map(u64::to_be_bytes).as_flattened() && crc32fast::hash(changes) == *sum;
+        is_intact.then_some(true).ok_or_else(|| StorageError::Damaged("it does not match its checksum".to_owned()))
     }
 
     /// The simulator executes the services' code for reading ahead whenever it can.
@@ -140,6 +162,7 @@ impl Version for Contents {
 struct Changes {
     contents: Contents,
     encoded: Vec<u8>,
+    last: Option<(TableId, Vec<u8>)>,
 }
 
 fn encode(to: &mut Vec<u8>, table: TableId, parts: [Option<&[u8]>; 2]) {
@@ -156,13 +179,16 @@ impl Batch for Changes {
         table: TableId,
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError> {
-        let mut changes =
-            changes.inspect(|(key, value)| encode(&mut self.encoded, table, [Some(key), value.as_deref()]));
+        let mut changes = changes.inspect(|(key, value)| {
+            assert!(self.last.replace((table, key.clone())) < self.last, "the tables and keys of a commit ascend");
+            encode(&mut self.encoded, table, [Some(key), value.as_deref()]);
+        });
         self.contents.pairs.write(table, &mut changes)
     }
 
-    fn clear(&mut self, table: TableId) -> Result<(), StorageError> {
-        encode(&mut self.encoded, table, [None, None]);
-        self.contents.pairs.clear(table)
+    fn retain(&mut self, tables: &[TableSize]) {
+        let ids = Vec::from_iter(tables.iter().flat_map(|table| table.id.to_be_bytes()));
+        encode(&mut self.encoded, 0, [None, Some(&ids)]);
+        self.contents.pairs.retain(tables);
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use hovercraft_core::storage::Room;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -100,6 +101,8 @@ pub(super) struct Machine {
     tree: Tree,
     rng: SmallRng,
     fault: Option<Fault>,
+    /// The size of the disk, and the bytes that its files may have.
+    size: Option<(u64, u64)>,
     trap: Option<(Trap, u32)>,
     /// Number of changes that pass before `watched` is taken.
     watch: Option<u32>,
@@ -122,6 +125,7 @@ impl Machine {
             tree,
             rng: SmallRng::seed_from_u64(seed),
             fault: None,
+            size: None,
             trap: None,
             watch: None,
             watched: None,
@@ -157,6 +161,17 @@ impl Machine {
 
     pub(super) fn set_fault(&mut self, fault: Option<Fault>) {
         self.fault = fault;
+    }
+
+    pub(super) fn set_size(&mut self, size: u64, usable: u64) {
+        self.size = Some((size, usable));
+    }
+
+    pub(super) fn room(&self) -> Option<Room> {
+        self.size.map(|(size, usable)| Room {
+            available: usable.saturating_sub(self.tree.sizes().map(|it| it.1).sum()),
+            size,
+        })
     }
 
     pub(super) fn set_trap(&mut self, trap: Option<(Trap, u32)>) {

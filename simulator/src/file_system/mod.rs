@@ -131,6 +131,17 @@ impl SimulatedDisk {
         self.0.lock().tree().all_contents().map(|file| file.bytes().len() as u64).sum()
     }
 
+    /// Length in bytes of each file whose name is `wanted`.
+    pub fn sizes(&self, wanted: impl Fn(&str) -> bool) -> Vec<u64> {
+        self.0.lock().tree().sizes().filter(|(name, _)| wanted(name)).map(|(_, len)| len).collect()
+    }
+
+    /// Lets the file system report this `size`, of which its files may have `usable` bytes. No write
+    /// fails for that. Without a call, it reports no size.
+    pub fn set_size(&self, size: u64, usable: u64) {
+        self.0.lock().set_size(size, usable);
+    }
+
     /// Runs the background jobs that have not run yet.
     pub fn run_background(&self) {
         while self.0.run_next_job() {}

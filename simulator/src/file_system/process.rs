@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use hovercraft_core::storage::{StorageError, io_error};
+use hovercraft_core::storage::{Room, StorageError, io_error};
 
 use super::contents::{Contents, Values};
 use super::machine::{Change, Machine, Shared};
@@ -93,6 +93,10 @@ impl FileSystem for Process {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.change(Change::Other, |machine| machine.tree().rename(path, None))
+    }
+
+    fn room(&self, _: &Path) -> Option<Room> {
+        self.shared.lock().room()
     }
 
     fn create_directory(&self, path: &Path) -> Result<(), StorageError> {
@@ -184,9 +188,10 @@ impl File for Handle {
         _ = self.process.read(|machine| machine.tree().contents(self.inode).map(|file| file.drop_cache(offsets)));
     }
 
-    /// There is no clock here, so chance decides.
+    /// There is no clock here, so chance decides. A window is out of scale with a small disk.
     fn is_window_worthwhile(&mut self, _: u64) -> bool {
-        self.process.shared.lock().happens(16)
+        let mut machine = self.process.shared.lock();
+        machine.happens(16) && machine.room().is_none()
     }
 
     fn open_window(&self, end: u64) -> io::Result<Box<dyn Window>> {

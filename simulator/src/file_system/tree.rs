@@ -95,6 +95,14 @@ impl Tree {
         self.items.values_mut().filter_map(|item| if let Item::File(contents) = item { Some(contents) } else { None })
     }
 
+    /// Returns the name and the length of each file that has a name.
+    pub(super) fn sizes(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.names.iter().filter_map(|((_, name), inode)| match &self.items[inode] {
+            Item::File(contents) => Some((&name[..], contents.bytes().len() as u64)),
+            Item::Directory | Item::Database(_) => None,
+        })
+    }
+
     pub(super) fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let directory = self.directory(path)?;
         Ok(self.names.keys().filter(|(of, _)| *of == directory).map(|(_, name)| name.clone()).collect())

@@ -171,7 +171,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
         }
         Message::SnapshotMissing(missing) if missing.soon => "taking a snapshot, ask again".to_owned(),
         Message::SnapshotMissing(_) => "does not have this snapshot".to_owned(),
-        Message::Receiving(receiving) => format!("term {term}: is receiving the snapshot at index {}", receiving.index),
+        Message::DiskReport(report) => format!("term {term}: {report:?}"),
         Message::Installed(installed) => {
             format!("term {term}: snapshot installed up to entry {} of term {}", installed.index, installed.term)
         }

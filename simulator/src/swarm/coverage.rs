@@ -57,6 +57,8 @@ pub const STATES: &[(&str, &str)] = &[
     ("leader transfers: disk or service hangs", "leadership_transferred_hang"),
     ("snapshots taken", "snapshots_taken"),
     ("snapshots failed: no space", "snapshots_out_of_space"),
+    ("holds given up: no space", "holds_given_up"),
+    ("tables given up: no space", "tables_given_up"),
     ("snapshots received", "snapshots_received"),
     ("starts with a journal behind the snapshot", "starts_behind_snapshot"),
     ("crashes between two changes of files", "crashes_between_file_changes"),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use hovercraft_core::Node;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -37,12 +38,31 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
 /// data. The protocol then waits for ever. The nodes that are `affected` by lasting faults may be
 /// unable to send, and a majority may need one of them.
 pub(super) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
-    let waiting = |id: &u16| world.leader().is_none() && is_lost(world, *id, affected);
+    let waiting =
+        |id: &u16| world.leader().is_none() && is_lost(world, *id, affected) || lacks_tables(world, *id, affected);
     for id in world.running().into_iter().filter(waiting).collect::<Vec<_>>() {
         world.kill(id);
         world.host_mut(id).volume_mut().return_lost_data();
         world.start(id);
     }
+}
+
+/// Whether a node has lost its tables, and no other one has tables that could reach them.
+fn lacks_tables(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
+    let Some((node, lost_at)) = world.node(id).and_then(|node| Some((node, node.tables_lost_at()?))) else {
+        return false;
+    };
+    let peers = || {
+        let running = world.running().into_iter().filter(|other| !affected.contains(other));
+        running.filter_map(|other| world.node(other)).filter(|peer| node.membership().get(peer.me()).is_some())
+    };
+    let is_offered =
+        |index| peers().any(|peer| world.host(peer.me().node().0).volume().intact_term_at(index).is_some());
+    let can_reach = |peer: &Node| {
+        let has_state = peer.tables_lost_at().or(peer.damaged_at()).or(peer.diverged_at()).is_none();
+        has_state && peer.old_copy().is_none() && (peer.applied() + 1..=lost_at).all(is_offered)
+    };
+    !peers().any(can_reach)
 }
 
 fn is_lost(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {

@@ -109,7 +109,8 @@ impl fmt::Display for Options {
             let (storage, crashes) = (self.storage, (self.file_crashes, self.install_crashes));
             writeln!(
                 f,
-                "files      durability {}, segments of {} B, in place {}, crashes at changes {}, installs {}, starts {}",
+                "files      {}durability {}, segments of {} B, in place {}, crashes at changes {}, installs {}, starts {}",
+                if storage.is_small { "small disks, " } else { "" },
                 if storage.syncs { "sync" } else { "os" },
                 storage.segment_bytes,
                 storage.overwrites_in_place,

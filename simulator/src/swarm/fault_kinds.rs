@@ -124,6 +124,8 @@ pub enum FaultKind {
     PowerLoss,
     /// Bits flip in the batches of the journal that state term and vote.
     VoteRot,
+    /// Another program takes most of the room on a small disk.
+    Squeeze,
 }
 
 /// The name of a kind of fault, and how often such faults happen.
@@ -209,6 +211,7 @@ pub(super) const PROFILES: &[Profile] =
         }),
         kind(FaultKind::PowerLoss, "powerloss", (1, 0), |o| any(o.loses_power())),
         kind(FaultKind::VoteRot, "voterot", (3, 0), |o| any(o.vote_rot && o.disk.is_some())),
+        kind(FaultKind::Squeeze, "squeeze", (2, 4), |o| any(o.storage.is_small && o.disk.is_some())),
     ];
 
 impl FaultKind {

@@ -27,7 +27,7 @@ use super::settings;
 use super::stragglers::Stragglers;
 use super::traps::Traps;
 use crate::streams::stream;
-use crate::world::{DiskConfig, DiskFault, DiskTrap, Step};
+use crate::world::{DiskConfig, DiskFault, DiskTrap, Squeeze, Step};
 use crate::{NetworkConfig, Party, World};
 
 /// Exclusive upper bound on the number of outputs after which a node crashes.
@@ -296,6 +296,18 @@ impl Injector {
                 let id = victim(world, rng)?;
                 self.impaired.insert(fault.id, id);
                 world.host_mut(id).volume_mut().set_archive_full(true);
+            }
+            FaultKind::Squeeze => {
+                let id = victim(world, rng)?;
+                // Most nodes need a snapshot only after the other faults.
+                let until = if rng.random() { world.now() } else { self.end } + fault.lasts.min(STEP_DELAY_MAX);
+                let squeeze =
+                    if rng.random_ratio(1, 3) { Squeeze::Tight } else { Squeeze::Leaves(rng.random_range(12..56)) };
+                world.host_mut(id).volume_mut().squeeze(squeeze, until);
+                if squeeze == Squeeze::Tight {
+                    let others = (1..=world.hosts()).filter(|other| *other != id).map(Party::Node);
+                    self.cut(world, fault.id, others.map(|other| (other, Party::Node(id))).collect());
+                }
             }
             FaultKind::BitRot => super::damage::flip_bit(world, victim(world, rng)?, rng)?,
             FaultKind::VoteRot if options.changes_members() && rng.random() => self.operator.enqueue(fault),

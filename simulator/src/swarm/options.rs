@@ -684,6 +684,7 @@ impl Options {
                 syncs: draw.chance("syncs", 0.75),
                 overwrites_in_place: draw.chance("overwrites in place", 0.5),
                 start_crashes: draw.chance("start crashes", 0.7),
+                is_small: draw.chance("small disks", if Tables::draw(draw).is_some() { 0.6 } else { 0.25 }),
             },
             file_crashes: draw.chance("file crashes", 0.6),
             install_crashes: draw.chance("install crashes", 0.4),

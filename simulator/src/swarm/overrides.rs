@@ -115,6 +115,7 @@ pub const FEATURES: &[Feature] = &[
     feature("install-crashes", |o| o.install_crashes = false),
     feature("start-crashes", |o| o.storage.start_crashes = false),
     feature("small-segments", |o| o.storage.segment_bytes = 1 << 20),
+    feature("small-disks", |o| o.storage.is_small = false),
     feature("durability-os", |o| o.storage.syncs = true),
     feature("overwrites-in-place", |o| o.storage.overwrites_in_place = false),
     feature("blackouts", |o| o.blackouts = false),

@@ -3,8 +3,7 @@
 //! It handles one job after the other. The file operations of a job all happen at its end, or as far
 //! as they get when the process dies earlier. Without a disk the snapshots are in memory.
 //!
-//! A real node writes checkpoints on another thread. So here they overtake an export, which has
-//! taken its checkpoint when it began. They also let other jobs pass.
+//! A real node writes checkpoints on another thread. So here they let other jobs pass.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use hovercraft_core::snapshot::{
     self, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, SnapshotInfo, SnapshotWanted, carry_out, keep,
 };
 use hovercraft_core::storage::{Journal, StorageError};
-use hovercraft_core::table::{Export, Store};
+use hovercraft_core::table::Store;
 use hovercraft_core::{LogIndex, Term};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -67,14 +66,13 @@ pub(super) struct Archive {
 pub(super) enum Job {
     Take(SnapshotWanted, Box<Frozen>),
     Save(SnapshotWanted, Box<Frozen>),
-    Export(SnapshotWanted, Box<Export>),
     Work(ArchiveWork),
 }
 
 impl Job {
     fn step(&self) -> Option<Step> {
         Some(match self {
-            Self::Take(..) | Self::Export(..) => Step::Take,
+            Self::Take(..) | Self::Work(ArchiveWork::Export) => Step::Take,
             Self::Save(..) => Step::Checkpoint,
             Self::Work(ArchiveWork::Read { .. }) => Step::Read,
             Self::Work(ArchiveWork::Receive(_)) => Step::Receive,
@@ -104,10 +102,7 @@ impl Archive {
     /// Adds a job. If the job begins at once, returns its duration; the caller then calls
     /// [`Archive::end`].
     pub(super) fn push(&mut self, job: Job) -> Option<Duration> {
-        match (&job, self.work.front()) {
-            (Job::Save(..), Some(Job::Export(..))) => self.work.push_front(job),
-            _ => self.work.push_back(job),
-        }
+        self.work.push_back(job);
         if self.work.len() == 1 { self.begin() } else { None }
     }
 
@@ -122,7 +117,6 @@ impl Archive {
                 assert_eq!(frozen.applied(), wanted.index, "a checkpoint is taken at its index");
                 self.store.as_ref().expect("only a durable node has checkpoints").save(&wanted, *frozen).map(Some)
             }
-            Some(Job::Export(wanted, export)) => keep(&mut *self.kept, &wanted, export).map(Some),
             Some(Job::Work(work)) => carry_out(&mut *self.kept, (journal, self.store.as_deref()), work),
             None => Ok(None),
         }
@@ -146,12 +140,6 @@ impl Archive {
     /// Begins the next job, if there is one, and returns its duration.
     pub(super) fn begin(&mut self) -> Option<Duration> {
         let whole = self.config.draw_duration(&mut self.rng);
-        // After a failure the job stays as it is, and fails again at its end.
-        if let (Some(job @ Job::Work(ArchiveWork::Export)), Some(store)) = (self.work.front_mut(), &self.store)
-            && let Ok((wanted, export)) = store.export()
-        {
-            *job = Job::Export(wanted, Box::new(export));
-        }
         if self.work.len() > 1 && matches!(self.work[0], Job::Save(..)) && self.rng.random_ratio(7, 8) {
             self.work.rotate_left(1);
             return self.begin();
@@ -165,7 +153,7 @@ impl Archive {
             Job::Work(ArchiveWork::ReadJournal { .. } | ArchiveWork::Scrub { .. } | ArchiveWork::ScrubJournal) => {
                 whole / 16
             }
-            Job::Take(..) | Job::Export(..) => (whole * 8).min(HANGS_FOR_MAX),
+            Job::Take(..) => (whole * 8).min(HANGS_FOR_MAX),
             Job::Work(ArchiveWork::Seal) => whole + self.seal_delay,
             Job::Work(_) => whole,
         };
@@ -208,9 +196,20 @@ impl Archive {
         self.store.as_ref()?.checkpoint().map(|(info, _)| info)
     }
 
-    /// Returns the complete snapshots, ordered by index.
-    pub(super) fn list(&self) -> Vec<SnapshotInfo> {
-        self.kept.list()
+    /// Returns the snapshots that have a file of their own, ordered by index.
+    pub(super) fn files(&self) -> Vec<SnapshotInfo> {
+        self.kept.list().into_iter().filter(|info| !self.is_in_store(info)).collect()
+    }
+
+    /// Returns the newest snapshot or checkpoint whose pairs are in the tables.
+    pub(super) fn newest_in_store(&self) -> Option<SnapshotInfo> {
+        let views = self.kept.list().into_iter().filter(|info| self.is_in_store(info));
+        views.chain(self.checkpoint()).max_by_key(|info| info.index)
+    }
+
+    /// Whether an applier finds this snapshot in its tables.
+    pub(super) fn is_in_store(&self, info: &SnapshotInfo) -> bool {
+        self.store.as_ref().is_some_and(|store| store.has(info))
     }
 
     /// Sets the additional time for the check of a received snapshot.
@@ -230,7 +229,7 @@ impl Archive {
 
     /// Whether the archive is taking a snapshot or a checkpoint.
     pub(super) fn is_taking(&self) -> bool {
-        matches!(self.work.front(), Some(Job::Take(..) | Job::Save(..) | Job::Export(..)))
+        matches!(self.work.front(), Some(Job::Take(..) | Job::Save(..)))
     }
 
     /// Changes how long jobs take.

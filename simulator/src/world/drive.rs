@@ -15,9 +15,9 @@ use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::snapshot::{Archive as _, Opened, SnapshotInfo};
 use hovercraft_core::start::{Data, Identity};
-use hovercraft_core::storage::{Journal as _, Persist, Storage, StorageError, Stored};
+use hovercraft_core::storage::{Journal as _, Persist, Room, Storage, StorageError, Stored};
 use hovercraft_core::table::Store;
-use hovercraft_core::{GroupId, LogIndex, Membership, NodeId};
+use hovercraft_core::{GroupId, LogIndex, Membership, Node, NodeId};
 use hovercraft_storage::archive::{FileArchive, SNAPSHOT_SUFFIX, file_name};
 use hovercraft_storage::directory::{REGISTERS, SNAPSHOTS};
 use hovercraft_storage::file_system::{Access, Kind};
@@ -29,6 +29,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 
+use super::small_disk::{SmallDisk, Squeeze};
 use crate::checkers::durable::Acknowledged;
 use crate::event::DiskFault;
 
@@ -61,11 +62,13 @@ pub struct StorageConfig {
     /// Whether a start may crash between any two of its file operations. The node then starts again
     /// at once.
     pub start_crashes: bool,
+    /// Whether a disk has only the room that the documents demand. Otherwise nodes know of no limit.
+    pub is_small: bool,
 }
 
 impl Default for StorageConfig {
     fn default() -> Self {
-        Self { segment_bytes: 32 << 10, syncs: true, overwrites_in_place: false, start_crashes: true }
+        Self { segment_bytes: 32 << 10, syncs: true, overwrites_in_place: false, start_crashes: true, is_small: false }
     }
 }
 
@@ -150,6 +153,7 @@ pub(super) struct Drive {
     losses: SmallRng,
     /// Number of syncs until the next audit.
     audit_in: u64,
+    small: SmallDisk,
 }
 
 impl Drive {
@@ -172,6 +176,7 @@ impl Drive {
             losses: SmallRng::seed_from_u64(!seed),
             rng,
             audit_in: 0,
+            small: SmallDisk::default(),
         }
     }
 
@@ -270,6 +275,34 @@ impl Drive {
         std::mem::replace(&mut self.fault, fault)
     }
 
+    /// Lets another program take room of a small disk `until` then.
+    pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
+        self.small.squeeze(squeeze, until, self.disk.sizes(|_| true).iter().sum());
+    }
+
+    /// Measures a small disk if that is due. `state` is the longest file with a state on any disk so far.
+    ///
+    /// # Errors
+    /// By how much the files of the `node` exceed the disk.
+    pub(super) fn measure(
+        &mut self,
+        now: Instant,
+        node: Option<&Node>,
+        state: &mut u64,
+    ) -> Result<Option<Room>, String> {
+        if !self.config.is_small || !self.small.is_due(now) {
+            return Ok(None);
+        }
+        let has_state =
+            |name: &str| [SNAPSHOT_SUFFIX, tables::SUFFIX, "ing.part"].iter().any(|end| name.ends_with(end));
+        *state = self.disk.sizes(has_state).into_iter().fold(*state, u64::max);
+        let used = self.disk.sizes(|_| true).iter().sum();
+        let (size, usable) = self.small.limits(node, used, (*state, self.config.segment_bytes));
+        self.disk.set_size(size, usable);
+        let available = usable.checked_sub(used).ok_or_else(|| format!("its files have {used} bytes of {usable}"))?;
+        Ok(Some(Room { available, size }))
+    }
+
     /// Does `work` on a disk without free space. The journal does not notice that.
     pub(super) fn while_full<T>(&mut self, work: impl FnOnce() -> T) -> T {
         self.disk.run_background();
@@ -349,7 +382,8 @@ impl Drive {
             let names = files.list(&directory).unwrap_or_default().into_iter();
             let name = names
                 .filter(|name| {
-                    name.starts_with("segment") || name.ends_with(SNAPSHOT_SUFFIX) || name.ends_with(tables::SUFFIX)
+                    let is_state = name.ends_with(SNAPSHOT_SUFFIX) || name.ends_with(tables::SUFFIX);
+                    is_state || name.starts_with("segment") || [tables::LABEL, "bookmark"].contains(&&name[..])
                 })
                 .choose(&mut self.rng);
             name.map(|name| directory.join(name)).and_then(|path| {
@@ -425,7 +459,9 @@ impl Drive {
         if may_crash {
             self.crash_within(RESTORE_CHANGES_MAX);
         }
-        let result = restore(path, self.owner, first, backup, &config.with_segment_bytes(self.config.segment_bytes));
+        let tables = |directory: &Path| table_files(&self.disk.files(), directory, &ReadFault::default());
+        let config = config.with_segment_bytes(self.config.segment_bytes);
+        let result = restore(path, self.owner, first, backup, (&config, &tables));
         let has_crashed = self.disk.has_crashed();
         // Only a restore that has reported its end promises that its visible store is safe.
         if has_crashed {
@@ -516,7 +552,7 @@ impl Drive {
         self.audit_in == 0
     }
 
-    /// Checks that the safe batches, the `snapshots` and the `checkpoint` would survive a power
+    /// Checks that the safe batches, the files of `snapshots` and the `checkpoint` would survive a power
     /// loss now. With durability `os`, they must survive the end of the process. Also checks that a
     /// scrub would find a flipped bit in the newest snapshot.
     ///
@@ -684,7 +720,8 @@ impl Drive {
         let open = |owner| Store::open(table_files(&files, &directory, &ReadFault::default()), owner).ok();
         let found = found.and_then(|(identity, ..)| open(identity.boot_id)?.checkpoint());
         let is_set_aside = self.disk.files().kind(&directory.join(tables::DAMAGED)).is_some();
-        let is_there = found.is_some_and(|(found, _)| found == *info) || is_set_aside;
+        let is_there =
+            found.is_some_and(|(found, _)| (found.index, found.term) == (info.index, info.term)) || is_set_aside;
         is_there.then_some(()).ok_or(format!("the checkpoint of entry {} is missing", info.index))
     }
 

@@ -9,6 +9,7 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::log::settings::Settings;
 use hovercraft_core::node::{StatusReport, StopReason};
 use hovercraft_core::session::SessionLimits;
+use hovercraft_core::snapshot::ArchiveWork;
 use hovercraft_core::start::{Found, Identity, StartConfig, Startup, Write};
 use hovercraft_core::storage::Stored;
 use hovercraft_core::{
@@ -603,6 +604,12 @@ impl Host {
         self.process.iter_mut().for_each(|process| process.take_left_report(self.timer.local(now)));
     }
 
+    /// Tells the node the room on a small disk. `state` is the longest file with a state on any disk so far.
+    pub(super) fn measure_disk(&mut self, now: Instant, state: &mut u64) {
+        let room = self.volume.measure(now, self.process.as_ref().map(Process::node), state);
+        self.node_mut().into_iter().zip(room).for_each(|(node, room)| node.set_room(room));
+    }
+
     // Output of the node.
 
     /// Takes the node's outputs until it has none left. Carries out those that stay on the host,
@@ -661,6 +668,11 @@ impl Host {
                 }
                 Output::Archive(work) => {
                     checkers.archives(&work);
+                    if let (ArchiveWork::DiscardTables, Some(own), true) =
+                        (&work, self.volume.checkpoint(), checkers.are_on())
+                    {
+                        drained.judge(checkers.snapshots().discards(process.node(), own));
+                    }
                     drained.archive = drained.archive.or(self.volume.archive().push(Job::Work(work)))
                 }
                 Output::Persist(batch) => drained.sync = drained.sync.or(self.volume.submit(batch)),

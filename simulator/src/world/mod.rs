@@ -35,6 +35,7 @@ mod program;
 mod role_host;
 mod seals;
 mod service_thread;
+mod small_disk;
 mod starter;
 mod tally;
 mod timeline;
@@ -60,6 +61,7 @@ use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::snapshot::Opened;
 use hovercraft_core::start::{Identity, Refusal, Socket, Startup, Write};
+use hovercraft_core::table::GIVEN_UP;
 use hovercraft_core::{
     ClusterId, Destination, Incarnation, LogIndex, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime,
 };
@@ -88,6 +90,7 @@ pub use observer::Faults;
 pub use program::{Program, SERVICE_NAME};
 pub use r2p2_seal::Rotation;
 pub use seals::Seals;
+pub use small_disk::Squeeze;
 pub use starter::Launch;
 pub use tally::CounterTotals;
 pub use traffic::{Fates, Sent, Traffic};
@@ -188,6 +191,8 @@ pub struct World {
     clusters: Clusters,
     /// The id with which the latest cluster has begun, and the one that was committed last.
     latest_cluster: (ClusterId, ClusterId),
+    /// Length of the longest snapshot or file of tables on a small disk so far.
+    longest_state: u64,
     /// Counters of the nodes and aggregators that have ended, and of the programs that hosts have
     /// got.
     ended_totals: CounterTotals,
@@ -238,6 +243,7 @@ impl World {
             failovers: Failovers::default(),
             clusters: Clusters::default(),
             latest_cluster: (ClusterId::UNKNOWN, ClusterId::UNKNOWN),
+            longest_state: 0,
             ended_totals: CounterTotals::from([("programs_replaced", 0), ("programs_refused", 0)]),
             config,
             programs,
@@ -1102,6 +1108,7 @@ impl World {
         if host.node().is_none() {
             return;
         }
+        host.measure_disk(now, &mut self.longest_state);
         let drained = host.drain(now, &mut self.checkers[self.config.group_of(id)]);
         self.observer.judge(now, drained.found);
         if let Some(node) = host.node() {
@@ -1136,6 +1143,8 @@ impl World {
                 self.judge(self.checkers[self.config.group_of(id)].stopped(NodeId(id), &reason));
                 *self.ended_totals.entry("programs_refused").or_default() +=
                     u64::from(matches!(reason, StopReason::Misfit(_)));
+                *self.ended_totals.entry("tables_given_up").or_default() +=
+                    u64::from(reason.to_string().contains(GIVEN_UP));
                 let is_damage = reason.is_damage();
                 self.end_process(id, Some(reason));
                 if is_damage {

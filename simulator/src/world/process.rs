@@ -112,6 +112,8 @@ pub(super) struct Process {
     agenda: Agenda,
     /// Whether each turn ends with a [full pass](Self::pass_again).
     passes_again: bool,
+    /// Whether a report of the applier has shortened the log in memory since the last such pass.
+    has_evicted: bool,
 }
 
 impl Process {
@@ -142,6 +144,7 @@ impl Process {
             report_left: None,
             agenda: Agenda::default(),
             passes_again: false,
+            has_evicted: false,
         }
     }
 
@@ -227,12 +230,15 @@ impl Process {
         let may_wait = match &output {
             Output::Timeout(at, _) => *at >= due,
             Output::Apply(work) => matches!(work, Work::Probe { .. } | Work::Snapshot(_) | Work::Checkpoint(_)),
+            // A report of the applier moves entries out of the memory, which a leader then reads ahead.
+            Output::Archive(ArchiveWork::ReadJournal { .. }) => self.has_evicted,
             Output::Archive(work) => matches!(work, ArchiveWork::Export),
             Output::Persist(batch) => {
                 batch.compacted.is_some() && batch.records.is_empty() && batch.hard_state.is_none()
             }
             _ => self.node.counters().requests_refused_waited_too_long > too_old,
         };
+        self.has_evicted = false;
         if !may_wait {
             let rule = "a turn leaves only the work that may wait for a tick (architecture.md)";
             let sent = if let Output::Peers { packet, .. } = &output { message(packet) } else { None };
@@ -345,6 +351,7 @@ impl Process {
             _ if self.applier.halted().is_some() => self.overtake_panic(work, checkers),
             Work::Snapshot(ref wanted) | Work::Checkpoint(ref wanted) => {
                 if checkers.are_on() {
+                    checkers.has_state(self.node.me().node(), wanted.index);
                     drained.judge(checkers.snapshots().taken(&self.node, wanted, &self.applier));
                 }
                 drained.judge(self.restored.as_mut().map_or(Ok(()), |copy| copy.restore(&self.applier)));
@@ -488,8 +495,8 @@ impl Process {
                 StorageError::Damaged(error.to_string())
             }
         };
-        let restored = match info.is_checkpoint() {
-            true => self.applier.resume().map_err(of_storage),
+        let restored = match archive.is_in_store(&info) {
+            true => self.applier.resume(&info).map_err(of_storage),
             false => archive.open(&info).and_then(|opened| {
                 let mut opened = opened.expect("an archive keeps a snapshot until it is installed");
                 self.applier.restore(&mut opened.state).map_err(of_storage)
@@ -501,6 +508,7 @@ impl Process {
         }
         assert_eq!(self.applier.applied(), info.index, "the applier continues from the index that the node names");
         self.twin.iter_mut().for_each(|twin| twin.install(&self.applier));
+        checkers.has_state(self.node.me().node(), info.index);
         let installed = checkers.installed(&self.node, info.index, &self.applier);
         self.node.handle_halted(None);
         self.node.handle_archive(now, ArchiveEvent::Installed(info));
@@ -540,7 +548,9 @@ impl Process {
     pub(super) fn report_applied(&mut self, now: Instant) {
         self.agenda = self.applier.agenda();
         self.node.handle_agenda(self.agenda);
+        let first = self.node.consensus().log().first();
         self.node.handle_applied_at(now, self.report_left.take().unwrap_or(now), self.applier.applied());
+        self.has_evicted |= self.node.consensus().log().first() > first;
     }
 
     /// Lets the twin's workers finish, and compares their state with that of the applier.

@@ -8,7 +8,8 @@ use crate::file_system::Trap;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
 use hovercraft_core::snapshot::{ArchiveEvent, MemoryArchive, Opened, load_newest};
 use hovercraft_core::start::{Data, Identity};
-use hovercraft_core::storage::{Journal, MemoryJournal, Persist, StorageError, Stored, Terms};
+use hovercraft_core::storage::{Journal, MemoryJournal, Persist, Room, StorageError, Stored, Terms};
+use hovercraft_core::table::DurableArchive;
 use hovercraft_core::{Destination, LogIndex, Membership, Node, NodeId, Term};
 use hovercraft_storage::file_system::Access;
 use r2p2::Instant;
@@ -19,6 +20,7 @@ use super::archive::{Archive, Step};
 use super::config::WorldConfig;
 use super::disk::{DiskConfig, DiskThread};
 use super::drive::{DataCopy, Drive, Mounted, NextStart, Restoration, StoreDamage, snapshot_path};
+use super::small_disk::Squeeze;
 use super::tally::CounterTotals;
 use crate::checkers::{self, Checkers, Violation, persisted};
 use crate::event::DiskFault;
@@ -86,6 +88,8 @@ pub struct Volume {
     closes: bool,
     /// The log with which the current process has started, until the node has restored it.
     loaded: Option<Terms>,
+    /// Index of the snapshot from which the node has restored that log. Earlier entries only serve others.
+    started_from: LogIndex,
     is_audited: bool,
     /// The first violation that a start or an audit has found.
     found: checkers::Result,
@@ -114,6 +118,7 @@ impl Volume {
             was_trapped: false,
             closes: false,
             loaded: None,
+            started_from: 0,
             is_audited: world.checks,
             found: Ok(()),
             counters: Counters::default(),
@@ -175,11 +180,11 @@ impl Volume {
     ///
     /// If the node has a checkpoint instead, the next lookup in its file fails.
     pub fn damage_snapshot(&mut self, choice: u64) -> bool {
-        if let (Some(drive), Some(_), []) = (&mut self.drive, self.archive.checkpoint(), &self.archive.list()[..]) {
+        if let (Some(drive), Some(_), []) = (&mut self.drive, self.archive.checkpoint(), &self.archive.files()[..]) {
             drive.fail_next_lookup();
             return true;
         }
-        let (Some(drive), Some(info)) = (&mut self.drive, self.archive.list().pop()) else { return false };
+        let (Some(drive), Some(info)) = (&mut self.drive, self.archive.files().pop()) else { return false };
         let path = snapshot_path(&info);
         let len = drive.disk().files().open(&path, Access::Read).and_then(|file| file.size());
         len.is_ok_and(|len| drive.flip(path, 0..len, choice))
@@ -273,6 +278,20 @@ impl Volume {
         self.is_archive_full = is_full;
     }
 
+    /// Lets another program take room of a [small](super::StorageConfig::is_small) disk `until` then.
+    pub fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
+        self.drive.iter_mut().for_each(|drive| drive.squeeze(squeeze, until));
+    }
+
+    /// Measures a small disk if that is due; see [`Drive::measure`].
+    pub(super) fn measure(&mut self, now: Instant, node: Option<&Node>, state: &mut u64) -> Option<Room> {
+        self.drive.as_mut()?.measure(now, node, state).unwrap_or_else(|what| {
+            let rule = "a node never fills a disk that has the documented size, or its floor free (protocol.md §7.19)";
+            self.found = self.found.clone().and(Err(Violation::RuleBroken { rule, node: self.node, what }));
+            None
+        })
+    }
+
     /// Sets the additional time that the archive needs to check a received snapshot.
     pub(crate) fn set_seal_delay(&mut self, delay: Duration) {
         self.archive.set_seal_delay(delay);
@@ -353,8 +372,9 @@ impl Volume {
         if let Some((newest, _)) = &stored.snapshot {
             self.counters.starts_behind_snapshot += u64::from(stored.log.term_at(newest.index) != Some(newest.term));
         }
-        self.archive.restart(Box::new(archive), Some(tables));
+        self.archive.restart(Box::new(DurableArchive::new(archive, &tables)), Some(tables));
         (self.thread, self.was_trapped, self.loaded) = (Some(thread), false, Some(stored.log.clone()));
+        self.started_from = stored.snapshot_index();
         self.counters.starts_crashed += crashes;
         self.judge(checked);
         self.audit();
@@ -512,7 +532,7 @@ impl Volume {
 
     fn audit(&mut self) {
         if let Some(drive) = self.drive.as_mut().filter(|_| self.is_audited) {
-            let mut checked = drive.audit(&self.archive.list(), self.archive.checkpoint());
+            let mut checked = drive.audit(&self.archive.files(), self.archive.newest_in_store());
             if let Some(thread) = self.thread.as_mut().filter(|_| self.counters.audits % 3 == 2) {
                 checked = checked.and_then(|()| drive.audit_damage(thread.journal()));
             }
@@ -541,13 +561,17 @@ impl Volume {
         if node.damaged_at().is_some() {
             return Ok(());
         }
-        let oldest = node.consensus().log().oldest();
+        let oldest = node.consensus().log().oldest().max(self.started_from + 1);
         if let Some(lost) =
             self.drive.iter().flat_map(|drive| drive.lost().range(oldest..)).find(|lost| **lost <= index)
         {
             return Err(Violation::NotDurable { node: self.node, what: format!("it counts the lost entry {lost}") });
         }
-        // Entries in a snapshot may be missing from the log on disk.
+        // Entries in a snapshot may be missing from the log on disk. An acknowledgement of earlier ones may
+        // have waited for the same sync as that snapshot.
+        if index < stored.log.base().0 {
+            return Ok(());
+        }
         let safe = self.archive.term_at(index).or_else(|| stored.log.term_at(index));
         persisted::counted(node.me().node(), index, node.consensus().log().term_at(index), safe)
     }
@@ -555,6 +579,7 @@ impl Volume {
     /// Checks once for each process that its restored log lacks no committed entry of its disk.
     pub(super) fn check_restored(&mut self, node: &Node, checkers: &Checkers) -> checkers::Result {
         let Some(loaded) = self.loaded.take_if(|_| node.damaged_at().is_none()) else { return Ok(()) };
+        self.started_from = node.snapshots().map(|info| info.index).fold(self.started_from, u64::max);
         let next = node.consensus().log().last() + 1;
         match loaded.term_at(next).filter(|_| node.counters().recoveries == 0) {
             Some(term) if checkers.committed_term(next) == Some(term) => {

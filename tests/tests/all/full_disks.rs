@@ -1,15 +1,21 @@
-//! Full disks. A node whose disk is full reports it and stops, no acknowledged write is lost, and
-//! the cluster continues once there is room again.
+//! Full disks. A node whose disk is full reports it and takes no entries, no acknowledged write is lost,
+//! and the cluster continues once there is room again.
 
+use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use lab::fuzz::with_seeds;
+use rand::rngs::SmallRng;
+use rand::seq::IteratorRandom as _;
+use rand::{Rng, SeedableRng};
 use system_tests::disks::Disks;
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 use system_tests::{run, until};
 
-/// Size of each disk in bytes: enough for everything that a test writes.
+/// Size of each disk in bytes: less than a segment of the journal needs beside the tables.
 const DISK: usize = 64 << 20;
 
 fn config(change: impl FnOnce(&mut ClusterConfig)) -> ClusterConfig {
@@ -35,7 +41,7 @@ impl Cluster {
         for id in 1..=3 {
             cluster.disks.mount(&cluster.disk(id), DISK);
             let own = ClusterConfig { data_dir: Some(cluster.disk(id)), ..cluster.nodes.config.clone() };
-            std::fs::write(cluster.config(id), own.to_toml()).expect("the file can be written");
+            fs::write(cluster.config(id), own.to_toml()).expect("the file can be written");
             cluster.start(id);
         }
         Some(cluster)
@@ -54,22 +60,85 @@ impl Cluster {
         self.nodes.start_by(id, &self.disks.enter(), &config);
     }
 
-    /// Fills the disk of a node until the node ends, and checks its log.
+    /// Fills the disk of a node, until the node runs and says that it takes no entries. A write that fails
+    /// stops it, and the next process starts with the room of its ballast.
     fn fill(&mut self, id: u16) {
-        let disk = self.disk(id);
-        until("the node has stopped because its disk is full", || {
-            self.disks.fill(&disk);
-            !self.nodes.is_running(id)
+        self.disks.fill(&self.disk(id));
+        until("the node says that its disk is full", || {
+            self.start_if_full(id);
+            let status = run(["status".as_ref(), "--config".as_ref(), self.nodes.path().as_os_str()]).stdout;
+            status.lines().any(|line| line.contains(&format!("disk of n{id} lacks")) && line.contains("no new entries"))
         });
-        assert_eq!(self.nodes.ended(id), Some(1), "{}", self.nodes.log(id));
-        let said = self.nodes.log(id);
-        assert!(said.contains("the disk is full") && said.contains("make room"), "{said}");
-        assert!(!said.contains("panicked"), "{said}");
+    }
+
+    /// Starts a node that has stopped because its disk was full.
+    fn start_if_full(&mut self, id: u16) {
+        if !self.nodes.is_running(id) {
+            let (code, said) = (self.nodes.ended(id), self.nodes.log(id));
+            assert!(code == Some(1) && said.contains("the disk is full") && said.contains("make room"), "{said}");
+            self.start(id);
+        }
+    }
+
+    fn kill(&mut self, id: u16) {
+        self.nodes.signal(id, libc::SIGKILL);
+        self.nodes.ended(id);
+    }
+
+    /// Flips a bit in a file of the tables of a node. A compaction may remove that file meanwhile.
+    fn damage(&self, id: u16, rng: &mut SmallRng) -> Option<()> {
+        let list = |path| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+        let tables = list(self.disks.inside(&self.disk(id).join(format!("node-{id}/snapshots"))));
+        let file = fs::File::options().read(true).write(true).open(tables.flat_map(list).choose(rng)?).ok()?;
+        let (mut byte, at) = ([0], rng.random_range(0..file.metadata().ok()?.len().max(1)));
+        file.read_exact_at(&mut byte, at).and_then(|()| file.write_all_at(&[byte[0] ^ 4], at)).ok()
     }
 }
 
+/// [`with_seeds`] says how to run this for longer. Each seed has one fault, and writes more than a disk holds.
 #[test]
-fn full_disks_stop_nodes_and_nothing_is_lost() {
+fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
+    let Some(mut cluster) = Cluster::new(|config| config.limits.snapshot_bytes = 16 << 20) else { return };
+    let load = Load::pipelined(&cluster.nodes.config.client_options(), 3, 4);
+    load.answered(100);
+    with_seeds(4, |seed| {
+        let rng = &mut SmallRng::seed_from_u64(seed);
+        let id = rng.random_range(1..=3);
+        match seed % 4 {
+            0 | 1 => cluster.kill(id),
+            2 => cluster.fill(id),
+            _ => _ = cluster.damage(id, rng),
+        }
+        cluster.nodes.write_bulk(rng.random_range(1..12));
+        load.answered(100);
+        match seed % 4 {
+            0 => cluster.start(id),
+            1 => {
+                fs::remove_dir_all(cluster.disks.inside(&cluster.disk(id).join(format!("node-{id}")))).unwrap();
+                cluster.start(id);
+            }
+            2 => {
+                cluster.disks.make_room(&cluster.disk(id));
+                cluster.start_if_full(id);
+            }
+            // The damage may be found only after a restart, when no cache hides it.
+            _ if rng.random() => {
+                cluster.kill(id);
+                cluster.start(id);
+            }
+            _ => {}
+        }
+        cluster.nodes.write_bulk(2);
+        cluster.nodes.cluster(&["wait", "--timeout", "300"]).good();
+        assert!(
+            (1..=3).all(|id| cluster.nodes.is_running(id) && cluster.nodes.counter(id, "node.states_diverged") == 0)
+        );
+    });
+    load.finish();
+}
+
+#[test]
+fn nodes_with_full_disks_take_no_entries_and_nothing_is_lost() {
     let Some(mut cluster) = Cluster::new(|_| {}) else { return };
     let load = Load::pipelined(&cluster.nodes.config.client_options(), 3, 8);
     load.answered(100);
@@ -80,19 +149,21 @@ fn full_disks_stop_nodes_and_nothing_is_lost() {
     let mut impatient = cluster.nodes.config.clone();
     impatient.client.operation_timeout_ms = 500;
     let path = cluster.nodes.directory().join("impatient.toml");
-    std::fs::write(&path, impatient.to_toml()).expect("the file can be written");
+    fs::write(&path, impatient.to_toml()).expect("the file can be written");
     let before = load.total();
     let refused =
         run(["kv".as_ref(), "--config".as_ref(), path.as_os_str(), "set".as_ref(), "a".as_ref(), "1".as_ref()]);
     assert_ne!(refused.code, Some(0), "{refused:?}");
-    // Answers that were in flight when the second node stopped may have arrived since.
+    // Answers that were in flight when the second disk was filled may have arrived since.
     assert!(load.total() <= before + 3 * 8, "one of three nodes must not acknowledge anything");
-    // Without room a node does not start, or stops again, and causes no damage.
+    // A node starts on a full disk, and goes on by itself when there is room.
+    cluster.start_if_full(2);
+    cluster.kill(2);
     cluster.start(2);
-    assert_eq!(cluster.nodes.ended(2), Some(1), "{}", cluster.nodes.log(2));
+    until("node 2 runs", || cluster.nodes.applied(2).is_some());
     for id in 1..=2 {
         cluster.disks.make_room(&cluster.disk(id));
-        cluster.start(id);
+        cluster.start_if_full(id);
     }
     load.answered(100);
     // These two nodes are a majority, so their disks also have everything that was acknowledged

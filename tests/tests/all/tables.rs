@@ -35,6 +35,7 @@ fn files(cluster: &Nodes, id: u16, extension: &str) -> Vec<PathBuf> {
 
 /// Waits until the journal of node 1 no longer has the entries that it has now.
 fn outlast_journal(cluster: &Nodes) {
+    cluster.write_bulk(12);
     let saved = cluster.counter(1, "node.checkpoints_saved");
     until("node 1 has written checkpoints", || cluster.counter(1, "node.checkpoints_saved") > saved + 12);
 }
@@ -49,10 +50,12 @@ fn a_restart_needs_no_snapshot_and_a_damaged_page_is_replaced_by_a_peer() {
     assert_eq!(files(&cluster, 1, "snapshot"), [] as [PathBuf; 0]);
 
     // No request reads this value, so only a scrub can find the damage.
-    let path = files(&cluster, 1, "tables").pop().expect("the node has a checkpoint");
-    let (bytes, file) = (fs::read(&path).expect("it exists"), fs::File::options().write(true).open(&path));
-    for (at, _) in bytes.windows(8).enumerate().filter(|(_, word)| word == b"precious") {
-        file.as_ref().expect("it exists").write_all_at(b"P", at as u64).expect("it can be written");
+    let tables = files(&cluster, 1, "tables").pop().expect("the node has a checkpoint");
+    for path in fs::read_dir(tables).expect("it exists").map(|file| file.expect("it can be read").path()) {
+        let (bytes, file) = (fs::read(&path).expect("it exists"), fs::File::options().write(true).open(&path));
+        for (at, _) in bytes.windows(8).enumerate().filter(|(_, word)| word == b"precious") {
+            file.as_ref().expect("it exists").write_all_at(b"P", at as u64).expect("it can be written");
+        }
     }
     cluster.start(1);
     let counters = ["node.snapshots_received", "node.checkpoints_saved"];
@@ -73,10 +76,10 @@ fn a_node_whose_file_was_deleted_fetches_the_tables_under_load() {
     let (mut cluster, load) = start();
     outlast_journal(&cluster);
     cluster.stop(1);
-    files(&cluster, 1, "tables").iter().for_each(|path| fs::remove_file(path).expect("it exists"));
+    files(&cluster, 1, "tables").iter().for_each(|path| fs::remove_dir_all(path).expect("it exists"));
     let config = cluster.path().to_string_lossy().into_owned();
     let findings = run(["doctor", "--before-start", "--id", "1", "--config", &config]).stdout;
-    assert!(findings.contains("n1 cannot read the snapshot or file of tables"), "{findings}");
+    assert!(findings.contains("n1 cannot read the file of tables"), "{findings}");
     cluster.start(1);
     until("node 1 has new tables", || cluster.counter(1, "node.checkpoints_saved") > 0);
     assert!(cluster.counter(1, "node.snapshots_received") > 0);

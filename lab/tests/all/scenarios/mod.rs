@@ -214,6 +214,7 @@ mod seals;
 mod silence;
 mod starts;
 mod strangers;
+mod tables;
 mod time;
 mod timers_and_messages;
 mod watchers;

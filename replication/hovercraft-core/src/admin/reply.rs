@@ -59,6 +59,8 @@ pub enum RefusalReason {
     Forbidden = 9,
     /// The node has no identity yet, and waits until it is added or a cluster begins.
     Waiting = 10,
+    /// The disk of the node has no room for the command.
+    NoRoom = 11,
 }
 
 /// The leader, and the address for commands to it.

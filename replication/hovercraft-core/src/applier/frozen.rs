@@ -40,9 +40,6 @@ use crate::table::{ByteTable, scope};
 /// Version of the snapshot format.
 pub(crate) const VERSION: u16 = 7;
 
-/// The version that announces tables. A snapshot of [`VERSION`] follows behind them.
-const VERSION_WITH_TABLES: u16 = 8;
-
 const SECTION_END: u16 = 0;
 const SECTION_SETTINGS: u16 = 1;
 const SECTION_SESSIONS: u16 = 2;
@@ -126,7 +123,7 @@ impl Frozen {
 impl SnapshotView for Frozen {
     /// Writes the whole snapshot. A panic of the service becomes an error.
     fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
-        write_tables(&self.tables, to)?;
+        catch(|| stream::write(&self.tables, to)).map_err(io::Error::other)??;
         self.write_without_tables(to).map(drop)
     }
 }
@@ -232,19 +229,10 @@ impl Sections {
     }
 }
 
-/// Writes the beginning of a snapshot with these tables. Without any it writes nothing.
-pub(crate) fn write_tables(tables: &[Image], to: &mut dyn Write) -> io::Result<()> {
-    if tables.is_empty() {
-        return Ok(());
-    }
-    to.write_all(&VERSION_WITH_TABLES.to_be_bytes())?;
-    catch(|| stream::write(tables, to)).map_err(io::Error::other)?
-}
-
 /// Reads the tables of a snapshot, and the format version behind them.
 pub(super) fn read_tables(from: &mut dyn Read, to: &Destination) -> Result<(Vec<ByteTable>, u16), RestoreError> {
     match u16::from_be_bytes(array(from)?) {
-        VERSION_WITH_TABLES => Ok((stream::read(from, to)?, u16::from_be_bytes(array(from)?))),
+        stream::VERSION => Ok((stream::read(from, to)?, u16::from_be_bytes(array(from)?))),
         version => Ok((Vec::new(), version)),
     }
 }

@@ -47,7 +47,8 @@ use crate::log::upkeep::Upkeep;
 use crate::membership::Membership;
 use crate::service::{Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers};
 use crate::session::{Admission, Lookup, SessionTable, Standing};
-use crate::table::stream::Destination;
+use crate::snapshot::SnapshotInfo;
+use crate::table::stream::{self, Destination};
 use crate::table::{ByteTable, Store, scope};
 use answering::{Answer, Answering};
 pub use config::ApplierConfig;
@@ -747,19 +748,20 @@ impl Applier {
     /// After an earlier error that left the state unspecified.
     pub fn restore(&mut self, from: &mut dyn Read) -> Result<(), RestoreError> {
         let (tables, version) = frozen::read_tables(from, &self.tables)?;
+        self.store().iter().for_each(|store| store.detach());
         self.restore_with(tables, (version, from))
     }
 
-    /// Replaces all replicated state by that of the newest checkpoint in the store. It reads no
-    /// pair of a table.
+    /// Replaces all replicated state by that of the newest checkpoint or of a snapshot that the store
+    /// [has](Store::has). It reads no pair of a table.
     ///
     /// # Errors
     /// As for [`restore`](Self::restore).
     ///
     /// # Panics
     /// As for [`restore`](Self::restore), and if there is no checkpoint.
-    pub fn resume(&mut self) -> Result<(), RestoreError> {
-        let (tables, rest) = self.store().expect("only a durable node has checkpoints").resume()?;
+    pub fn resume(&mut self, info: &SnapshotInfo) -> Result<(), RestoreError> {
+        let (tables, rest) = self.store().expect("only a durable node has checkpoints").resume(info.id)?;
         let from = &mut &rest[..];
         self.restore_with(tables, (u16::from_be_bytes(frozen::array(from)?), from))
     }
@@ -770,13 +772,12 @@ impl Applier {
         (version, from): (u16, &mut dyn Read),
     ) -> Result<(), RestoreError> {
         assert!(!self.health.is_broken(), "an applier cannot go on after an error");
-        let mut head = Head::read((version, from), self.applied(), &self.replicated)?;
-        if matches!(self.tables, Destination::Nowhere) && !tables.is_empty() {
-            head.hash = None;
-        }
+        let head = Head::read((version, from), self.applied(), &self.replicated)?;
+        let empty_counted_tables = stream::emptier(&tables, &self.tables);
         // The node core takes checkpoints only for a service whose tables have grown.
         self.table_growth += u64::from(!tables.is_empty());
         let restored = self.replicated.restore(head, (tables, from));
+        empty_counted_tables();
         self.health.restored(restored.is_ok());
         if !mutated!(RestoredSettingsIgnored) {
             self.answering.follow(self.replicated.settings());

@@ -136,6 +136,17 @@ impl Log {
         Self { journal_base: if has_journal { self.last() } else { LogIndex::MAX }, ..self }
     }
 
+    /// Adds the entries that the journal has from before this empty log, if it continues them. They have the
+    /// membership and the settings of the start of this log, so they only serve other nodes.
+    pub fn with_earlier(self, journal: &Terms) -> Self {
+        if journal.term_at(self.last()) != Some(self.last_term()) {
+            return self;
+        }
+        let mut journaled = journal.clone();
+        journaled.truncate(self.last() + 1);
+        Self { journal_base: journaled.base().0, journaled, ..self }
+    }
+
     /// Sets log time at the start of the log.
     pub fn with_time(self, compacted_time: Instant) -> Self {
         Self { compacted_time, ..self }

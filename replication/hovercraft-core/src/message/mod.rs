@@ -30,7 +30,7 @@ pub use hovercraft_multicast::message::{
 use hovercraft_multicast::message::{Reader, Writer};
 pub use located::Located;
 pub use repair::{Holding, RepairFetch, RepairReply};
-pub use snapshot::{Behind, CHUNKS_MAX, Installed, Receiving, SnapshotChunk, SnapshotFetch, SnapshotMissing};
+pub use snapshot::{Behind, CHUNKS_MAX, DiskReport, Installed, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 
 use crate::config::Program;
 use crate::id::{LogIndex, Term};
@@ -94,8 +94,8 @@ pub enum Message {
     SnapshotChunk(SnapshotChunk),
     /// The sender does not have the requested snapshot, or not yet.
     SnapshotMissing(SnapshotMissing),
-    /// The sender is receiving a snapshot.
-    Receiving(Receiving),
+    /// The sender needs the log for a snapshot, or reports on its room.
+    DiskReport(DiskReport),
     /// The sender has everything up to a committed entry.
     Installed(Installed),
     /// Request for entries that the sender's disk has lost.
@@ -267,7 +267,7 @@ impl Message {
             Self::SnapshotFetch(_) => "snapshot_fetch",
             Self::SnapshotChunk(_) => "snapshot_chunk",
             Self::SnapshotMissing(_) => "snapshot_missing",
-            Self::Receiving(_) => "receiving",
+            Self::DiskReport(_) => "disk_report",
             Self::Installed(_) => "installed",
             Self::RepairFetch(_) => "repair_fetch",
             Self::RepairReply(_) => "repair_reply",
@@ -351,7 +351,8 @@ impl Message {
             }
             Self::Deaf(count) => to.u8(*count),
             Self::Probed(padding) => to.u16(*padding),
-            Self::Behind(Behind { min: index }) | Self::Receiving(Receiving { index }) => to.u64(*index),
+            Self::Behind(Behind { min: index }) => to.u64(*index),
+            Self::DiskReport(report) => report.emit(&mut to),
             Self::StateHash(state) => {
                 to.u64(state.index);
                 to.u64(state.replies);
@@ -491,7 +492,7 @@ impl Message {
             kind::SNAPSHOT_FETCH => Self::SnapshotFetch(SnapshotFetch::parse(&mut from)?),
             kind::SNAPSHOT_CHUNK => Self::SnapshotChunk(SnapshotChunk::parse(bytes, &mut from)?),
             kind::SNAPSHOT_MISSING => Self::SnapshotMissing(SnapshotMissing::parse(&mut from)?),
-            kind::RECEIVING => Self::Receiving(Receiving { index: from.number()? }),
+            kind::DISK_REPORT => Self::DiskReport(DiskReport::parse(&mut from)?),
             kind::INSTALLED => Self::Installed(Installed { index: from.number()?, term: from.number()? }),
             kind::REPAIR_FETCH => Self::RepairFetch(RepairFetch::parse(&mut from)?),
             kind::REPAIR_REPLY => Self::RepairReply(RepairReply::parse(bytes, &mut from)?),
@@ -530,7 +531,7 @@ impl Message {
             Self::SnapshotFetch(_) => kind::SNAPSHOT_FETCH,
             Self::SnapshotChunk(_) => kind::SNAPSHOT_CHUNK,
             Self::SnapshotMissing(_) => kind::SNAPSHOT_MISSING,
-            Self::Receiving(_) => kind::RECEIVING,
+            Self::DiskReport(_) => kind::DISK_REPORT,
             Self::Installed(_) => kind::INSTALLED,
             Self::RepairFetch(_) => kind::REPAIR_FETCH,
             Self::RepairReply(_) => kind::REPAIR_REPLY,

@@ -54,11 +54,32 @@ pub struct Behind {
     pub min: LogIndex,
 }
 
-/// The sender is receiving a snapshot. The leader should keep the log after it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Receiving {
-    /// Index of the snapshot.
-    pub index: LogIndex,
+/// What a member needs of the disks of the others, and the state of its own (protocol.md §7.19).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DiskReport {
+    /// The sender receives a snapshot or catches up from one, and needs the log behind this index.
+    pub needs_after: Option<LogIndex>,
+    /// Index of the sender's newest checkpoint; 0 unless its tables are intact, as far as it knows.
+    pub checkpoint: LogIndex,
+    /// Whether the sender has no room for a snapshot, and asks for the reports of the others.
+    pub asks: bool,
+    /// Whether the sender takes no new entries for lack of room.
+    pub is_full: bool,
+    /// Whether the sender will soon give up what it keeps for others, unless clients slow down.
+    pub is_pressed: bool,
+}
+
+impl DiskReport {
+    pub(super) fn emit(&self, to: &mut Writer) {
+        to.u64(self.needs_after.map_or(0, |index| index + 1));
+        to.u64(self.checkpoint);
+        [self.asks, self.is_full, self.is_pressed].into_iter().for_each(|flag| to.u8(flag.into()));
+    }
+
+    pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
+        let (needs_after, checkpoint) = (from.number()?.checked_sub(1), from.number()?);
+        Ok(Self { needs_after, checkpoint, asks: from.bool()?, is_full: from.bool()?, is_pressed: from.bool()? })
+    }
 }
 
 /// The sender has everything up to a committed entry, from a snapshot or otherwise.

@@ -333,7 +333,9 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
             let name = crate::membership::HostName::parse(&b"node"[..proof as usize % 4]);
             Message::Located(Located { proof, addresses, name })
         }),
-        number().prop_map(|index| Message::Receiving(Receiving { index })),
+        (number(), number(), any::<[bool; 3]>()).prop_map(|(after, checkpoint, [asks, is_full, is_pressed])| {
+            Message::DiskReport(DiskReport { needs_after: after.checked_sub(1), checkpoint, asks, is_full, is_pressed })
+        }),
         (number(), number()).prop_map(|(index, term)| Message::Installed(Installed { index, term })),
     ]
 }

@@ -193,7 +193,15 @@ impl Changes<'_> {
                 return refused(RefusalReason::Unsupported, why);
             }
             AdminCommand::Snapshot { .. } if self.execution.divergence().diverged_at().is_some() => {
-                return refused(RefusalReason::Busy, "the state of this replica has diverged; try again");
+                return refused(RefusalReason::Busy, "the state of this replica has diverged or is lost; try again");
+            }
+            AdminCommand::Snapshot { .. } if self.snapshots.budget().missing() > 0 => {
+                let (node, bytes) = (self.config.me.node(), self.snapshots.budget().missing());
+                let why = format!(
+                    "the disk of {node} lacks at least {bytes} bytes of room for a snapshot; make room there, or choose \
+                     another node"
+                );
+                return refused(RefusalReason::NoRoom, &why);
             }
             AdminCommand::Snapshot { .. } if self.execution.halted().is_some() => {
                 let why = "the service has panicked on this node, which takes no snapshot since then; its log \
@@ -300,6 +308,9 @@ impl Changes<'_> {
         }
         if let Some(leader) = self.raft().leader() {
             return Err(CommandError::NotLost { leader: leader.node() });
+        }
+        if let Some(index) = self.execution.tables_lost_at() {
+            return Err(CommandError::Damaged(index));
         }
         let me = self.config.me;
         let alone = self.raft().membership().alone(me, self.peers.heard()).ok_or(ChangeError::Unknown(me.node()))?;

@@ -178,8 +178,8 @@ impl Follower {
 
     /// Notes that an Append of the leader has arrived. The next acknowledgement names it if it
     /// serves to catch up.
-    pub(super) fn note_arrival(&mut self, append: &Append, raft: &Consensus, execution: &Execution) {
-        if append.is_reported(self.config.mode.is_spread()) && !self.is_full(raft, execution) {
+    pub(super) fn note_arrival(&mut self, append: &Append, is_full: impl FnOnce(&Self) -> bool) {
+        if append.is_reported(self.config.mode.is_spread()) && !is_full(self) {
             (self.term.arrived, self.term.ack_due) = (self.term.arrived.max(append.last()), true);
         }
     }
@@ -251,17 +251,18 @@ impl Follower {
     }
 
     /// Returns the longest prefix of an Append whose bodies are here, for Raft. The rest becomes a
-    /// pending Append, and its missing bodies are noted. `None` if the log can take nothing.
+    /// pending Append, and its missing bodies are noted. `None` if the log can take nothing. A log or
+    /// a disk that `is_full` takes only entries that change the group.
     pub(super) fn prepare(
         &mut self,
         mut append: Append,
-        execution: &Execution,
+        is_full: bool,
         bodies: &mut Bodies,
         cx: &mut Context<'_>,
     ) -> Option<(Append, Receipt)> {
         let (now, raft) = (cx.now, cx.raft);
         let term = raft.term();
-        if !append.entries.0.is_empty() && self.is_full(raft, execution) {
+        if !append.entries.0.is_empty() && is_full {
             let count = taken_when_full(&append, raft.log());
             cx.counters().appends_dropped_log_full += u64::from(count < append.entries.0.len());
             if count == 0 {
@@ -373,7 +374,7 @@ impl Follower {
     ///
     /// Entries that are not known to be committed do not count. The leader's window limits them,
     /// and the node needs further Appends to learn that they are committed.
-    fn is_full(&self, raft: &Consensus, execution: &Execution) -> bool {
+    pub(super) fn is_full(&self, raft: &Consensus, execution: &Execution) -> bool {
         let (log, limits) = (raft.log(), &self.config.limits);
         // Entries that a snapshot covers are never executed here.
         let covered = execution.installing().unwrap_or(0);
@@ -883,7 +884,8 @@ mod tests {
 
     /// Takes an Append of the leader, and returns the index that the follower then acknowledges.
     fn take(parts: &mut Parts, follower: &mut Follower, append: Append) -> LogIndex {
-        let prepared = follower.prepare(append, &parts.execution, &mut parts.bodies, context!(parts, START));
+        let is_full = follower.is_full(parts.replica.raft(), &parts.execution);
+        let prepared = follower.prepare(append, is_full, &mut parts.bodies, context!(parts, START));
         if let Some((prefix, receipt)) = prepared {
             parts.step(|raft| raft.step_append(member(2), 1, prefix));
             follower.appended(receipt, &mut parts.replica, &parts.peers, &mut parts.bodies, &mut parts.out);

@@ -77,7 +77,7 @@
 //! | `recall` | reads of old entries from the journal |
 //! | `scrubber` | the search for damage on the disk |
 //! | `replica` | Raft, its log, and their persistence |
-//! | `snapshots` | taking, keeping, serving and receiving snapshots |
+//! | `snapshots` | taking, keeping, serving and receiving snapshots, and the room on the disk |
 //! | `intake` | requests of clients, refusals, reports to gateways |
 //! | `execution` | the progress of the applier, panics, comparison of states |
 //! | `reads` | reads without an entry of their own |
@@ -151,7 +151,7 @@ use crate::membership::{Addresses, HostName, Membership};
 use crate::requests::unordered::UnorderedSet;
 use crate::service::{Class, UnixTime};
 use crate::snapshot::{ArchiveEvent, SnapshotInfo};
-use crate::storage::{Journal, MemoryJournal, StorageError, Stored};
+use crate::storage::{Journal, MemoryJournal, Room, StorageError, Stored};
 
 pub use changes::CommandError;
 pub use clocks::CLOCK_JUMP_MAX;
@@ -159,7 +159,7 @@ pub use histogram::Histogram;
 pub use hovercraft_multicast::CounterValue;
 pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
 pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
-pub use status::{Bottleneck, Difference, ElectionStatus, LAG_MAX, PeerStatus, Queue, StatusReport};
+pub use status::{Bottleneck, Difference, ElectionStatus, LAG_MAX, MissingRoom, PeerStatus, Queue, StatusReport};
 
 /// Wait in a socket from which a request may have been ordered and executed long ago.
 const STALE_AFTER: Duration = Duration::from_millis(20);
@@ -200,7 +200,8 @@ impl Node {
     /// first output is [`Output::Stop`]. The node has then neither voted nor stored anything.
     ///
     /// If the journal cannot be read, or the snapshot before it is missing, the node first asks the
-    /// other members for that ([`Self::damaged_at`]).
+    /// other members for that ([`Self::damaged_at`]). If only its tables are lost, it runs, and
+    /// fetches them meanwhile ([`Self::tables_lost_at`]).
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if no node can have written this storage, or if a part is lost and
@@ -219,6 +220,10 @@ impl Node {
         let mut restoration = Restoration::new(now, config, stored.clone())?;
         restoration.read(now, journal)?;
         let is_complete = restoration.needed().is_none();
+        if stored.are_tables_lost && !restoration.has_others() {
+            let what = "the file of the tables cannot be read, and the group has no other member";
+            return Err(StorageError::Damaged(what.to_owned()));
+        }
         let (restored, state) = match config.mode {
             _ if !is_complete => {
                 (restoration.interim(), State::Repairing(Box::new(Repair::new(config, restoration, &mut out)?)))
@@ -669,7 +674,8 @@ impl Node {
     /// Names the data that this node could not read at its start, until it has fetched that from
     /// other members.
     pub fn lost_data(&self) -> Option<String> {
-        self.repair()?.lost_data()
+        let tables = || self.tables_lost_at().map(|index| format!("the file of tables with the entries up to {index}"));
+        self.repair().map_or_else(tables, Repair::lost_data)
     }
 
     /// The view of the parts that decides on a command which has come `now`.
@@ -708,6 +714,21 @@ impl Node {
     /// refuses a long jump of `time` against it (protocol.md §3.6).
     pub fn set_time_of_day(&mut self, now: Instant, uptime: Duration, time: UnixTime) {
         self.parts.time.set_time_of_day(now, uptime, time, self.parts.leader.as_ref(), &mut self.parts.out);
+    }
+
+    /// Sets the room on the disk of a durable node. The driver calls this about ten times a second. Without
+    /// any call, the node takes the room for unlimited.
+    pub fn set_room(&mut self, room: Room) {
+        let was_full = self.parts.snapshots.budget().is_full();
+        self.parts.snapshots.set_room(room);
+        if was_full {
+            self.parts.unsettle();
+        }
+    }
+
+    /// Number of bytes that the disk lacks for a snapshot that this node needs.
+    pub fn missing_for_snapshot(&self) -> u64 {
+        self.parts.transfer.missing_room(self.parts.snapshots.budget())
     }
 
     /// Handles the addresses that the configuration or a name server states now for a node. The
@@ -841,7 +862,13 @@ impl Node {
 
     /// The index at which this replica differs from a majority, until it has a fresh state.
     pub fn diverged_at(&self) -> Option<LogIndex> {
-        self.parts.execution.divergence().diverged_at()
+        self.parts.execution.divergence().differs_at()
+    }
+
+    /// The index of the checkpoint whose tables this node has lost, until it has fetched others. Meanwhile
+    /// it votes and serves its log, but executes nothing.
+    pub fn tables_lost_at(&self) -> Option<LogIndex> {
+        self.parts.execution.tables_lost_at()
     }
 
     /// The snapshots in the archive, by index, without those that may contain a diverged state.

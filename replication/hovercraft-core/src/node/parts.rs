@@ -23,7 +23,7 @@ use super::replica::{Duty, Replica, Restored};
 use super::report::Report;
 use super::scrubber::Scrubber;
 use super::snapshots::{Snapshots, Transfer};
-use super::status::Queue;
+use super::status::{MissingRoom, Queue};
 use super::time::Timekeeper;
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::{Consensus, Role};
@@ -77,11 +77,11 @@ impl Parts {
         config: &Arc<NodeConfig>,
         intake: Intake,
         stored: Stored,
-        Restored { log, sessionless, written }: Restored,
+        Restored { log, sessionless, written, journal_bytes }: Restored,
         is_log_complete: bool,
         mut out: Outbox,
     ) -> Self {
-        let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info);
+        let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info).filter(|_| !stored.are_tables_lost);
         let start = Start { process: config.process(), loaded: stored.number };
         let starts: Starts = stored.starts.iter().chain([start]).filter(|_| config.durable).collect();
         let execution = Execution::new(config, is_log_complete.then_some(&log));
@@ -113,12 +113,13 @@ impl Parts {
             out,
         };
         stored.damaged_snapshots.iter().for_each(|info| parts.snapshots.replace(*info, &mut parts.out));
+        parts.snapshots.set_journal_size(journal_bytes);
         parts.begin(stored);
         parts
     }
 
     /// Continues with the log that a repair has completed.
-    pub(super) fn resume(&mut self, Restored { log, sessionless, written }: Restored, stored: Stored) {
+    pub(super) fn resume(&mut self, Restored { log, sessionless, written, .. }: Restored, stored: Stored) {
         self.execution = Execution::new(&self.config, Some(&log));
         self.bodies = Bodies::new(&self.config, sessionless);
         self.snapshots.resume(written);
@@ -136,9 +137,17 @@ impl Parts {
         let fits = self.execution.can_execute_all(log, &mut self.out);
         if self.is_log_complete {
             self.execution.expect_hashes(stored.hashes, log, &mut self.out);
-            if let Some((info, _)) = stored.snapshot.filter(|_| fits) {
-                self.snapshots.remove_leftovers(info, &mut self.out);
-                self.execution.install(info, log, &mut self.out);
+            self.snapshots.restore_journal(log);
+            match stored.snapshot.filter(|_| fits) {
+                Some((info, _)) if stored.are_tables_lost => {
+                    self.snapshots.lose_tables(info);
+                    self.execution.lose_tables(info.index, &mut self.out);
+                }
+                Some((info, _)) => {
+                    self.snapshots.remove_leftovers(info, &mut self.out);
+                    self.execution.install(info, log, &mut self.out);
+                }
+                None => {}
             }
         } else {
             self.snapshots.suspend();
@@ -243,7 +252,16 @@ impl Parts {
                 leader.inherit_from(gone, raft.log(), self.out.cluster());
             }
         }
+        self.follow_holds();
         self.intake.set_acknowledging(self.acknowledges_handshakes());
+    }
+
+    /// Tells a leader which snapshots its followers receive, so that it demands no newer ones.
+    pub(super) fn follow_holds(&mut self) {
+        if let Some(leader) = &mut self.leader {
+            let raft = self.replica.raft();
+            self.snapshots.budget().holds().for_each(|(member, index)| leader.handle_receiving(member, index, raft));
+        }
     }
 
     /// Adopts the latest memberships of the log in all parts that depend on them.
@@ -285,7 +303,24 @@ impl Parts {
         let Self { config, election, peers, intake, bodies, execution, time, load, out, .. } = self;
         let (raft, leader) = (self.raft(), self.leader.as_ref());
         let snapshot = self.execution.trusted(self.snapshots.restorable()).last().map_or(0, |info| info.index);
-        Report { snapshot, repair, config, raft, leader, election, peers, intake, bodies, execution, time, load, out }
+        let budget = self.snapshots.budget();
+        let missing_room = MissingRoom::find(self.transfer.missing_room(budget), budget.is_full(), budget.missing());
+        Report {
+            snapshot,
+            missing_room,
+            repair,
+            config,
+            raft,
+            leader,
+            election,
+            peers,
+            intake,
+            bodies,
+            execution,
+            time,
+            load,
+            out,
+        }
     }
 
     /// See [`Node::queues`](super::Node::queues).

@@ -72,11 +72,13 @@ impl Recall {
             return Ok(());
         }
         let Err(error) = read.and_then(|records| log.put_recalled(now, first, records)) else { return Ok(()) };
-        if first > execution.applied() {
+        if first > execution.needs_after() {
             out.stop(error.into());
             return Ok(());
         }
-        log.forget_journal_up_to(execution.applied().min(log.first() - 1));
+        // A node without tables may be the only one that has the later entries.
+        let unoffered = execution.tables_lost_at().map_or(execution.needs_after(), |_| first);
+        log.forget_journal_up_to(unoffered.min(log.first() - 1));
         Err(error)
     }
 

@@ -14,7 +14,7 @@ use super::load::Load;
 use super::output::Outbox;
 use super::peers::Peers;
 use super::repair::Repair;
-use super::status::{LAG_MAX, Obstacle, StatusReport};
+use super::status::{LAG_MAX, MissingRoom, Obstacle, StatusReport};
 use super::time::Timekeeper;
 use crate::admin::{MembersReport, ServiceReport};
 use crate::config::{Mode, NodeConfig};
@@ -36,6 +36,7 @@ pub(super) struct Report<'a> {
     pub(super) out: &'a Outbox,
     /// Index of the newest snapshot; 0 if there is none.
     pub(super) snapshot: LogIndex,
+    pub(super) missing_room: Option<MissingRoom>,
     pub(super) repair: Option<&'a Repair>,
 }
 
@@ -79,7 +80,9 @@ impl Report<'_> {
             revoked: settings.revoked.clone(),
             halted: self.execution.halted(),
             halted_position: self.execution.halt().map_or(0, |halt| halt.position.into()),
-            diverged_at: divergence.diverged_at(),
+            diverged_at: divergence.differs_at(),
+            tables_lost_at: divergence.lost_at(),
+            missing_room: self.missing_room.clone(),
             is_repair_held: divergence.is_repair_held(),
             is_compared: divergence.is_compared(),
             disputed_at: divergence.disputed_at(),
@@ -157,6 +160,8 @@ impl Report<'_> {
             Some(Obstacle::OldCopy)
         } else if let Some(repair) = self.repair {
             Some(Obstacle::Damaged(repair.position()))
+        } else if let Some(index) = self.execution.tables_lost_at() {
+            Some(Obstacle::TablesLost(index))
         } else if self.execution.divergence().is_repair_held() {
             Some(Obstacle::RepairHeld)
         } else if self.execution.divergence().diverged_at().is_some() {

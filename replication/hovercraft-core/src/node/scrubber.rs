@@ -32,11 +32,12 @@ pub(super) struct Scrubber {
 enum Step {
     /// The chunks of a snapshot from this number on.
     Snapshot(SnapshotInfo, u64),
+    Tables,
     Journal,
 }
 
 impl Scrubber {
-    /// Creates the part. The first pass begins after a pause, because a start reads everything.
+    /// Creates the part. The first pass begins after a pause, which leaves the disk to the start.
     pub(super) fn new(now: Instant, config: &Arc<NodeConfig>) -> Self {
         let due = config.durable.then(|| now + config.timing.scrub_pause);
         Self { config: Arc::clone(config), due, pass: None }
@@ -47,23 +48,25 @@ impl Scrubber {
         if self.due.take_if(|due| now >= *due).is_none() {
             return;
         }
-        let (steps, step) = self.pass.get_or_insert((0, newest.map_or(Step::Journal, |info| Step::Snapshot(info, 0))));
+        let first = |info: SnapshotInfo| if info.is_checkpoint() { Step::Tables } else { Step::Snapshot(info, 0) };
+        let (steps, step) = self.pass.get_or_insert((0, newest.map_or(Step::Journal, first)));
         *steps += 1;
-        // The store remembers its own place, which outlasts a checkpoint.
-        let is_current = |info: SnapshotInfo| newest.is_some_and(|newest| newest.id == info.id);
-        if matches!(*step, Step::Snapshot(info, first) if first >= info.chunks().max(1) || !is_current(info)) {
+        if matches!(*step, Step::Snapshot(info, first) if first >= info.chunks().max(1) || newest != Some(info)) {
             *step = Step::Journal;
         }
         out.archive(match step {
-            Step::Snapshot(info, next) if info.is_checkpoint() => {
-                *next += SCRUB_STEP_CHUNKS;
-                ArchiveWork::ScrubTables
-            }
+            Step::Tables => ArchiveWork::ScrubTables,
             Step::Snapshot(info, next) => {
                 ArchiveWork::Scrub { id: info.id, first: std::mem::replace(next, *next + SCRUB_STEP_CHUNKS) }
             }
             Step::Journal => ArchiveWork::ScrubJournal,
         });
+    }
+
+    /// Handles the end of a step in the tables, which may have been their `last` one.
+    pub(super) fn handle_tables_step(&mut self, now: Instant, last: bool, out: &mut Outbox) {
+        self.pass.iter_mut().filter(|_| last).for_each(|(_, step)| *step = Step::Journal);
+        self.handle_step(now, false, out);
     }
 
     /// Handles the end of a step. `ends_pass` says that it was the last one in the journal.

@@ -117,6 +117,12 @@ pub struct StatusReport {
     /// fresh state.
     #[prost(uint64, optional, tag = "70")]
     pub diverged_at: Option<u64>,
+    /// The index of the checkpoint whose tables this node has lost, until it has fetched others.
+    #[prost(uint64, optional, tag = "160")]
+    pub tables_lost_at: Option<u64>,
+    /// The room that the disk of this node lacks.
+    #[prost(message, optional, tag = "161")]
+    pub missing_room: Option<MissingRoom>,
     /// Whether this replica keeps its diverged state, because the majority runs another program. No
     /// node [can stop](crate::admin::Overview::without) meanwhile.
     #[prost(bool, tag = "75")]
@@ -246,6 +252,29 @@ impl StatusReport {
             }
             (_, Some(_)) => None,
         }
+    }
+}
+
+/// The room that the disk of a node lacks (protocol.md §7.19).
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct MissingRoom {
+    /// The least number of bytes that are missing.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// The result of the lack, as a clause about the node.
+    #[prost(string, tag = "2")]
+    pub effect: String,
+}
+
+impl MissingRoom {
+    /// Describes the worst lack: the bytes `for_snapshot` that the node needs, or those `for_others`.
+    pub(super) fn find(for_snapshot: u64, is_full: bool, for_others: u64) -> Option<Self> {
+        let (bytes, effect) = match for_snapshot {
+            1.. => (for_snapshot, "it cannot receive the snapshot that it needs"),
+            0 if is_full => (for_others, "it takes no new entries"),
+            0 => (for_others, "it serves no backup and no transfer"),
+        };
+        (bytes > 0).then(|| Self { bytes, effect: effect.to_owned() })
     }
 }
 
@@ -394,6 +423,8 @@ pub(super) enum Obstacle {
     OldCopy,
     #[error("its disk is damaged at entry {0}, and it asks the other members for that")]
     Damaged(LogIndex),
+    #[error("it has lost its tables with the entries up to {0}, and fetches those of another member")]
+    TablesLost(LogIndex),
     #[error("its state differs from that of the majority")]
     Diverged,
     #[error("its state differs from that of a majority with another program, and may be the right one")]

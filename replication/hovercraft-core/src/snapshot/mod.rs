@@ -20,11 +20,13 @@
 //!   durability policy demands. After a crash during either call, the snapshot is there completely
 //!   or not at all.
 //! - The archive receives at most one snapshot at a time. Its chunks may arrive in any order and
-//!   repeatedly. A chunk that does not match its checksum or does not fit is refused at once.
+//!   repeatedly, but a [`DurableArchive`](crate::table::DurableArchive) takes none that is 1024 chunks
+//!   behind a missing one. A chunk that does not match its checksum or does not fit is refused at once.
 //!   [`Archive::seal`] checks whether all chunks together are the announced snapshot. Until then
 //!   the snapshot is not listed, and a restart discards it.
 //! - Reading checks each chunk, and the whole at the end. Damage that has occurred meanwhile is an
 //!   error.
+//! - A view of a checkpoint lasts only as long as its process. A received one is then a checkpoint.
 //! - The memory used does not depend on the size of a snapshot, except for [`MemoryArchive`], and
 //!   for one bit per chunk while receiving.
 

@@ -12,7 +12,7 @@ use crate::service::SnapshotView;
 use crate::storage::error::StorageError;
 
 /// Maximum length of the metadata in bytes.
-const META_MAX: usize = 4 << 20;
+pub(crate) const META_MAX: usize = 4 << 20;
 
 /// Checksum of a chunk, over its number and its bytes.
 pub fn chunk_checksum(number: u64, bytes: &[u8]) -> u64 {

@@ -82,6 +82,11 @@ impl ChunkWindow {
         self.asked.last_key_value().map(|(number, _)| *number)
     }
 
+    /// Returns the lowest number of a chunk in flight.
+    pub fn lowest(&self) -> Option<u64> {
+        self.asked.first_key_value().map(|(number, _)| *number)
+    }
+
     /// Returns whether the chunk with this number is in flight.
     pub fn awaits(&self, number: u64) -> bool {
         self.asked.contains_key(&number)

@@ -71,9 +71,15 @@ pub enum ArchiveWork {
         /// Number of the first chunk.
         first: u64,
     },
-    /// Write the newest checkpoint as a snapshot. Has the results of [`keep`].
+    /// Take the next step towards a view of the newest checkpoint. Results in [`ArchiveEvent::Taking`],
+    /// or after the last step in [`ArchiveEvent::Taken`].
     Export,
-    /// Check the next part of the tables. Results in [`ArchiveEvent::Scrubbed`].
+    /// Drop the steps of an export so far. Has no result.
+    CancelExport,
+    /// Remove the tables to make room for newer ones. If they are intact, this fails, and the next
+    /// process finds them damaged. Has no result.
+    DiscardTables,
+    /// Check the next part of the tables. Results in [`ArchiveEvent::TablesScrubbed`].
     ScrubTables,
     /// Read records; see [`Journal::read`]. Results in [`ArchiveEvent::JournalRead`].
     ReadJournal {
@@ -91,7 +97,8 @@ pub enum ArchiveWork {
 pub enum ArchiveEvent {
     /// A snapshot was taken and is safe.
     Taken(SnapshotInfo),
-    /// The snapshot that is being taken has this many bytes so far. A driver may omit this event.
+    /// The snapshot that is being taken has this many bytes so far. A driver may omit this event,
+    /// except for an export.
     Taking(u64),
     /// A checkpoint is safe.
     Saved {
@@ -131,6 +138,8 @@ pub enum ArchiveEvent {
     },
     /// Chunks of the snapshot with this id were checked.
     Scrubbed(u64, Result<(), StorageError>),
+    /// A part of the tables was checked, and whether that has ended a pass.
+    TablesScrubbed(bool),
     /// The records from this index on were read.
     JournalRead(LogIndex, Result<Vec<StoredRecord>, StorageError>),
     /// A part of the journal was checked; see [`Journal::scrub`].
@@ -185,11 +194,15 @@ pub fn carry_out(
     let receiving = archive.receiving();
     let store = || store.expect("only a durable node has checkpoints");
     let event = match work {
-        ArchiveWork::Export => {
-            let (wanted, export) = store().export()?;
-            return keep(archive, &wanted, Box::new(export)).map(Some);
+        ArchiveWork::Export => return store().export().map(Some),
+        ArchiveWork::CancelExport => {
+            store().cancel_export();
+            Ok(None)
         }
-        ArchiveWork::ScrubTables => store().scrub().map(|()| Some(ArchiveEvent::Scrubbed(0, Ok(())))),
+        ArchiveWork::DiscardTables => return store().discard().map(|()| None),
+        ArchiveWork::ScrubTables => {
+            return store().scrub().map(|ends_pass| Some(ArchiveEvent::TablesScrubbed(ends_pass)));
+        }
         ArchiveWork::Read { to, id, number } => Ok(Some(read(archive, to, id, number))),
         ArchiveWork::Begin(info) => match archive.begin(info) {
             Err(StorageError::Full(_)) => Ok(Some(ArchiveEvent::NotReceived(info))),
@@ -238,6 +251,8 @@ pub fn keep(
 /// Reads the snapshots from the newest one on, until one is intact, and notes them in `stored`.
 /// The checkpoint in `store` takes the place of all snapshots up to its index.
 ///
+/// If none of them reaches the beginning of the journal, the label of a lost checkpoint may.
+///
 /// # Errors
 /// [`StorageError::Version`] if another version has written a snapshot.
 pub fn load_newest(archive: &mut dyn Archive, store: &Store, stored: &mut Stored) -> Result<(), StorageError> {
@@ -256,6 +271,11 @@ pub fn load_newest(archive: &mut dyn Archive, store: &Store, stored: &mut Stored
                 break;
             }
         }
+    }
+    if stored.snapshot_index() < stored.log.base().0 {
+        let label = store.labelled_checkpoint().filter(|(info, _)| stored.log.term_at(info.index) == Some(info.term));
+        stored.are_tables_lost = label.is_some();
+        stored.snapshot = label.or(stored.snapshot.take());
     }
     Ok(())
 }

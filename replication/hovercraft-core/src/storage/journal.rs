@@ -41,6 +41,9 @@ pub trait Journal: Send {
     /// [`StorageError::Damaged`] or [`StorageError::Io`] if a part cannot be read. That ends the
     /// pass.
     fn scrub(&mut self) -> Result<bool, StorageError>;
+
+    /// Number of bytes that the journal takes on the disk, roughly.
+    fn size(&self) -> u64;
 }
 
 /// A journal in memory, with which tests compare a real one. An empty one serves a node without a disk.
@@ -99,5 +102,9 @@ impl Journal for MemoryJournal {
 
     fn scrub(&mut self) -> Result<bool, StorageError> {
         Ok(true)
+    }
+
+    fn size(&self) -> u64 {
+        self.records.iter().map(|record| (ENTRY_LEN + record.body.len()) as u64).sum()
     }
 }

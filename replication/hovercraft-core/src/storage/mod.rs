@@ -33,6 +33,7 @@ pub(crate) mod error;
 pub mod hashes;
 pub mod journal;
 mod record;
+mod room;
 pub mod starts;
 mod terms;
 
@@ -44,6 +45,7 @@ pub use crate::storage::error::{StorageError, io_error};
 use crate::storage::hashes::ConfirmedHashes;
 pub use crate::storage::journal::{Journal, MemoryJournal};
 pub use crate::storage::record::StoredRecord;
+pub use crate::storage::room::Room;
 use crate::storage::starts::Starts;
 pub use crate::storage::terms::Terms;
 
@@ -103,6 +105,9 @@ pub struct Persist {
     /// from the earlier ones. Once the records of the earlier ones are compacted, a restart reads
     /// nothing of them. The flag itself is not stored.
     pub starts_afresh: bool,
+    /// Whether a checkpoint was saved since the last batch, so that a start needs few of the records so
+    /// far. The storage may then note how to find them without reading them. The flag is not stored.
+    pub follows_checkpoint: bool,
     /// Whether the records are copies of ones that the storage has lost. They change no term and
     /// remove no record. A repair without records gives them up: the log then ends before `first`.
     pub is_repair: bool,
@@ -139,6 +144,8 @@ pub struct Stored {
     /// The newest intact snapshot and its metadata. The storage leaves this empty, and the driver fills
     /// it in ([`crate::snapshot::load_newest`]).
     pub snapshot: Option<(SnapshotInfo, Bytes)>,
+    /// Whether `snapshot` is a checkpoint of which only the metadata is left, because its tables are lost.
+    pub are_tables_lost: bool,
     /// Newer snapshots in the archive that cannot be read.
     pub damaged_snapshots: Vec<SnapshotInfo>,
 }

@@ -9,10 +9,11 @@ use bytes::Bytes;
 
 use crate::storage::StorageError;
 
-/// Number of a table in one file. Other nodes have other numbers for the same table.
+/// Number of a table in one file. It is never used again there. Other nodes have other numbers for the
+/// same table.
 pub type TableId = u64;
 
-/// The numbered files of an [`Engine`] in one directory.
+/// The numbered files of an [`Engine`] in one directory. An engine may make each file a directory.
 pub trait EngineFiles: Debug + Send + Sync {
     /// Returns the numbers of all files, in any order.
     fn list(&self) -> Result<Vec<u64>, StorageError>;
@@ -20,11 +21,20 @@ pub trait EngineFiles: Debug + Send + Sync {
     /// Opens a file, or creates an empty one whose name survives a power loss.
     fn open(&self, number: u64) -> Result<Arc<dyn Engine>, StorageError>;
 
-    /// Removes a file. An engine that has it open can still read it.
+    /// Removes a file that no engine has open.
     fn remove(&self, number: u64) -> Result<(), StorageError>;
 
-    /// Gives a damaged file a name that [`list`](Self::list) leaves out, and returns its path.
+    /// Gives a file a name that [`list`](Self::list) leaves out, also after a power loss. Returns its path.
     fn set_aside(&self, number: u64) -> Result<String, StorageError>;
+
+    /// Removes the file that was set aside, if there is one.
+    fn remove_set_aside(&self) -> Result<(), StorageError>;
+
+    /// Replaces the *label*, a small value beside the files, in one step, and syncs it.
+    fn put_label(&self, label: &[u8]) -> Result<(), StorageError>;
+
+    /// Returns the label; `None` if it is missing or damaged.
+    fn label(&self) -> Option<Vec<u8>>;
 }
 
 /// Ordered maps from bytes to bytes in one file. A map that was never written is empty.
@@ -37,6 +47,10 @@ pub trait Engine: Debug + Send + Sync {
     /// # Errors
     /// After [`StorageError::Full`] nothing has changed, and the call may be repeated.
     fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<(), StorageError>;
+
+    /// Compares the next [`SCRUB_STEP_BYTES`](crate::storage::journal::SCRUB_STEP_BYTES) on the disk with
+    /// their checksums, past all caches. Returns whether that has ended a pass over all contents.
+    fn scrub(&self) -> Result<bool, StorageError>;
 
     /// Whether recent reads have waited for the disk, so that reading ahead is worth its cost.
     fn is_cold(&self) -> bool {
@@ -65,15 +79,27 @@ pub trait Version: Send + Sync {
 
 /// The changes of one [commit](Engine::commit).
 pub trait Batch {
-    /// Sets the values of keys, and deletes the keys without a value.
+    /// Sets the values of keys, and deletes the keys without a value. Over all calls of a commit, the
+    /// tables ascend, and so do the keys of each table.
     fn write(
         &mut self,
         table: TableId,
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError>;
 
-    /// Deletes all pairs of a table.
-    fn clear(&mut self, table: TableId) -> Result<(), StorageError>;
+    /// States all tables that later versions have. The engine may drop the pairs of the others.
+    fn retain(&mut self, tables: &[TableSize]);
+}
+
+/// The size of a table after a commit, by which an engine knows how much of its file is garbage.
+#[derive(Clone, Copy, Debug)]
+pub struct TableSize {
+    /// The table.
+    pub id: TableId,
+    /// Number of its pairs.
+    pub len: u64,
+    /// Length of their keys and values in bytes.
+    pub bytes: u64,
 }
 
 /// A range of keys, and the direction in which it is read. The start is never behind the end.
@@ -86,9 +112,9 @@ pub struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
-    /// All keys behind `key`, or all keys, in ascending order.
-    pub(super) fn after(key: Option<&'a [u8]>) -> Self {
-        Self { keys: (key.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded), is_reversed: false }
+    /// All keys from `key` on, or all keys, in ascending order.
+    pub(super) fn from(key: Option<&'a [u8]>) -> Self {
+        Self { keys: (key.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded), is_reversed: false }
     }
 
     /// Iterates over `pairs`, which are in ascending order, in the direction of this scan.
@@ -136,8 +162,7 @@ impl Batch for MemoryVersion {
         Ok(())
     }
 
-    fn clear(&mut self, table: TableId) -> Result<(), StorageError> {
-        self.0.remove(&table);
-        Ok(())
+    fn retain(&mut self, tables: &[TableSize]) {
+        self.0.retain(|id, _| tables.iter().any(|table| table.id == *id));
     }
 }

@@ -1,8 +1,8 @@
 //! One file of the engine, and the place of a table in it.
 
 use std::panic::resume_unwind;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 
@@ -12,31 +12,59 @@ use crate::storage::StorageError;
 /// The message with which a failed read unwinds through the service.
 pub const UNREADABLE: &str = "the file of the tables cannot be read";
 
+/// The reason why a node stops that has made room for the tables of another member.
+pub const GIVEN_UP: &str = "this node has given up the file of its tables, because newer ones do not fit beside it";
+
 /// The files of a node's tables, and the first failure to read one.
 #[derive(Debug)]
 pub(super) struct Directory {
     pub(super) files: Box<dyn EngineFiles>,
     pub(super) failure: OnceLock<StorageError>,
+    /// Held while a file is set aside, until `failure` says so.
+    pub(super) setting_aside: Mutex<()>,
 }
 
 /// An open file of the engine.
 #[derive(Debug)]
 pub(super) struct TableFile {
-    directory: Arc<Directory>,
-    number: u64,
     engine: Arc<dyn Engine>,
     last_id: AtomicU64,
+    /// The last field, so that the engine closes before its file is removed.
+    name: Name,
+}
+
+/// The name of an open file.
+#[derive(Debug)]
+struct Name {
+    directory: Arc<Directory>,
+    number: u64,
+    is_obsolete: AtomicBool,
+}
+
+impl Drop for Name {
+    fn drop(&mut self) {
+        if *self.is_obsolete.get_mut() {
+            // After a failure, the next process removes it.
+            _ = self.directory.files.remove(self.number);
+        }
+    }
 }
 
 impl TableFile {
     /// Opens or creates the file with this number.
     pub(super) fn open(directory: &Arc<Directory>, number: u64) -> Result<Arc<Self>, StorageError> {
         let engine = directory.files.open(number)?;
-        Ok(Arc::new(Self { directory: Arc::clone(directory), number, engine, last_id: AtomicU64::new(0) }))
+        let name = Name { directory: Arc::clone(directory), number, is_obsolete: AtomicBool::new(false) };
+        Ok(Arc::new(Self { engine, last_id: AtomicU64::new(0), name }))
     }
 
     pub(super) fn number(&self) -> u64 {
-        self.number
+        self.name.number
+    }
+
+    /// Sets whether the file is removed when the last table or view that reads it is gone.
+    pub(super) fn set_obsolete(&self, is_obsolete: bool) {
+        self.name.is_obsolete.store(is_obsolete, Ordering::Relaxed);
     }
 
     pub(super) fn engine(&self) -> &dyn Engine {
@@ -48,7 +76,12 @@ impl TableFile {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Notes that the file has a table with this id.
+    /// The highest id so far.
+    pub(super) fn last_id(&self) -> TableId {
+        self.last_id.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the ids up to this one were used.
     pub(super) fn reserve(&self, id: TableId) {
         self.last_id.fetch_max(id, Ordering::Relaxed);
     }
@@ -57,27 +90,39 @@ impl TableFile {
     /// is set aside, because the next start would otherwise open it and fail in the same way.
     #[cold]
     pub(super) fn fail(&self, error: &StorageError) -> StorageError {
-        let describe = || {
+        match error {
+            StorageError::Damaged(what) => self.set_aside(format!("{UNREADABLE}: {what}")),
             // An engine may refuse reads after a failed write, although its last commit is intact.
-            let StorageError::Damaged(what) = error else { return error.clone() };
-            let mut what = format!("{UNREADABLE}: {what}");
-            if let Ok(path) = self.directory.files.set_aside(self.number) {
+            _ => self.name.directory.failure.get_or_init(|| error.clone()).clone(),
+        }
+    }
+
+    /// Sets intact tables aside, and returns the error with which the node stops.
+    pub(super) fn give_up(&self) -> StorageError {
+        self.set_aside(GIVEN_UP.to_owned())
+    }
+
+    fn set_aside(&self, mut what: String) -> StorageError {
+        let Name { directory, number, .. } = &self.name;
+        let _setting_aside = directory.setting_aside.lock();
+        let describe = || {
+            if let Ok(path) = directory.files.set_aside(*number) {
                 what += &format!("; it is now {path}");
             }
             StorageError::Damaged(what)
         };
-        self.directory.failure.get_or_init(describe).clone()
+        directory.failure.get_or_init(describe).clone()
     }
 }
 
 /// The part of a table that is in a file.
 #[derive(Clone)]
 pub(super) struct Base {
-    file: Arc<TableFile>,
     id: TableId,
     /// The contents that a copy of a table reads. The table itself reads the newest ones, because
-    /// an old version keeps the engine from using its pages again.
+    /// an old version keeps the room of its pairs.
     pinned: Option<Arc<dyn Version>>,
+    file: Arc<TableFile>,
 }
 
 impl Base {
@@ -86,14 +131,9 @@ impl Base {
         Self { file: Arc::clone(file), id, pinned: None }
     }
 
-    /// The table `id` in a `version` of `file`.
-    pub(super) fn pinned(file: &Arc<TableFile>, id: TableId, version: &Arc<dyn Version>) -> Self {
-        Self { pinned: Some(Arc::clone(version)), ..Self::new(file, id) }
-    }
-
     /// Returns the present contents, which later checkpoints do not change.
     pub(super) fn pin(&self) -> Self {
-        Self::pinned(&self.file, self.id, &self.version())
+        Self { pinned: Some(self.version()), ..Self::new(&self.file, self.id) }
     }
 
     /// The id of the table, if the checkpoints in `file` keep it up to date.

@@ -232,16 +232,25 @@ impl Layers {
         Self { layers: self.layers.clone(), base: self.base.as_ref().map(Base::pin), totals: self.totals }
     }
 
+    /// Sets the sums of a table without pairs.
+    pub(super) fn set_totals(&mut self, totals: Totals) {
+        self.totals = totals;
+    }
+
     /// Keeps the present contents of the file, because a checkpoint is about to remove them.
     pub(super) fn pin(&mut self) {
         self.base = self.base.as_ref().map(Base::pin);
     }
 
-    /// The changes of each layer in the order of their keys, the oldest layer first.
-    pub(super) fn changes(&self) -> impl Iterator<Item = impl Iterator<Item = (Vec<u8>, Option<Bytes>)>> {
-        let change =
-            |(key, value): (&Key, &Option<Value>)| (key.to_vec(), value.as_ref().map(|of| of.bytes.to_bytes()));
-        self.layers.iter().map(move |layer| layer.iter().map(change))
+    /// The newest change of each key, in the order of the keys.
+    pub(super) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
+        let mut layers: Vec<_> = self.layers.iter().map(|layer| layer.iter().peekable()).collect();
+        std::iter::from_fn(move || {
+            let key = layers.iter_mut().filter_map(|layer| Some(layer.peek()?.0)).min()?;
+            let of_key = layers.iter_mut().filter_map(|layer| layer.next_if(|(other, _)| *other == key));
+            let (_, value) = of_key.reduce(|_, newer| newer)?;
+            Some((key.to_vec(), value.as_ref().map(|value| value.bytes.to_bytes())))
+        })
     }
 
     /// Drops the layers that `saved` shares, because `base` now has the contents of `saved`.

@@ -8,8 +8,9 @@
 //! | `typed`, `migrating`, `bytewise` | the tables that a service uses |
 //! | `layers`, `key` | the changes in memory, on top of the file |
 //! | `scope` | finds the tables of a service while serde writes or reads its state |
-//! | `store`, `file`, `record` | checkpoints: [`Store`] writes and loads them |
+//! | `store`, `saved`, `file`, `record` | checkpoints: [`Store`] writes and loads them |
 //! | `stream` | the pairs in a snapshot, for other nodes and for backups |
+//! | `archive`, `view`, `import` | send and receive such snapshots without a copy |
 //! | `engine` | the traits that a storage engine implements |
 //!
 //! # Contract
@@ -25,27 +26,36 @@
 //! 4. A failed read never returns to the service. [`Store::check`] fails from then on, and no
 //!    further checkpoint is written.
 //! 5. A received snapshot goes into a new file. So no checkpoint of the old state can overwrite it.
+//!    That file gets its checkpoint only when the whole snapshot has matched its id.
+//! 6. A file with a checkpoint is removed only when a newer one is synced, or after it was set aside.
 
+mod archive;
 mod bytewise;
 mod engine;
 mod file;
+mod import;
 mod key;
 mod layers;
 mod migrating;
 mod pair_hash;
 mod record;
+mod saved;
 pub(crate) mod scope;
 mod store;
 pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
 mod typed;
+mod view;
 
+pub use archive::DurableArchive;
+pub(crate) use archive::EARLY_CHUNKS_MAX;
 pub use bytewise::{ByteTable, Pairs};
-pub use engine::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, Version};
-pub use file::UNREADABLE;
+pub use engine::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version};
+pub use file::{GIVEN_UP, UNREADABLE};
 pub use migrating::MigratingTable;
-pub use store::{Export, Store};
+pub use store::Store;
+pub use stream::has_tables;
 pub use typed::Table;
 
 /// Name under which a table appears in the schema of a state.

@@ -5,25 +5,25 @@
 //! checkpoint writes only the pieces that have changed. The contents decide where a piece ends, as
 //! in FastCDC (USENIX ATC 2016). An insertion therefore changes only the pieces around it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher13;
 
 use super::layers::Totals;
-use super::{Batch, TableId, Version};
+use super::{Batch, TableId, TableSize, Version};
 use crate::id::{LogIndex, Term};
 use crate::service::{decode, encode};
 use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 use crate::storage::StorageError;
 
 /// The table of the record and its pieces.
-pub(super) const TABLE: TableId = 0;
+const TABLE: TableId = 0;
 /// Key of the record. The keys of pieces are longer.
 const KEY: &[u8] = b"checkpoint";
 /// Version of the format. It is the first field of a record.
-const FORMAT: u16 = 1;
+const FORMAT: u16 = 2;
 
 /// Bounds on the length of a piece in bytes. The average is about 12 KiB.
 const PIECE_LEN: std::ops::Range<usize> = 4 << 10..48 << 10;
@@ -41,30 +41,49 @@ pub(super) struct Record {
     meta: Vec<u8>,
     /// The tables, in the order in which the service serializes them.
     tables: Vec<(TableId, Totals)>,
-    pieces: Vec<[u8; 16]>,
+    /// The highest id that a table of the file has ever had.
+    last_id: TableId,
+    pieces: Vec<PieceHash>,
+    /// Length of all pieces in bytes.
+    state_len: u64,
 }
 
+type PieceHash = [u8; 16];
+/// The different pieces of a state, by their hashes.
+pub(super) type Pieces = BTreeMap<PieceHash, Bytes>;
+
 impl Record {
-    /// Adds a checkpoint with this `state` to a batch. It replaces the `previous` one of that file.
-    pub(super) fn write(
-        batch: &mut dyn Batch,
-        previous: Option<&Self>,
+    /// Returns the record of a checkpoint with this `state`, and its pieces.
+    pub(super) fn new(
         (owner, wanted): (u64, &SnapshotWanted),
-        tables: Vec<(TableId, Totals)>,
+        (tables, last_id): (Vec<(TableId, Totals)>, TableId),
         state: &Bytes,
-    ) -> Result<Self, StorageError> {
-        let pieces: Vec<_> =
+    ) -> (Self, Pieces) {
+        let hashed: Vec<_> =
             cut(state.clone()).map(|piece| (SipHasher13::new().hash(&piece).as_bytes(), piece)).collect();
         let (index, term, meta) = (wanted.index, wanted.term, wanted.meta.to_vec());
-        let record =
-            Self { format: FORMAT, owner, index, term, meta, tables, pieces: pieces.iter().map(|of| of.0).collect() };
-        let stored = BTreeSet::from_iter(previous.iter().flat_map(|previous| &previous.pieces));
-        let needed = BTreeSet::from_iter(&record.pieces);
-        let gone = stored.difference(&needed).map(|hash| (hash.to_vec(), None));
+        let (pieces, state_len) = (hashed.iter().map(|(hash, _)| *hash).collect(), state.len() as u64);
+        let record = Self { format: FORMAT, owner, index, term, meta, tables, last_id, pieces, state_len };
+        (record, hashed.into_iter().collect())
+    }
+
+    /// Begins a batch with this record and its `pieces`. It replaces the `previous` one of that file.
+    pub(super) fn write(
+        &self,
+        batch: &mut dyn Batch,
+        previous: Option<&Self>,
+        pieces: &Pieces,
+    ) -> Result<(), StorageError> {
+        let (stored, encoded) = (BTreeSet::from_iter(previous.iter().flat_map(|it| &it.pieces)), encode(self));
+        let bytes = pieces.values().map(|piece| piece.len() + size_of::<PieceHash>()).sum::<usize>() + encoded.len();
+        let own = TableSize { id: TABLE, len: pieces.len() as u64 + 1, bytes: bytes as u64 };
+        let size = |&(id, Totals { len, bytes, .. }): &(_, _)| TableSize { id, len, bytes };
+        batch.retain(&Vec::from_iter(self.tables.iter().map(size).chain([own])));
+
+        let gone = stored.iter().filter(|hash| !pieces.contains_key(**hash)).map(|hash| (hash.to_vec(), None));
         let new = pieces.iter().filter(|(hash, _)| !stored.contains(hash));
         let new = new.map(|(hash, piece)| (hash.to_vec(), Some(piece.clone())));
-        batch.write(TABLE, &mut gone.chain(new).chain([(KEY.to_vec(), Some(encode(&record)))]))?;
-        Ok(record)
+        batch.write(TABLE, &mut BTreeMap::from_iter(gone.chain(new).chain([(KEY.to_vec(), Some(encoded))])).into_iter())
     }
 
     /// Reads the record of a file; `None` if the file has no checkpoint.
@@ -84,11 +103,29 @@ impl Record {
 
     /// Reads the snapshot without tables from the `version` that has this record.
     pub(super) fn state(&self, version: &dyn Version) -> Result<Vec<u8>, StorageError> {
-        let (mut state, missing) = (Vec::new(), || StorageError::Damaged("a part of its checkpoint is missing".into()));
-        for hash in &self.pieces {
-            state.extend_from_slice(&version.get(TABLE, hash)?.ok_or_else(missing)?);
+        let mut state = Vec::new();
+        for at in 0..self.pieces.len() {
+            state.extend_from_slice(&self.piece(version, at)?);
         }
         Ok(state)
+    }
+
+    /// Reads one piece of that snapshot.
+    pub(super) fn piece(&self, version: &dyn Version, at: usize) -> Result<Bytes, StorageError> {
+        let missing = || StorageError::Damaged("a part of its checkpoint is missing".into());
+        version.get(TABLE, &self.pieces[at])?.ok_or_else(missing)
+    }
+
+    pub(super) fn piece_count(&self) -> usize {
+        self.pieces.len()
+    }
+
+    pub(super) fn state_len(&self) -> u64 {
+        self.state_len
+    }
+
+    pub(super) fn last_id(&self) -> TableId {
+        self.last_id
     }
 
     /// Identifies the checkpoint to the node core. The length is that of the pairs.
@@ -103,6 +140,31 @@ impl Record {
 
     pub(super) fn tables(&self) -> &[(TableId, Totals)] {
         &self.tables
+    }
+}
+
+/// The facts of a record that a node needs to vote. They lie outside the tables too, and so outlast them.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Label {
+    format: u16,
+    owner: u64,
+    index: LogIndex,
+    term: Term,
+    /// Length of the pairs in bytes.
+    len: u64,
+    meta: Vec<u8>,
+}
+
+impl Label {
+    pub(super) fn emit(record: &Record) -> Bytes {
+        let &Record { format, owner, index, term, .. } = record;
+        encode(&Self { format, owner, index, term, len: record.info().len, meta: record.meta.clone() })
+    }
+
+    /// Returns the checkpoint and its metadata, if the label belongs to the journal with the boot id `owner`.
+    pub(super) fn parse(bytes: &[u8], owner: u64) -> Option<(SnapshotInfo, Bytes)> {
+        let label = decode::<Self>(bytes).ok().filter(|label| (label.format, label.owner) == (FORMAT, owner))?;
+        Some((SnapshotInfo { id: 0, index: label.index, term: label.term, len: label.len }, label.meta.into()))
     }
 }
 

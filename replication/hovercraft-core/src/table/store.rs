@@ -1,24 +1,25 @@
-//! The checkpoints of a durable node: [`Store`].
+//! The checkpoints of a durable node, and the views of them: [`Store`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::io::{self, Write};
+use std::io::Read;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 
 use super::bytewise::WeakTable;
 use super::file::{Base, Directory, TableFile};
-use super::layers::Layers;
-use super::record::{self, Record};
+use super::import::Import;
+use super::record::{Label, Record};
+use super::saved::Saved;
 use super::stream::Image;
-use super::{Batch, ByteTable, EngineFiles, Scan, TableId, Version};
+use super::view::{Export, Step, View};
+use super::{Batch, ByteTable, EngineFiles, TableId};
+use crate::applier::Frozen;
 use crate::applier::failure::catch;
-use crate::applier::{Frozen, frozen};
-use crate::service::SnapshotView;
+use crate::id::LogIndex;
 use crate::snapshot::{ArchiveEvent, SnapshotInfo, SnapshotWanted};
 use crate::storage::StorageError;
-use crate::storage::journal::SCRUB_STEP_BYTES;
 
 /// Number of pairs of a copied table that wait in memory for the engine.
 const COPIED_PAIRS_MAX: usize = 256;
@@ -35,27 +36,15 @@ pub struct Store {
     state: Mutex<State>,
     /// Held during a commit, so that the applier's state is not replaced meanwhile.
     committing: Mutex<()>,
-}
-
-/// A checkpoint, and the contents of its file at that commit.
-struct Saved {
-    file: Arc<TableFile>,
-    record: Record,
-    version: Arc<dyn Version>,
-}
-
-impl Saved {
-    /// Returns the tables, each with the `base` for its id, and the snapshot without them.
-    fn read(&self, base: impl Fn(TableId) -> Base) -> Result<(Vec<ByteTable>, Vec<u8>), StorageError> {
-        let rest = self.record.state(&*self.version).map_err(|error| self.file.fail(&error))?;
-        let table = |&(id, totals): &(TableId, _)| ByteTable::of(Layers::stored(base(id), totals));
-        Ok((self.record.tables().iter().map(table).collect(), rest))
-    }
+    /// The exported and the received checkpoints. The applier's threads need this lock only to install one.
+    views: Mutex<(Vec<View>, Option<Box<Export>>)>,
+    /// Index of the checkpoint whose label is on the disk. It is held while a label is written.
+    labelled: Mutex<LogIndex>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The newest checkpoint.
+    /// The newest checkpoint of the applier's state.
     saved: Option<Arc<Saved>>,
     /// The file for the next checkpoint, unless that must create one.
     live: Option<Arc<TableFile>>,
@@ -65,13 +54,15 @@ struct State {
     generation: u64,
     /// Highest number of a file so far.
     last_number: u64,
-    /// The table and the key behind which the next scrub continues.
-    scrubbed: (TableId, Option<Vec<u8>>),
+    /// The files of earlier processes that this one does not use.
+    leftovers: Vec<u64>,
 }
 
+/// The start of a node.
 impl Store {
     /// Finds the newest intact checkpoint in `files` for the journal with the boot id `owner`. It
-    /// reads no pair of a table, and removes no file. The next checkpoint removes all other files.
+    /// reads no pair of a table, and removes no file. The other files stay until there are newer tables,
+    /// or until those need their room.
     ///
     /// # Errors
     /// The files cannot be opened, are in use, or have the format of another version. A damaged
@@ -79,17 +70,17 @@ impl Store {
     pub fn open(files: Box<dyn EngineFiles>, owner: u64) -> Result<Arc<Self>, StorageError> {
         let mut numbers = files.list()?;
         numbers.sort_unstable();
-        let directory = Arc::new(Directory { files, failure: OnceLock::new() });
+        let directory = Arc::new(Directory { files, failure: OnceLock::new(), setting_aside: Mutex::default() });
         let mut state = State { last_number: numbers.last().copied().unwrap_or(0), ..State::default() };
-        for number in numbers {
+        for &number in &numbers {
             let load = || {
                 let file = TableFile::open(&directory, number)?;
                 let version = file.engine().version();
                 let Some(record) = Record::read(&*version, owner)? else { return Ok(None) };
-                record.tables().iter().for_each(|(id, _)| file.reserve(*id));
-                record.state(&*version).map(|_| Some(Arc::new(Saved { file, record, version })))
+                file.reserve(record.last_id());
+                record.state(&*version).map(|_| Some(Saved::new(file, record)))
             };
-            let index = |saved: &Option<Arc<Saved>>| saved.as_ref().map(|saved| saved.record.info().index);
+            let index = |saved: &Option<Arc<Saved>>| saved.as_ref().map(|saved| saved.record().info().index);
             match load() {
                 Ok(found) if index(&found) >= index(&state.saved) => state.saved = found,
                 Ok(_) => {}
@@ -99,12 +90,20 @@ impl Store {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Arc::new(Self { directory, owner, state: Mutex::new(state), committing: Mutex::default() }))
+        numbers.retain(|number| state.saved.as_ref().is_none_or(|saved| saved.file().number() != *number));
+        state.leftovers = numbers;
+        let (state, committing, views, labelled) = (state.into(), Mutex::default(), Mutex::default(), Mutex::default());
+        Ok(Arc::new(Self { directory, owner, state, committing, views, labelled }))
     }
 
     /// The newest checkpoint, with the metadata of the node core.
     pub fn checkpoint(&self) -> Option<(SnapshotInfo, Bytes)> {
-        self.state().saved.as_ref().map(|saved| (saved.record.info(), saved.record.wanted().meta))
+        self.state().saved.as_ref().map(|saved| (saved.record().info(), saved.record().wanted().meta))
+    }
+
+    /// Like [`checkpoint`](Self::checkpoint), but from its label outside the tables, which may be lost.
+    pub fn labelled_checkpoint(&self) -> Option<(SnapshotInfo, Bytes)> {
+        Label::parse(&self.directory.files.label()?, self.owner)
     }
 
     /// Checks that no read has failed. A driver calls it before it sends the applier's answers or
@@ -121,7 +120,10 @@ impl Store {
     pub fn is_cold(&self) -> bool {
         self.state().live.as_ref().is_some_and(|file| file.engine().is_cold())
     }
+}
 
+/// Checkpoints.
+impl Store {
     /// Writes a checkpoint of a frozen state, and then frees the memory of its changes. It blocks
     /// until the checkpoint is synced. Returns the event for the node core.
     ///
@@ -148,48 +150,43 @@ impl Store {
         rest: &Bytes,
     ) -> Result<Option<SnapshotInfo>, StorageError> {
         self.check()?;
-        let _committing = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _committing = lock(&self.committing);
         if self.generation() != generation {
             return Ok(None);
         }
         let live = self.state().live.clone();
         let file = live.map_or_else(|| self.create_file(), Ok)?;
-        let state = self.state();
-        let previous = state.saved.clone().filter(|saved| Arc::ptr_eq(&saved.file, &file));
+        let mut state = self.state();
+        state.live = Some(Arc::clone(&file));
+        let previous = state.saved.clone().filter(|saved| Arc::ptr_eq(saved.file(), &file));
 
         // A table that the file does not have yet is written completely.
         let mut unused = BTreeSet::from_iter(state.tables.keys().copied());
         let mut stored_id = |image: &Image| image.origin.read().base()?.id_in(&file).filter(|id| unused.remove(id));
         let places: Vec<_> = images.iter().map(|image| (image, stored_id(image))).collect();
-        let places: Vec<_> =
+        let mut places: Vec<_> =
             places.into_iter().map(|(image, id)| (image, id.unwrap_or_else(|| file.new_id()), id.is_none())).collect();
         // The service may keep a table outside of its state.
         let kept = unused.iter().filter_map(|id| state.tables[id].upgrade());
         kept.for_each(|table| table.write().pin());
         drop(state);
 
-        let totals: Vec<_> = places.iter().map(|(image, id, _)| (*id, image.copy.read().totals())).collect();
-        let mut record = None;
+        let totals = places.iter().map(|(image, id, _)| (*id, image.copy.read().totals())).collect();
+        let (record, pieces) = Record::new((self.owner, wanted), (totals, file.last_id()), rest);
+        places.sort_by_key(|(_, id, _)| *id);
         let committed = file.engine().commit(&mut |batch| {
-            unused.iter().try_for_each(|id| batch.clear(*id))?;
-            places.iter().try_for_each(|(image, id, is_new)| self.write_table(batch, &image.copy, *id, *is_new))?;
-            let previous = previous.as_ref().map(|saved| &saved.record);
-            record = Some(Record::write(batch, previous, (self.owner, wanted), totals.clone(), rest)?);
-            Ok(())
+            record.write(batch, previous.as_deref().map(Saved::record), &pieces)?;
+            places.iter().try_for_each(|(image, id, is_new)| self.write_table(batch, &image.copy, *id, *is_new))
         });
         committed.map_err(|error| if matches!(error, StorageError::Damaged(_)) { file.fail(&error) } else { error })?;
-        let record = record.expect("a commit has run its function");
-        let (info, number) = (record.info(), file.number());
 
         for (image, id, _) in &places {
             image.origin.write().settle(&image.copy.read(), Base::new(&file, *id));
         }
-        let mut state = self.state();
-        state.tables = places.iter().map(|(image, id, _)| (*id, image.origin.downgrade())).collect();
-        state.saved = Some(Arc::new(Saved { version: file.engine().version(), file, record }));
-        drop(state);
-        self.remove_all_but(Some(number))?;
-        Ok(Some(info))
+        let saved = Saved::new(file, record);
+        self.adopt(&saved, places.iter().map(|(image, id, _)| (*id, image.origin.downgrade())).collect());
+        self.put_label(saved.record())?;
+        self.remove_leftovers().map(|()| Some(saved.record().info()))
     }
 
     fn write_table(
@@ -200,7 +197,7 @@ impl Store {
         is_new: bool,
     ) -> Result<(), StorageError> {
         if !is_new {
-            return table.read().changes().try_for_each(|mut changes| batch.write(id, &mut changes));
+            return batch.write(id, &mut table.read().changes());
         }
         let mut pairs = table.iter().map(|(key, value)| (key.into(), Some(value)));
         loop {
@@ -215,48 +212,39 @@ impl Store {
         }
     }
 
-    /// Returns the newest checkpoint as a snapshot for other nodes and for backups. Later
-    /// checkpoints do not change it.
-    ///
-    /// # Errors
-    /// As for [`check`](Self::check).
-    ///
-    /// # Panics
-    /// If there is no checkpoint.
-    pub fn export(&self) -> Result<(SnapshotWanted, Export), StorageError> {
-        let saved = self.saved()?;
-        let (tables, rest) = saved.read(|id| Base::pinned(&saved.file, id, &saved.version))?;
-        Ok((saved.record.wanted(), Export { tables: tables.into_iter().map(Image::of).collect(), rest }))
+    /// Makes `saved` the checkpoint of the applier, whose state has these `tables` in its file.
+    fn adopt(&self, saved: &Arc<Saved>, tables: BTreeMap<TableId, WeakTable>) {
+        let mut state = self.state();
+        let before = (state.saved.replace(Arc::clone(saved)), state.live.replace(Arc::clone(saved.file())));
+        state.tables = tables;
+        drop(state);
+        before
+            .0
+            .iter()
+            .filter(|old| !Arc::ptr_eq(old.file(), saved.file()))
+            .for_each(|old| old.file().set_obsolete(true));
     }
 
-    /// Reads the next 256 KiB of the newest checkpoint, and begins again after the last one.
+    /// Notes a checkpoint outside the tables, unless a later one is noted. Without room the old label
+    /// stays, which only keeps a node with damaged tables from voting.
+    fn put_label(&self, record: &Record) -> Result<(), StorageError> {
+        let mut labelled = lock(&self.labelled);
+        if record.info().index > *labelled {
+            match self.directory.files.put_label(&Label::emit(record)) {
+                Err(StorageError::Full(_)) => {}
+                written => *labelled = written.map(|()| record.info().index)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the next part of the tables on the disk. Returns whether that has ended a pass.
     ///
     /// # Errors
     /// As for [`check`](Self::check).
-    pub fn scrub(&self) -> Result<(), StorageError> {
-        let state = self.state();
-        let (Some(saved), (from, after)) = (state.saved.clone(), state.scrubbed.clone()) else {
-            return Ok(());
-        };
-        drop(state);
-        let ids = BTreeSet::from_iter(saved.record.tables().iter().map(|(id, _)| *id).chain([record::TABLE]));
-        let (mut bytes, mut next) = (0, (record::TABLE, None));
-        for &id in ids.range(from..) {
-            let mut each = |key: &[u8], value: &[u8]| {
-                bytes += key.len() + value.len() + 1;
-                if bytes >= SCRUB_STEP_BYTES {
-                    next = (id, Some(key.to_vec()));
-                }
-                bytes < SCRUB_STEP_BYTES
-            };
-            let scan = Scan::after(after.as_deref().filter(|_| id == from));
-            saved.version.scan(id, scan, &mut each).map_err(|error| saved.file.fail(&error))?;
-            if next.1.is_some() {
-                break;
-            }
-        }
-        self.state().scrubbed = next;
-        Ok(())
+    pub fn scrub(&self) -> Result<bool, StorageError> {
+        let Some(file) = self.state().saved.as_ref().map(|saved| Arc::clone(saved.file())) else { return Ok(true) };
+        file.engine().scrub().map_err(|error| file.fail(&error))
     }
 
     /// The number of the applier's present state, which a frozen state carries to [`Self::save`].
@@ -264,86 +252,171 @@ impl Store {
         self.state().generation
     }
 
-    /// Lets the applier continue from the newest checkpoint. Returns its tables, and the snapshot
-    /// without them.
-    pub(crate) fn resume(&self) -> Result<(Vec<ByteTable>, Vec<u8>), StorageError> {
-        let _committing = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
-        let saved = self.saved()?;
-        let (tables, rest) = saved.read(|id| Base::new(&saved.file, id))?;
-        let mut state = self.state();
-        state.generation += 1;
-        state.live = Some(Arc::clone(&saved.file));
-        drop(state);
-        self.adopt(&tables);
+    /// Whether the applier can [resume](crate::applier::Applier::resume) from this checkpoint or
+    /// snapshot, and so need not read its pairs.
+    pub fn has(&self, info: &SnapshotInfo) -> bool {
+        info.is_checkpoint() || self.views().contains(info)
+    }
+
+    /// Lets the applier continue from the newest checkpoint, or from the view `id`. Returns the tables,
+    /// and the snapshot without them.
+    pub(crate) fn resume(&self, id: u64) -> Result<(Vec<ByteTable>, Vec<u8>), StorageError> {
+        let _committing = lock(&self.committing);
+        let newest = self.state().saved.clone();
+        let saved = self.with_view(id, |view| Arc::clone(view.saved())).or(newest.clone());
+        let saved = self.check().map(|()| saved.expect("the node core knows of a checkpoint"))?;
+        let is_overwritten = |newest: &Arc<Saved>| {
+            Arc::ptr_eq(newest.file(), saved.file()) && newest.record().info().index > saved.record().info().index
+        };
+        assert!(
+            !newest.as_ref().is_some_and(is_overwritten),
+            "no applier returns to an earlier checkpoint of its file"
+        );
+        let (tables, rest) = saved.read()?;
+        let ids = saved.record().tables().iter().map(|(id, _)| *id);
+        self.state().generation += 1;
+        self.adopt(&saved, ids.zip(tables.iter().map(ByteTable::downgrade)).collect());
         Ok((tables, rest))
     }
 
-    /// Creates the file for the tables of a snapshot that replaces the applier's state.
-    pub(super) fn begin_file(&self) -> Result<Arc<TableFile>, StorageError> {
-        let _committing = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
-        self.state().generation += 1;
-        self.create_file()
-    }
-
-    /// Notes the tables of the applier's new state.
-    pub(super) fn adopt(&self, tables: &[ByteTable]) {
+    /// Notes that a snapshot file replaces the applier's state. The next checkpoint begins a new file.
+    pub(crate) fn detach(&self) {
+        let _committing = lock(&self.committing);
         let mut state = self.state();
-        let Some(file) = state.live.clone() else { return };
-        let place = |table: &ByteTable| Some((table.read().base()?.id_in(&file)?, table.downgrade()));
-        state.tables = tables.iter().filter_map(place).collect();
+        (state.generation, state.tables) = (state.generation + 1, BTreeMap::new());
+        let _closed_without_the_lock = state.live.take();
+        drop(state);
     }
 
-    fn saved(&self) -> Result<Arc<Saved>, StorageError> {
-        self.check().map(|()| self.state().saved.clone().expect("the node core knows of a checkpoint"))
-    }
-
-    /// Creates the file for the next checkpoint. The caller holds the lock for commits.
+    /// Creates a file, which is removed unless it gets a checkpoint.
     fn create_file(&self) -> Result<Arc<TableFile>, StorageError> {
         let mut state = self.state();
         state.last_number += 1;
-        let (number, saved) = (state.last_number, state.saved.as_ref().map(|saved| saved.file.number()));
+        let number = state.last_number;
         drop(state);
-        // Files without a checkpoint would otherwise pile up while the node fails to catch up.
-        self.remove_all_but(saved)?;
-        let file = TableFile::open(&self.directory, number)?;
-        let mut state = self.state();
-        (state.live, state.tables) = (Some(Arc::clone(&file)), BTreeMap::new());
+        let file = TableFile::open(&self.directory, number).inspect_err(|_| _ = self.directory.files.remove(number))?;
+        file.set_obsolete(true);
         Ok(file)
     }
 
-    /// The caller holds the lock for commits, so no other file is being received.
-    fn remove_all_but(&self, number: Option<u64>) -> Result<(), StorageError> {
-        let files = &self.directory.files;
-        files.list()?.into_iter().filter(|other| Some(*other) != number).try_for_each(|other| files.remove(other))
+    /// Removes the files that earlier processes have left or set aside.
+    fn remove_leftovers(&self) -> Result<(), StorageError> {
+        let (files, leftovers) = (&self.directory.files, std::mem::take(&mut self.state().leftovers));
+        leftovers.into_iter().try_for_each(|number| files.remove(number))?;
+        // Tables that this process has set aside are the reason why it stops.
+        let _setting_aside = lock(&self.directory.setting_aside);
+        self.check().and_then(|()| files.remove_set_aside())
+    }
+
+    /// Makes room for the tables of another member. Intact tables are set aside first, which survives a
+    /// crash. The next process finds them damaged, and this call then removes them.
+    ///
+    /// # Errors
+    /// [`StorageError::Damaged`] if there were intact tables. The node must start again.
+    pub(crate) fn discard(&self) -> Result<(), StorageError> {
+        let saved = self.state().saved.clone();
+        saved.map_or_else(|| self.remove_leftovers(), |saved| Err(saved.file().give_up()))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
+}
+
+/// Views, for other nodes and for backups.
+impl Store {
+    /// Takes the next step towards a view of the newest checkpoint. Returns [`ArchiveEvent::Taking`], or
+    /// after the last step [`ArchiveEvent::Taken`].
+    ///
+    /// # Errors
+    /// As for [`check`](Self::check).
+    pub(crate) fn export(&self) -> Result<ArchiveEvent, StorageError> {
+        let newest = || {
+            let _committing = lock(&self.committing);
+            let saved = self.state().saved.clone().expect("the node core knows of a checkpoint");
+            self.check().map(|()| Export::new(saved))
+        };
+        let begun = lock(&self.views).1.take();
+        let (step, mut views) = (begun.map_or_else(newest, Ok)?.step()?, lock(&self.views));
+        Ok(match step {
+            Step::Partial(export, read) => {
+                views.1 = Some(export);
+                ArchiveEvent::Taking(read)
+            }
+            Step::Complete(view) => {
+                let info = view.info();
+                let is_new = views.0.iter().all(|other| other.info() != info);
+                views.0.extend(is_new.then_some(view));
+                ArchiveEvent::Taken(info)
+            }
+        })
+    }
+
+    /// Drops the steps of an [export](Self::export) so far.
+    pub(crate) fn cancel_export(&self) {
+        lock(&self.views).1 = None;
+    }
+
+    /// The snapshots that are views.
+    pub(super) fn views(&self) -> Vec<SnapshotInfo> {
+        lock(&self.views).0.iter().map(View::info).collect()
+    }
+
+    pub(super) fn with_view<T>(&self, id: u64, using: impl FnOnce(&mut View) -> T) -> Option<T> {
+        lock(&self.views).0.iter_mut().find(|view| view.info().id == id).map(using)
+    }
+
+    /// Removes views, and the files of received ones from which the applier has not continued.
+    pub(super) fn remove_views(&self, is_removed: impl Fn(&SnapshotInfo) -> bool) {
+        let removed: Vec<_> = lock(&self.views).0.extract_if(.., |view| is_removed(&view.info())).collect();
+        let saved = self.state().saved.clone();
+        let files = removed.iter().map(|view| view.saved().file());
+        files
+            .filter(|file| saved.as_ref().is_none_or(|saved| !Arc::ptr_eq(saved.file(), file)))
+            .for_each(|file| file.set_obsolete(true));
+    }
+
+    /// Begins a file for the tables of a snapshot. The applier's state and its checkpoints go on.
+    pub(super) fn begin_import(&self) -> Result<Import, StorageError> {
+        // Files without a checkpoint would otherwise pile up while the node fails to catch up.
+        if self.state().saved.is_some() {
+            self.remove_leftovers()?;
+        }
+        self.create_file().map(Import::new)
+    }
+
+    /// Makes the imported tables a view with this id. A start continues from them if they are the newest.
+    pub(super) fn finish_import(&self, import: Import, wanted: &SnapshotWanted, id: u64) -> Result<(), StorageError> {
+        if self.with_view(id, |_| ()).is_some() {
+            return Ok(());
+        }
+        let saved = import.finish(self.owner, wanted)?;
+        lock(&self.views).0.push(View::new(Arc::clone(&saved), id));
+        self.put_label(saved.record()).and_then(|()| self.remove_leftovers())
+    }
+
+    /// Writes the `state` of a backup as the checkpoint `wanted`, from which the next start continues. The
+    /// state must [have tables](super::has_tables), and its reader must report damage before its end.
+    ///
+    /// # Errors
+    /// The backup is damaged, or the disk fails. Nothing of it is left.
+    pub fn restore(&self, wanted: &SnapshotWanted, state: &mut dyn Read) -> Result<SnapshotInfo, StorageError> {
+        let (mut import, mut buffer) = (self.begin_import()?, vec![0; 64 << 10]);
+        let unreadable = |error| StorageError::Damaged(format!("the backup cannot be read: {error}"));
+        while let len @ 1.. = state.read(&mut buffer).map_err(unreadable)? {
+            import.push(&buffer[..len])?;
+        }
+        let saved = import.finish(self.owner, wanted)?;
+        self.put_label(saved.record()).map(|()| saved.record().info())
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Store").field("directory", &self.directory).finish_non_exhaustive()
-    }
-}
-
-/// A checkpoint that writes itself as a snapshot; see [`Store::export`].
-pub struct Export {
-    tables: Vec<Image>,
-    /// The snapshot without the tables.
-    rest: Vec<u8>,
-}
-
-impl SnapshotView for Export {
-    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
-        frozen::write_tables(&self.tables, to)?;
-        to.write_all(&self.rest)
-    }
-}
-
-impl fmt::Debug for Export {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Export").field("tables", &self.tables.len()).finish_non_exhaustive()
     }
 }

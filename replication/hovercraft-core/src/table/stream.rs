@@ -1,32 +1,59 @@
 //! The tables in a snapshot. Equal tables give equal bytes, wherever their pairs are.
 //!
-//! Numbers are in network byte order. The number of tables is a u32. Each table has the number of
+//! Numbers are in network byte order. The format version [`VERSION`] is a u16, and the number of
+//! tables a u32. Each table has the number of
 //! its pairs as u64, and then the pairs in the order of their keys. A key and a value each have
 //! their length as u32 in front.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
-use super::file::{Base, TableFile};
-use super::layers::{Layers, Totals};
+use super::layers::Totals;
 use super::{ByteTable, Store};
 use crate::applier::RestoreError;
 use crate::applier::frozen::{array, read_exactly};
 use crate::session::SnapshotError;
 
-/// Length in bytes of the pairs that one commit adds to a new file, and that wait in memory for it.
-const BATCH_BYTES: usize = 8 << 20;
+/// The format version of a snapshot that announces tables. A snapshot without tables follows behind them.
+pub(crate) const VERSION: u16 = 8;
+
+/// Whether the state of a snapshot that begins with these bytes has tables.
+pub fn has_tables(state: &[u8]) -> bool {
+    state.starts_with(&VERSION.to_be_bytes())
+}
+
+/// The bytes before the first table. Without tables there are none.
+pub(super) fn head(tables: usize) -> Vec<u8> {
+    let head = [&VERSION.to_be_bytes()[..], &(tables as u32).to_be_bytes()].concat();
+    if tables == 0 { Vec::new() } else { head }
+}
+
+/// The bytes before a key or a value.
+pub(super) fn len_prefix(part: &[u8]) -> [u8; 4] {
+    (part.len() as u32).to_be_bytes()
+}
+
+/// Length in bytes of a table with these sums.
+pub(super) fn len_of(totals: Totals) -> u64 {
+    8 + 8 * totals.len + totals.bytes
+}
+
+/// Takes a pair from the start of `from`; `None` if it is incomplete.
+pub(super) fn take_pair<'a>(from: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let mut part = || from.try_get_u32().ok().and_then(|len| from.split_off(..len as usize));
+    part().zip(part())
+}
 
 /// The place for the tables of a snapshot.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Destination {
     #[default]
     Memory,
-    /// A new file of this store.
+    /// Memory, until the next checkpoint in this store. Received tables go straight to a file instead.
     Disk(Arc<Store>),
-    /// The tables stay empty. A trial of a program needs no pairs.
+    /// The pairs only count for the hash of the state. A trial of a program needs no more.
     Nowhere,
 }
 
@@ -46,72 +73,46 @@ impl Image {
 
 /// Writes tables. Unwinds if their file cannot be read.
 pub(crate) fn write(tables: &[Image], to: &mut dyn Write) -> io::Result<()> {
-    to.write_all(&(tables.len() as u32).to_be_bytes())?;
+    to.write_all(&head(tables.len()))?;
     for Image { copy, .. } in tables {
         to.write_all(&copy.len().to_be_bytes())?;
         for part in copy.iter().flat_map(<[Bytes; 2]>::from) {
-            to.write_all(&(part.len() as u32).to_be_bytes())?;
+            to.write_all(&len_prefix(&part))?;
             to.write_all(&part)?;
         }
     }
     Ok(())
 }
 
-/// Reads the tables that [`write()`] has written. Any bytes are safe.
+/// Reads the tables that [`write()`] has written, from behind their version. Any bytes are safe.
 pub(crate) fn read(from: &mut dyn Read, destination: &Destination) -> Result<Vec<ByteTable>, RestoreError> {
-    let file = if let Destination::Disk(store) = destination { Some(store.begin_file()?) } else { None };
     let mut tables = Vec::new();
     for _ in 0..u32::from_be_bytes(array(from)?) {
-        let (len, mut table) = (u64::from_be_bytes(array(from)?), ByteTable::new());
-        match (&file, destination) {
-            (Some(file), _) => table = read_into(file, len, from)?,
-            (None, Destination::Nowhere) => read_pairs(len, from, |_, _| Ok(()))?,
-            (None, _) => read_pairs(len, from, |key, value| {
-                table.set(&key, &value);
-                Ok(())
-            })?,
+        let (mut table, mut totals, mut last) = (ByteTable::new(), Totals::default(), None);
+        for _ in 0..u64::from_be_bytes(array(from)?) {
+            let mut part = || array(from).and_then(|len| read_exactly(from, u32::from_be_bytes(len).into()));
+            let (key, value) = (part()?, part()?);
+            match destination {
+                Destination::Nowhere => _ = totals.add(&key, &value),
+                Destination::Memory | Destination::Disk(_) => table.set(&key, &value),
+            }
+            if last.replace(key) >= last {
+                return Err(SnapshotError::Damaged("the keys of a table are not in order").into());
+            }
+        }
+        if matches!(destination, Destination::Nowhere) {
+            table.write().set_totals(totals);
         }
         tables.push(table);
-    }
-    if let Destination::Disk(store) = destination {
-        store.adopt(&tables);
     }
     Ok(tables)
 }
 
-/// Adds a table to a file that has no checkpoint yet. A start ignores such a file.
-fn read_into(file: &Arc<TableFile>, len: u64, from: &mut dyn Read) -> Result<ByteTable, RestoreError> {
-    let (id, mut totals) = (file.new_id(), Totals::default());
-    let (mut pairs, mut bytes) = (Vec::new(), 0);
-    read_pairs(len, from, |key, value| {
-        totals.add(&key, &value);
-        bytes += key.len() + value.len() + size_of::<(Vec<u8>, Bytes)>();
-        pairs.push((key, Some(value)));
-        if bytes >= BATCH_BYTES || totals.len == len {
-            file.engine().commit(&mut |batch| batch.write(id, &mut pairs.drain(..)))?;
-            bytes = 0;
-        }
-        Ok(())
-    })?;
-    Ok(ByteTable::of(Layers::stored(Base::new(file, id), totals)))
-}
-
-fn read_pairs(
-    len: u64,
-    from: &mut dyn Read,
-    mut each: impl FnMut(Vec<u8>, Bytes) -> Result<(), RestoreError>,
-) -> Result<(), RestoreError> {
-    let mut part = || {
-        let len = u32::from_be_bytes(array(from)?);
-        read_exactly(from, len.into())
-    };
-    let mut last = None;
-    for _ in 0..len {
-        let (key, value) = (part()?, part()?);
-        if last.replace(key.clone()).is_some_and(|last| last >= key) {
-            return Err(SnapshotError::Damaged("the keys of a table are not in order").into());
-        }
-        each(key, value.into())?;
+/// Returns a function that makes these `tables` empty, if they have only the sums over their pairs.
+pub(crate) fn emptier(tables: &[ByteTable], destination: &Destination) -> impl FnOnce() + use<> {
+    let counted = tables.iter().filter(|_| matches!(destination, Destination::Nowhere));
+    let counted = Vec::from_iter(counted.map(ByteTable::downgrade));
+    move || {
+        counted.iter().filter_map(|table| table.upgrade()).for_each(|table| table.write().set_totals(Totals::default()))
     }
-    Ok(())
 }

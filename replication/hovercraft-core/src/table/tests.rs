@@ -13,15 +13,15 @@ use crate::applier::failure::catch;
 use crate::applier::{Applier, ApplierConfig, Frozen};
 use crate::service::schema::{Rules, Schema, compare};
 use crate::service::{BoxError, Class, Context, Effects, IntoStateMachine, QueryContext, Service, SnapshotView, Typed};
-use crate::snapshot::{ArchiveEvent, SnapshotWanted};
+use crate::snapshot::{Archive, ArchiveEvent, MemoryArchive, Sealed, SnapshotInfo, SnapshotWanted, chunk_checksum};
 use crate::storage::StorageError;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 type Failed = Result<(), StorageError>;
 
-/// Files in memory.
+/// Files in memory, and their label.
 #[derive(Clone, Debug, Default)]
-struct Disk(Arc<Mutex<BTreeMap<u64, Arc<MemoryEngine>>>>);
+struct Disk(Arc<Mutex<BTreeMap<u64, Arc<MemoryEngine>>>>, Arc<Mutex<Option<Vec<u8>>>>);
 
 #[derive(Debug, Default)]
 struct MemoryEngine {
@@ -53,6 +53,19 @@ impl EngineFiles for Disk {
     fn set_aside(&self, number: u64) -> Result<String, StorageError> {
         self.remove(number).map(|()| "elsewhere".to_owned())
     }
+
+    fn remove_set_aside(&self) -> Failed {
+        Ok(())
+    }
+
+    fn put_label(&self, label: &[u8]) -> Failed {
+        *self.1.lock().unwrap() = Some(label.to_vec());
+        Ok(())
+    }
+
+    fn label(&self) -> Option<Vec<u8>> {
+        self.1.lock().unwrap().clone()
+    }
 }
 
 impl Engine for MemoryEngine {
@@ -68,6 +81,10 @@ impl Engine for MemoryEngine {
         }
         *self.contents.lock().unwrap() = batch.0;
         Ok(())
+    }
+
+    fn scrub(&self) -> Result<bool, StorageError> {
+        self.version().get(0, b"").map(|_| true)
     }
 }
 
@@ -94,8 +111,8 @@ impl Batch for Counted<'_> {
         self.0.write(table, &mut changes.inspect(|(_, value)| _ = count(value)))
     }
 
-    fn clear(&mut self, table: TableId) -> Failed {
-        self.0.clear(table)
+    fn retain(&mut self, tables: &[TableSize]) {
+        self.0.retain(tables);
     }
 }
 
@@ -131,8 +148,8 @@ impl Replica {
         let store = Store::open(Box::new(disk.clone()), 7).unwrap();
         let applier = Applier::new(holder.into_state_machine(), ApplierConfig::new(NodeId(1)));
         let mut applier = applier.with_store(Arc::clone(&store));
-        if store.checkpoint().is_some() {
-            applier.resume().unwrap();
+        if let Some((info, _)) = store.checkpoint() {
+            applier.resume(&info).unwrap();
         }
         Self { applier, store }
     }
@@ -142,7 +159,20 @@ impl Replica {
     }
 
     fn save(&self, frozen: Frozen) -> ArchiveEvent {
-        self.store.save(&SnapshotWanted { index: 0, term: 1, meta: Bytes::new() }, frozen).unwrap()
+        self.store.save(&SnapshotWanted { index: 1, term: 1, meta: Bytes::new() }, frozen).unwrap()
+    }
+
+    /// Returns an archive with a view of the newest checkpoint.
+    fn export(&self) -> (DurableArchive, SnapshotInfo) {
+        loop {
+            if let ArchiveEvent::Taken(info) = self.store.export().unwrap() {
+                return (self.archive(), info);
+            }
+        }
+    }
+
+    fn archive(&self) -> DurableArchive {
+        DurableArchive::new(MemoryArchive::new(), &self.store)
     }
 
     fn checkpoint(&self) {
@@ -156,9 +186,11 @@ impl Disk {
     }
 }
 
-fn bytes_of(view: impl SnapshotView) -> Vec<u8> {
+/// Returns the state in a view, and removes the view.
+fn bytes_of((mut archive, info): (DurableArchive, SnapshotInfo)) -> Vec<u8> {
     let mut bytes = Vec::new();
-    Box::new(view).write(&mut bytes).unwrap();
+    archive.open(info.id).unwrap().unwrap().state.read_to_end(&mut bytes).unwrap();
+    archive.remove(info.id).unwrap();
     bytes
 }
 
@@ -241,8 +273,8 @@ proptest! {
                     disk.0.lock().unwrap().values().for_each(|engine| engine.is_full.store(is_full, Ordering::Relaxed));
                     if let ArchiveEvent::Saved { .. } = replica.save(frozen) {
                         saved = state;
-                        prop_assert_eq!(bytes_of(replica.store.export().unwrap().1), snapshot);
-                        prop_assert_eq!(disk.list().unwrap().len(), 1);
+                        prop_assert_eq!(bytes_of(replica.export()), snapshot);
+                        prop_assert!(disk.list().unwrap().len() == 1 || !copies.is_empty());
                     }
                 }
                 Step::Restart => (replica, map, frozen, copies) = (Replica::start(&disk, Holder::default()), saved.clone(), None, Vec::new()),
@@ -385,9 +417,85 @@ fn a_scrub_finds_damage_that_no_request_reads() {
     let disk = Disk::default();
     let replica = Replica::start(&disk, Holder::default());
     replica.checkpoint();
-    assert_eq!(replica.store.scrub(), Ok(()));
+    assert_eq!(replica.store.scrub(), Ok(true));
     disk.engine().is_damaged.store(true, Ordering::Relaxed);
     assert!(replica.store.scrub().is_err() && replica.store.check().is_err());
+}
+
+/// Returns a replica with a checkpoint of several megabytes, in pairs of all sizes.
+fn large_replica(disk: &Disk) -> Replica {
+    let replica = Replica::start(disk, Holder { field: Vec::from_iter(0..30_000), ..Holder::default() });
+    (0..600_u32).for_each(|key| _ = replica.table().put(&key.to_be_bytes(), &vec![key as u8; 1 << (key % 17)]));
+    replica.checkpoint();
+    replica
+}
+
+#[test]
+fn a_view_is_received_in_any_order_while_its_source_goes_on_and_nothing_is_written_twice() {
+    let (from, to) = (Disk::default(), Disk::default());
+    let (source, mut receiver) = (large_replica(&from), Replica::start(&to, Holder::default()));
+    receiver.table().put(b"old", b"pair");
+    receiver.checkpoint();
+    let (snapshot, written) = (source.applier.snapshot(), from.engine().written.load(Ordering::Relaxed));
+    let ((mut view, info), mut archive) = (source.export(), receiver.archive());
+    assert_eq!(from.engine().written.load(Ordering::Relaxed), written);
+    assert_eq!(MemoryArchive::new().put(1, 1, b"", Box::new(snapshot.clone())).unwrap(), info);
+    source.table().delete(&7_u32.to_be_bytes());
+    source.checkpoint();
+
+    archive.begin(info).unwrap();
+    let mut numbers = Vec::from_iter(0..info.chunks());
+    numbers.sort_by_key(|number| number * 7919 % 613);
+    for number in numbers {
+        assert_eq!(Replica::start(&to, Holder::default()).table().len(), 1, "a start ignores a part");
+        archive.receive(&view.read(info.id, number).unwrap().unwrap()).unwrap();
+    }
+    assert_eq!(archive.seal(), Ok(Sealed::Whole(info)));
+    assert!(to.engine().written.load(Ordering::Relaxed) <= written);
+    assert!(Replica::start(&to, Holder::default()).applier.snapshot() == snapshot);
+    receiver.applier.resume(&info).unwrap();
+    assert!(receiver.applier.snapshot() == snapshot && to.list().unwrap().len() == 1);
+}
+
+#[test]
+fn tables_that_are_not_the_announced_ones_leave_no_file() {
+    let (to, (mut view, info)) = (Disk::default(), large_replica(&Disk::default()).export());
+    let mut archive = Replica::start(&to, Holder::default()).archive();
+    // The first two are lengths, and the last one is in a value.
+    for (changed, at) in [(0, 9), (0, 21), (info.chunks() / 2, 100)] {
+        archive.begin(info).unwrap();
+        for mut chunk in (0..info.chunks()).map(|number| view.read(info.id, number).unwrap().unwrap()) {
+            let mut bytes = chunk.bytes.to_vec();
+            bytes[at] ^= u8::from(chunk.number == changed);
+            (chunk.checksum, chunk.bytes) = (chunk_checksum(chunk.number, &bytes), bytes.into());
+            archive.receive(&chunk).unwrap();
+        }
+        assert_eq!((archive.seal(), to.list()), (Ok(Sealed::Another), Ok(Vec::new())));
+    }
+}
+
+#[test]
+fn a_pair_that_the_engine_has_changed_is_in_no_view() {
+    let disk = Disk::default();
+    drop(large_replica(&disk));
+    let changed = (3_u32.to_be_bytes().to_vec(), Some(Bytes::from(vec![9; 8])));
+    disk.engine().commit(&mut |batch| batch.write(1, &mut [changed.clone()].into_iter())).unwrap();
+    let store = Replica::start(&disk, Holder::default()).store;
+    let last = std::iter::repeat_with(|| store.export()).find(|step| !matches!(step, Ok(ArchiveEvent::Taking(_))));
+    assert!(matches!(last, Some(Err(StorageError::Damaged(_)))) && store.check().is_err());
+    assert_eq!(store.labelled_checkpoint().map(|(info, _)| info.index), Some(1), "the label outlasts the tables");
+}
+
+#[test]
+fn a_trial_without_pairs_compares_their_hash() {
+    let mut snapshot = large_replica(&Disk::default()).applier.snapshot();
+    let restore = |mut snapshot: &[u8]| {
+        let applier = Applier::new(Holder::default().into_state_machine(), ApplierConfig::new(NodeId(1)));
+        applier.without_pairs().restore(&mut snapshot)
+    };
+    restore(&snapshot).unwrap();
+    snapshot[100_000] ^= 1;
+    assert!(matches!(restore(&snapshot), Err(crate::applier::RestoreError::StateHash { .. })));
 }
 
 #[test]

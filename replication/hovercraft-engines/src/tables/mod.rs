@@ -1,116 +1,165 @@
-//! The [`Engine`] of tables, in redb: a copy-on-write B-tree with one writer and many readers.
+//! The [`Engine`] of tables: a log-structured merge tree whose files are those of `lsm-tree`.
+//!
+//! # Contract
+//! The node's journal is the write-ahead log, and the changes in memory are the memtable. So a commit
+//! only writes its sorted changes as a new run of files, and then replaces the manifest. A thread
+//! merges runs in the background. docs/tables.md says why manifest and compaction are our own.
+//!
+//! # Invariants
+//! 1. The manifest names only synced files, and a file is deleted only after a synced manifest lacks it.
+//! 2. A file never changes, and stays as long as a [`Version`] has it. No read waits for a write.
+//! 3. After a failed write, sync or compaction that is no lack of room, nothing is written any more.
 
-mod pages;
+mod compaction;
+mod directory;
+mod file;
+mod runs;
+mod scrub;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-use std::fmt;
-use std::fs::File;
-use std::io::{self, ErrorKind};
-use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 use std::path::Path;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
-use std::thread;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
+use std::{fmt, fs};
 
 use bytes::Bytes;
 use crossbeam_channel::{Sender, bounded};
 use hovercraft_core::storage::{StorageError, io_error};
-use hovercraft_core::table::{Batch, Engine, Scan, TableId, Version};
+use hovercraft_core::table::{Batch, Engine, TableId, TableSize, Version};
 use hovercraft_runtime::storage::Activity;
-use redb::{Database, ReadOnlyTable, ReadTransaction, TableDefinition, TableError, WriteTransaction};
 
-use self::pages::{CheckedPages, Condition};
+use self::compaction::Merge;
+use self::directory::Directory;
+use self::file::{ENTRY_OVERHEAD, FileWriter, SortedFile};
+use self::runs::{Live, PREFIX_LEN, Run, Runs, prefixed};
+use self::scrub::Scrub;
 
-/// Size of redb's cache in bytes. The system's page cache is the larger one behind it, and takes
-/// whatever memory is free.
-const CACHE_BYTES: usize = 64 << 20;
+/// Bounds on the size of a file in bytes.
+pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=64 << 20;
+/// Ratio between the live data and a file. A merge needs the room of one file for each of its runs.
+const FILES_PER_DATA: u64 = 128;
+
+/// Pause of the compaction after it has found no room.
+const FULL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Number of threads that read ahead. An SSD serves at least as many reads at once.
 const READERS: usize = 8;
 /// Maximum number of keys that wait for these threads. Further ones are not read ahead.
 const PREFETCHES_MAX: usize = 1024;
 
-/// Number of attempts to lock the file, and the pause between them. A worker of a node that has
-/// just stopped may still have it open.
-const LOCK_ATTEMPTS_MAX: u32 = 500;
-const LOCK_PAUSE: Duration = Duration::from_millis(10);
-
-type Pairs = ReadOnlyTable<&'static [u8], &'static [u8]>;
 /// A key to read ahead, with its table.
-type Prefetch = (Arc<Contents>, TableId, Vec<u8>);
+type Prefetch = (Arc<Runs>, TableId, Vec<u8>);
 
-/// An open file of redb.
-pub(super) struct Redb {
-    newest: RwLock<Arc<Contents>>,
-    database: Arc<Open>,
-    activity: Arc<Activity>,
+/// An open tree with its threads.
+pub(super) struct Lsm {
+    tree: Arc<Tree>,
+    compactor: Option<JoinHandle<()>>,
+    scrub: Mutex<Scrub>,
     readers: OnceLock<Sender<Prefetch>>,
 }
 
-/// The database, until its last reader has ended.
-struct Open(Option<Database>, Arc<Condition>);
-
-/// The contents after one commit.
-struct Contents {
-    /// The tables that were read so far; `None` for one that was never written.
-    tables: RwLock<BTreeMap<TableId, Option<Arc<Pairs>>>>,
-    transaction: ReadTransaction,
-    database: Arc<Open>,
+/// The state that commits, reads and the compaction share.
+struct Tree {
+    directory: Arc<Directory>,
+    file_bytes: RangeInclusive<u64>,
+    newest: RwLock<Arc<Runs>>,
+    /// Held while the manifest is replaced.
+    updating: Mutex<()>,
+    progress: Mutex<Progress>,
+    /// Signals a change of `progress`.
+    changed: Condvar,
+    failure: OnceLock<StorageError>,
+    is_closing: AtomicBool,
 }
 
-impl Redb {
-    /// Opens a file, or creates it. A file that `is_read_only` stays as it is.
-    pub(super) fn open(path: &Path, activity: &Arc<Activity>, is_read_only: bool) -> Result<Self, StorageError> {
-        let file = File::options().read(true).write(!is_read_only).create(!is_read_only).mode(0o600).open(path);
-        let file = file.map_err(|error| io_error(&error))?;
-        lock(&file, path, is_read_only)?;
-        let condition = Arc::default();
-        let pages = CheckedPages::new(file, activity, is_read_only, &condition);
-        let mut builder = Database::builder();
-        builder.set_cache_size(CACHE_BYTES).create_with_file_format_v3(true);
-        let database =
-            Arc::new(Open(Some(guarded(&condition, || Ok(builder.create_with_backend(pages)?))?), condition));
-        database.1.set_open(true);
-        let newest = RwLock::new(guarded(&database.1, || Contents::newest(&database))?);
-        Ok(Self { newest, database, activity: Arc::clone(activity), readers: OnceLock::new() })
-    }
+#[derive(Default)]
+struct Progress {
+    /// Number of steps of the compaction so far.
+    steps: u64,
+    /// Whether the compaction may have work, and has room for it.
+    is_compacting: bool,
+    /// Whether a commit has come since the compaction has last looked for work.
+    has_news: bool,
+}
 
-    fn contents(&self) -> Arc<Contents> {
-        Arc::clone(&self.newest.read().unwrap_or_else(PoisonError::into_inner))
+impl Lsm {
+    /// Opens the tree in a directory, or creates an empty one. A tree that `is_read_only` stays as it is.
+    pub(super) fn open(
+        path: &Path,
+        activity: &Arc<Activity>,
+        is_read_only: bool,
+        file_bytes: RangeInclusive<u64>,
+    ) -> Result<Self, StorageError> {
+        let directory = Arc::new(Directory::open(path, activity, is_read_only)?);
+        let loaded = Runs::load(&directory)?;
+        if let Some(runs) = loaded.as_ref().filter(|_| !is_read_only) {
+            // A killed process may have replaced the manifest without syncing its name.
+            directory.sync()?;
+            let named = BTreeSet::from_iter(runs.files().map(|file| file.info().number));
+            for number in directory.numbers()?.into_iter().filter(|number| !named.contains(number)) {
+                fs::remove_file(directory.file_path(number)).map_err(|error| io_error(&error))?;
+            }
+        }
+        let tree = Arc::new(Tree {
+            newest: RwLock::new(Arc::new(loaded.unwrap_or_else(|| Runs::empty(&directory)))),
+            directory,
+            file_bytes,
+            updating: Mutex::default(),
+            progress: Mutex::new(Progress { is_compacting: !is_read_only, ..Progress::default() }),
+            changed: Condvar::new(),
+            failure: OnceLock::new(),
+            is_closing: AtomicBool::new(false),
+        });
+        let own = Arc::clone(&tree);
+        let spawn = || thread::Builder::new().name("compaction".to_owned()).spawn(move || own.compact());
+        let compactor = (!is_read_only).then(spawn).transpose().map_err(|error| io_error(&error))?;
+        Ok(Self { tree, compactor, scrub: Mutex::default(), readers: OnceLock::new() })
     }
 }
 
-impl Engine for Redb {
+impl Engine for Lsm {
     fn version(&self) -> Arc<dyn Version> {
-        self.contents()
+        self.tree.newest()
     }
 
     fn commit(&self, write: &mut dyn FnMut(&mut dyn Batch) -> Result<(), StorageError>) -> Result<(), StorageError> {
-        let mut commit = || {
-            let mut transaction = self.database.get().begin_write()?;
-            // Otherwise the first start after a crash would read the whole file.
-            transaction.set_quick_repair(true);
-            let mut changes = Changes(transaction, &self.database.1);
-            write(&mut changes).map_err(Failure)?;
-            changes.0.commit()?;
-            Contents::newest(&self.database)
-        };
-        // The pages wait while the disk is full. So that error comes from a sync, and redb cannot
-        // go on.
-        let newest = guarded(&self.database.1, &mut commit).map_err(|error| match error {
-            StorageError::Full(what) => StorageError::Io(what),
-            error => error,
+        let tree = &*self.tree;
+        tree.await_steps(compaction::debt(&tree.newest()));
+        tree.check()?;
+        let mut batch = NewRun { tree, files: Vec::new(), writer: None, live: None };
+        write(&mut batch)?;
+        let NewRun { mut files, writer, live, .. } = batch;
+        files.extend(writer.map(FileWriter::finish).transpose()?);
+        tree.update(|runs| {
+            match (&mut runs.runs[..], files.first()) {
+                (_, None) => {}
+                // A snapshot arrives in the order of its keys, and so needs no merge.
+                ([only], Some(first))
+                    if runs.live.is_none()
+                        && only.files.iter().all(|file| file.info().keys.1 < first.info().keys.0) =>
+                {
+                    only.files.extend(files);
+                }
+                _ => runs.runs.insert(0, Run { id: tree.directory.new_number(), moved: Vec::new(), files }),
+            }
+            runs.live = live.or(runs.live.take());
         })?;
-        *self.newest.write().unwrap_or_else(PoisonError::into_inner) = newest;
+        tree.note(|progress| (progress.has_news, progress.is_compacting) = (true, true));
         Ok(())
     }
 
+    fn scrub(&self) -> Result<bool, StorageError> {
+        self.tree.check()?;
+        self.scrub.lock().unwrap_or_else(PoisonError::into_inner).step(&self.tree)
+    }
+
     fn is_cold(&self) -> bool {
-        self.activity.is_cold()
+        self.tree.directory.activity().is_cold()
     }
 
     fn prefetch(&self, table: TableId, key: &[u8]) {
@@ -119,152 +168,166 @@ impl Engine for Redb {
             for keys in std::iter::repeat_n(keys, READERS) {
                 // The read that needs the key reports an error, and does the work of a missing
                 // thread.
-                let read = move || keys.iter().for_each(|(contents, table, key)| _ = contents.get(table, &key));
+                let read = move || keys.iter().for_each(|(runs, table, key)| _ = runs.get(table, &key));
                 _ = thread::Builder::new().name("prefetch".to_owned()).spawn(read);
             }
             readers
         });
-        self.activity.count_prefetch(readers.try_send((self.contents(), table, key.to_vec())).is_ok());
+        let is_queued = readers.try_send((self.tree.newest(), table, key.to_vec())).is_ok();
+        self.tree.directory.activity().count_prefetch(is_queued);
     }
 }
 
-impl fmt::Debug for Redb {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Redb").finish_non_exhaustive()
-    }
-}
-
-impl Open {
-    fn get(&self) -> &Database {
-        self.0.as_ref().expect("only dropping takes the database")
-    }
-}
-
-impl Drop for Open {
-    /// redb writes when it closes a file, which may be a damaged one.
+impl Drop for Lsm {
     fn drop(&mut self) {
-        self.1.set_open(false);
-        _ = catch_unwind(AssertUnwindSafe(|| drop(self.0.take())));
+        self.tree.note(|_| self.tree.is_closing.store(true, Ordering::Relaxed));
+        _ = self.compactor.take().map(JoinHandle::join);
     }
 }
 
-impl Contents {
-    fn newest(database: &Arc<Open>) -> Result<Arc<Self>, Failure> {
-        let transaction = database.get().begin_read()?;
-        Ok(Arc::new(Self { tables: RwLock::default(), transaction, database: Arc::clone(database) }))
+impl fmt::Debug for Lsm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lsm").finish_non_exhaustive()
+    }
+}
+
+impl Tree {
+    fn directory(&self) -> &Arc<Directory> {
+        &self.directory
     }
 
-    fn table(&self, id: TableId) -> Result<Option<Arc<Pairs>>, Failure> {
-        if let Some(table) = self.tables.read().unwrap_or_else(PoisonError::into_inner).get(&id) {
-            return Ok(table.clone());
+    fn newest(&self) -> Arc<Runs> {
+        Arc::clone(&self.newest.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Relaxed)
+    }
+
+    /// The weight at which a new file is full.
+    fn file_bytes(&self) -> u64 {
+        let runs = self.newest();
+        let data = runs.live.as_ref().map_or(u64::MAX, |live| live.weight);
+        (data / FILES_PER_DATA).clamp(*self.file_bytes.start(), *self.file_bytes.end())
+    }
+
+    fn check(&self) -> Result<(), StorageError> {
+        self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    /// Changes the runs, and returns when their manifest is safe.
+    fn update(&self, change: impl FnOnce(&mut Runs)) -> Result<(), StorageError> {
+        let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
+        self.check()?;
+        let (before, mut after) = (self.newest(), Runs::clone(&self.newest()));
+        change(&mut after);
+        let written = self.directory.put_manifest(&after.manifest());
+        if let Err(StorageError::Full(_)) = written {
+            return written;
         }
-        let table = match self.transaction.open_table(definition(&id.to_string())) {
-            Err(TableError::TableDoesNotExist(_)) => None,
-            table => Some(Arc::new(table?)),
-        };
-        self.tables.write().unwrap_or_else(PoisonError::into_inner).insert(id, table.clone());
-        Ok(table)
-    }
-}
-
-impl Version for Contents {
-    fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        guarded(&self.database.1, || {
-            let Some(table) = self.table(table)? else { return Ok(None) };
-            Ok(table.get(key)?.map(|value| Bytes::copy_from_slice(value.value())))
-        })
+        // After a failure either manifest may count, so the files of both stay.
+        after.files().for_each(|file| file.set_obsolete(false));
+        written.inspect_err(|error| _ = self.failure.set(error.clone()))?;
+        let named = BTreeSet::from_iter(after.files().map(|file| file.info().number));
+        before.files().filter(|file| !named.contains(&file.info().number)).for_each(|file| file.set_obsolete(true));
+        *self.newest.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(after);
+        Ok(())
     }
 
-    fn scan(
-        &self,
-        table: TableId,
-        scan: Scan<'_>,
-        each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<(), StorageError> {
-        guarded(&self.database.1, || {
-            let Some(table) = self.table(table)? else { return Ok(()) };
-            for pair in scan.direct(table.range::<&[u8]>(scan.keys)?) {
-                let (key, value) = pair?;
-                if !each(key.value(), value.value()) {
-                    break;
+    /// Calls `check` with the contents that the manifest on the disk must have meanwhile.
+    fn with_manifest(&self, check: fn(&Self, &[u8]) -> Result<(), StorageError>) -> Result<(), StorageError> {
+        let _updating = self.updating.lock().unwrap_or_else(PoisonError::into_inner);
+        self.check().and_then(|()| check(self, &self.newest().manifest()))
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn note(&self, change: impl FnOnce(&mut Progress)) {
+        change(&mut self.progress());
+        self.changed.notify_all();
+    }
+
+    /// Waits for so many steps of the compaction, or until it cannot go on.
+    fn await_steps(&self, count: u64) {
+        let progress = self.progress();
+        let until = progress.steps.saturating_add(count);
+        let waits =
+            |progress: &mut Progress| progress.steps < until && progress.is_compacting && self.failure.get().is_none();
+        drop(self.changed.wait_while(progress, waits));
+    }
+
+    /// Merges runs until the tree is closed or fails. The merges that are under way take turns.
+    fn compact(&self) {
+        let mut merges = VecDeque::new();
+        while !self.is_closing() {
+            self.progress().has_news = false;
+            let pause = match self.take_step(&mut merges) {
+                Ok(true) => {
+                    self.note(|progress| (progress.steps, progress.is_compacting) = (progress.steps + 1, true));
+                    continue;
                 }
+                Ok(false) => Duration::MAX,
+                Err(StorageError::Full(_)) => FULL_PAUSE,
+                Err(error) => return self.note(|_| _ = self.failure.set(error)),
+            };
+            self.note(|progress| progress.is_compacting = progress.has_news);
+            let is_idle = |progress: &mut Progress| !progress.has_news && !self.is_closing();
+            drop(self.changed.wait_timeout_while(self.progress(), pause, is_idle));
+        }
+    }
+
+    /// Begins a merge if one is due, and takes a step of the next one. Returns whether there was one.
+    fn take_step(&self, merges: &mut VecDeque<Merge>) -> Result<bool, StorageError> {
+        let runs = self.newest();
+        if let Some(window) = compaction::choose(&runs, &Vec::from_iter(merges.iter().flat_map(Merge::runs))) {
+            // A merge that runs out of room keeps both its inputs and its result.
+            if compaction::room_for(&runs, window.clone()) <= self.directory.room_for_merges() {
+                merges.push_front(Merge::new(&runs, window, self.directory.new_number())?);
+            } else if merges.is_empty() {
+                return Err(self.directory.no_room());
             }
-            Ok(())
-        })
+        }
+        drop(runs);
+        let Some(mut merge) = merges.pop_front() else { return Ok(false) };
+        if !merge.step(self)? {
+            merges.push_back(merge);
+        }
+        Ok(true)
     }
 }
 
-struct Changes<'a>(WriteTransaction, &'a Condition);
+/// The files of a commit.
+struct NewRun<'a> {
+    tree: &'a Tree,
+    files: Vec<Arc<SortedFile>>,
+    writer: Option<FileWriter>,
+    live: Option<Live>,
+}
 
-impl Batch for Changes<'_> {
+impl Batch for NewRun<'_> {
     fn write(
         &mut self,
         table: TableId,
         changes: &mut dyn Iterator<Item = (Vec<u8>, Option<Bytes>)>,
     ) -> Result<(), StorageError> {
-        guarded(self.1, || {
-            let mut table = self.0.open_table(definition(&table.to_string()))?;
-            for (key, value) in changes {
-                match value {
-                    Some(value) => table.insert(&key[..], &value[..])?,
-                    None => table.remove(&key[..])?,
-                };
+        let file_bytes = self.tree.file_bytes();
+        for (key, value) in changes {
+            let mut writer = self.writer.take().map_or_else(|| FileWriter::create(&self.tree.directory), Ok)?;
+            writer.push((prefixed(table, &key), value.map(|value| value[..].into())))?;
+            if writer.weight() < file_bytes {
+                self.writer = Some(writer);
+            } else {
+                self.files.push(writer.finish()?);
             }
-            Ok(())
-        })
-    }
-
-    fn clear(&mut self, table: TableId) -> Result<(), StorageError> {
-        guarded(self.1, || Ok(self.0.delete_table(definition(&table.to_string())).map(drop)?))
-    }
-}
-
-fn definition(name: &str) -> TableDefinition<'_, &'static [u8], &'static [u8]> {
-    TableDefinition::new(name)
-}
-
-/// Locks the file until it is closed. A trial of a program must not read the pages of a running
-/// node.
-fn lock(file: &File, path: &Path, is_read_only: bool) -> Result<(), StorageError> {
-    let (mode, attempts) = if is_read_only { (libc::LOCK_SH, 1) } else { (libc::LOCK_EX, LOCK_ATTEMPTS_MAX) };
-    for _ in 0..attempts {
-        // SAFETY: the call accesses no memory, and the descriptor is open.
-        if unsafe { libc::flock(file.as_raw_fd(), mode | libc::LOCK_NB) } == 0 {
-            return Ok(());
         }
-        let error = io::Error::last_os_error();
-        if error.kind() != ErrorKind::WouldBlock {
-            return Err(io_error(&error));
-        }
-        thread::park_timeout(LOCK_PAUSE);
+        Ok(())
     }
-    Err(StorageError::InUse(path.to_owned()))
-}
 
-/// Any of the error types of redb.
-struct Failure(StorageError);
-
-impl<E: Into<redb::Error>> From<E> for Failure {
-    fn from(error: E) -> Self {
-        Self(match error.into() {
-            redb::Error::Io(error) if error.kind() == ErrorKind::InvalidData => {
-                StorageError::Damaged(error.to_string())
-            }
-            redb::Error::Io(error) => io_error(&error),
-            error @ redb::Error::Corrupted(_) => StorageError::Damaged(error.to_string()),
-            error => StorageError::Io(error.to_string()),
-        })
+    fn retain(&mut self, tables: &[TableSize]) {
+        let weight = tables.iter().map(|table| table.bytes + table.len * (PREFIX_LEN as u64 + ENTRY_OVERHEAD)).sum();
+        let tables = BTreeSet::from_iter(tables.iter().map(|table| table.id)).into_iter().collect();
+        self.live = Some(Live { tables, weight });
     }
-}
-
-/// Calls redb, which panics on some pages that it cannot parse.
-fn guarded<T>(condition: &Condition, call: impl FnOnce() -> Result<T, Failure>) -> Result<T, StorageError> {
-    let result = catch_unwind(AssertUnwindSafe(call));
-    result
-        .map_err(|_| {
-            StorageError::Damaged(
-                "the engine has panicked on its contents; the file is too short or damaged".to_owned(),
-            )
-        })?
-        .map_err(|Failure(error)| condition.damage().cloned().map_or(error, StorageError::Damaged))
 }

@@ -1,107 +1,274 @@
-//! Tests of the engine on real files. The core tests the tables above it.
+//! The trials of the engine on real files: it gives the answers of its model, or an error. The core tests
+//! the tables above it.
 
-use std::fs;
+use std::collections::BTreeMap;
+use std::io::{self, BufRead as _, BufReader};
 use std::ops::Bound;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 
-use bytes::Bytes;
-use hovercraft_core::table::{Batch, Engine, MemoryVersion, Scan, Version};
-
-use super::*;
+use hovercraft_core::table::{MemoryVersion, Scan};
 use hovercraft_runtime::entropy;
 
-/// A file that is removed when this value is dropped.
-struct TempFile(PathBuf);
+use super::*;
 
-impl TempFile {
+/// Files so small that a few commits need many steps of the compaction.
+const SMALL_FILES: RangeInclusive<u64> = 48 << 10..=48 << 10;
+const KEYS: u64 = 150;
+
+/// For each directory with a fault: the number of writes and syncs that succeed first, and the error.
+static FAULTS: Mutex<BTreeMap<PathBuf, (u32, i32)>> = Mutex::new(BTreeMap::new());
+
+/// Fails if the fault of this directory is due. It strikes once.
+pub(super) fn fault(path: &Path) -> io::Result<()> {
+    let mut faults = FAULTS.lock().unwrap();
+    match faults.get_mut(path) {
+        None => Ok(()),
+        Some((left @ 1.., _)) => {
+            *left -= 1;
+            Ok(())
+        }
+        Some(_) => Err(io::Error::from_raw_os_error(faults.remove(path).unwrap().1)),
+    }
+}
+
+/// A directory that is removed when this value is dropped.
+struct Place(PathBuf);
+
+impl Place {
     fn new() -> Self {
         Self(std::env::temp_dir().join(format!("hovercraft-tables-{:016x}", entropy::draw())))
     }
 
-    fn open(&self, is_read_only: bool) -> Result<Redb, StorageError> {
-        Redb::open(&self.0, &Arc::default(), is_read_only)
+    fn open(&self, is_read_only: bool) -> Result<Lsm, StorageError> {
+        Lsm::open(&self.0, &Arc::default(), is_read_only, SMALL_FILES)
+    }
+
+    /// All files with their contents.
+    fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
+        let paths = fs::read_dir(&self.0).unwrap().map(|entry| entry.unwrap().path());
+        paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+    }
+
+    fn size(&self) -> usize {
+        self.files().values().map(Vec::len).sum()
     }
 }
 
-impl Drop for TempFile {
+impl Drop for Place {
     fn drop(&mut self) {
-        _ = fs::remove_file(&self.0);
+        _ = fs::remove_dir_all(&self.0);
     }
 }
 
-/// Changes `count` keys of two tables, some with values of several pages.
-fn change(batch: &mut dyn Batch, round: u8, count: u16) -> Result<(), StorageError> {
-    let value = |key: u16| (key % 7 != round.into()).then(|| vec![round; usize::from(key % 5).pow(7)].into());
-    batch.write(1 + u64::from(round % 2), &mut (0..count).map(|key| (key.to_be_bytes().to_vec(), value(key))))?;
-    if round == 3 { batch.clear(1) } else { Ok(()) }
+fn mix(a: u64, b: u64) -> u64 {
+    (a.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ b).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 20
 }
 
-/// Reads both tables in all ways.
-fn contents(version: &dyn Version, count: u16) -> Result<Vec<Option<Bytes>>, StorageError> {
+/// Keys are empty, short, or longer than the format permits. The long ones differ only at their ends.
+fn key(number: u64) -> Vec<u8> {
+    let len = [0, 1, 0, 0, 1014, 0, 1015, 0, 1016, 0][number as usize % 10] + if number == 77 { 70_000 } else { 0 };
+    if number == 0 { Vec::new() } else { [vec![7; len], (number as u16).to_be_bytes().to_vec()].concat() }
+}
+
+/// Sets and deletes a third of the keys of two tables. Every ninth round replaces the second table.
+fn change(batch: &mut dyn Batch, round: u64) -> Result<(), StorageError> {
+    let tables = [1, 2 + round / 9];
+    batch.retain(&tables.map(|id| TableSize { id, len: KEYS, bytes: 120_000 }));
+    tables.into_iter().try_for_each(|table| {
+        let value = |draw: u64| (draw % 5 > 0).then(|| vec![round as u8; (draw / 5 % 6).pow(4) as usize].into());
+        let keys = (0..KEYS).filter(|number| mix(round, *number).is_multiple_of(3));
+        let changes = BTreeMap::from_iter(keys.map(|number| (key(number), value(mix(number + table, round)))));
+        batch.write(table, &mut changes.into_iter())
+    })
+}
+
+/// The contents after so many rounds.
+fn model(rounds: u64) -> MemoryVersion {
+    let mut model = MemoryVersion::default();
+    (0..rounds).for_each(|round| change(&mut model, round).unwrap());
+    model
+}
+
+/// Reads the tables that exist after so many rounds in all ways.
+fn contents(version: &dyn Version, rounds: u64) -> Result<Vec<Option<Bytes>>, StorageError> {
     let mut found = Vec::new();
-    for (table, is_reversed) in [(1, false), (2, true)] {
-        (0..count).try_for_each(|key| version.get(table, &key.to_be_bytes()).map(|value| found.push(value)))?;
-        version.scan(
-            table,
-            Scan { keys: (Bound::Excluded(&[0, 1]), Bound::Unbounded), is_reversed },
-            &mut |key, value| {
+    for table in [1, 2 + rounds.saturating_sub(1) / 9] {
+        (0..KEYS).try_for_each(|number| version.get(table, &key(number)).map(|value| found.push(value)))?;
+        for draw in 0..6 {
+            let mut ends = [1, 2].map(|end| key(mix(draw, rounds + end) % KEYS));
+            ends.sort();
+            let [low, high] = [0, 1].map(|at| match (draw / 2 + at as u64) % 3 {
+                0 => Bound::Unbounded,
+                1 => Bound::Included(&ends[at][..]),
+                _ if ends[0] == ends[1] => Bound::Unbounded,
+                _ => Bound::Excluded(&ends[at][..]),
+            });
+            version.scan(table, Scan { keys: (low, high), is_reversed: draw % 2 == 1 }, &mut |key, value| {
                 found.push(Some([key, value].concat().into()));
                 true
-            },
-        )?;
+            })?;
+        }
     }
     Ok(found)
 }
 
+fn has_rounds(version: &dyn Version, rounds: u64) -> bool {
+    contents(version, rounds).unwrap() == contents(&model(rounds), rounds).unwrap()
+}
+
+fn commit(engine: &Lsm, round: u64) -> Result<(), StorageError> {
+    engine.commit(&mut |batch| change(batch, round))
+}
+
+fn scrub(engine: &Lsm) -> Result<(), StorageError> {
+    while !engine.scrub()? {}
+    Ok(())
+}
+
 #[test]
 fn the_engine_agrees_with_its_model_and_old_versions_stay() {
-    // Enough for several groups of pages.
-    const COUNT: u16 = 1200;
-    let (file, mut model, mut earlier) = (TempFile::new(), MemoryVersion::default(), Vec::new());
-    let engine = file.open(false).unwrap();
-    for round in 0..4 {
-        earlier.push((engine.version(), model.clone()));
-        engine.commit(&mut |batch| change(batch, round, COUNT)).unwrap();
-        change(&mut model, round, COUNT).unwrap();
+    let place = Place::new();
+    let (engine, mut earlier) = (place.open(false).unwrap(), Vec::new());
+    for round in 0..40 {
+        earlier.extend((round % 4 == 0).then(|| (engine.version(), round)));
+        commit(&engine, round).unwrap();
+        // These meet the compaction between its steps.
+        assert!(has_rounds(&*engine.version(), round + 1), "round {round}");
     }
     let failure = StorageError::Damaged("a read has failed".to_owned());
-    assert_eq!(engine.commit(&mut |batch| change(batch, 4, COUNT).and(Err(failure.clone()))), Err(failure));
-    for (version, model) in earlier.drain(..) {
-        assert!(contents(&*version, COUNT) == contents(&model, COUNT));
-    }
-    assert!(matches!(file.open(true), Err(StorageError::InUse(_))));
-
-    // The copy of an open file is what a killed process leaves.
-    let killed = TempFile::new();
-    fs::copy(&file.0, &killed.0).unwrap();
+    assert_eq!(engine.commit(&mut |batch| change(batch, 40).and(Err(failure.clone()))), Err(failure));
+    assert!(earlier.drain(..).all(|(version, rounds)| has_rounds(&*version, rounds)));
+    assert!(engine.tree.progress().steps > 10 && scrub(&engine).is_ok());
+    assert!(matches!(place.open(true), Err(StorageError::InUse(_))));
     drop(engine);
-    for (file, is_read_only) in [(&killed, true), (&killed, false), (&file, false)] {
-        let before = fs::read(&file.0).unwrap();
-        assert!(contents(&*file.open(is_read_only).unwrap().version(), COUNT) == contents(&model, COUNT));
-        assert!(!is_read_only || fs::read(&file.0).unwrap() == before);
+
+    let before = place.files();
+    assert!(has_rounds(&*place.open(true).unwrap().version(), 40) && place.files() == before);
+    assert!(has_rounds(&*place.open(false).unwrap().version(), 40));
+}
+
+#[test]
+fn deleted_pairs_give_their_room_back() {
+    let place = Place::new();
+    let engine = place.open(false).unwrap();
+    for (len, value) in [(5000, Some(Bytes::from(vec![1; 1000]))), (0, None)] {
+        let mut write = |batch: &mut dyn Batch| {
+            batch.retain(&[TableSize { id: 1, len, bytes: len * 1008 }]);
+            batch.write(1, &mut (0..5000_u64).map(|key| (key.to_be_bytes().to_vec(), value.clone())))
+        };
+        engine.commit(&mut write).unwrap();
+        engine.tree.await_steps(u64::MAX);
+        assert!((len * 1000..len * 1150 + 1000).contains(&(place.size() as u64)), "{} bytes", place.size());
     }
 }
 
 #[test]
-fn a_flipped_bit_in_any_page_gives_an_error_or_changes_nothing() {
-    const COUNT: u16 = 20;
-    let file = TempFile::new();
-    let engine = file.open(false).unwrap();
-    engine.commit(&mut |batch| change(batch, 1, COUNT).and(change(batch, 2, COUNT))).unwrap();
-    let expected = contents(&*engine.version(), COUNT).unwrap();
-    drop(engine);
-    let (bytes, raw) = (fs::read(&file.0).unwrap(), File::options().write(true).open(&file.0).unwrap());
-    let used = (0..).step_by(4096).zip(bytes.chunks(4096)).filter(|(_, page)| page.iter().any(|byte| *byte > 0));
-    let mut errors = 0;
-    for at in used.map(|(start, _)| start + 9).take(100) {
-        raw.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
-        match file.open(true).and_then(|engine| contents(&*engine.version(), COUNT)) {
-            Ok(found) => assert!(found == expected, "byte {at}"),
-            Err(StorageError::Damaged(_)) => errors += 1,
-            Err(other) => panic!("byte {at}: {other}"),
-        }
-        raw.write_all_at(&[bytes[at]], at as u64).unwrap();
+fn a_process_that_is_killed_keeps_each_commit_that_has_returned() {
+    const CHILD: &str = "HOVERCRAFT_TEST_KILLED_TABLES";
+    if let Some((first, path)) = std::env::var(CHILD).ok().as_ref().and_then(|it| it.split_once(' ')) {
+        let engine = Lsm::open(Path::new(path), &Arc::default(), false, SMALL_FILES).unwrap();
+        return (first.parse().unwrap()..)
+            .for_each(|round| println!("committed {:?}", commit(&engine, round).unwrap()));
     }
-    assert!(errors > 20, "{errors}");
+    let (place, mut rounds) = (Place::new(), 0);
+    for kill in 0..20 {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["a_process_that_is_killed", "--nocapture"]).env(CHILD, format!("{rounds} {}", place.0.display()));
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut commits = lines.filter(|line| line.as_ref().unwrap().contains("committed"));
+        rounds += commits.by_ref().take(1 + kill % 4).count() as u64;
+        thread::park_timeout(Duration::from_micros(entropy::draw() % 5000));
+        child.kill().and_then(|()| child.wait()).unwrap();
+        rounds += commits.count() as u64;
+
+        let engine = place.open(false).unwrap();
+        rounds += u64::from(!has_rounds(&*engine.version(), rounds));
+        assert!(has_rounds(&*engine.version(), rounds) && scrub(&engine).is_ok(), "kill {kill}");
+    }
+}
+
+#[test]
+fn a_failed_write_or_sync_loses_no_commit_and_a_full_disk_only_delays_one() {
+    for (error, passing) in [libc::ENOSPC, libc::EIO].into_iter().flat_map(|it| (0..24).map(move |n| (it, n))) {
+        let place = Place::new();
+        let (mut engine, mut rounds) = (place.open(false).unwrap(), 0);
+        // Some faults meet the first commit, up to its manifest, and the others the compaction too.
+        let writes = (0..KEYS).filter(|number| mix(0, *number).is_multiple_of(3)).count() as u32 * 2;
+        let passing = if passing < 14 { writes + passing } else { writes * passing / 2 + passing };
+        FAULTS.lock().unwrap().insert(place.0.clone(), (passing, error));
+        while FAULTS.lock().unwrap().contains_key(&place.0) || rounds < 2 {
+            match commit(&engine, rounds) {
+                Ok(()) => rounds += 1,
+                Err(StorageError::Full(_)) => assert_eq!(error, libc::ENOSPC),
+                // The node stops, and its next start finds this commit or not.
+                Err(_) => {
+                    drop(engine);
+                    engine = place.open(false).unwrap();
+                    rounds += u64::from(!has_rounds(&*engine.version(), rounds));
+                }
+            }
+        }
+        assert!(has_rounds(&*engine.version(), rounds), "error {error} after {passing} writes");
+        drop(engine);
+        assert!(has_rounds(&*place.open(false).unwrap().version(), rounds), "error {error} after {passing} writes");
+    }
+}
+
+/// Returns a closed tree with two runs, whose values are all `byte`.
+fn filled(byte: u8) -> Place {
+    let place = Place::new();
+    let engine = place.open(false).unwrap();
+    for step in [1, 3] {
+        let pair = |number| (key(number), Some(vec![byte + step as u8; 200].into()));
+        let pairs = BTreeMap::from_iter((0..KEYS / 2).step_by(step).map(pair));
+        engine.commit(&mut |batch| batch.write(1, &mut pairs.clone().into_iter())).unwrap();
+    }
+    place
+}
+
+/// Writes each of the `damages` of a file over it in turn, and returns how many gave a read an error.
+fn count_errors(place: &Place, damages: impl Fn(&Path, &[u8]) -> Vec<(usize, Vec<u8>)>) -> usize {
+    let (expected, mut errors) = (contents(&*place.open(true).unwrap().version(), 0).unwrap(), 0);
+    for (path, bytes) in place.files() {
+        let file = fs::File::options().write(true).open(&path).unwrap();
+        for (at, damage) in damages(&path, &bytes).into_iter().filter(|(at, it)| !bytes[*at..].starts_with(it)) {
+            file.write_all_at(&damage, at as u64).unwrap();
+            let engine = place.open(true);
+            match engine.as_ref().map_err(Clone::clone).and_then(|engine| contents(&*engine.version(), 0)) {
+                Ok(found) => assert!(found == expected, "byte {at} of {path:?}"),
+                Err(StorageError::Damaged(_)) => errors += 1,
+                Err(other) => panic!("byte {at} of {path:?}: {other}"),
+            }
+            assert!(matches!(engine.and_then(|engine| scrub(&engine)), Err(StorageError::Damaged(_))));
+            file.write_all_at(&bytes, 0).unwrap();
+        }
+    }
+    errors
+}
+
+#[test]
+fn a_flipped_bit_gives_an_error_or_changes_no_answer_and_the_scrub_finds_it() {
+    let errors = count_errors(&filled(1), |_, bytes| {
+        // Index, filter and metadata are at the end.
+        let places = (0..bytes.len()).filter(|at| at % if at + 1500 > bytes.len() { 13 } else { 1009 } == 0);
+        places.map(|at| (at, vec![bytes[at] ^ 1 << (at % 8)])).collect()
+    });
+    assert!(errors > 100, "{errors}");
+}
+
+#[test]
+fn a_lost_write_gives_an_error_also_if_the_disk_shows_intact_blocks_of_another_file() {
+    let (place, other) = (filled(1), filled(10));
+    let errors = count_errors(&place, |path, bytes| {
+        let mut stale = fs::read(other.0.join(path.file_name().unwrap())).unwrap();
+        // At worst both files have the same padding.
+        stale.splice(..0, vec![0; bytes.len().saturating_sub(stale.len())]);
+        let (stale, len) = (&stale[stale.len() - bytes.len()..], bytes.len());
+        let stretches = (0..len).step_by(4096).flat_map(|at| [4096, 16_384, len].map(|long| at..len.min(at + long)));
+        stretches.flat_map(|of| [(of.start, vec![0; of.len()]), (of.start, stale[of].to_vec())]).collect()
+    });
+    assert!(errors > 50, "{errors}");
 }

@@ -807,7 +807,7 @@ impl ClusterConfig {
             aggregator: self.aggregator(),
             unicast: self.fan_out == FanOut::Unicast,
             timing: self.timing.timing(),
-            limits: self.limits.limits(self.packet_max() - self.seal_len()),
+            limits: self.limits.limits(self.packet_max() - self.seal_len(), self.durability() != Durability::Memory),
             replier_choice: self.replier_choice,
             ..NodeConfig::new(me, membership)
         }

@@ -10,6 +10,8 @@ use hovercraft_core::requests::unordered::UnorderedLimits;
 use hovercraft_core::session::{REPLY_COST, SessionLimits};
 use hovercraft_multicast::gateway::GatewayConfig;
 use hovercraft_multicast::router::{Choice, RouterConfig};
+use hovercraft_platform::machine;
+use hovercraft_storage::SEGMENT_BYTES;
 use r2p2::Address;
 use r2p2_udp::{DATAGRAM_MAX, SocketOptions};
 
@@ -19,6 +21,14 @@ use crate::network::host;
 
 /// One hour in milliseconds, the upper bound of most times.
 pub(super) const HOUR_MS: u64 = 3_600_000;
+
+/// Lowest and default value of `limits.memory_bytes`.
+const MEMORY_MIN: usize = 128 << 20;
+const MEMORY_DEFAULT: usize = 512 << 20;
+/// Memory that does not depend on that key: program, threads, sockets, transfers and compaction.
+const MEMORY_FIXED: usize = 56 << 20;
+/// Memory of one client session without its replies, roughly.
+const SESSION_BYTES: usize = 256;
 
 section! {
     /// Sizes of messages, queues and buffers.
@@ -40,14 +50,18 @@ section! {
         /// Maximum number of log entries that a node keeps in memory for nodes that are behind.
         pub log_entries_max: usize = Retention::default().entries_max,
             range Limits::default().window_entries_max..=1 << 30;
-        /// Maximum size of the log that a node keeps in memory, in bytes. A leader keeps up to four
-        /// times as much while another node receives a snapshot.
+        /// Maximum size of the log that a node keeps in memory, in bytes. A node without a disk keeps up
+        /// to four times as much while another node receives a snapshot. See also `memory_bytes`.
         pub log_bytes_max: usize = Retention::default().bytes_max, range Limits::default().window_bytes_max..=1 << 40;
         /// Growth of the log after which a durable node takes a snapshot, in bytes. An entry counts
         /// as its request and 80 bytes. The log takes about twice this size on disk, plus up to three
         /// segments of 64 MiB. A service with tables takes a checkpoint after 1/32 of it, and keeps
-        /// a quarter of it for nodes that are behind.
+        /// a quarter of it for nodes that are behind, but at least one segment.
         pub snapshot_bytes: usize = SnapshotLimits::default().after_bytes, range 1 << 10..=1 << 40, common true;
+        /// Memory of a durable node in bytes, apart from the service's own fields. It sizes the cache
+        /// of the tables, and caps their changes, the log and the queues in memory. Default: 512 MiB, or
+        /// the limit of the container if that is lower.
+        pub memory_bytes: Option<usize> = None, range MEMORY_MIN..=1 << 44, see "tables.md#memory";
         /// Maximum number of client sessions. Opening another one ends the least recently used.
         pub sessions_max: usize = SessionLimits::default().sessions_max, range 1..=1 << 24;
         /// Maximum size of the replies that are kept to answer retransmissions, in bytes. At least
@@ -61,9 +75,9 @@ section! {
 
 impl LimitsSection {
     /// Returns the limits of a node core. Limits without a key keep the defaults of the core.
-    pub(super) fn limits(&self, packet_max: usize) -> Limits {
+    pub(super) fn limits(&self, packet_max: usize, is_durable: bool) -> Limits {
         let default = Limits::default();
-        Limits {
+        let limits = Limits {
             request_max: self.request_max,
             reply_max: self.reply_max,
             replier_queue_max: self.replier_queue_max,
@@ -79,10 +93,40 @@ impl LimitsSection {
                 // Each entry counts with its own length, so the bytes also limit the entries.
                 after_entries: u64::MAX,
                 hold_bytes_max: self.log_bytes_max.saturating_mul(4),
+                journal_kept_min: SEGMENT_BYTES as usize,
                 ..default.snapshots
             },
             ..default
-        }
+        };
+        if is_durable { limits.within_memory(self.memory()) } else { limits }
+    }
+
+    /// The memory of a durable node in bytes: the key, or its default on this machine.
+    fn memory(&self) -> usize {
+        let granted = || machine::memory().map_or(MEMORY_DEFAULT, |bytes| bytes.min(MEMORY_DEFAULT as u64) as usize);
+        self.memory_bytes.unwrap_or_else(granted).max(MEMORY_MIN)
+    }
+
+    /// Size of the cache of the tables in bytes.
+    pub(crate) fn cache_bytes(&self) -> u64 {
+        self.memory() as u64 / 8
+    }
+
+    /// The warning for a durable node whose memory is too small for the settings of its cluster.
+    pub(crate) fn memory_warning(&self) -> Option<String> {
+        let Limits { retention, unordered, held, reassembly_bytes_max, snapshots, .. } = self.limits(0, true);
+        let queues = retention.bytes_max + unordered.bytes_max + held.bytes_max + 2 * reassembly_bytes_max;
+        let local = MEMORY_FIXED + queues + self.cache_bytes() as usize + 4 * snapshots.checkpoint_bytes_max;
+        let [memory, needed] = [self.memory(), local + self.reply_cache_bytes_max + self.sessions_max * SESSION_BYTES];
+        (needed > memory).then(|| {
+            format!(
+                "this node has {} MiB of memory, and needs {} MiB if clients use all sessions and the whole cache of \
+                 replies. Raise `limits.memory_bytes`, or lower `limits.reply_cache_bytes_max`, `limits.sessions_max` or \
+                 `limits.request_max` for the whole cluster",
+                memory >> 20,
+                needed.div_ceil(1 << 20),
+            )
+        })
     }
 }
 

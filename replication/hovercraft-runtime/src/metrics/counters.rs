@@ -111,17 +111,17 @@ r2p2::counters! {
     /// Counters of the file of a durable node's tables.
     pub(crate) struct TableCounters;
 
-    /// Reads from the file of the tables, because the engine's cache lacked a page.
+    /// Lookups in the files of the tables, because the changes in memory lacked the key.
     reads,
-    /// Reads from the file of the tables that took 40 µs or more.
+    /// Lookups in the files of the tables that took 40 µs or more.
     slow_reads,
     /// Keys of tables that other threads were asked to read ahead.
     prefetches,
     /// Keys of tables not read ahead, because 1024 others were waiting.
     prefetches_dropped,
-    /// Bytes written to the file of the tables.
+    /// Bytes written to the files of the tables, by checkpoints and by compaction.
     bytes_written,
-    /// Writes to the file of the tables that waited for room on the disk.
+    /// Writes to the files of the tables that were put off, because the disk had no room.
     waits_for_room,
 }
 
@@ -178,6 +178,8 @@ r2p2::counters! {
     log_confirmed_index,
     /// 1 while this replica differs from a majority, or replicas differ and no majority agrees.
     diverged,
+    /// Room that the disk lacks, so that the node cannot catch up, take entries, or serve a backup.
+    missing_room_bytes,
     /// 1 while this node refuses a jump of the time of day.
     clock_refused,
     /// Version of the service in the node's program.

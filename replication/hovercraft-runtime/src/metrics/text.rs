@@ -25,6 +25,7 @@ pub(super) fn of_node(report: &StatusReport) -> String {
         log_commit_index: report.commit,
         log_applied_index: report.applied,
         log_confirmed_index: report.confirmed,
+        missing_room_bytes: report.missing_room.as_ref().map_or(0, |missing| missing.bytes),
         diverged: report.diverged_at.or(report.disputed_at).is_some().into(),
         clock_refused: report.refuses_clock().into(),
         program_version: report.program_version.into(),

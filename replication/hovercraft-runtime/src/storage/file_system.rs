@@ -10,8 +10,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
-use hovercraft_core::storage::{StorageError, io_error};
-use hovercraft_platform::file::drop_cache;
+use hovercraft_core::storage::{Room, StorageError, io_error};
+use hovercraft_platform::file::{disk_space, drop_cache};
 use hovercraft_storage::file_system::{Access, Background, Database, File, FileSystem, Kind, PAGE, Window};
 use r2p2_udp::Clock;
 
@@ -47,7 +47,12 @@ impl FileSystem for OsFileSystem {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path)
+        if fs::symlink_metadata(path)?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+    }
+
+    fn room(&self, path: &Path) -> Option<Room> {
+        // Some user-space file systems report no size.
+        disk_space(path).ok().map(|(available, size)| Room { available, size }).filter(|room| room.size > 0)
     }
 
     fn create_directory(&self, path: &Path) -> Result<(), StorageError> {

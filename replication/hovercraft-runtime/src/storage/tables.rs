@@ -2,15 +2,15 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hovercraft_core::storage::StorageError;
-use hovercraft_core::table::Store;
+use hovercraft_core::table::{EngineFiles, Store};
 use hovercraft_storage::tables::TableFiles;
 use r2p2_udp::Clock;
 
-use super::{engines, files};
+use super::{Engines, engines, files};
 use crate::metrics::TableCounters;
 
 /// Duration of a read from which on it has probably waited for the disk.
@@ -26,31 +26,36 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// Opens the tables in `directory`, for the journal with the boot id `owner`.
-    pub(crate) fn open(directory: &Path, owner: u64) -> Result<Self, StorageError> {
-        Self::with_access(directory, owner, false)
+    /// Opens the tables in `directory`, for the journal with the boot id `owner`. They may cache so many bytes.
+    pub(crate) fn open(directory: &Path, owner: u64, cache_bytes: u64) -> Result<Self, StorageError> {
+        Self::with_access(directory, owner, Activity::new(cache_bytes), false)
     }
 
     /// Opens the tables for reading, and changes no file. Fails with [`StorageError::InUse`] while
     /// their node runs.
     pub(crate) fn inspect(directory: &Path, owner: u64) -> Result<Self, StorageError> {
-        Self::with_access(directory, owner, true)
+        Self::with_access(directory, owner, Activity::default(), true)
     }
 
-    fn with_access(directory: &Path, owner: u64, is_read_only: bool) -> Result<Self, StorageError> {
-        let activity = Arc::new(Activity::default());
-        let (engines, own) = (engines()?, Arc::clone(&activity));
-        let files = TableFiles::new(&files(), directory, move |path| engines.open_tables(path, &own, is_read_only));
-        Ok(Self { store: Store::open(files.with_read_only(is_read_only), owner)?, activity })
+    fn with_access(directory: &Path, owner: u64, activity: Activity, is_read_only: bool) -> Result<Self, StorageError> {
+        let activity = Arc::new(activity);
+        Ok(Self { store: Store::open(Self::files(engines()?, directory, &activity, is_read_only), owner)?, activity })
+    }
+
+    /// Returns the files of the tables in `directory`.
+    pub(crate) fn files(
+        engines: &'static dyn Engines,
+        directory: &Path,
+        activity: &Arc<Activity>,
+        is_read_only: bool,
+    ) -> Box<dyn EngineFiles> {
+        let activity = Arc::clone(activity);
+        let open = move |path: &Path| engines.open_tables(path, &activity, is_read_only);
+        TableFiles::new(&files(), directory, open).with_read_only(is_read_only)
     }
 
     pub(crate) fn store(&self) -> &Arc<Store> {
         &self.store
-    }
-
-    /// Makes a write fail that waits for room on the disk, because the node stops.
-    pub(crate) fn interrupt(&self) {
-        self.activity.is_interrupted.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn counters(&self) -> TableCounters {
@@ -72,7 +77,7 @@ pub struct Activity {
     clock: Clock,
     /// Time in nanoseconds until which the tables count as cold.
     cold_until: AtomicU64,
-    is_interrupted: AtomicBool,
+    cache_bytes: u64,
     reads: AtomicU64,
     slow_reads: AtomicU64,
     prefetches: AtomicU64,
@@ -82,14 +87,21 @@ pub struct Activity {
 }
 
 impl Default for Activity {
+    /// The state of a store with a small cache, which suffices for a command.
     fn default() -> Self {
+        Self::new(8 << 20)
+    }
+}
+
+impl Activity {
+    fn new(cache_bytes: u64) -> Self {
         let [cold_until, reads, slow_reads, prefetches, prefetches_dropped, bytes_written, waits_for_room] =
             Default::default();
-        let (clock, is_interrupted) = (Clock::new(), AtomicBool::new(false));
+        let clock = Clock::new();
         Self {
             clock,
             cold_until,
-            is_interrupted,
+            cache_bytes,
             reads,
             slow_reads,
             prefetches,
@@ -98,9 +110,7 @@ impl Default for Activity {
             waits_for_room,
         }
     }
-}
 
-impl Activity {
     /// Calls `read`, and counts it as a read of the disk.
     pub fn time_read<T>(&self, read: impl FnOnce() -> T) -> T {
         let (began, result, now) = (self.clock.now(), read(), self.clock.now());
@@ -117,9 +127,9 @@ impl Activity {
         self.clock.now().as_nanos() < self.cold_until.load(Ordering::Relaxed)
     }
 
-    /// Whether the node stops, so that no write may wait for room.
-    pub fn is_interrupted(&self) -> bool {
-        self.is_interrupted.load(Ordering::Relaxed)
+    /// Maximum size of the engine's cache in bytes.
+    pub fn cache_bytes(&self) -> u64 {
+        self.cache_bytes
     }
 
     /// Counts a key to read ahead, which was queued or dropped.
@@ -128,11 +138,11 @@ impl Activity {
     }
 
     /// Counts bytes that were written to a file.
-    pub fn count_written(&self, bytes: usize) {
-        self.bytes_written.fetch_add(bytes as u64, Ordering::Relaxed);
+    pub fn count_written(&self, bytes: u64) {
+        self.bytes_written.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Counts a write that waits for room on the disk.
+    /// Counts a write that must wait, because the disk has no room for it.
     pub fn count_full_disk(&self) {
         self.waits_for_room.fetch_add(1, Ordering::Relaxed);
     }

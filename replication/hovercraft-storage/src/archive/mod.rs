@@ -27,6 +27,7 @@ use self::writer::{GradualWriter, SYNC_EVERY};
 use crate::Safety;
 use crate::directory::{create_directory, is_of_volume, names_in, parent};
 use crate::file_system::{Access, File, Files, Kind};
+use crate::room::check_growth;
 
 const TAKING: &str = "taking.part";
 const RECEIVING: &str = "receiving.part";
@@ -163,7 +164,7 @@ impl FileArchive {
         state: Box<dyn SnapshotView>,
     ) -> Result<SnapshotInfo, StorageError> {
         let path = self.path.join(TAKING);
-        let mut to = GradualWriter::new(self.create(TAKING)?);
+        let mut to = GradualWriter::new(self.create(TAKING)?, &self.files, &self.path);
         to.put(&header(index, term))?;
         let info = cut(index, term, meta, state, &mut |chunk| {
             to.put(&chunk.bytes)?;
@@ -171,7 +172,8 @@ impl FileArchive {
         })?;
         to.put(&trailer(&info))?;
         to.flush()?;
-        self.keep(&path, &*to.file, info)?;
+        let file = to.file;
+        self.keep(&path, &*file, info)?;
         Ok(info)
     }
 
@@ -376,7 +378,8 @@ impl Archive for FileArchive {
         let Some(receiving) = &mut self.receiving else { return Ok(Received::Refused(Refusal::NothingBegun)) };
         let received = receiving.reception.judge(chunk);
         if received == Received::New {
-            if let Err(error) = Self::receive_into(receiving, chunk) {
+            let has_room = check_growth(&self.files, &self.path, chunk.number * SLOT_LEN);
+            if let Err(error) = has_room.and_then(|()| Self::receive_into(receiving, chunk)) {
                 _ = self.abandon();
                 return Err(error);
             }

@@ -1,10 +1,13 @@
 //! Writing of long files without delaying other writes to the same disk.
 
+use std::path::Path;
+
 use bytes::BufMut;
 use hovercraft_core::storage::{StorageError, io_error};
 
 use super::format::SLOT_LEN;
-use crate::file_system::File;
+use crate::file_system::{File, Files};
+use crate::room::check_growth;
 
 /// Number of bytes after which a snapshot file is synced while it is written, whatever the
 /// durability policy.
@@ -16,7 +19,9 @@ pub(super) const SYNC_EVERY: usize = 256 << 10;
 const BUFFER_LEN: usize = 64 << 10;
 
 /// Writes to a file in large pieces and syncs it every [`SYNC_EVERY`] bytes.
-pub(super) struct GradualWriter {
+pub(super) struct GradualWriter<'a> {
+    files: &'a Files,
+    directory: &'a Path,
     pub(super) file: Box<dyn File>,
     buffer: Vec<u8>,
     /// Length of the file.
@@ -24,9 +29,16 @@ pub(super) struct GradualWriter {
     unsynced: usize,
 }
 
-impl GradualWriter {
-    pub(super) fn new(file: Box<dyn File>) -> Self {
-        Self { file, buffer: Vec::with_capacity(BUFFER_LEN + SLOT_LEN as usize), written: 0, unsynced: 0 }
+impl<'a> GradualWriter<'a> {
+    pub(super) fn new(file: Box<dyn File>, files: &'a Files, directory: &'a Path) -> Self {
+        Self {
+            files,
+            directory,
+            file,
+            buffer: Vec::with_capacity(BUFFER_LEN + SLOT_LEN as usize),
+            written: 0,
+            unsynced: 0,
+        }
     }
 
     pub(super) fn put(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
@@ -35,6 +47,7 @@ impl GradualWriter {
     }
 
     pub(super) fn flush(&mut self) -> Result<(), StorageError> {
+        check_growth(self.files, self.directory, self.written)?;
         self.file.write_all_at(&self.buffer, self.written).map_err(|error| io_error(&error))?;
         self.written += self.buffer.len() as u64;
         self.unsynced += self.buffer.len();

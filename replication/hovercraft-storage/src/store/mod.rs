@@ -3,13 +3,16 @@
 //! The store is a journal: it contains all batches in the order in which they were written,
 //! including hard states and compactions. So none of them can be ahead of another. Loading the
 //! store replays the journal, including records that later batches replace. It keeps only their
-//! terms and a sparse index (`index.rs`), with which a [`DiskJournal`] finds them later.
+//! terms and a sparse index (`index.rs`), with which a [`DiskJournal`] finds them later. With a
+//! bookmark, the replay begins behind the last checkpoint.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `segment-0000000001` and following | the journal (`segment.rs`) |
 //! | `registers` | identity of the store and numbers of its segments (`registers.rs`) |
 //! | `spare` | file of a removed segment, reused for the next one of the same process |
+//! | `bookmark` | the result of a replay up to one batch (`bookmark.rs`) |
+//! | `ballast` | room for a start on a full disk (`room.rs`) |
 //!
 //! # Segments
 //! The journal consists of segments, and compacted entries are deleted one segment at a time. Each
@@ -44,7 +47,7 @@ mod tests;
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -52,6 +55,7 @@ use hovercraft_core::id::{GroupId, LogIndex, NodeId};
 use hovercraft_core::start::{Data, Identity};
 use hovercraft_core::storage::{Persist, Storage, StorageError, Stored, Terms, io_error};
 
+use crate::bookmark::{Bookmark, bookmark_path};
 use crate::codec::Payload;
 use crate::config::derive;
 use crate::contents::Contents;
@@ -61,13 +65,13 @@ use crate::directory::{
     segments_in, spare_path,
 };
 use crate::file_system::{Access, File, Files, PAGE};
-use crate::index::IndexWriter;
+use crate::index::{Extent, IndexWriter};
 use crate::record::{self, SAFETY_MARKER, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::registers::{Register, Registers};
 use crate::replay::Replay;
 use crate::segment::{self, Segment};
 use crate::task::Task;
-use crate::{DiskJournal, Safety, StoreConfig};
+use crate::{DiskJournal, Safety, StoreConfig, high_water, room};
 
 /// Number of a store's first segment.
 const FIRST_SEGMENT: u64 = 1;
@@ -98,6 +102,10 @@ pub struct DiskStorage {
     prepared: Option<Task<Box<dyn File>>>,
     /// Job that removes segments.
     removing: Option<Task<()>>,
+    /// Job that writes the bookmark.
+    bookmarking: Option<Task<()>>,
+    /// Offset of the last batch in the current segment, if the next sync must write a bookmark.
+    bookmark_due: Option<u64>,
     /// Number of the next batch in the journal. It differs from the numbers of the node core,
     /// because the store writes batches of its own.
     next: u64,
@@ -139,6 +147,7 @@ struct JournalEnd {
     safe: u64,
     /// Segments whose files are left over.
     unregistered: Vec<u64>,
+    has_bookmark: bool,
 }
 
 /// Creating, opening and loading a store.
@@ -149,6 +158,7 @@ impl DiskStorage {
     /// See [`StorageError`].
     pub fn open(path: &Path, group: GroupId, node: NodeId, config: &StoreConfig) -> Result<Option<Self>, StorageError> {
         Self::open_with(path, group, node, config, |registers| {
+            room::release(config.files(), path, config.segment_bytes())?;
             Registers::open(config.files(), registers, config.safety())
         })
     }
@@ -290,9 +300,10 @@ impl DiskStorage {
         let registered = self.registers.safe()?;
         self.secret = self.registers.number(Register::Secret)?;
         let (safe, mut replay) = (registered.0, Replay::new(registered));
-        for number in first..last {
-            let end = match self.open_segment(number, false)? {
-                Some((header, mut cursor)) => self.read_segment(&header, &mut cursor, u64::MAX, &mut replay)?,
+        let marked = self.follow_bookmark(first..=last, &mut replay);
+        for number in marked.map_or(first, |marked| marked.header.number)..last {
+            let end = match self.open_segment(number, marked, false)? {
+                Some((header, mut cursor)) => self.read_records(&header, &mut cursor, u64::MAX, &mut replay)?,
                 None => {
                     tracing::warn!(segment = number, "a segment of the journal is missing");
                     let header = SegmentHeader { number, first: 0, boot_id: self.identity.boot_id, salt: 0 };
@@ -304,10 +315,12 @@ impl DiskStorage {
             self.index.publish(end, &Terms::default());
         }
         let missing = || StorageError::Damaged(format!("segment {last}, the last one, is missing or cannot be read"));
-        let (header, mut cursor) = self.open_segment(last, true)?.ok_or_else(missing)?;
-        let at = self.read_segment(&header, &mut cursor, 0, &mut replay)?;
+        let (header, mut cursor) = self.open_segment(last, marked, true)?.ok_or_else(missing)?;
+        let at = self.read_records(&header, &mut cursor, 0, &mut replay)?;
         // A segment becomes part of the journal only with its first batch.
         let (mut known_safe, mut written) = (safe.max(header.first + 1), 0);
+        // A mark before the end is one whose later values the disk has lost.
+        high_water::read(cursor.file(), header.salt).filter(|mark| *mark >= at).inspect(|mark| cursor.limit(*mark));
         while let Some(record) = cursor.find(header.salt)? {
             known_safe = known_safe.max(record.safe);
             written = written.max(record.number.wrapping_add(1));
@@ -331,12 +344,41 @@ impl DiskStorage {
         self.number = last;
         self.replace_from(self.log().last() + 1);
         self.index.publish(at, &self.contents.stored().log);
-        Ok(JournalEnd { salt: header.salt, at, is_torn: written > self.next, is_cut, safe, unregistered })
+        let (is_torn, has_bookmark) = (written > self.next, marked.is_some());
+        Ok(JournalEnd { salt: header.salt, at, is_torn, is_cut, safe, unregistered, has_bookmark })
     }
 
-    /// Opens a segment for loading, and reads its header. Returns `None` if the file is missing.
-    fn open_segment(&self, number: u64, is_last: bool) -> Result<Option<(SegmentHeader, Cursor)>, StorageError> {
-        let mut cursor = match Cursor::open(self.files(), &self.path, number, 0..u64::MAX) {
+    /// Takes from the bookmark what it knows of these `segments`. Returns the one in which it lies, up to there.
+    fn follow_bookmark(&mut self, segments: RangeInclusive<u64>, replay: &mut Replay) -> Option<Extent> {
+        let mut bookmark = Bookmark::read(self.files(), &self.path, self.identity.boot_id)?;
+        bookmark.segments.retain(|(extent, _)| extent.header.number >= *segments.start());
+        let begins_in_time = bookmark.segments.first()?.0.header.number == *segments.start();
+        let (marked, highest) = bookmark.segments.pop().filter(|(it, _)| segments.contains(&it.header.number))?;
+        // A power loss without syncs may keep the bookmark, and take the batches before it.
+        let mut cursor =
+            Cursor::open(self.files(), &self.path, marked.header.number, bookmark.last_at..marked.end).ok()?;
+        cursor.take(marked.header.salt, |number| number.wrapping_add(1) == bookmark.next && begins_in_time).ok()??;
+        for (Extent { header, end }, highest) in bookmark.segments {
+            self.index.add_segment(header, end);
+            self.sealed.push_back(SealedSegment { number: header.number, highest });
+        }
+        self.index.set_points(bookmark.points);
+        self.highest = highest;
+        replay.skip_to(bookmark.next, &bookmark.summary);
+        Some(marked)
+    }
+
+    /// Opens a segment for loading, behind its header or its `marked` part, and adds it to the index.
+    /// Returns `None` if the file is missing.
+    fn open_segment(
+        &mut self,
+        number: u64,
+        marked: Option<Extent>,
+        is_last: bool,
+    ) -> Result<Option<(SegmentHeader, Cursor)>, StorageError> {
+        let marked = marked.filter(|marked| marked.header.number == number);
+        let from = marked.map_or(0, |marked| marked.end);
+        let mut cursor = match Cursor::open(self.files(), &self.path, number, from..u64::MAX) {
             Err(StorageError::Damaged(_)) => return Ok(None),
             opened => opened?,
         };
@@ -347,28 +389,22 @@ impl DiskStorage {
             if is_last {
                 // After a failed sync the system may still show batches that it will never
                 // write. Only the disk shows what is safe.
-                cursor.file().bypass_cache(0..cursor.file().size().map_err(|error| io_error(&error))?);
+                cursor.file().bypass_cache(from..cursor.file().size().map_err(|error| io_error(&error))?);
             }
         }
-        let (bytes, boot_id) = (cursor.header()?, self.identity.boot_id);
-        let header = if SegmentHeader::is_intact(&bytes) {
-            SegmentHeader::parse(&bytes, number, boot_id)?
-        } else {
-            SegmentHeader { number, first: 0, boot_id, salt: derive(self.secret, number) }
-        };
+        let header = marked.map_or_else(|| self.read_header(number, &mut cursor), |marked| Ok(marked.header))?;
+        self.index.add_segment(header, cursor.at());
         Ok(Some((header, cursor)))
     }
 
-    /// Adds a segment to the index, and reads it like [`Self::read_records`].
-    fn read_segment(
-        &mut self,
-        header: &SegmentHeader,
-        cursor: &mut Cursor,
-        safe: u64,
-        replay: &mut Replay,
-    ) -> Result<u64, StorageError> {
-        self.index.add_segment(*header, cursor.at());
-        self.read_records(header, cursor, safe, replay)
+    /// Reads the header of a segment, or makes up for a damaged one.
+    fn read_header(&self, number: u64, cursor: &mut Cursor) -> Result<SegmentHeader, StorageError> {
+        let (bytes, boot_id) = (cursor.header()?, self.identity.boot_id);
+        if SegmentHeader::is_intact(&bytes) {
+            SegmentHeader::parse(&bytes, number, boot_id)
+        } else {
+            Ok(SegmentHeader { number, first: 0, boot_id, salt: derive(self.secret, number) })
+        }
     }
 
     /// Replays the records from the cursor on. A missing batch before the number `safe` is lost, and
@@ -416,7 +452,11 @@ impl DiskStorage {
 
     /// Loads the store. After that, it can be written.
     fn read_all(&mut self) -> Result<Stored, StorageError> {
-        let JournalEnd { salt, at, is_torn, is_cut, safe, unregistered } = self.read_journal()?;
+        let JournalEnd { salt, at, is_torn, is_cut, safe, unregistered, has_bookmark } = self.read_journal()?;
+        // It may name batches that are lost, and later ones will have their numbers and their places.
+        if !has_bookmark && self.files().kind(&bookmark_path(&self.path)).is_some() {
+            remove_file(self.files(), &bookmark_path(&self.path))?;
+        }
         (self.safe, self.known_safe) = (self.next, self.next);
         if self.safe > safe {
             // This comes first, because a safety marker at the end is about to be overwritten.
@@ -448,6 +488,7 @@ impl DiskStorage {
         // For the same reason, no power loss may bring a removed file back.
         self.files().sync_directory(&self.path)?;
         self.current = Some(current);
+        room::replenish(self.files(), &self.path);
         Ok(self.contents.stored().clone())
     }
 
@@ -500,6 +541,8 @@ impl DiskStorage {
             sealed: VecDeque::new(),
             prepared: None,
             removing: None,
+            bookmarking: None,
+            bookmark_due: None,
             next: 0,
             safe: 0,
             known_safe: 0,
@@ -627,6 +670,7 @@ impl DiskStorage {
     fn begin_next(&mut self) -> Result<(), StorageError> {
         self.current_mut().make_safe()?;
         self.publish();
+        self.follow_room()?;
         let (header, segment) = self.new_segment(self.number + 1)?;
         verify!(segment.is_safe() && self.current_mut().is_safe(), "the registers include only safe segments");
         // From here on, the segment is part of the journal.
@@ -638,6 +682,29 @@ impl DiskStorage {
         (self.summary_due, self.revised_at) = (Some(SUMMARY_DISTANCE), 0);
         self.number += 1;
         self.highest = 0;
+        Ok(())
+    }
+
+    /// Gives the room that the store has taken in advance to a full disk, and takes it again later.
+    fn follow_room(&self) -> Result<(), StorageError> {
+        room::replenish(self.files(), &self.path);
+        room::release(self.files(), &self.path, self.config.segment_bytes())
+    }
+
+    /// Writes a bookmark in the background, if one is due. All batches must be published.
+    fn write_bookmark(&mut self) -> Result<(), StorageError> {
+        let Some(last_at) = self.bookmark_due.take() else { return Ok(()) };
+        let ((extents, points), summary) = (self.index.to_parts(), self.contents.summary(true));
+        let segments = extents.into_iter().zip(self.sealed.iter().map(|sealed| sealed.highest).chain([self.highest]));
+        let bookmark = Bookmark { next: self.next, last_at, segments: segments.collect(), points, summary };
+        let (files, path, boot_id) = (Arc::clone(self.files()), self.path.clone(), self.identity.boot_id);
+        let earlier = self.bookmarking.take();
+        let write = move || {
+            _ = earlier.map(Task::join);
+            // A failure only makes the next start slower.
+            bookmark.write(&files, &path, boot_id).map_err(|error| io_error(&error))
+        };
+        self.bookmarking = Some(Task::spawn(self.files(), write)?);
         Ok(())
     }
 
@@ -676,7 +743,12 @@ impl DiskStorage {
         if self.prepared.is_none() && self.current_mut().len() >= self.config.segment_bytes() / 2 {
             let (path, spare) = (segment_path(&self.path, self.number + 1), spare_path(&self.path));
             let (len, config) = (segment::file_len(&self.config), self.config.clone());
-            self.prepared = Some(Task::spawn(self.files(), move || segment::prepare(&path, &spare, len, &config))?);
+            let directory = self.path.clone();
+            let prepare = move || {
+                let len = if room::can_spare(config.files(), &directory, len) { len } else { 0 };
+                segment::prepare(&path, &spare, len, &config)
+            };
+            self.prepared = Some(Task::spawn(self.files(), prepare)?);
         }
         Ok(())
     }
@@ -698,6 +770,7 @@ impl DiskStorage {
         self.known_safe = safe;
         self.next += 1;
         self.apply(batch, at);
+        self.bookmark_due = (batch.follows_checkpoint || self.bookmark_due.is_some()).then_some(at);
         self.prepare_next()
     }
 
@@ -736,8 +809,8 @@ impl DiskStorage {
     }
 
     fn write_batch_at_once(&mut self, batch: &Persist) -> Result<bool, StorageError> {
-        // These batches may start a new segment or remove one, which blocks.
-        if batch.compacted.is_some() || batch.starts_afresh || self.is_summary_due() {
+        // These batches create or remove files, which blocks.
+        if batch.compacted.is_some() || batch.starts_afresh || batch.follows_checkpoint || self.is_summary_due() {
             return Ok(false);
         }
         let (payload, marker) = (self.contents.payload(batch), self.mark_after(batch));
@@ -757,7 +830,7 @@ impl DiskStorage {
         self.current_mut().make_safe()?;
         self.safe = self.next;
         self.publish();
-        self.remove_compacted()
+        self.remove_compacted().and_then(|()| self.write_bookmark())
     }
 }
 
@@ -796,7 +869,7 @@ impl Storage for DiskStorage {
     }
 
     fn rest(&mut self) -> Result<(), StorageError> {
-        let registered = self.register_end();
+        let registered = self.follow_room().and_then(|()| self.register_end());
         self.has_failed |= registered.is_err();
         registered
     }
@@ -819,10 +892,11 @@ impl Drop for DiskStorage {
             }
             _ = self.removing.take().map(Task::join);
         }
+        _ = self.bookmarking.take().map(Task::join);
     }
 }
 
-/// Removes the first segments of the journal. The last file is kept for a future segment.
+/// Removes the first segments of the journal. The last file is kept for a future segment, if there is room.
 fn remove(path: &Path, registers: &Registers, numbers: &[u64], config: &StoreConfig) -> Result<(), StorageError> {
     let Some((last, others)) = numbers.split_last() else { return Ok(()) };
     let files = config.files();
@@ -831,7 +905,9 @@ fn remove(path: &Path, registers: &Registers, numbers: &[u64], config: &StoreCon
     others.iter().try_for_each(|number| remove_segment(files, path, *number))?;
     let file = segment_path(path, *last);
     let size = files.open(&file, Access::Read).and_then(|file| file.size());
-    if size.is_ok_and(|size| size / 2 <= segment::file_len(config)) {
+    if size.is_ok_and(|size| size / 2 <= segment::file_len(config))
+        && room::can_spare(files, path, config.segment_bytes())
+    {
         files.rename(&file, &spare_path(path)).map_err(|error| io_error(&error))
     } else {
         remove_segment(files, path, *last)

@@ -58,7 +58,8 @@ fn a_nearly_full_disk() {
     patient.is_healthy();
     let (available, _) = disk_space(&disks.inside(&small)).unwrap();
     fs::write(disks.inside(&small).join("ballast"), vec![0; available as usize - (20 << 20)]).unwrap();
-    patient.suffers_from("DiskNearlyFull", "n3", &[]);
+    patient.suffers_from("DiskNearlyFull", "n3", &["DiskLacksRoom"]);
+    patient.suffers_from("DiskLacksRoom", "n3", &["DiskNearlyFull"]);
 }
 
 #[test]

@@ -10,6 +10,8 @@
 //! If the quorum runs another program, the diverged replica may have the last right state. Its
 //! repair is then *held* until an operator decides, or until a quorum runs its program.
 //!
+//! A node whose tables are *lost* is treated like a diverged one (§7.18).
+//!
 //! If no hash has a quorum, only an operator can decide. A replica then *defers* to its leader: it
 //! counts as diverged if the leader has another hash.
 
@@ -38,6 +40,9 @@ const DISPUTE_PATIENCE: Duration = Duration::from_secs(2);
 /// others busy with snapshots.
 const REPAIR_PAUSE: Duration = Duration::from_secs(10);
 
+/// Time between two reports that no member has tables for this node.
+const LOST_REPORT_PAUSE: Duration = Duration::from_secs(60);
+
 /// The comparison of this replica with the others.
 #[derive(Debug)]
 pub(crate) struct Divergence {
@@ -55,6 +60,8 @@ pub(crate) struct Divergence {
     confirmed: LogIndex,
     /// The index at which a quorum had another hash, until the state is replaced.
     diverged_at: Option<LogIndex>,
+    /// If there is no state at all, the time from which on a search in vain is reported.
+    lost: Option<Instant>,
     /// Whether the diverged state stays, because the quorum that differs runs another program.
     is_repair_held: bool,
     /// Whether a quorum has confirmed a hash since this process started.
@@ -82,6 +89,16 @@ impl Divergence {
     /// The index at which a quorum had another hash than this replica, until its state is replaced.
     pub(crate) fn diverged_at(&self) -> Option<LogIndex> {
         self.diverged_at
+    }
+
+    /// Like [`Self::diverged_at`], if the state is not wrong but lost.
+    pub(crate) fn lost_at(&self) -> Option<LogIndex> {
+        self.lost.and(self.diverged_at)
+    }
+
+    /// Like [`Self::diverged_at`], unless the state is lost.
+    pub(crate) fn differs_at(&self) -> Option<LogIndex> {
+        self.diverged_at.filter(|_| self.lost.is_none())
     }
 
     /// Whether no snapshot may replace the diverged state.
@@ -130,6 +147,7 @@ impl Divergence {
             round: (Instant::ZERO, 0),
             confirmed: 0,
             diverged_at: None,
+            lost: None,
             is_repair_held: false,
             is_compared: false,
             dispute: None,
@@ -367,6 +385,30 @@ impl Divergence {
         }
     }
 
+    /// Notes that the node starts without the tables of its checkpoint at `index`.
+    pub(super) fn note_lost(&mut self, index: LogIndex, out: &mut Outbox) {
+        tracing::warn!(
+            node = %self.config.me.node(), index,
+            "the file of tables of this node cannot be read or is missing. The node votes and serves its log, but executes \
+             nothing until it has fetched the tables of another member. Unless you have deleted or replaced a file, check its disk"
+        );
+        out.counters_mut().snapshots_damaged += 1;
+        (self.diverged_at, self.trusted_from, self.lost) = (Some(index), index, Some(Instant::ZERO));
+        out.withhold_work(true);
+    }
+
+    /// Tells the operator now and then that the search for tables `is_in_vain`.
+    pub(super) fn report_lost(&mut self, now: Instant, is_in_vain: bool) {
+        if let Some(due) = self.lost.as_mut().filter(|due| is_in_vain && now >= **due) {
+            *due = now + LOST_REPORT_PAUSE;
+            tracing::error!(
+                node = %self.config.me.node(), index = self.trusted_from,
+                "no member offers intact tables that reach this entry, and this node keeps its damaged files. Start the \
+                 members that do not run, and wait for one that catches up. If there is none, a backup is needed"
+            );
+        }
+    }
+
     /// Stops all use of the state, which is wrong at `index`.
     fn quarantine(&mut self, index: LogIndex, untouched: LogIndex, out: &mut Outbox) {
         verify!(untouched >= index, "a snapshot from before the difference repairs nothing");
@@ -395,7 +437,7 @@ impl Divergence {
         self.is_repair_held = false;
         if self.diverged_at.take().is_some() {
             tracing::warn!(node = %me.node(), index, "this replica continues from the state of another member");
-            out.counters_mut().states_repaired += 1;
+            out.counters_mut().states_repaired += u64::from(self.lost.take().is_none());
             out.withhold_work(false);
         }
     }

@@ -170,6 +170,16 @@ impl Execution {
         self.installing.map(|_| self.installs.clone())
     }
 
+    /// The index behind which this node may have yet to execute entries.
+    pub(super) fn needs_after(&self) -> LogIndex {
+        self.applied.max(self.installing.or(self.tables_lost_at()).unwrap_or(0))
+    }
+
+    /// Index of the checkpoint whose tables are lost, until a snapshot has replaced them.
+    pub(super) fn tables_lost_at(&self) -> Option<LogIndex> {
+        self.divergence.lost_at()
+    }
+
     /// The entry on which the service has panicked here.
     pub(super) fn halted(&self) -> Option<LogIndex> {
         self.halt.map(|halt| halt.index)
@@ -269,7 +279,7 @@ impl Execution {
     pub(super) fn queues(&self) -> [Queue; 2] {
         let window = self.config.limits.window_entries_max;
         // A snapshot that waits for the applier is no entry, however many it covers.
-        let entries = self.dispatched - self.applied.max(self.installing.unwrap_or(0));
+        let entries = self.dispatched - self.needs_after();
         [
             Queue::new("entries with the applier", entries as usize, window),
             Queue::new("replies owed", self.owed.len(), window),
@@ -501,6 +511,17 @@ impl Execution {
     ) -> impl Iterator<Item = SnapshotInfo> + use<I> {
         let trusted_from = self.divergence.trusted_from();
         kept.filter(move |info| info.index >= trusted_from)
+    }
+
+    /// Executes nothing until a snapshot has come, because the tables of the checkpoint at `index` are lost.
+    pub(super) fn lose_tables(&mut self, index: LogIndex, out: &mut Outbox) {
+        self.dispatched = index;
+        self.divergence.note_lost(index, out);
+    }
+
+    /// Tells the operator now and then that the search for tables `is_in_vain`.
+    pub(super) fn report_lost_tables(&mut self, now: Instant, is_in_vain: bool) {
+        self.divergence.report_lost(now, is_in_vain);
     }
 
     /// Begins to compare the replay of `log` with the `stored` hashes.

@@ -4,11 +4,12 @@
 use super::elections::hand_over;
 use super::replication;
 use crate::applier::digests::StateDigest;
+use crate::message::Message;
 use crate::node::context::context;
 use crate::node::follower::Follower;
 use crate::node::parts::Parts;
 use crate::node::snapshots::Meta;
-use crate::snapshot::{ArchiveEvent, Sealed, SnapshotInfo};
+use crate::snapshot::{ArchiveEvent, ArchiveWork, Sealed, SnapshotInfo};
 use crate::storage::StorageError;
 
 /// Handles a report of the archive, or of the applier about a snapshot.
@@ -16,7 +17,7 @@ pub(crate) fn handle(parts: &mut Parts, event: ArchiveEvent) {
     let (now, execution, cx) = (parts.now, &parts.execution, context!(parts));
     match event {
         ArchiveEvent::Taken(info) => parts.snapshots.handle_taken(now, info, execution, cx.out),
-        ArchiveEvent::Taking(written) => parts.snapshots.handle_progress(written),
+        ArchiveEvent::Taking(written) => parts.snapshots.handle_progress(written, cx.out),
         ArchiveEvent::Saved { info, growth } => parts.snapshots.handle_saved(now, info, growth, execution, cx.out),
         ArchiveEvent::NotSaved(error) => parts.snapshots.handle_not_saved(now, error.as_ref(), cx.out),
         ArchiveEvent::NotTaken(index) => parts.snapshots.handle_not_taken(now, index, cx.out),
@@ -31,6 +32,7 @@ pub(crate) fn handle(parts: &mut Parts, event: ArchiveEvent) {
             parts.scrubber.handle_step(now, false, cx.out);
             result.unwrap_or_else(|error| parts.snapshots.handle_damaged(id, &error, cx.out));
         }
+        ArchiveEvent::TablesScrubbed(last) => parts.scrubber.handle_tables_step(now, last, cx.out),
         ArchiveEvent::JournalScrubbed(result) => {
             parts.scrubber.handle_step(now, result != Ok(false), cx.out);
             result.map(drop).unwrap_or_else(|error| replace_journal(parts, &error));
@@ -45,7 +47,7 @@ pub(crate) fn handle(parts: &mut Parts, event: ArchiveEvent) {
             parts.bodies.answer_deferred(context!(parts));
         }
         ArchiveEvent::Received { number, received } => parts.transfer.handle_written(number, received, execution, cx),
-        ArchiveEvent::NotReceived(info) => parts.transfer.handle_no_room(now, info, cx.out),
+        ArchiveEvent::NotReceived(info) => parts.transfer.handle_no_room(now, info, parts.snapshots.budget(), cx.out),
         ArchiveEvent::Sealed { sealed: Sealed::Whole(info), meta } => {
             take_snapshot(parts, info, |parts| {
                 Meta::of(&info, meta.as_deref()).map(|meta| continue_from(parts, info, &meta))
@@ -67,7 +69,7 @@ pub(super) fn take_snapshot(
     info: SnapshotInfo,
     use_it: impl FnOnce(&mut Parts) -> Result<(), StorageError>,
 ) {
-    parts.transfer.finish(&mut parts.out);
+    parts.transfer.finish(parts.now, &mut parts.out);
     parts.snapshots.keep(parts.now, info);
     use_it(parts).unwrap_or_else(|error| parts.out.stop(error.into()));
     parts.snapshots.remove_unused(parts.now, &parts.execution, &mut parts.out);
@@ -137,11 +139,27 @@ pub(super) fn judge_state(parts: &mut Parts) {
     }
 }
 
-/// Hands over leadership and fetches a fresh state, because this replica's has diverged.
+/// Hands over leadership and fetches a fresh state, because this replica's has diverged or is lost.
 pub(super) fn repair_state(parts: &mut Parts) {
-    hand_over(parts, parts.leader.as_ref().and_then(|leader| leader.abdicate(parts.now, parts.raft())));
+    let (now, is_lost) = (parts.now, parts.execution.tables_lost_at().is_some());
+    hand_over(parts, parts.leader.as_ref().and_then(|leader| leader.abdicate(now, is_lost, parts.raft())));
     if let Some(min) = parts.execution.repair_state(parts.snapshots.kept(), context!(parts)) {
         let followers = if parts.execution.divergence().defers() { &[] } else { parts.peers.sources() };
-        parts.transfer.fetch(parts.now, min, followers, parts.replica.raft());
+        parts.transfer.fetch(now, min, followers, is_lost, parts.replica.raft());
+    }
+    parts.execution.report_lost_tables(now, parts.transfer.is_in_vain(now));
+}
+
+/// Tells the members what this node needs of their disks, and finds room for a snapshot, at every tick.
+pub(super) fn report_disk(parts: &mut Parts) {
+    let cx = context!(parts);
+    parts.snapshots.await_tables(parts.execution.tables_lost_at().map(|_| parts.transfer.received_bytes()));
+    let needs = parts.transfer.tick(parts.snapshots.budget(), &parts.execution, cx);
+    let Some(report) = parts.snapshots.report(cx.now, needs, &parts.execution) else { return };
+    parts.peers.members().iter().for_each(|member| cx.send(member.node(), &Message::DiskReport(report)));
+    let missing = parts.transfer.missing_room(parts.snapshots.budget());
+    let is_kept = parts.execution.keeps_state() || parts.execution.installing().is_some();
+    if missing > 0 && !is_kept && parts.snapshots.may_discard_tables(cx.now, missing, cx.raft) {
+        cx.out.archive(ArchiveWork::DiscardTables);
     }
 }

@@ -65,7 +65,6 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
         }
         (Message::RepairFetch(fetch), _) => handle_repair_fetch(parts, from, term, fetch),
         (Message::RepairReply(_), _) => cx.counters().repair_replies_ignored += 1,
-        (Message::Receiving(receiving), Some(leader)) => leader.handle_receiving(from, receiving.index, cx.raft),
         (Message::Installed(installed), Some(leader)) => {
             if let Some(ack) = leader.handle_installed(from, installed, cx) {
                 replication::handle_ack(parts, from, term, &ack);
@@ -90,7 +89,13 @@ pub(super) fn handle_transfer(parts: &mut Parts, from: MemberId, message: Messag
             }
             parts.snapshots.handle_fetch(from, &fetch, &parts.execution, context!(parts));
         }
-        Message::SnapshotChunk(chunk) => parts.transfer.handle_chunk(from, chunk, execution, cx),
+        Message::SnapshotChunk(chunk) => {
+            parts.transfer.handle_chunk(from, chunk, parts.snapshots.budget(), execution, cx)
+        }
+        Message::DiskReport(report) => {
+            parts.snapshots.handle_report(cx.now, from, report);
+            parts.follow_holds();
+        }
         Message::SnapshotMissing(missing) => parts.transfer.handle_missing(from, missing, execution, cx),
         // The message is for a node in another state or term, or only an aggregator may send it.
         _ => cx.counters().peer_messages_ignored_unexpected += 1,
@@ -176,5 +181,5 @@ fn handle_repair_fetch(parts: &mut Parts, from: MemberId, term: Term, fetch: Rep
         // Otherwise this node could take no snapshot for the member, whose vote a leader may need.
         parts.step(|raft| raft.commit_known(fetch.index, term));
     }
-    parts.repair_source.handle_fetch(from, fetch, None, context!(parts));
+    parts.repair_source.handle_fetch(from, fetch, None, parts.execution.tables_lost_at().is_none(), context!(parts));
 }

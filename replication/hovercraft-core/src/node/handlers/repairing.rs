@@ -20,7 +20,13 @@ pub(crate) fn take_requests(parts: &mut Parts) {
 pub(crate) fn handle_message(parts: &mut Parts, repair: &mut Repair, from: MemberId, message: Message) {
     match message {
         Message::RepairFetch(fetch) => {
-            parts.repair_source.handle_fetch(from, fetch, Some(repair.stored()), context!(parts));
+            parts.repair_source.handle_fetch(
+                from,
+                fetch,
+                Some(repair.stored()),
+                !repair.stored().are_tables_lost,
+                context!(parts),
+            );
         }
         Message::RepairReply(reply) => repair.handle_reply(parts.now, from, reply, &mut parts.replica, &mut parts.out),
         other => messages::handle_transfer(parts, from, other),
@@ -57,6 +63,7 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
         parts.next_tick = parts.now + parts.config.timing.tick;
         parts.peers.tick(parts.now, |_| false, &mut parts.replica, &mut parts.out);
         parts.repair_source.tick(parts.now);
+        archive::report_disk(parts);
         parts.advance();
     }
     parts.transfer.advance(&parts.execution, context!(parts));

@@ -16,16 +16,19 @@ use r2p2::server::Via;
 use r2p2::wire::Mark;
 
 use super::commands;
+use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::entry::Entry;
 use crate::message::{AggCommit, Append, AppendAck, AppendEntry};
 use crate::node::bodies::Queued;
 use crate::node::context::context;
+use crate::node::execution::Execution;
 use crate::node::follower::Follower;
 use crate::node::intake::{ClientRequest, Incoming, Intake};
 use crate::node::leader::Leader;
 use crate::node::parts::Parts;
 use crate::node::reads::{self, PlaceNeed};
+use crate::node::snapshots::Snapshots;
 
 /// Hands each complete message of a client to the part that handles it. Returns whether one was for
 /// the log, and no copy of a known one.
@@ -188,7 +191,7 @@ fn may_order(parts: &Parts) -> bool {
 /// Appends the pending requests to the log, with one proposal per batch.
 fn order(parts: &mut Parts) {
     while parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0) {
-        let may_order = parts.steady.is_some() || may_order(parts);
+        let may_order = (parts.steady.is_some() || may_order(parts)) && !parts.snapshots.budget().is_full();
         let Some(leader) = &mut parts.leader else { return };
         let cx = context!(parts);
         leader.orderer_mut().drop_unorderable(&mut parts.intake, &mut parts.bodies, cx);
@@ -221,7 +224,8 @@ pub(super) fn propose_place(parts: &mut Parts) -> bool {
 /// Handles the Append of the member `from`, who leads `term`.
 pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, mut append: Append) {
     if Follower::admits(term, &append, &mut parts.out) && accepts_leader(parts, from, term) {
-        parts.follower.note_arrival(&append, parts.replica.raft(), &parts.execution);
+        let is_full = |follower: &Follower| is_full(follower, &parts.snapshots, parts.replica.raft(), &parts.execution);
+        parts.follower.note_arrival(&append, is_full);
         parts.reads.handle_read_indexes(&mut append, &mut parts.out);
         take_append(parts, from, append);
         if parts.follower.has_pending() || parts.bodies.missing() > 0 {
@@ -270,9 +274,12 @@ pub(super) fn retry_pending_appends(parts: &mut Parts) {
 /// anything.
 fn take_append(parts: &mut Parts, from: MemberId, append: Append) -> bool {
     // The log is compacted here too, and not only after entries were applied: a service that hangs
-    // must not keep old entries.
-    parts.replica.compact(parts.execution.applied(), None);
-    let prepared = parts.follower.prepare(append, &parts.execution, &mut parts.bodies, context!(parts));
+    // must not keep old entries. A node without tables will read its entries from the journal.
+    let is_lost = parts.execution.tables_lost_at().is_some();
+    let passed = if is_lost { parts.raft().applicable() } else { parts.execution.applied() };
+    parts.replica.compact(passed, parts.snapshots.budget().held());
+    let is_full = is_full(&parts.follower, &parts.snapshots, parts.raft(), &parts.execution);
+    let prepared = parts.follower.prepare(append, is_full, &mut parts.bodies, context!(parts));
     let Some((prefix, receipt)) = prepared else { return false };
     parts.step(|raft| raft.step_append(from, raft.term(), prefix));
     parts.follower.appended(receipt, &mut parts.replica, &parts.peers, &mut parts.bodies, &mut parts.out);
@@ -392,5 +399,11 @@ pub(crate) fn handle_applied(parts: &mut Parts, at: Instant, index: LogIndex) {
         None => parts.follower.note_replies(at, answered),
     }
     let held = parts.leader.as_ref().and_then(|leader| leader.replicator().held(now));
-    parts.replica.compact(index, parts.snapshots.hold_in_journal(held));
+    parts.replica.compact(index, held.into_iter().chain(parts.snapshots.budget().held()).min());
+}
+
+/// Whether the disk or the log of a follower takes no further entries.
+#[inline]
+fn is_full(follower: &Follower, snapshots: &Snapshots, raft: &Consensus, execution: &Execution) -> bool {
+    snapshots.budget().is_full() || execution.tables_lost_at().is_none() && follower.is_full(raft, execution)
 }

@@ -102,6 +102,10 @@ fn tick(parts: &mut Parts) {
     if parts.execution.divergence().diverged_at().is_some() && !parts.out.is_stopped() {
         archive::repair_state(parts);
     }
+    if parts.snapshots.watch_room(now, parts.replica.raft().log().last(), &mut parts.out) {
+        parts.replica.start_journal_afresh();
+    }
+    archive::report_disk(parts);
     parts.snapshots.tick(now, &parts.execution, &mut parts.out);
     parts.scrubber.tick(now, parts.snapshots.restorable().last(), &mut parts.out);
     parts.recall.tick(now, &mut parts.replica);
@@ -118,9 +122,12 @@ fn tick_as_leader(parts: &mut Parts) {
     }
     check_time_of_day(parts);
     let Some(leader) = &mut parts.leader else { return };
-    leader.watch_catching_up(now, parts.replica.raft());
+    let budget = parts.snapshots.budget();
+    leader.watch_catching_up(now, budget.is_any_pressed(now), parts.replica.raft());
     leader.choose_first_replier(now, parts.load.service_wait(), parts.replica.raft());
-    let successor = leader.watch_for_deafness(&mut parts.election, context!(parts));
+    let has_room = |member| budget.report_of(now, member).is_none_or(|report| !report.is_full);
+    let with_room = budget.is_full().then(|| leader.make_way(now, has_room, parts.replica.raft())).flatten();
+    let successor = with_room.or_else(|| leader.watch_for_deafness(&mut parts.election, context!(parts)));
     hand_over(parts, successor);
     let Some(leader) = &mut parts.leader else { return };
     let successor = leader.watch_for_standstill(parts.execution.applied(), context!(parts));

@@ -543,6 +543,7 @@ fn count_received(head: &RequestHead, out: &mut Outbox) {
 fn server_config(config: &NodeConfig) -> ServerConfig {
     let mut server = ServerConfig::default();
     server.reassembly.message_max = config.limits.request_max;
+    server.reassembly.bytes_max = config.limits.reassembly_bytes_max;
     server.reassembly.opening_max = DESCRIPTOR_LEN_MAX;
     server.anonymous = config.sessionless_clients;
     server.forwarders = config.forwarders.iter().copied().collect();

@@ -11,6 +11,9 @@
 //!
 //! The help ends when the follower has caught up. It also ends if the follower still gains too
 //! little, so that a member with a narrow link of its own does not slow the group down for long.
+//!
+//! The same link slows clients down while a node is *pressed* for the room that it lends to a transfer
+//! (§7.19). Its rate then halves in each period, down to a sixteenth.
 
 use std::time::Duration;
 
@@ -34,6 +37,8 @@ const REST_MIN: Duration = Duration::from_secs(10);
 const REST_MAX: Duration = Duration::from_secs(600);
 /// Longest imaginary wait. Clients would otherwise stay marked long after they have slowed down.
 const WAIT_MAX: Duration = Duration::from_millis(100);
+/// Largest factor by which the rate of the clients falls for a node that is pressed for room.
+const PRESSED_SLOWDOWN_MAX: u64 = 16;
 /// Bytes that headers and the entry add to a request, roughly.
 const OVERHEAD: u64 = 200;
 
@@ -57,6 +62,10 @@ pub(super) struct Leeway {
     /// Bytes of the requests that were ordered since then.
     bytes: u64,
     help: Option<Help>,
+    /// While a node is pressed for room, the rate of the imaginary link and its minimum, in bytes per second.
+    pressure: Option<(u64, u64)>,
+    /// When the link has sent all requests so far.
+    free_at: Instant,
     /// End and length of the time without help after one that has failed.
     rest: (Instant, Duration),
 }
@@ -66,8 +75,6 @@ pub(super) struct Leeway {
 struct Help {
     member: MemberId,
     bytes_per_second: u64,
-    /// When the link has sent all requests so far.
-    free_at: Instant,
     /// Number of the latest periods in which the follower has gained too little.
     failures: u32,
 }
@@ -79,10 +86,24 @@ impl Leeway {
     pub(super) fn charge(&mut self, now: Instant, len: usize, queued: Instant) -> Instant {
         let bytes = len as u64 + OVERHEAD;
         self.bytes += bytes;
-        let Some(help) = &mut self.help else { return queued };
-        let wait = help.free_at.since(now).min(WAIT_MAX);
-        help.free_at = now + wait + Duration::from_nanos(bytes * 1_000_000_000 / help.bytes_per_second);
+        let rates = self.help.iter().map(|help| help.bytes_per_second).chain(self.pressure.map(|(rate, _)| rate));
+        let Some(bytes_per_second) = rates.min() else { return queued };
+        let wait = self.free_at.since(now).min(WAIT_MAX);
+        self.free_at = now + wait + Duration::from_nanos(bytes * 1_000_000_000 / bytes_per_second);
         queued - wait
+    }
+
+    /// Narrows the link at the end of each period while a node `is_pressed`. Call it before [`Self::tick`].
+    pub(super) fn press(&mut self, now: Instant, is_pressed: bool) {
+        let elapsed = now.since(self.began.0);
+        if !is_pressed {
+            self.pressure = None;
+        } else if elapsed >= PERIOD && self.bytes > 0 {
+            let rate = (self.bytes as f64 / elapsed.as_secs_f64()) as u64;
+            let (limit, least) = self.pressure.unwrap_or((rate, 0));
+            let least = least.max(rate / PRESSED_SLOWDOWN_MAX).max(1);
+            self.pressure = Some(((limit / 2).max(least), least));
+        }
     }
 
     /// Begins or ends a help, if a period is over. The log ends at `last`.
@@ -118,7 +139,7 @@ impl Leeway {
             && now >= self.rest.0
         {
             let rate = self.bytes as f64 / (now.since(began) * SLOWDOWN).as_secs_f64();
-            let help = Help { member: follower.member, bytes_per_second: rate as u64, free_at: now, failures: 0 };
+            let help = Help { member: follower.member, bytes_per_second: rate as u64, failures: 0 };
             self.help = (help.bytes_per_second > 0).then_some(help);
         }
         (self.began, self.bytes) = ((now, last), 0);

@@ -57,6 +57,9 @@ use crate::requests::repliers::QUEUE_MIN;
 /// leader the time to hear its followers.
 const UPGRADE_LOG_PAUSE: Duration = Duration::from_secs(1);
 
+/// Time for which a leader without tables tries to bring a follower up to date before another member may.
+const LOST_LEADS_FOR: Duration = Duration::from_secs(2);
+
 /// State of a leader in its term.
 #[derive(Debug)]
 pub(super) struct Leader {
@@ -393,8 +396,10 @@ impl Leader {
         self.orderer.repliers_mut().set_first(first);
     }
 
-    /// Decides at every tick whether clients must leave room for a follower that catches up.
-    pub(super) fn watch_catching_up(&mut self, now: Instant, raft: &Consensus) {
+    /// Decides at every tick whether clients must leave room for a follower that catches up, or for a
+    /// transfer whose source `is_pressed` for room.
+    pub(super) fn watch_catching_up(&mut self, now: Instant, is_pressed: bool, raft: &Consensus) {
+        self.orderer.leeway_mut().press(now, is_pressed);
         self.orderer.leeway_mut().tick(now, raft.log().last(), self.replicator.lagging(now, raft.log()));
     }
 
@@ -424,7 +429,7 @@ impl Leader {
     /// Notes that a follower receives the snapshot of `index`, and will need the log behind it. If
     /// the log begins later, the follower will be told to receive a newer snapshot.
     pub(super) fn handle_receiving(&mut self, from: MemberId, index: LogIndex, raft: &Consensus) {
-        if index + 1 >= raft.log().oldest() {
+        if index + 1 >= raft.log().oldest() && raft.peer(from).is_some_and(|(matched, _)| matched < index) {
             self.replicator.hold(from, index);
         }
     }
@@ -540,9 +545,23 @@ impl Leader {
 
     /// Returns the follower that has executed most, for a leader whose state has diverged. Other
     /// diverged nodes execute nothing, so they are chosen last.
-    pub(super) fn abdicate(&self, now: Instant, raft: &Consensus) -> Option<MemberId> {
-        let (to, _) = self.replicator.most_applied(now, raft)?;
-        (!raft.is_transferring()).then_some(to)
+    ///
+    /// A leader whose state `is_lost` stays while no follower has one, because it may have to bring one up to
+    /// date. If that needs entries which its journal lacks, it lets another member try.
+    pub(super) fn abdicate(&self, now: Instant, is_lost: bool, raft: &Consensus) -> Option<MemberId> {
+        let (to, applied) = self.replicator.most_applied(now, raft)?;
+        let is_stuck = || self.replicator.has_follower_out_of_reach() && now >= self.elected + LOST_LEADS_FOR;
+        (!raft.is_transferring() && (!is_lost || applied > 0 || is_stuck())).then_some(to)
+    }
+
+    /// Returns a follower that keeps up and `has_room`, for a leader whose disk is full.
+    pub(super) fn make_way(
+        &self,
+        now: Instant,
+        has_room: impl Fn(MemberId) -> bool,
+        raft: &Consensus,
+    ) -> Option<MemberId> {
+        self.replicator.successor_among(now, has_room, raft).filter(|_| !raft.is_transferring())
     }
 }
 

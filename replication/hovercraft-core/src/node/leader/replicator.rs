@@ -116,8 +116,23 @@ impl Replicator {
 
     /// The follower with the longest log, of those that keep up and may lead.
     pub(crate) fn successor(&self, now: Instant, raft: &Consensus) -> Option<MemberId> {
-        let able = self.keeping_up(now).filter(|follower| raft.membership().may_lead(follower.member));
+        self.successor_among(now, |_| true, raft)
+    }
+
+    /// Like [`Self::successor`], among the followers for which `is_fit` holds.
+    pub(crate) fn successor_among(
+        &self,
+        now: Instant,
+        is_fit: impl Fn(MemberId) -> bool,
+        raft: &Consensus,
+    ) -> Option<MemberId> {
+        let able = self.keeping_up(now).filter(|it| raft.membership().may_lead(it.member) && is_fit(it.member));
         able.max_by_key(|follower| follower.matched).map(|follower| follower.member)
+    }
+
+    /// Whether a follower needs entries that the log no longer has.
+    pub(crate) fn has_follower_out_of_reach(&self) -> bool {
+        self.followers.iter().any(|follower| follower.needs_snapshot)
     }
 
     /// The follower with the highest applied index, and that index, of those that keep up and may

@@ -179,6 +179,8 @@ r2p2::counters! {
     snapshots_taken,
     /// Snapshots not taken, or not received, because there was no room.
     snapshots_out_of_space,
+    /// Times that this node gave up the journal or the views that it kept for others, for lack of room.
+    holds_given_up,
     /// Snapshots not taken, because the service could not write its state.
     snapshots_failed,
     /// Checkpoints of the tables written.
@@ -186,8 +188,8 @@ r2p2::counters! {
     /// Checkpoints not written, because the disk was full or the service could not write its
     /// fields.
     checkpoints_failed,
-    /// Times that execution waited for a checkpoint, because the tables had too many changes in
-    /// memory.
+    /// Times that execution waited for a checkpoint, because the tables changed faster than the disk
+    /// took them.
     waits_for_checkpoints,
     /// Snapshots in the archive that could not be read. The node replaces each by a new one.
     snapshots_damaged,

@@ -118,6 +118,7 @@ impl Peers {
             message_max: message_max(config.limits.request_max),
             slots_per_peer: 256,
             slots_max: 256 * MEMBERS_MAX,
+            bytes_max: config.limits.reassembly_bytes_max,
             ..ReassemblyLimits::default()
         };
         // The id of the cluster is stored among the boot ids.

@@ -76,9 +76,7 @@ impl Repair {
         out: &mut Outbox,
     ) -> Result<Self, StorageError> {
         let what = restoration.needed().map(describe).unwrap_or_default();
-        let is_other = |member: &MemberId| *member != config.me;
-        let has_members = restoration.log().membership().members.keys().any(is_other);
-        if !has_members && restoration.stored().peers.is_empty() {
+        if !restoration.has_others() {
             return Err(StorageError::Damaged(format!("{what} cannot be read, and the group has no other member")));
         }
         tracing::warn!(
@@ -232,6 +230,7 @@ impl Repair {
     pub(super) fn give_up(&mut self, replica: &mut Replica, out: &mut Outbox) -> Result<(), CommandError> {
         match self.restoration.needed() {
             Some(Needed::Snapshot(index, _)) => return Err(CommandError::Damaged(index)),
+            _ if self.stored().are_tables_lost => return Err(CommandError::Damaged(self.stored().snapshot_index())),
             Some(Needed::Entry(..)) if self.search.take().is_some() => self.drop_rest(replica, out),
             None if self.is_given_up => {}
             Some(Needed::Entry(..)) | None => return Err(CommandError::Reading),
@@ -273,8 +272,8 @@ impl Repair {
         info: SnapshotInfo,
         meta: Bytes,
     ) -> Result<(), StorageError> {
-        if info.index > self.stored().snapshot_index() {
-            let stored = Stored { snapshot: Some((info, meta)), ..self.stored().clone() };
+        if info.index + u64::from(self.stored().are_tables_lost) > self.stored().snapshot_index() {
+            let stored = Stored { snapshot: Some((info, meta)), are_tables_lost: false, ..self.stored().clone() };
             self.restoration = Restoration::new(now, &self.config, stored)?;
             (self.search, self.last_source) = (None, None);
         }

@@ -32,25 +32,28 @@ impl RepairSource {
     }
 
     /// Answers a request, or begins to read for it. `damaged` are the contents of this node's storage
-    /// while it repairs that, because the log of `raft` is incomplete until then.
+    /// while it repairs that, because the log of `raft` is incomplete until then. A node offers a snapshot
+    /// only if it `has_state`.
     pub(in crate::node) fn handle_fetch(
         &mut self,
         from: MemberId,
         fetch: RepairFetch,
         damaged: Option<&Stored>,
+        has_state: bool,
         cx: &mut Context<'_>,
     ) {
         let (log, index) = (cx.raft.log(), fetch.index);
-        let (snapshot, term, last_term) = match damaged {
-            Some(stored) => (stored.snapshot_index(), stored.log.term_at(index), stored.log.last_term()),
+        let (base, term, last_term) = match damaged {
+            Some(stored) => (stored.log.base().0, stored.log.term_at(index), stored.log.last_term()),
             None => (log.oldest() - 1, log.term_at(index), log.last_term()),
         };
-        let holding = if index <= snapshot {
+        let snapshot = damaged.map_or(base, Stored::snapshot_index);
+        let holding = if index <= snapshot && has_state {
             Holding::Compacted
-        } else if damaged.is_some_and(|stored| index <= stored.log.base().0) {
+        } else if index <= base {
             Holding::Unreadable
         } else if fetch.ends_snapshot && term == Some(fetch.term) {
-            if damaged.is_some() { Holding::Unreadable } else { Holding::Compacted }
+            if damaged.is_none() && has_state { Holding::Compacted } else { Holding::Unreadable }
         } else if term != Some(fetch.term) {
             Holding::Absent { last_term, has_leader: cx.raft.leader().is_some() }
         } else if log.get(index).is_some() {

@@ -324,9 +324,10 @@ impl Replica {
     }
 
     /// Drops applied entries from the log, as far as its limits demand. A follower that receives a
-    /// snapshot needs the entries behind `held`, so those have higher limits.
+    /// snapshot needs the entries behind `held`, so those have higher limits unless the journal has them.
     pub(super) fn compact(&mut self, applied: LogIndex, held: Option<LogIndex>) {
         let (limits, log) = (&self.config.limits, self.raft.log_mut());
+        let held = held.filter(|_| !self.config.durable);
         if !log.may_compact(applied) {
             return;
         }
@@ -350,7 +351,7 @@ impl Replica {
         let (log, applied) = (self.raft.log(), execution.applied());
         let is_replaying = applied + 1 < log.first();
         let limit = if is_replaying { applied.max(log.oldest() - 1) } else { LogIndex::MAX };
-        let compacted = snapshots.compaction(self.raft.applicable().min(limit));
+        let compacted = snapshots.compaction(self.raft.applicable().min(limit), log);
         if let Some((index, _)) = compacted {
             self.raft.log_mut().forget_journal_up_to(index);
         }

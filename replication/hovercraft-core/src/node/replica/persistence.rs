@@ -271,7 +271,9 @@ impl Persistence {
         let boot_ids = std::mem::take(&mut self.boot_ids);
         let is_promise = hard_state.is_some() || changed.is_some() || !boot_ids.is_empty() || self.start_in == number;
         let is_repair = self.repaired.is_some();
-        if !is_promise && !is_repair && compacted.is_none() && !self.is_overdue && !self.starts_afresh {
+        let follows_checkpoint = snapshots.take_new_checkpoint();
+        let is_due = self.is_overdue || self.starts_afresh || follows_checkpoint;
+        if !is_promise && !is_repair && compacted.is_none() && !is_due {
             return;
         }
         self.number = number;
@@ -316,6 +318,7 @@ impl Persistence {
             hashes,
             compacted,
             starts_afresh,
+            follows_checkpoint,
             is_repair,
             first,
             records,

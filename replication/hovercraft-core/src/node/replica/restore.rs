@@ -1,7 +1,7 @@
 //! Restores a node's log from its storage after a restart: the snapshot, if there is one, and the
-//! entries behind it.
+//! entries behind it. Of the entries before it, only the terms are restored.
 //!
-//! All entries are read and checked, but committed ones stay in memory only as far as they would in
+//! All later entries are read and checked, but committed ones stay in memory only as far as they would in
 //! a running node. Sessionless requests in the log are remembered as if they had come now, which is
 //! longer than necessary.
 
@@ -22,6 +22,8 @@ pub(crate) struct Restored {
     pub(crate) sessionless: SessionlessDedup,
     /// Size of the entries behind the snapshot.
     pub(crate) written: Growth,
+    /// Size of the whole journal in bytes.
+    pub(crate) journal_bytes: u64,
 }
 
 /// The next thing that a [`Restoration`] needs.
@@ -63,7 +65,8 @@ impl Restoration {
         // of the snapshot too.
         let is_replaced = stored.log.is_replaced_by((log.last(), log.last_term()));
         let last = if is_replaced { log.last() } else { stored.log.last() };
-        let restored = Restored { log: log.with_journal(config.durable), sessionless, written: Growth::default() };
+        let log = if config.durable { log.with_journal(true).with_earlier(&stored.log) } else { log };
+        let restored = Restored { log, sessionless, written: Growth::default(), journal_bytes: 0 };
         Ok(Self { config: Arc::clone(config), stored, restored, last })
     }
 
@@ -75,6 +78,11 @@ impl Restoration {
     /// The log so far.
     pub(crate) fn log(&self) -> &Log {
         &self.restored.log
+    }
+
+    /// Whether this node has ever had another member, which it could ask for lost data.
+    pub(crate) fn has_others(&self) -> bool {
+        self.log().membership().members.keys().any(|member| *member != self.config.me) || !self.stored.peers.is_empty()
     }
 
     /// The next missing part; `None` if the log is complete.
@@ -99,6 +107,7 @@ impl Restoration {
     /// # Errors
     /// See [`Self::append`].
     pub(crate) fn read(&mut self, now: Instant, journal: &mut dyn Journal) -> Result<(), StorageError> {
+        self.restored.journal_bytes = journal.size();
         while let Some(Needed::Entry(index, _)) = self.needed() {
             let read = journal.read(index, recalled::run_bytes(&self.config.limits.retention));
             if self.append(now, &self.readable(index, read))? == 0 {
@@ -136,7 +145,7 @@ impl Restoration {
                 )));
             }
             let record = LogRecord::of_stored(now, index, record.clone()).map_err(|error| self.explain(error))?;
-            let Restored { log, sessionless, written } = &mut self.restored;
+            let Restored { log, sessionless, written, .. } = &mut self.restored;
             if record.entry.is_request() && record.entry.request.session.is_none() {
                 sessionless.ordered(now, &record.entry);
             }
@@ -168,11 +177,12 @@ impl Restoration {
     /// with which a node talks to the others until its log is complete.
     pub(crate) fn interim(&self) -> Restored {
         let so_far = self.log();
-        let index = self.confirmed().clamp(so_far.oldest() - 1, so_far.last());
+        let index = self.confirmed().clamp(self.stored.snapshot_index(), so_far.last());
         let mut log = Log::after((index, so_far.term_at(index).unwrap_or(0)), so_far.membership_at(index).clone())
             .with_settings(so_far.settings_at(index).clone());
         log.resume_from(self.stored.hard_state, index);
-        Restored { log, sessionless: SessionlessDedup::new(self.config.limits.plain), written: Growth::default() }
+        let sessionless = SessionlessDedup::new(self.config.limits.plain);
+        Restored { log, sessionless, written: Growth::default(), journal_bytes: self.restored.journal_bytes }
     }
 
     /// Returns the log so far, and the contents of the storage.

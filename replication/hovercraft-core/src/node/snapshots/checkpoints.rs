@@ -8,23 +8,26 @@
 //! All limits are shares of those for snapshots, so an operator has one key for them.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use r2p2::Instant;
 
 use super::Growth;
 use crate::config::{NodeConfig, SnapshotLimits};
 use crate::id::{LogIndex, Term};
-use crate::log::LogRecord;
+use crate::log::{Log, LogRecord};
 use crate::node::output::Outbox;
 use crate::snapshot::SnapshotInfo;
 
 /// Changes in memory at which execution waits, as a multiple of the limit for a checkpoint.
-const UNSAVED_MAX: u64 = 4;
+pub(super) const UNSAVED_MAX: u64 = 4;
 /// Journal behind a checkpoint that is kept for followers, as a multiple of the limit for one.
 const JOURNAL_KEPT: usize = 8;
-/// Maximum number of checkpoints whose entries the journal keeps, also for a follower that receives
-/// a snapshot. By default these are at most 16 GiB.
+/// Maximum number of places up to which the journal may be compacted. Beyond it, every second one is
+/// forgotten.
 const COVERED_MAX: usize = 1024;
+/// Time after which a checkpoint is due however little has changed. Deleted pairs keep their room until then.
+const UNSAVED_FOR_MAX: Duration = Duration::from_secs(60);
 
 /// The checkpoints of a node. See the [module](self).
 #[derive(Debug)]
@@ -35,6 +38,10 @@ pub(super) struct Checkpoints {
     saved: Option<SnapshotInfo>,
     /// The checkpoint that is being written.
     saving: Option<SnapshotInfo>,
+    /// When the last checkpoint has begun, and how long the one before it has taken.
+    began: (Instant, Duration),
+    /// The changes in memory when it has begun, and those at which execution waits now, in bytes.
+    pace: (u64, u64),
     /// When another checkpoint may begin after a failure.
     retry_at: Option<Instant>,
     /// Growth of the tables in bytes: in total, and as far as `saved` contains it.
@@ -44,27 +51,37 @@ pub(super) struct Checkpoints {
     /// The checkpoints up to which the journal has not been compacted, the oldest first. Each has
     /// the journal's total growth at its time, or `None` if its entries need not be kept.
     covered: VecDeque<(SnapshotInfo, Option<Growth>)>,
-    /// A follower that receives a snapshot needs the entries behind this index.
-    held: Option<LogIndex>,
     is_waiting: bool,
 }
 
 impl Checkpoints {
     /// State after a start. The journal has `written` behind the `saved` checkpoint.
-    pub(super) fn new(config: &NodeConfig, saved: Option<SnapshotInfo>, written: Growth) -> Self {
+    pub(super) fn new(now: Instant, config: &NodeConfig, saved: Option<SnapshotInfo>, written: Growth) -> Self {
         Self {
             limits: config.limits.snapshots.for_checkpoints(),
             is_durable: config.durable,
             saved,
             saving: None,
+            began: (now, Duration::ZERO),
+            pace: (0, 0),
             retry_at: None,
             growth: (0, 0),
             written: (written, Growth::default()),
-            // The restored log begins behind the checkpoint, so no follower can get earlier
-            // entries.
-            covered: saved.map(|info| (info, None)).into_iter().collect(),
-            held: None,
+            covered: VecDeque::new(),
             is_waiting: false,
+        }
+    }
+
+    /// Notes that the `log` of a start has entries from before the checkpoint, with so many `bytes`. They
+    /// leave in parts as if they had come at an even pace, so that restarts do not let the journal grow.
+    pub(super) fn restore_covered(&mut self, log: &Log, bytes: u64) {
+        let Some(saved) = self.saved else { return };
+        let (entries, parts) = (saved.index.saturating_sub(log.oldest() - 1), JOURNAL_KEPT as u64);
+        for left in (0..parts).rev() {
+            let later = Growth { bytes: (bytes * left / parts) as usize, entries: entries * left / parts };
+            let index = saved.index - later.entries;
+            let info = SnapshotInfo { index, term: log.term_at(index).unwrap_or(saved.term), ..saved };
+            self.covered.push_back((info, (entries > 0).then(|| Growth::default().since(later))));
         }
     }
 
@@ -104,24 +121,29 @@ impl Checkpoints {
         self.written.0.add(record);
     }
 
-    pub(super) fn hold(&mut self, held: Option<LogIndex>) {
-        self.held = held;
-    }
-
-    /// Ends the pause after a failure.
+    /// Ends the pause after a failure, and lets more changes wait for a running checkpoint.
+    ///
+    /// That limit begins a quarter of the way to the maximum, and comes ever closer to it. So a slow disk
+    /// slows execution down gradually, and never stops it for the rest of a checkpoint.
     pub(super) fn tick(&mut self, now: Instant) {
         self.retry_at.take_if(|at| now >= *at);
+        let (usual, elapsed) = (self.began.1.as_secs_f64() + 0.01, now.since(self.began.0).as_secs_f64());
+        let left = self.unsaved_max().saturating_sub(self.pace.0) as f64 * 0.75 * usual / (usual + elapsed);
+        self.pace.1 = self.unsaved_max() - if self.saving.is_some() { left as u64 } else { 0 };
     }
 
     /// Whether a checkpoint should begin: enough has changed, or it `is_needed` for another reason.
-    pub(super) fn is_due(&self, is_needed: bool) -> bool {
-        let has_changed = self.has_unsaved(1) || self.has_grown(self.written.1, 1);
-        self.saving.is_none() && self.retry_at.is_none() && (is_needed || has_changed)
+    pub(super) fn is_due(&self, now: Instant, is_needed: bool) -> bool {
+        let has_changed = self.unsaved() >= self.limits.after_bytes as u64 || self.has_grown(self.written.1, 1);
+        let is_old = || now >= self.began.0 + UNSAVED_FOR_MAX;
+        self.saving.is_none() && self.retry_at.is_none() && (is_needed || has_changed || is_old())
     }
 
     /// Notes that the applier was asked for a checkpoint.
-    pub(super) fn begin(&mut self, index: LogIndex, term: Term) {
+    pub(super) fn begin(&mut self, now: Instant, index: LogIndex, term: Term) {
         (self.saving, self.written.1) = (Some(SnapshotInfo { id: 0, index, term, len: 0 }), self.written.0);
+        (self.began.0, self.pace.0) = (now, self.unsaved());
+        self.tick(now);
     }
 
     /// Notes that the applier has halted at this index, and ignores later requests for checkpoints.
@@ -129,13 +151,17 @@ impl Checkpoints {
         self.saving.take_if(|info| info.index >= halted);
     }
 
-    pub(super) fn handle_saved(&mut self, info: SnapshotInfo, growth: u64) {
+    pub(super) fn handle_saved(&mut self, now: Instant, info: SnapshotInfo, growth: u64) {
         (self.saved, self.saving, self.growth) = (Some(info), None, (self.growth.0.max(growth), growth));
+        self.began.1 = now.since(self.began.0);
+        if self.covered.len() >= COVERED_MAX {
+            self.covered = self.covered.iter().copied().step_by(2).collect();
+        }
         self.covered.push_back((info, Some(self.written.1)));
     }
 
     pub(super) fn handle_not_saved(&mut self, retry_at: Option<Instant>) {
-        (self.saving, self.retry_at) = (None, retry_at);
+        (self.saving, self.retry_at, self.pace.1) = (None, retry_at, self.unsaved_max());
     }
 
     /// Whether the applier may get further entries.
@@ -146,14 +172,15 @@ impl Checkpoints {
     pub(super) fn permits_execution(&mut self, is_halted: bool, out: &mut Outbox) -> bool {
         let is_saving = self.saving.is_some();
         let waits =
-            (is_saving || self.retry_at.is_some() && !is_halted) && (is_halted || self.has_unsaved(UNSAVED_MAX));
+            (is_saving || self.retry_at.is_some() && !is_halted) && (is_halted || self.unsaved() >= self.pace.1);
         if !std::mem::replace(&mut self.is_waiting, waits) && waits {
             out.counters_mut().waits_for_checkpoints += 1;
         }
         !waits
     }
 
-    /// Lets the journal drop all entries that a checkpoint covers, because it is damaged.
+    /// Lets the journal drop all entries that a checkpoint covers, because it is damaged or its room is
+    /// needed.
     pub(super) fn release_journal(&mut self) {
         self.covered.iter_mut().for_each(|(_, written)| *written = None);
     }
@@ -164,9 +191,9 @@ impl Checkpoints {
     pub(super) fn compaction(&mut self, limit: LogIndex) -> Option<SnapshotInfo> {
         let mut last = None;
         while let Some(&(info, written)) = self.covered.front().filter(|(info, _)| info.index <= limit) {
-            let is_held = self.held.is_some_and(|held| held < info.index);
-            let is_kept = written.is_some_and(|written| is_held || !self.has_grown(written, JOURNAL_KEPT));
-            if is_kept && self.covered.len() <= COVERED_MAX {
+            // Entries in the newest segment keep their room anyway.
+            let is_young = |written| self.written.0.since(written).bytes < self.limits.journal_kept_min;
+            if written.is_some_and(|written| !self.has_grown(written, JOURNAL_KEPT) || is_young(written)) {
                 break;
             }
             last = Some(info);
@@ -175,9 +202,13 @@ impl Checkpoints {
         last
     }
 
-    /// Whether the tables have `times` the limit of changes in memory.
-    fn has_unsaved(&self, times: u64) -> bool {
-        self.growth.0 - self.growth.1 >= (self.limits.after_bytes as u64).saturating_mul(times)
+    /// The changes that the tables have in memory, in bytes.
+    fn unsaved(&self) -> u64 {
+        self.growth.0 - self.growth.1
+    }
+
+    fn unsaved_max(&self) -> u64 {
+        (self.limits.after_bytes as u64).saturating_mul(UNSAVED_MAX)
     }
 
     /// Whether the journal has grown by `times` the limit since its total was `earlier`.
@@ -195,46 +226,50 @@ mod tests {
     fn checkpoints() -> Checkpoints {
         let mut config = NodeConfig::clone(&Parts::new(|_| ()).config);
         (config.durable, config.limits.snapshots) = (true, config.limits.snapshots.with_checkpoints_after(100, 10));
-        Checkpoints::new(&config, None, Growth::default())
+        Checkpoints::new(Instant::ZERO, &config, None, Growth::default())
     }
 
     /// Takes the checkpoint after 10 further entries, and returns the index of the compaction.
     fn save(of: &mut Checkpoints) -> Option<LogIndex> {
         of.written.0.entries += 9;
-        assert!(!of.is_due(false));
+        assert!(!of.is_due(Instant::ZERO, false));
         of.written.0.entries += 1;
-        assert!(of.is_due(false));
-        of.begin(of.written.0.entries, 1);
-        of.handle_saved(of.saving.unwrap(), 0);
+        assert!(of.is_due(Instant::ZERO, false));
+        of.begin(Instant::ZERO, of.written.0.entries, 1);
+        of.handle_saved(Instant::ZERO, of.saving.unwrap(), 0);
         of.compaction(LogIndex::MAX).map(|info| info.index)
     }
 
     #[test]
-    fn the_journal_outlasts_checkpoints_and_a_transfer() {
+    fn the_journal_outlasts_checkpoints() {
         let mut of = checkpoints();
         assert!((0..JOURNAL_KEPT).all(|_| save(&mut of).is_none()));
         assert_eq!(save(&mut of), Some(10));
-        of.hold(Some(15));
-        assert!((JOURNAL_KEPT..COVERED_MAX).all(|_| save(&mut of).is_none()));
-        assert_eq!(save(&mut of), Some(20), "the hold has a limit");
-        of.hold(None);
-        assert_eq!(save(&mut of), Some(of.index() - 80));
+        of.limits.journal_kept_min = 1;
+        assert!((0..2 * COVERED_MAX).all(|_| save(&mut of).is_none()), "entries in the newest segment stay");
+        assert!(of.covered.len() <= COVERED_MAX);
+        of.limits.journal_kept_min = 0;
+        assert!(save(&mut of) >= Some(of.index() - 90));
     }
 
     #[test]
-    fn execution_waits_only_while_too_many_changes_wait_for_the_disk() {
+    fn execution_slows_down_while_changes_wait_for_the_disk() {
         let (mut of, mut parts) = (checkpoints(), Parts::new(|_| ()));
         let mut permits = |of: &mut Checkpoints, growth| {
             of.set_growth(growth);
             of.permits_execution(false, &mut parts.out)
         };
-        of.begin(1, 1);
-        assert_eq!([399, 400].map(|growth| permits(&mut of, growth)), [true, false]);
+        of.begin(Instant::ZERO, 1, 1);
+        // The limit begins at a quarter of 400 bytes, and halves its distance to that in 10 ms and 30 ms.
+        for (millis, limit) in [(0, 101), (10, 251), (30, 326)] {
+            of.tick(Instant::ZERO + Duration::from_millis(millis));
+            assert_eq!([limit - 2, limit].map(|growth| permits(&mut of, growth)), [true, false]);
+        }
         of.handle_not_saved(Some(Instant::ZERO));
-        assert!(!permits(&mut of, 400) && !of.is_due(true));
+        assert!(!permits(&mut of, 400) && !of.is_due(Instant::ZERO, true));
         of.tick(Instant::ZERO);
-        of.begin(2, 1);
-        of.handle_saved(of.saving.unwrap(), 400);
+        of.begin(Instant::ZERO, 2, 1);
+        of.handle_saved(Instant::ZERO, of.saving.unwrap(), 400);
         assert!(permits(&mut of, 0));
     }
 }

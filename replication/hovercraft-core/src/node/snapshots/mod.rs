@@ -19,12 +19,14 @@
 //! state or the snapshot, and a restart continues from the newer one.
 //!
 //! A durable node whose service has tables takes [checkpoints](checkpoints) instead. It *exports*
-//! the newest one as a snapshot only when another node or an operator wants one.
+//! the newest one as a view when another node or an operator wants a snapshot. The [`Budget`] decides
+//! how much of its disk a node lends for that.
 //!
 //! [`Snapshots`] takes and keeps snapshots, and gives their chunks to other nodes and to operators.
 //! The archive reads those, so nothing here waits for a disk. The number of chunks that it reads at
 //! a time is limited, because replication has priority. [`Transfer`] receives a snapshot.
 
+mod budget;
 mod checkpoints;
 mod meta;
 mod transfer;
@@ -35,6 +37,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use r2p2::Instant;
 
+use self::budget::Budget;
 use self::checkpoints::Checkpoints;
 use self::meta::SESSIONLESS_MAX;
 use super::bodies::Bodies;
@@ -49,9 +52,9 @@ use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::entry::ENTRY_LEN;
 use crate::log::{Log, LogRecord};
-use crate::message::{Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
+use crate::message::{DiskReport, Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 use crate::snapshot::{ArchiveWork, Chunk, Reader, SnapshotInfo, SnapshotWanted};
-use crate::storage::StorageError;
+use crate::storage::{Room, StorageError};
 
 pub use self::meta::{Meta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub(super) use self::transfer::Transfer;
@@ -76,8 +79,17 @@ pub(super) struct Snapshots {
     kept: Vec<Kept>,
     /// The snapshots that could not be read, until a new one replaces them.
     damaged: Vec<SnapshotInfo>,
-    /// The journal is damaged until it is compacted up to this index.
-    journal_damaged: LogIndex,
+    /// The journal up to this index is damaged, or its room is needed, until it is compacted.
+    journal_obsolete: LogIndex,
+    /// Number of bytes in the journal since it has last started afresh, or more.
+    journal_bytes: u64,
+    /// Whether a checkpoint was saved since the last batch.
+    has_new_checkpoint: bool,
+    /// Whether the start has found the tables lost.
+    has_lost_tables: bool,
+    /// Length of the pairs in those tables, in bytes.
+    lost_bytes: u64,
+    budget: Budget,
     /// Index and term of the snapshot that is being taken.
     taking: Option<(LogIndex, Term)>,
     /// Whether the snapshot that is being taken is an export, and its length so far in bytes.
@@ -85,6 +97,8 @@ pub(super) struct Snapshots {
     checkpoints: Checkpoints,
     /// Minimum index of a snapshot that another node or an operator wants.
     wanted: Option<LogIndex>,
+    /// Minimum index of a checkpoint for which another member may give up its older tables.
+    asked: LogIndex,
     /// Growth of the journal since the last snapshot.
     written: Growth,
     /// Growth of the journal since the index of the snapshot that is being taken.
@@ -105,7 +119,7 @@ struct Kept {
     used: Instant,
     /// Whether another node or an operator has read the snapshot.
     is_read: bool,
-    /// Whether the snapshot is a copy of a checkpoint, so that this node does not need it.
+    /// Whether the snapshot is a view of a checkpoint, so that this node does not need it.
     is_export: bool,
 }
 
@@ -131,7 +145,7 @@ impl Growth {
 
     /// The growth since the total was `earlier`.
     fn since(self, earlier: Self) -> Self {
-        Self { bytes: self.bytes.wrapping_sub(earlier.bytes), entries: self.entries - earlier.entries }
+        Self { bytes: self.bytes.wrapping_sub(earlier.bytes), entries: self.entries.wrapping_sub(earlier.entries) }
     }
 
     /// Whether the journal has grown by `times` the limit.
@@ -155,18 +169,34 @@ impl Snapshots {
         Self {
             config: Arc::clone(config),
             kept: kept.filter(|info| !info.is_checkpoint()).map(|info| Kept::new(now, info)).into_iter().collect(),
-            checkpoints: Checkpoints::new(config, kept.filter(SnapshotInfo::is_checkpoint), written),
+            checkpoints: Checkpoints::new(now, config, kept.filter(SnapshotInfo::is_checkpoint), written),
             progress: (false, 0),
             damaged: Vec::new(),
-            journal_damaged: 0,
+            journal_obsolete: 0,
+            journal_bytes: 0,
+            has_new_checkpoint: false,
+            has_lost_tables: kept.is_none() && compacted > 0,
+            lost_bytes: 0,
+            budget: Budget::new(config),
             taking: None,
             wanted: None,
+            asked: 0,
             written,
             written_since_taking: written,
             retry_at: None,
             compacted,
             reads: 0,
         }
+    }
+
+    /// Notes that the journal has so many `bytes` at the start.
+    pub(super) fn set_journal_size(&mut self, bytes: u64) {
+        self.journal_bytes = bytes;
+    }
+
+    /// Notes the complete `log` of a start, which may begin before the checkpoint.
+    pub(super) fn restore_journal(&mut self, log: &Log) {
+        self.checkpoints.restore_covered(log, self.journal_bytes.saturating_sub(self.written.bytes as u64));
     }
 
     /// Promises other nodes no new snapshot until [`Self::resume`], because the log is incomplete.
@@ -214,6 +244,7 @@ impl Snapshots {
 
     /// Notes that the archive has a snapshot.
     pub(super) fn keep(&mut self, now: Instant, info: SnapshotInfo) {
+        self.has_lost_tables &= info.index < self.compacted;
         if self.kept.iter().all(|kept| kept.info != info) {
             self.kept.push(Kept::new(now, info));
             self.kept.sort_by_key(|kept| kept.info.index);
@@ -225,12 +256,16 @@ impl Snapshots {
         self.written.add(record);
         self.written_since_taking.add(record);
         self.checkpoints.written(record);
+        self.budget.spend(ENTRY_LEN + record.body.len());
+        self.journal_bytes += (ENTRY_LEN + record.body.len()) as u64;
     }
 
     /// Index and term up to which the journal may now drop its entries; `None` if it was told
     /// before. It drops no entry behind `limit`, which must be persisted: a batch must not bring
-    /// entries that it drops.
-    pub(super) fn compaction(&mut self, limit: LogIndex) -> Option<(LogIndex, Term)> {
+    /// entries that it drops. It keeps those entries of the `log` that other members need.
+    pub(super) fn compaction(&mut self, limit: LogIndex, log: &Log) -> Option<(LogIndex, Term)> {
+        let held = self.budget.held().filter(|_| self.journal_obsolete <= self.compacted);
+        let limit = held.map_or(limit, |held| limit.min(held.max(log.oldest() - 1)));
         let needed = self.kept.iter().rev().filter(|kept| !kept.is_export).map(|kept| kept.info);
         let candidates = needed.filter(|info| info.index <= limit).take(1).chain(self.checkpoints.compaction(limit));
         let info = candidates.max_by_key(|info| info.index)?;
@@ -274,10 +309,15 @@ impl Snapshots {
         verify!(self.covers_compacted(), "the snapshot before the journal is never removed");
     }
 
+    /// Whether a checkpoint was saved since the last call.
+    pub(super) fn take_new_checkpoint(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_checkpoint)
+    }
+
     /// Whether a restart would find the entries that the journal has dropped, unless the disk has
     /// damaged them.
     fn covers_compacted(&self) -> bool {
-        let is_damaged = !self.damaged.is_empty() || self.retry_at == Some(Instant::FAR_FUTURE);
+        let is_damaged = self.has_lost_tables || !self.damaged.is_empty() || self.retry_at == Some(Instant::FAR_FUTURE);
         is_damaged || self.compacted <= self.restorable().last().map_or(0, |info| info.index)
     }
 
@@ -286,7 +326,8 @@ impl Snapshots {
         let (newest, limits, durable) = (self.newest(), &self.config.limits.snapshots, self.config.durable);
         let times = |kept: &Kept| if kept.is_export && kept.info.index == newest { EXPORT_KEPT } else { 1 };
         let in_use = |kept: &&Kept| {
-            now.since(kept.used) < limits.keep_after_use * times(kept) && (kept.is_read || kept.is_export || !durable)
+            let is_recent = now.since(kept.used) < limits.keep_after_use * times(kept);
+            is_recent && (kept.is_read || kept.is_export || !durable) && self.budget.missing() == 0
         };
         let oldest_used = self.kept.iter().find(in_use).map(|kept| kept.info.index);
         // The journal must know of a received snapshot before the checkpoint takes its place.
@@ -351,15 +392,15 @@ impl Snapshots {
         self.wanted = self.wanted.filter(|wanted| *wanted > newest);
         let is_wanted = self.wanted.is_some_and(|wanted| wanted <= index);
         // Another leader may have replaced the end of the log by fewer entries.
-        self.journal_damaged = self.journal_damaged.min(log.last());
+        self.journal_obsolete = self.journal_obsolete.min(log.last());
         if self.checkpoints.are_used() {
             self.save_if_due(execution, bodies, cx);
             return self.export_if_wanted(now, execution, cx.out);
         }
-        let times = if self.is_read(now, limits) { GROWTH_WHILE_READ } else { 1 };
+        let times = if self.is_read(now, limits) && self.budget.missing() == 0 { GROWTH_WHILE_READ } else { 1 };
         let has_changed =
             || (newest + 1..=index).contains(&log.settings().version_since) && !mutated!(NoSnapshotAtChange);
-        let replaces_journal = (newest + 1..=index).contains(&self.journal_damaged);
+        let replaces_journal = (newest + 1..=index).contains(&self.journal_obsolete);
         let is_due = self.config.durable && (self.written.reaches(limits, times) || has_changed() || replaces_journal);
         if !(is_wanted || is_due) || !(index > newest && self.has_room(now) && may_freeze(log, execution)) {
             return;
@@ -398,14 +439,25 @@ impl Snapshots {
         self.remove_unused(now, execution, out);
     }
 
-    /// Notes that the snapshot that is being taken has this length so far, in bytes.
-    pub(super) fn handle_progress(&mut self, written: u64) {
+    /// Notes that the snapshot that is being taken has this length so far, in bytes. An export goes on
+    /// with its next step, while there is room.
+    pub(super) fn handle_progress(&mut self, written: u64, out: &mut Outbox) {
         self.progress.1 = written;
+        if self.progress.0 {
+            let has_room = self.budget.missing() == 0;
+            self.taking.take_if(|_| !has_room);
+            out.archive(if has_room { ArchiveWork::Export } else { ArchiveWork::CancelExport });
+        }
     }
 
     /// Handles the report that the archive has no room for the snapshot that was being taken.
     pub(super) fn handle_not_taken(&mut self, now: Instant, index: LogIndex, out: &mut Outbox) {
-        tracing::warn!(node = %self.config.me.node(), index, "no room for a snapshot; the journal keeps growing");
+        let len = self.progress.1.max(self.kept.last().map_or(0, |kept| kept.info.len));
+        let missing_bytes = self.budget.missing_for(len);
+        tracing::warn!(node = %self.config.me.node(), index, missing_bytes, "no room for a snapshot; the journal keeps growing");
+        if missing_bytes > 0 {
+            self.budget.refuse(now, missing_bytes);
+        }
         out.counters_mut().snapshots_out_of_space += 1;
         self.retry_later(now);
     }
@@ -446,31 +498,23 @@ impl Snapshots {
         self.checkpoints.permits_execution(execution.halted().is_some(), out)
     }
 
-    /// Keeps the journal behind `held` for a follower that receives a snapshot. Returns `held` if
-    /// the log in memory must keep these entries instead.
-    pub(super) fn hold_in_journal(&mut self, held: Option<LogIndex>) -> Option<LogIndex> {
-        self.checkpoints.hold(held);
-        held.filter(|_| self.checkpoints.saved().is_none())
-    }
-
     /// Takes a checkpoint if enough has changed, or for any reason that would demand a snapshot.
     fn save_if_due(&mut self, execution: &Execution, bodies: &Bodies, cx: &mut Context<'_>) {
         let (log, index) = (cx.raft.log(), execution.dispatched());
         let unsaved = self.checkpoints.index() + 1..=index;
         let changed = log.settings().version_since * u64::from(!mutated!(NoSnapshotAtChange));
-        // A start would otherwise read all pairs of a received snapshot again.
-        let is_needed = [self.wanted.unwrap_or(0), self.newest(), changed, self.journal_damaged]
-            .iter()
-            .any(|at| unsaved.contains(at));
-        if self.journal_damaged > self.compacted && self.journal_damaged <= self.checkpoints.index() {
+        // A received snapshot keeps the room of all its pairs until a checkpoint has replaced it.
+        let needed = [self.wanted.unwrap_or(0), self.newest(), changed, self.journal_obsolete, self.asked];
+        let is_needed = needed.iter().any(|at| unsaved.contains(at));
+        if self.journal_obsolete > self.compacted && self.journal_obsolete <= self.checkpoints.index() {
             self.checkpoints.release_journal();
         }
-        if self.checkpoints.is_due(is_needed)
+        if self.checkpoints.is_due(cx.now, is_needed)
             && !unsaved.is_empty()
             && may_freeze(log, execution)
             && let Some(term) = log.term_at(index)
         {
-            self.checkpoints.begin(index, term);
+            self.checkpoints.begin(cx.now, index, term);
             let meta = meta_at(cx.now, (index, term), cx.raft, bodies).emit();
             cx.out.apply(Work::Checkpoint(SnapshotWanted { index, term, meta }));
         }
@@ -491,7 +535,8 @@ impl Snapshots {
 
     /// The checkpoint, if it reaches the index `min` and this node may export it now.
     fn exportable(&self, now: Instant, min: LogIndex, execution: &Execution) -> Option<SnapshotInfo> {
-        let is_paused = self.retry_at.is_some_and(|at| now < at && at < Instant::FAR_FUTURE);
+        let is_paused =
+            self.retry_at.is_some_and(|at| now < at && at < Instant::FAR_FUTURE) || self.budget.missing() > 0;
         execution.trusted(self.checkpoints.saved().into_iter()).find(|saved| saved.index >= min && !is_paused)
     }
 
@@ -506,7 +551,8 @@ impl Snapshots {
         out: &mut Outbox,
     ) {
         out.counters_mut().checkpoints_saved += 1;
-        self.checkpoints.handle_saved(info, growth);
+        self.checkpoints.handle_saved(now, info, growth);
+        self.has_new_checkpoint = true;
         self.remove_unused(now, execution, out);
     }
 
@@ -548,7 +594,7 @@ impl Snapshots {
     /// Takes a snapshot in place of a damaged journal, whose log ends at `last`. Returns whether
     /// the damage is news, so that the journal must start afresh.
     pub(super) fn handle_damaged_journal(&mut self, last: LogIndex, error: &StorageError, out: &mut Outbox) -> bool {
-        if self.compacted < self.journal_damaged {
+        if self.compacted < self.journal_obsolete {
             return false;
         }
         tracing::warn!(
@@ -557,8 +603,87 @@ impl Snapshots {
              part. Check the disk"
         );
         out.counters_mut().journal_damaged += 1;
-        self.journal_damaged = last;
+        (self.journal_obsolete, self.journal_bytes) = (last, 0);
         true
+    }
+}
+
+/// The room on the disk.
+impl Snapshots {
+    pub(super) fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    pub(super) fn set_room(&mut self, room: Room) {
+        self.budget.set_room(room);
+    }
+
+    /// Notes that the tables of the `checkpoint` are lost.
+    pub(super) fn lose_tables(&mut self, checkpoint: SnapshotInfo) {
+        self.lost_bytes = checkpoint.len;
+    }
+
+    /// Keeps room for new tables, of which so many bytes are `received`; `None` if the node has tables.
+    pub(super) fn await_tables(&mut self, received: Option<u64>) {
+        self.budget.promise(received.map_or(0, |bytes| (self.lost_bytes + self.lost_bytes / 4).saturating_sub(bytes)));
+    }
+
+    /// Takes the report of a member about its disk.
+    pub(super) fn handle_report(&mut self, now: Instant, from: MemberId, report: DiskReport) {
+        self.budget.handle_report(now, from, report);
+        if report.asks {
+            self.asked = self.asked.max(report.checkpoint + 1);
+        }
+    }
+
+    /// Returns the report about this disk, if one is due. `needs` has the fields of the node's own transfer.
+    pub(super) fn report(&mut self, now: Instant, needs: DiskReport, execution: &Execution) -> Option<DiskReport> {
+        let is_sound = execution.divergence().diverged_at().is_none() && execution.is_verified();
+        let intact = execution.trusted(self.checkpoints.saved().into_iter()).find(|_| is_sound);
+        let (is_full, is_pressed) = (self.budget.is_full(), self.budget.is_pressed());
+        let report = DiskReport { checkpoint: intact.map_or(0, |info| info.index), is_full, is_pressed, ..needs };
+        self.budget.is_due(now, report).then_some(report)
+    }
+
+    /// Whether this node may remove its tables to find the `missing` room for newer ones. Intact tables go
+    /// only if that suffices, and if a majority of the voters without this node has newer ones.
+    pub(super) fn may_discard_tables(&self, now: Instant, missing: u64, raft: &Consensus) -> bool {
+        // A received snapshot that the applier has may be in the store, although it is no checkpoint yet.
+        let Some(own) = self.checkpoints.saved().filter(|_| self.kept.iter().all(|kept| kept.is_export)) else {
+            return self.kept.is_empty() && self.checkpoints.newest_begun() == 0;
+        };
+        let own_index = self.checkpoints.newest_begun();
+        let has_newer = |member| self.budget.report_of(now, member).is_some_and(|report| report.checkpoint > own_index);
+        own.len >= missing && raft.membership().is_quorum(has_newer)
+    }
+
+    /// Gives up what this node keeps for others if it is short of room, at every tick. Returns whether
+    /// the journal must start afresh, so that the entries up to `last` can leave the disk.
+    pub(super) fn watch_room(&mut self, now: Instant, last: LogIndex, out: &mut Outbox) -> bool {
+        let is_read = self.is_read(now, &self.config.limits.snapshots);
+        let is_lent = |kept: &Kept| kept.is_export || kept.info.index < self.newest();
+        let lends_snapshot = self.kept.iter().any(is_lent) || self.taking.is_some() && self.progress.0;
+        self.budget.tick(now, is_read && lends_snapshot);
+        let missing_bytes = self.budget.missing_for(0);
+        if missing_bytes == 0 {
+            return false;
+        }
+        if (self.budget.held().is_some() || lends_snapshot) && !self.budget.has_refused() {
+            tracing::warn!(
+                node = %self.config.me.node(), missing_bytes, lent_bytes = self.budget.lent(),
+                "there is no room to keep the journal or a view of the state for a transfer or a backup, so this node gives \
+                 them up. Make room on its disk"
+            );
+            out.counters_mut().holds_given_up += 1;
+            self.budget.refuse(now, missing_bytes);
+        }
+        self.checkpoints.release_journal();
+        let starts_afresh =
+            self.journal_obsolete <= self.compacted && self.journal_bytes >= self.budget.worth_freeing();
+        if starts_afresh {
+            (self.journal_obsolete, self.journal_bytes) = (last, 0);
+        }
+        starts_afresh
     }
 }
 
@@ -694,7 +819,8 @@ impl Snapshots {
     /// Whether this node is taking a snapshot of at least this index, or can do so at once.
     fn can_take_soon(&self, min: LogIndex, raft: &Consensus) -> bool {
         let is_taking = self.taking.is_some_and(|(index, _)| index >= min);
-        is_taking || self.retry_at.is_none() && !self.checkpoints.has_failed() && raft.commit() >= min
+        let has_room = !self.checkpoints.has_failed() && self.budget.missing() == 0;
+        is_taking || self.retry_at.is_none() && has_room && raft.commit() >= min
     }
 }
 
@@ -803,9 +929,12 @@ mod tests {
     fn the_journal_is_compacted_once_and_only_after_the_archive_has_the_snapshot() {
         let mut parts = executed(3);
         assert!(begins(&mut parts, START));
-        assert_eq!(parts.snapshots.compaction(3), None);
+        assert_eq!(parts.snapshots.compaction(3, parts.replica.raft().log()), None);
         parts.snapshots.handle_taken(START, INFO, &parts.execution, &mut parts.out);
-        assert_eq!([2, 3, 3].map(|persisted| parts.snapshots.compaction(persisted)), [None, Some((3, 1)), None]);
+        assert_eq!(
+            [2, 3, 3].map(|persisted| parts.snapshots.compaction(persisted, parts.replica.raft().log())),
+            [None, Some((3, 1)), None]
+        );
     }
 
     /// Seed 18442242775009222898: the node offered the removed export for ever, and no majority

@@ -6,6 +6,9 @@
 //! source that stays silent or does not have the snapshot is replaced. The transfer of the same
 //! snapshot goes on with the next source; another one begins only if no source has the snapshot any
 //! longer. The archive checks the contents when the snapshot is complete.
+//!
+//! A snapshot is received only if the disk has room for it. While the transfer and the catching up after
+//! it make progress, all members keep the log behind it, so a change of the leader loses nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,16 +16,18 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
+use super::budget::Budget;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::flow::RoundTrip;
 use crate::id::{LogIndex, MemberId, Term};
-use crate::message::{CHUNKS_MAX, Message, Receiving, SnapshotChunk, SnapshotFetch, SnapshotMissing};
+use crate::message::{CHUNKS_MAX, DiskReport, Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 use crate::node::context::Context;
 use crate::node::execution::Execution;
 use crate::node::output::Outbox;
 use crate::node::status::Queue;
-use crate::snapshot::{ArchiveWork, ChunkWindow, Received, Sealed, SnapshotInfo, chunk_checksum};
+use crate::snapshot::{ArchiveWork, CHUNK_LEN, ChunkWindow, Received, Sealed, SnapshotInfo, chunk_checksum};
+use crate::table::EARLY_CHUNKS_MAX;
 
 /// Maximum number of chunks in flight from a source that has missed its last deadline.
 const PROBE: usize = 2;
@@ -53,17 +58,28 @@ const SOON_WAIT_MAX: Duration = Duration::from_millis(250);
 /// Pause after all sources were asked in vain.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
+/// Time without any progress after which a search for a snapshot counts as in vain.
+const IN_VAIN_AFTER: Duration = Duration::from_secs(5);
+
+/// Factor between the pause after a lack of room, and that until a node asks whether a smaller snapshot
+/// fits. The source must read its whole state for that.
+const SIZE_ASKED_AFTER: u32 = 6;
+
 /// The transfer of a snapshot to this node, if one is under way.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     config: Arc<NodeConfig>,
     receiver: Option<Receiver>,
+    /// When the last transfer has ended, and the commit index, until the node has caught up from there.
+    catching_up: Option<(Instant, LogIndex)>,
+    /// When the transfer or the catching up has last made progress.
+    progress_at: Instant,
 }
 
 impl Transfer {
     /// Creates the part without a transfer.
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
-        Self { config: Arc::clone(config), receiver: None }
+        Self { config: Arc::clone(config), receiver: None, catching_up: None, progress_at: Instant::ZERO }
     }
 
     /// Receives a snapshot of at least the index `min`, because the leader's log no longer has the
@@ -96,15 +112,19 @@ impl Transfer {
                 receiver.min = min;
                 receiver.set_sources(sources);
             }
-            None => self.receiver = Some(Receiver::new(cx.now, min, sources)),
+            None => (self.receiver, self.progress_at) = (Some(Receiver::new(cx.now, min, sources)), cx.now),
         }
-        self.report_receiving(cx);
         self.advance(execution, cx);
     }
 
-    /// Receives a snapshot of at least this index, because the state of this node has diverged.
-    pub(crate) fn fetch(&mut self, now: Instant, min: LogIndex, members: &[MemberId], raft: &Consensus) {
-        let Some(sources) = raft.other_leader().map(|leader| self.sources(leader, members, raft)) else { return };
+    /// Receives a snapshot of at least this index, because the state of this node has diverged or `is_lost`.
+    /// In the latter case no leader is needed, and this node may be the leader.
+    pub(crate) fn fetch(&mut self, now: Instant, min: LogIndex, members: &[MemberId], is_lost: bool, raft: &Consensus) {
+        let sources = match raft.other_leader() {
+            Some(leader) => self.sources(leader, members, raft),
+            None if is_lost && !members.is_empty() => members.to_vec(),
+            None => return,
+        };
         match &mut self.receiver {
             Some(receiver) => receiver.set_sources(sources),
             None => self.receiver = Some(Receiver::new(now, min, sources)),
@@ -145,6 +165,7 @@ impl Transfer {
         &mut self,
         from: MemberId,
         message: SnapshotChunk,
+        budget: &Budget,
         execution: &Execution,
         cx: &mut Context<'_>,
     ) {
@@ -172,6 +193,13 @@ impl Transfer {
                 cx.counters().snapshot_chunks_ignored_unexpected += 1;
                 return;
             }
+            if receiver.needed_room.is_some() && now < receiver.ask_at && receiver.is_resting {
+                return;
+            }
+            if budget.missing_for(room_for(info)) > 0 {
+                return self.wait_for_room(now, info, budget, cx.out);
+            }
+            receiver.needed_room = None;
             receiver.chunks = Some(Chunks::new(receiver.asked_at, receiver.has_repeated, info, chunks_max));
             cx.out.archive(ArchiveWork::Begin(info));
         }
@@ -197,9 +225,7 @@ impl Transfer {
         cx.counters().snapshot_chunks_timed_out += chunks.ask_again(overtaken);
         receiver.answered(now, round_trip);
         cx.out.archive(ArchiveWork::Receive(chunk));
-        if is_new {
-            self.report_receiving(cx);
-        }
+        self.progress_at = now;
         self.advance(execution, cx);
     }
 
@@ -216,6 +242,9 @@ impl Transfer {
         if receiver.source() != Some(from) || missing.id != id {
             cx.counters().peer_messages_ignored_unexpected += 1;
             return;
+        }
+        if missing.soon && missing.written > receiver.written {
+            self.progress_at = cx.now;
         }
         if !missing.soon || !receiver.waits_for_source(cx.now, missing.written) {
             self.change_source(cx.now, !missing.soon, cx.out);
@@ -242,15 +271,66 @@ impl Transfer {
     }
 
     /// Handles the report that the archive has no room for the snapshot.
-    pub(crate) fn handle_no_room(&mut self, now: Instant, info: SnapshotInfo, out: &mut Outbox) {
-        tracing::warn!(node = %self.config.me.node(), index = info.index, len = info.len, "no room for a snapshot");
-        out.counters_mut().snapshots_out_of_space += 1;
-        let retry_at = now + self.config.limits.snapshots.retry_after;
-        if let Some(receiver) = &mut self.receiver
-            && receiver.chunks.take_if(|chunks| chunks.info == info).is_some()
-        {
-            receiver.rest(retry_at);
+    pub(crate) fn handle_no_room(&mut self, now: Instant, info: SnapshotInfo, budget: &Budget, out: &mut Outbox) {
+        if self.receiver.as_mut().and_then(|it| it.chunks.take_if(|chunks| chunks.info == info)).is_some() {
+            self.wait_for_room(now, info, budget, out);
+            // The measurement has promised room in vain, or is out of date.
+            let retry_at = now + self.config.limits.snapshots.retry_after;
+            self.receiver.iter_mut().for_each(|receiver| receiver.room_checked_from = retry_at);
         }
+    }
+
+    fn wait_for_room(&mut self, now: Instant, info: SnapshotInfo, budget: &Budget, out: &mut Outbox) {
+        let Some(receiver) = &mut self.receiver else { return };
+        let (index, len, missing_bytes) = (info.index, info.len, budget.missing_for(room_for(info)));
+        tracing::warn!(
+            node = %self.config.me.node(), index, len, missing_bytes,
+            "no room for a snapshot that this node needs. It waits until its disk has that room"
+        );
+        out.counters_mut().snapshots_out_of_space += 1;
+        (receiver.needed_room, receiver.room_checked_from) = (Some(room_for(info)), now);
+        receiver.rest(now + self.config.limits.snapshots.retry_after * SIZE_ASKED_AFTER);
+    }
+
+    /// Number of bytes that the disk lacks for the snapshot that this node needs.
+    pub(crate) fn missing_room(&self, budget: &Budget) -> u64 {
+        self.receiver.as_ref().and_then(|receiver| receiver.needed_room).map_or(0, |bytes| budget.missing_for(bytes))
+    }
+
+    /// Number of bytes of the snapshot that have arrived or are asked for.
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.receiver.as_ref().and_then(|it| it.chunks.as_ref()).map_or(0, |chunks| chunks.next * CHUNK_LEN as u64)
+    }
+
+    /// Whether the sources have sent nothing for so long that none of them may have a snapshot.
+    pub(crate) fn is_in_vain(&self, now: Instant) -> bool {
+        let is_idle =
+            |it: &Receiver| it.needed_room.is_none() && it.chunks.is_none() && now >= it.began + IN_VAIN_AFTER;
+        self.receiver.as_ref().is_some_and(is_idle) && now >= self.progress_at + IN_VAIN_AFTER
+    }
+
+    /// Follows the room and the progress, at every tick. Returns what this node needs of the members.
+    pub(crate) fn tick(&mut self, budget: &Budget, execution: &Execution, cx: &mut Context<'_>) -> DiskReport {
+        let (now, commit, missing) = (cx.now, cx.raft.commit(), self.missing_room(budget));
+        self.catching_up.take_if(|(since, _)| execution.up_to_date_at() >= Some(*since));
+        if let Some((_, before)) = self.catching_up.as_mut().filter(|(_, before)| commit > *before) {
+            (*before, self.progress_at) = (commit, now);
+        }
+        let needs_after = match &mut self.receiver {
+            Some(receiver) if receiver.needed_room.is_some() => {
+                if missing == 0 && now >= receiver.room_checked_from {
+                    (receiver.needed_room, self.progress_at) = (None, now);
+                    receiver.rest(now);
+                }
+                None
+            }
+            // A diverged node has the log behind the snapshot itself.
+            Some(receiver) => Some(receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index))
+                .filter(|index| *index > commit),
+            None => self.catching_up.map(|_| commit),
+        };
+        let has_progress = now.since(self.progress_at) < self.config.limits.snapshots.keep_after_use;
+        DiskReport { needs_after: needs_after.filter(|_| has_progress), asks: missing > 0, ..DiskReport::default() }
     }
 
     /// Handles the report that the snapshot is incomplete, or that its contents do not match its
@@ -272,8 +352,8 @@ impl Transfer {
     }
 
     /// Ends the transfer, because the archive has the snapshot, complete and checked.
-    pub(crate) fn finish(&mut self, out: &mut Outbox) {
-        self.receiver = None;
+    pub(crate) fn finish(&mut self, now: Instant, out: &mut Outbox) {
+        (self.receiver, self.catching_up) = (None, Some((now, 0)));
         out.counters_mut().snapshots_received += 1;
     }
 
@@ -291,17 +371,6 @@ impl Transfer {
         let last = chunks.again.iter().chain(&chunks.writing).copied().chain(chunks.window.highest()).max();
         invariant!(last.is_none_or(|last| last < chunks.info.chunks()), "chunk {last:?} is beyond the snapshot");
         Ok(())
-    }
-
-    /// Tells the leader which snapshot is being received, so that it keeps the log behind that.
-    fn report_receiving(&self, cx: &mut Context<'_>) {
-        let chunks = self.receiver.as_ref().and_then(|receiver| receiver.chunks.as_ref());
-        // A diverged node has the log behind the snapshot itself.
-        let index = chunks.map(|chunks| chunks.info.index).filter(|index| *index > cx.raft.commit());
-        let Some(index) = index else { return };
-        if let Some(leader) = cx.raft.other_leader() {
-            cx.send(leader.node(), &Message::Receiving(Receiving { index }));
-        }
     }
 
     /// The order in which to ask `members`. The leader comes last, because it has the most work.
@@ -329,7 +398,8 @@ impl Transfer {
         let index = receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index);
         let is_sealing = receiver.chunks.as_ref().is_some_and(|chunks| chunks.is_sealing);
         let is_held = execution.divergence().is_repair_held();
-        let is_needless = raft.is_leader() || index < useful_from(raft, execution) || is_held;
+        let is_needless =
+            raft.is_leader() && execution.tables_lost_at().is_none() || index < useful_from(raft, execution) || is_held;
         is_needless && !is_sealing
     }
 
@@ -409,6 +479,11 @@ impl Transfer {
     }
 }
 
+/// The bytes that a snapshot takes on the disk, with index and checksums.
+fn room_for(info: SnapshotInfo) -> u64 {
+    info.len.saturating_add(info.len / 8)
+}
+
 /// The lowest index of a snapshot that this node can use.
 fn useful_from(raft: &Consensus, execution: &Execution) -> LogIndex {
     let divergence = execution.divergence();
@@ -451,6 +526,12 @@ struct Receiver {
     has_repeated: bool,
     /// Whether nothing may be asked for before `ask_at`.
     is_resting: bool,
+    /// When the search for a snapshot has begun.
+    began: Instant,
+    /// The bytes for which the node waits, because the disk had no room for them.
+    needed_room: Option<u64>,
+    /// Time from which on enough room ends that wait.
+    room_checked_from: Instant,
     /// State of the chunks, once a source has said which snapshot it has.
     chunks: Option<Chunks>,
 }
@@ -476,6 +557,9 @@ impl Receiver {
             asked_at: now,
             has_repeated: false,
             is_resting: true,
+            began: now,
+            needed_room: None,
+            room_checked_from: now,
             chunks: None,
         }
     }
@@ -625,10 +709,13 @@ impl Chunks {
     /// The next chunks to ask for, at most `count`.
     fn take(&mut self, count: usize) -> Vec<u64> {
         let mut numbers: Vec<u64> = self.again.iter().copied().take(count).collect();
+        // Tables are written in order, so the chunks behind a missing one wait in memory.
+        let lacking = [self.again.first().copied(), self.window.lowest(), self.writing.first().copied()];
+        let end = self.info.chunks().min(lacking.into_iter().flatten().fold(self.next, u64::min) + EARLY_CHUNKS_MAX);
         for number in &numbers {
             self.again.remove(number);
         }
-        while numbers.len() < count && self.next < self.info.chunks() {
+        while numbers.len() < count && self.next < end {
             numbers.push(self.next);
             self.next += 1;
         }
@@ -711,7 +798,13 @@ mod tests {
     fn receive(parts: &mut Parts, transfer: &mut Transfer, from: u16, index: LogIndex) -> bool {
         let (info, bytes) = (SnapshotInfo { id: index, index, term: 1, len: 30_000 }, vec![7; CHUNK_LEN]);
         let chunk = Chunk { number: 1, checksum: chunk_checksum(1, &bytes), bytes: bytes.into() };
-        transfer.handle_chunk(member(from), SnapshotChunk { info, chunk }, &parts.execution, context!(parts, START));
+        transfer.handle_chunk(
+            member(from),
+            SnapshotChunk { info, chunk },
+            parts.snapshots.budget(),
+            &parts.execution,
+            context!(parts, START),
+        );
         parts.outputs().iter().any(|output| matches!(output, Output::Archive(ArchiveWork::Receive(_))))
     }
 

@@ -138,7 +138,6 @@ impl ArchiveThread {
     /// Cancels the current job and all waiting ones, and waits for the thread.
     pub(super) fn finish(&mut self) -> Result<(), NodeError> {
         self.handle.shared.stop.store(true, Ordering::Relaxed);
-        self.handle.tables.iter().for_each(Tables::interrupt);
         self.handle.push(Job::End);
         self.handle.push_to(&self.handle.checkpoints, Job::End);
         // The reader ends when its channel is closed.
@@ -216,7 +215,8 @@ impl ArchiveHandle {
     /// node stops meanwhile; the applier must not be used any more.
     pub(super) fn restore(&self, opened: Opened, applier: &mut Applier) -> Result<bool, RestoreError> {
         let mut state = Interrupted { inner: opened.state, handle: self, len: 0 };
-        let restored = if opened.info.is_checkpoint() { applier.resume() } else { applier.restore(&mut state) };
+        let restored =
+            if self.is_in_store(&opened.info) { applier.resume(&opened.info) } else { applier.restore(&mut state) };
         if self.is_stopping() {
             return Ok(false);
         }
@@ -224,6 +224,11 @@ impl ArchiveHandle {
         self.shared.installed.fetch_add(1, Ordering::Relaxed);
         self.report(ArchiveEvent::Installed(opened.info));
         Ok(true)
+    }
+
+    /// Whether the applier finds this snapshot in its tables, and need not read it.
+    fn is_in_store(&self, info: &SnapshotInfo) -> bool {
+        self.tables.as_ref().is_some_and(|tables| tables.store().has(info))
     }
 
     /// Whether the node is stopping, so that jobs are cancelled.
@@ -272,19 +277,14 @@ fn run_jobs(
         }
         let store = handle.tables.as_ref().map(|tables| &**tables.store());
         let durable = || store.expect("only a durable node has checkpoints");
-        let mut take = |wanted, view: Box<dyn SnapshotView>| {
-            let view = Interruptible { view, handle: handle.clone() };
-            with_low_priority(|| keep(&mut *archive, &wanted, Box::new(view))).map(Some)
-        };
         let event = match job {
-            Job::Work(ArchiveWork::Export) => {
-                durable().export().and_then(|(wanted, view)| take(wanted, Box::new(view)))
+            Job::Take(wanted, view) => {
+                let view = Interruptible { view, handle: handle.clone() };
+                with_low_priority(|| keep(&mut *archive, &wanted, Box::new(view))).map(Some)
             }
-            Job::Take(wanted, frozen) => take(wanted, frozen),
             Job::Work(work) => carry_out(&mut *archive, (journal, store), work),
             Job::Save(wanted, frozen) => durable().save(&wanted, *frozen).map(Some),
-            // The applier reads a checkpoint from its store.
-            Job::Open(info, give) if info.is_checkpoint() => {
+            Job::Open(info, give) if handle.is_in_store(&info) => {
                 give(Opened { info, meta: Bytes::new(), state: Box::new(io::empty()) });
                 Ok(None)
             }

@@ -233,6 +233,7 @@ impl Group {
             self.follow_network(now, process);
         }
         if now >= self.timeout {
+            process.take_room().into_iter().for_each(|room| self.node.set_room(room));
             self.node.handle_timeout(now);
         }
         loop {

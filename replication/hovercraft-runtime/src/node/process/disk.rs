@@ -330,6 +330,7 @@ mod tests {
             hashes: Default::default(),
             compacted: None,
             starts_afresh: false,
+            follows_checkpoint: false,
             is_repair: false,
             first: 1,
             records,

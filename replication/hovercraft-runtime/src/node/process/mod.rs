@@ -286,6 +286,11 @@ impl Process {
         }
     }
 
+    /// Returns the room on the disk, if it was measured since the last call.
+    pub(super) fn take_room(&mut self) -> Option<hovercraft_core::storage::Room> {
+        self.vitals.take_room()
+    }
+
     /// Returns the number of the last safe batch of the journal, if it has changed since the last
     /// call.
     pub(super) fn take_persisted(&mut self) -> Result<Option<u64>, StorageError> {

@@ -1,26 +1,27 @@
-//! Values of the process and its disk, for status reports.
+//! Values of the process and its disk, for status reports and for the budget of the node core.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 use std::{io, thread};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use hovercraft_platform::file::disk_space;
+use hovercraft_core::storage::Room;
 use hovercraft_platform::process;
 use r2p2::Instant;
 use r2p2_udp::wall_time;
 
 use crate::metrics::{ProcessCounters, ProcessGauges, SpaceGauges, of_part};
+use crate::storage::files;
 
-/// Interval between two measurements of the free disk space.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between two measurements of the free disk space. The node core budgets with them.
+const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Measures processor time, memory and free disk space for status reports. A separate thread asks
 /// for the free space, because a failing disk may block that call.
 pub(super) struct Vitals {
     /// Delivers the newest measurement of the disk space, once.
-    spaces: Receiver<SpaceGauges>,
-    space: Option<SpaceGauges>,
+    rooms: Receiver<Room>,
+    room: Option<Room>,
     /// The channel whose closing ends the thread.
     _stop: Sender<()>,
 }
@@ -29,17 +30,16 @@ impl Vitals {
     /// Starts to measure the free space of `directory`, the data directory of a durable node.
     /// Without one, starts no thread.
     pub(super) fn spawn(directory: Option<PathBuf>) -> io::Result<Self> {
-        let look = |directory: &Path| {
-            disk_space(directory).ok().map(|(available_bytes, size_bytes)| SpaceGauges { available_bytes, size_bytes })
-        };
-        let ((newest, spaces), (stop, stopped)) = (bounded(1), bounded(0));
-        let vitals = Self { spaces: spaces.clone(), space: directory.as_deref().and_then(look), _stop: stop };
+        let ((newest, rooms), (stop, stopped)) = (bounded(1), bounded(0));
+        let room = directory.as_ref().and_then(|directory| files().room(directory));
+        room.into_iter().for_each(|room| _ = newest.try_send(room));
+        let vitals = Self { rooms: rooms.clone(), room, _stop: stop };
         if let Some(directory) = directory {
             thread::Builder::new().name("disk-space".to_owned()).spawn(move || {
                 while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                    if let Some(space) = look(&directory) {
-                        _ = spaces.try_recv();
-                        _ = newest.try_send(space);
+                    if let Some(room) = files().room(&directory) {
+                        _ = rooms.try_recv();
+                        _ = newest.try_send(room);
                     }
                 }
             })?;
@@ -47,15 +47,20 @@ impl Vitals {
         Ok(vitals)
     }
 
-    pub(super) fn counters(&mut self, now: Instant) -> impl Iterator<Item = (String, u64)> {
-        self.space = self.spaces.try_recv().ok().or(self.space);
+    /// Returns the room on the disk, if it was measured since the last call.
+    pub(super) fn take_room(&mut self) -> Option<Room> {
+        self.rooms.try_recv().ok().inspect(|room| self.room = Some(*room))
+    }
+
+    pub(super) fn counters(&self, now: Instant) -> impl Iterator<Item = (String, u64)> {
         let counters = ProcessCounters { cpu_us: process::own_time().as_micros() as u64 };
         let gauges = ProcessGauges {
             time_us: wall_time(),
             uptime_us: now.as_nanos() / 1000,
             resident_memory_bytes: process::own_memory(),
         };
-        let space = of_part("disk", self.space.into_iter().flat_map(|space| space.iter()));
+        let space = self.room.map(|room| SpaceGauges { available_bytes: room.available, size_bytes: room.size });
+        let space = of_part("disk", space.into_iter().flat_map(|space| space.iter()));
         of_part("process", counters.iter().chain(gauges.iter())).chain(space)
     }
 }

@@ -10,6 +10,7 @@ mod restore;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::snapshot::{Archive, MemoryArchive, load_newest};
 use hovercraft_core::storage::Stored;
+use hovercraft_core::table::DurableArchive;
 
 pub use fit::DataMisfit;
 pub(super) use fit::{Stamp, check_data, versions_of};
@@ -53,9 +54,11 @@ pub(super) fn load(
     };
     let path = config.node_dir(node)?.join(restore::SNAPSHOTS);
     let mut archive = FileArchive::open(journal.files(), &path, journal.safety())?;
-    let tables = Tables::open(&path, journal.identity().boot_id)?;
+    let tables = Tables::open(&path, journal.identity().boot_id, config.limits.cache_bytes())?;
     let stored = with_snapshot(stored, &mut archive, &tables)?;
     let snapshot = stored.snapshot.as_ref().map_or(0, |(info, _)| info.index);
     tracing::info!(%node, entries = stored.log.last() - stored.log.base().0, snapshot, "loaded the stored log");
+    config.limits.memory_warning().inspect(|warning| tracing::warn!(%node, "{warning}"));
+    let archive = DurableArchive::new(archive, tables.store());
     Ok(((stored, Box::new(archive), Some((journal.journal(), tables))), Some(journal)))
 }

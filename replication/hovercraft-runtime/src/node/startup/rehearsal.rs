@@ -11,7 +11,7 @@ use hovercraft_core::applier::{Applier, RestoreError};
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::{Node, service_of_snapshot};
 use hovercraft_core::service::{Class, Descriptor, IntoStateMachine, Machine, Versions};
-use hovercraft_core::snapshot::{Archive as _, Opened};
+use hovercraft_core::snapshot::{Archive as _, Opened, SnapshotInfo};
 use hovercraft_core::storage::StorageError;
 use r2p2_udp::Clock;
 
@@ -45,8 +45,8 @@ pub struct StoredState {
     /// The node's snapshots, if it is durable. The node continues from the one with the highest
     /// index.
     snapshots: Option<FileArchive>,
-    /// The node's tables, if it continues from their checkpoint instead.
-    tables: Option<Tables>,
+    /// The node's tables and their checkpoint, if it continues from that instead.
+    tables: Option<(Tables, SnapshotInfo)>,
     /// The versions of the service in that snapshot and in the log behind it, the oldest first.
     stored: Vec<Arc<Descriptor>>,
     /// The service that the running cluster has in force, if a node has named it.
@@ -79,8 +79,9 @@ impl StoredState {
         let mut snapshots = FileArchive::inspect(&files(), &path.join(SNAPSHOTS))?;
         let tables = Tables::inspect(&path.join(SNAPSHOTS), identity.boot_id)?;
         let stored = with_snapshot(stored, &mut snapshots, &tables)?;
-        let tables = stored.snapshot.as_ref().is_some_and(|(info, _)| info.is_checkpoint()).then_some(tables);
-        let is_intact = stored.damaged_snapshots.is_empty();
+        let is_intact = stored.damaged_snapshots.is_empty() && !stored.are_tables_lost;
+        let newest = stored.snapshot.as_ref().map(|(info, _)| *info);
+        let tables = newest.filter(|info| info.is_checkpoint() && !stored.are_tables_lost).map(|info| (tables, info));
         let membership = identity.membership;
         let node_config = config.node_config(identity.member, identity.boot_id, membership);
         // The core only restores its log. It gets no request, so it classifies none.
@@ -152,7 +153,7 @@ impl StoredState {
 
     fn open(&mut self) -> Result<Option<Source>, StorageError> {
         match self.tables.clone() {
-            Some(tables) => Ok(Some(Source::Checkpoint(tables))),
+            Some((tables, info)) => Ok(Some(Source::Checkpoint(tables, info))),
             None => Ok(self.snapshots.as_mut().map_or(Ok(None), open_newest)?.map(Source::Snapshot)),
         }
     }
@@ -161,7 +162,7 @@ impl StoredState {
 /// The origin of the state for a trial.
 enum Source {
     Snapshot(Opened),
-    Checkpoint(Tables),
+    Checkpoint(Tables, SnapshotInfo),
 }
 
 impl Source {
@@ -170,14 +171,14 @@ impl Source {
     fn applier(&self, applier: Applier) -> Applier {
         match self {
             Self::Snapshot(_) => applier.without_pairs(),
-            Self::Checkpoint(tables) => applier.with_store(Arc::clone(tables.store())),
+            Self::Checkpoint(tables, _) => applier.with_store(Arc::clone(tables.store())),
         }
     }
 
     fn restore(self, applier: &mut Applier) -> Result<(), RestoreError> {
         match self {
             Self::Snapshot(mut opened) => applier.restore(&mut opened.state),
-            Self::Checkpoint(_) => applier.resume(),
+            Self::Checkpoint(_, info) => applier.resume(&info),
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Creation of a node's data from a backup, before the node is started for the first time.
 
+use std::path::Path;
+
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::snapshot::{Archive, SnapshotInfo};
 use hovercraft_core::start::restore::RestoreRefusal;
@@ -8,7 +10,7 @@ use hovercraft_storage::restore::{RestoreError, has_data};
 
 use crate::config::{ClusterConfig, ConfigError, Durability};
 use crate::storage::archive::FileArchive;
-use crate::storage::{NoEngines, Safety, files, store_config};
+use crate::storage::{NoEngines, Safety, Tables, files, store_config};
 
 pub(super) use hovercraft_storage::directory::SNAPSHOTS;
 
@@ -83,13 +85,17 @@ pub fn restore(
     let newest = backup.list().last().copied().ok_or(RestoreNodeError::Empty)?;
     let backup = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
     let (first, store) = (config.first_membership(), store_config(safety));
-    hovercraft_storage::restore::restore(&path, (group, node), &first, backup, &store).map_err(|error| match error {
-        RestoreError::HasData => RestoreNodeError::HasData(node),
-        RestoreError::Refused(RestoreRefusal::Damaged) => {
-            StorageError::Damaged("the backup names an index or a term that no log has".to_owned()).into()
+    let engines = crate::storage::engines()?;
+    let tables = |directory: &Path| Tables::files(engines, directory, &Default::default(), false);
+    hovercraft_storage::restore::restore(&path, (group, node), &first, backup, (&store, &tables)).map_err(|error| {
+        match error {
+            RestoreError::HasData => RestoreNodeError::HasData(node),
+            RestoreError::Refused(RestoreRefusal::Damaged) => {
+                StorageError::Damaged("the backup names an index or a term that no log has".to_owned()).into()
+            }
+            RestoreError::Refused(RestoreRefusal::Version) => RestoreNodeError::Version,
+            RestoreError::Refused(RestoreRefusal::NoMember) => config.no_such_node(node).into(),
+            RestoreError::Storage(error) => error.into(),
         }
-        RestoreError::Refused(RestoreRefusal::Version) => RestoreNodeError::Version,
-        RestoreError::Refused(RestoreRefusal::NoMember) => config.no_such_node(node).into(),
-        RestoreError::Storage(error) => error.into(),
     })
 }

@@ -33,7 +33,7 @@ fn histories() -> impl Strategy<Value = Vec<(Persist, bool)>> {
             for (record, index) in batch.records.iter().zip(batch.first..) {
                 stored.put_record(index, record.clone());
             }
-            (Persist { starts_afresh: len % 11 == 0, ..batch }, sync)
+            (Persist { starts_afresh: len % 11 == 0, follows_checkpoint: len % 5 == 0, ..batch }, sync)
         };
         steps.into_iter().map(one).collect()
     })

@@ -198,6 +198,7 @@ fn batch(first: u64, terms: &[u64], len: usize) -> Persist {
         hashes: Default::default(),
         compacted: None,
         starts_afresh: false,
+        follows_checkpoint: false,
         is_repair: false,
         first,
         records,

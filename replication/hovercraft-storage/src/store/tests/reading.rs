@@ -118,3 +118,51 @@ fn a_damaged_segment_is_gone_after_a_fresh_start_and_a_compaction() {
     let stored = directory.copy().load().1;
     assert_eq!((stored.log.base(), terms(&stored)), ((2, 2), vec![2]));
 }
+
+/// Returns a killed store with 30 entries in two segments, whose checkpoint came after entry 25.
+fn bookmarked() -> (TestStore, Contents) {
+    let directory = TestStore::new();
+    let (mut store, _) = directory.load();
+    for first in 1..=30 {
+        store.write(&Persist { follows_checkpoint: first == 25, ..batch(first, &[1], 40) }).unwrap();
+        store.sync().unwrap();
+    }
+    directory.0.run_background();
+    (directory.copy(), directory.copy().try_load().unwrap())
+}
+
+#[test]
+fn a_start_reads_nothing_before_its_bookmark_and_a_reader_skips_damage_there() {
+    let (directory, contents) = bookmarked();
+    let (path, offsets) = directory.copy().load().0.journal().locate(3).unwrap();
+    let whole = directory.copy();
+    whole.file("bookmark").remove();
+    assert_eq!(whole.try_load().as_ref(), Ok(&contents));
+
+    // Without its bookmark, this store could not learn that the lost batch has changed nothing else.
+    let unreadable = directory.copy();
+    unreadable.segment(1).remove();
+    assert_eq!(unreadable.open().unwrap().load().as_ref(), Ok(&contents.stored));
+    directory.0.flip(&path, offsets.start + 50, 1);
+    assert_eq!(contents.repair(&directory), Ok(vec![3]));
+}
+
+#[test]
+fn a_bookmark_behind_the_end_of_the_journal_is_removed() {
+    let (directory, _) = bookmarked();
+    let (path, offsets) = directory.copy().load().0.journal().locate(25).unwrap();
+    let segment = TestFile(directory.files(), path);
+    segment.write(&segment.read()[..offsets.start as usize]);
+    assert_eq!(directory.load().1.log.last(), 24);
+    assert!(!directory.file("bookmark").exists());
+}
+
+#[test]
+fn a_start_on_a_full_disk_gives_up_its_ballast_until_there_is_room() {
+    let directory = TestStore::new();
+    for (usable, has_ballast) in [(1 << 20, true), (100_000, false), (200_000, false), (1 << 20, true)] {
+        directory.0.set_size(1 << 20, usable);
+        drop(directory.load());
+        assert_eq!(directory.file("ballast").exists(), has_ballast, "{usable} bytes");
+    }
+}

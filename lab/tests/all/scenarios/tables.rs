@@ -1,0 +1,142 @@
+//! Nodes that lose their tables, or have no room for new ones (protocol.md §7.18, §7.19).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::service::{BoxError, decode, encode};
+use hovercraft_core::table::ByteTable;
+use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
+use r2p2::Instant;
+use r2p2::client::Kind;
+use simulator::World;
+use simulator::world::Squeeze;
+
+use super::disks::counters;
+use crate::common::{config_of, converge, drain};
+
+const SECOND: Duration = Duration::from_secs(1);
+/// Number of entries after which a checkpoint is due. The journal keeps eight times as many.
+const CHECKPOINT_AFTER: usize = 5;
+
+/// Counts how often each request has come.
+#[derive(Default)]
+struct Tally(ByteTable);
+
+impl StateMachine for Tally {
+    fn classify(_: &[u8]) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, _: &mut Context<'_>, request: &Bytes, _: &mut Reply) {
+        let count = self.0.get(request).map_or(0, |count| count[0]);
+        self.0.set(request, &[count + 1]);
+    }
+
+    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+
+    fn snapshot(&self) -> Vec<u8> {
+        encode(&self.0).into()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.0 = decode(snapshot)?;
+        Ok(())
+    }
+}
+
+/// Three durable nodes with small disks, whose journals no longer have their first entries.
+fn cluster() -> World {
+    let mut config = config_of(1, 3);
+    (config.node.durable, config.storage.is_small, config.spares) = (true, true, 2);
+    config.node.limits.retention.entries_max = CHECKPOINT_AFTER;
+    config.node.limits.snapshots =
+        config.node.limits.snapshots.with_checkpoints_after(1 << 20, CHECKPOINT_AFTER as u64);
+    let mut world = World::new(config, Tally::default);
+    world.elect();
+    write(&mut world, 12 * CHECKPOINT_AFTER);
+    world
+}
+
+fn write(world: &mut World, count: usize) {
+    for key in 0..count {
+        world.submit(0, Kind::Write, vec![key as u8; 20]);
+        drain(world, 0, 1);
+        world.run_for(Duration::from_millis(2));
+    }
+}
+
+/// Lets the scrub of each of these nodes find its tables damaged, so that it starts again without them.
+fn lose_tables(world: &mut World, ids: &[u16]) {
+    ids.iter().for_each(|id| assert!(world.host_mut(*id).volume_mut().damage_snapshot(0)));
+    let is_lost = |world: &World, id: &u16| world.node(*id).is_some_and(|node| node.tables_lost_at().is_some());
+    assert!(world.run_until(20 * SECOND, |world| ids.iter().all(|id| is_lost(world, id))));
+}
+
+#[test]
+fn two_nodes_without_tables_bring_the_third_up_to_date_and_fetch_its_tables() {
+    let mut world = cluster();
+    world.kill(3);
+    write(&mut world, 4 * CHECKPOINT_AFTER);
+    world.isolate(1, &[]);
+    lose_tables(&mut world, &[1, 2]);
+    world.heal();
+    assert!(world.run_until(5 * SECOND, |world| world.leader().is_some()), "they vote and campaign");
+    assert!([1, 2].iter().all(|id| world.applier(*id).unwrap().applied() == 0));
+    world.start(3);
+    write(&mut world, 1);
+    converge(&mut world);
+    assert_eq!([1, 2, 3].map(|id| counters(&world, id).snapshots_received), [1, 1, 0]);
+    assert_eq!(world.service::<Tally>(1).0.get(&[0; 20]).unwrap()[..], [3]);
+}
+
+#[test]
+fn nodes_without_tables_know_that_their_group_has_grown() {
+    let mut world = cluster();
+    for id in [4, 5] {
+        assert!(world.run_until(5 * SECOND, |world| matches!(world.admit(id, true), Ok(Some(_)))));
+        assert!(world.run_until(5 * SECOND, |world| world.members_settled()));
+    }
+    write(&mut world, 12 * CHECKPOINT_AFTER);
+    (1..=5).for_each(|id| world.isolate(id, &[]));
+    lose_tables(&mut world, &[1, 2]);
+    (3..=5).for_each(|id| world.kill(id));
+    world.heal();
+    assert!(!world.run_until(3 * SECOND, |world| world.leader().is_some()), "two of five are no majority");
+    world.start(5);
+    write(&mut world, 1);
+    converge(&mut world);
+}
+
+#[test]
+fn a_node_gives_up_its_tables_only_while_a_majority_reports_newer_ones() {
+    let mut world = cluster();
+    world.kill(3);
+    write(&mut world, 12 * CHECKPOINT_AFTER);
+    let silent = if world.leader() == Some(1) { 2 } else { 1 };
+    let rule =
+        world.lose_when(move |flight| flight.from == simulator::Party::Node(silent) && flight.what == "disk_report");
+    world.start(3);
+    world.host_mut(3).volume_mut().squeeze(Squeeze::Tight, Instant::FAR_FUTURE);
+    let given_up = |world: &mut World| world.counter_totals().get("tables_given_up").is_some_and(|count| *count > 0);
+    assert!(!world.run_until(2 * SECOND, given_up));
+    assert!(world.node(3).unwrap().missing_for_snapshot() > 0);
+
+    world.remove_rule(rule);
+    assert!(world.run_until(SECOND, given_up));
+    let now = world.now();
+    world.host_mut(3).volume_mut().squeeze(Squeeze::Tight, now);
+    converge(&mut world);
+    assert_eq!(counters(&world, 3).snapshots_received, 1);
+}
+
+#[test]
+fn a_leader_with_a_full_disk_hands_over_and_catches_up_when_there_is_room() {
+    let mut world = cluster();
+    let (full, until) = (world.leader().unwrap(), world.now() + 2 * SECOND);
+    world.host_mut(full).volume_mut().squeeze(Squeeze::Leaves(12), until);
+    world.run_for(SECOND / 10);
+    write(&mut world, 10);
+    assert!(world.leader() != Some(full) && world.now() < until && world.running().len() == 3);
+    world.run_for(2 * SECOND);
+    converge(&mut world);
+}

@@ -1,0 +1,215 @@
+//! The room on a node's disk, and what the node keeps there for others (protocol.md §7.19).
+//!
+//! A node *lends* room when it keeps journal, views or old snapshots for another member or a backup.
+//! It does so while they make progress, and only above its *reserve*.
+//!
+//! | free room | the node |
+//! |---|---|
+//! | half of what it could lend is gone | is *pressed*: it asks the leader to slow clients down |
+//! | below the reserve | is *short*: it gives up all that it has lent, and frees its journal |
+//! | below the [floor](Room::floor) | is *full*: it takes no new entries, and hands over leadership |
+//!
+//! Members tell each other about this in a [`DiskReport`], but only while there is something to tell.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use super::checkpoints::UNSAVED_MAX;
+use crate::config::NodeConfig;
+use crate::id::{LogIndex, MemberId};
+use crate::message::DiskReport;
+use crate::storage::Room;
+
+/// Time between two reports.
+const REPORT_EVERY: Duration = Duration::from_millis(100);
+/// Time for which a report counts, apart from the entries that it asks to keep.
+const REPORT_VALID: Duration = Duration::from_secs(1);
+
+/// See the [module](self). A node without a disk always has room.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    config: Arc<NodeConfig>,
+    /// The last measurement, less the entries that the journal has got since.
+    room: Option<Room>,
+    /// The bytes that a node without tables keeps free for new ones. Its journal cannot shrink until then.
+    promised: u64,
+    /// The last report of each member, and when it has come.
+    reports: BTreeMap<MemberId, (DiskReport, Instant)>,
+    /// The lowest index behind which a member needs the log.
+    held: Option<LogIndex>,
+    /// The free room when the node has begun to lend.
+    lends_from: Option<u64>,
+    /// The bytes that were missing when the node has last given something up, and until when it lends nothing.
+    refusal: Option<(u64, Instant)>,
+    /// The last report of this node, and when the next one is due.
+    sent: (DiskReport, Instant),
+}
+
+impl Budget {
+    pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
+        let (config, reports, sent) = (Arc::clone(config), BTreeMap::new(), Default::default());
+        Self { config, room: None, promised: 0, reports, held: None, lends_from: None, refusal: None, sent }
+    }
+
+    pub(super) fn set_room(&mut self, room: Room) {
+        self.room = Some(room);
+    }
+
+    /// Notes that the journal grows by so many bytes.
+    #[inline]
+    pub(super) fn spend(&mut self, bytes: usize) {
+        if let Some(room) = &mut self.room {
+            room.available = room.available.saturating_sub(bytes as u64);
+        }
+    }
+
+    /// Whether the node takes no new entries.
+    #[inline]
+    pub(crate) fn is_full(&self) -> bool {
+        self.room.is_some_and(|room| {
+            room.available < room.floor() || self.promised > 0 && self.missing_for(self.promised) > 0
+        })
+    }
+
+    /// Keeps so many bytes free for tables that this node has yet to receive.
+    pub(super) fn promise(&mut self, bytes: u64) {
+        self.promised = bytes;
+    }
+
+    /// Number of bytes that are missing to write `bytes` and still have the reserve.
+    pub(crate) fn missing_for(&self, bytes: u64) -> u64 {
+        let unsaved = self.config.limits.snapshots.for_checkpoints().after_bytes as u64 * UNSAVED_MAX;
+        let needed = |room: Room| (2 * room.floor() + unsaved.min(room.size / 16)).saturating_add(bytes);
+        self.room.map_or(0, |room| needed(room).saturating_sub(room.available))
+    }
+
+    /// The growth of the journal that is worth a snapshot while the node is short of room.
+    pub(super) fn worth_freeing(&self) -> u64 {
+        self.room.map_or(u64::MAX, |room| room.floor() / 2)
+    }
+
+    /// Number of bytes that are missing for the node to lend room; 0 if it does.
+    pub(crate) fn missing(&self) -> u64 {
+        self.missing_for(self.promised).max(self.refusal.map_or(0, |(missing, _)| missing))
+    }
+
+    /// Number of bytes that the disk has filled since the node has begun to lend.
+    pub(super) fn lent(&self) -> u64 {
+        self.lends_from.zip(self.room).map_or(0, |(from, room)| from.saturating_sub(room.available))
+    }
+
+    /// Lends nothing for a while, because `missing` bytes were missing. The room that this frees would
+    /// otherwise be lent again at once, for an attempt that ends in the same way.
+    pub(super) fn refuse(&mut self, now: Instant, missing: u64) {
+        self.refusal = Some((missing.max(1), now + self.config.limits.snapshots.retry_after));
+        (self.held, self.lends_from) = (None, None);
+    }
+
+    pub(super) fn has_refused(&self) -> bool {
+        self.refusal.is_some()
+    }
+
+    /// The lowest index behind which this node keeps the log for another member.
+    #[inline]
+    pub(crate) fn held(&self) -> Option<LogIndex> {
+        self.held
+    }
+
+    /// The members that need the log, each with the index behind which it does.
+    pub(crate) fn holds(&self) -> impl Iterator<Item = (MemberId, LogIndex)> {
+        self.reports.iter().filter_map(|(member, (report, _))| Some((*member, report.needs_after?)))
+    }
+
+    /// Takes the report of a member.
+    pub(super) fn handle_report(&mut self, now: Instant, from: MemberId, report: DiskReport) {
+        self.reports.insert(from, (report, now));
+        self.follow_holds();
+    }
+
+    /// The report of a member, if it still counts.
+    pub(crate) fn report_of(&self, now: Instant, member: MemberId) -> Option<DiskReport> {
+        self.reports.get(&member).filter(|(_, at)| now.since(*at) < REPORT_VALID).map(|(report, _)| *report)
+    }
+
+    /// The reports that still count.
+    pub(super) fn reports(&self, now: Instant) -> impl Iterator<Item = DiskReport> {
+        self.reports.keys().filter_map(move |member| self.report_of(now, *member))
+    }
+
+    /// Whether the leader should slow clients down, for this node or for another member.
+    pub(crate) fn is_any_pressed(&self, now: Instant) -> bool {
+        self.is_pressed() || self.reports(now).any(|report| report.is_pressed)
+    }
+
+    pub(super) fn is_pressed(&self) -> bool {
+        self.lends_from.is_some() && self.missing_for(self.lent()) > 0
+    }
+
+    /// Forgets old reports, at every tick. `has_readers` says whether others read a snapshot of this node.
+    pub(super) fn tick(&mut self, now: Instant, has_readers: bool) {
+        let kept_for = self.config.limits.snapshots.keep_after_use.max(REPORT_VALID);
+        self.reports.retain(|_, (_, at)| now.since(*at) < kept_for);
+        self.refusal.take_if(|(_, until)| now >= *until);
+        self.follow_holds();
+        let available = self.room.map(|room| room.available).filter(|_| has_readers || self.held.is_some());
+        self.lends_from = available.map(|available| available.max(self.lends_from.unwrap_or(0)));
+    }
+
+    /// Returns whether to send this `report` to the members now. The first one with nothing to tell is
+    /// the last one.
+    pub(super) fn is_due(&mut self, now: Instant, report: DiskReport) -> bool {
+        let news = |of: DiskReport| (of.needs_after.is_some(), of.asks, of.is_full, of.is_pressed);
+        let is_needed = news(report) != Default::default() || self.reports(now).any(|report| report.asks);
+        let is_due = news(report) != news(self.sent.0) || is_needed && now >= self.sent.1;
+        if is_due {
+            self.sent = (report, now + REPORT_EVERY);
+        }
+        is_due
+    }
+
+    fn follow_holds(&mut self) {
+        self.held = self.holds().map(|(_, index)| index).min().filter(|_| self.refusal.is_none());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::{Incarnation, NodeId};
+    use crate::membership::Membership;
+
+    const OTHER: MemberId = MemberId::new(NodeId(2), Incarnation(1));
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_node_that_lends_room_is_pressed_before_it_is_short_and_short_before_it_is_full() {
+        let mut budget = Budget::new(&Arc::new(NodeConfig::new(OTHER, Membership::of_voters([]))));
+        budget.handle_report(Instant::ZERO, OTHER, DiskReport { needs_after: Some(7), ..DiskReport::default() });
+        let mut at = |available| {
+            budget.set_room(Room { available: available * MIB, size: 4096 * MIB });
+            budget.tick(Instant::ZERO, false);
+            (budget.is_pressed(), budget.missing() / MIB, budget.is_full())
+        };
+        // The reserve has two floors of 8 MiB, and 64 MiB of unsaved changes.
+        let expected = [(false, 0, false), (false, 0, false), (true, 0, false), (true, 1, false), (true, 73, true)];
+        assert_eq!([280, 180, 179, 79, 7].map(&mut at), expected);
+    }
+
+    #[test]
+    fn a_hold_outlasts_a_short_silence_but_no_refusal() {
+        let mut budget = Budget::new(&Arc::new(NodeConfig::new(OTHER, Membership::of_voters([]))));
+        let after = |seconds| Instant::ZERO + Duration::from_secs(seconds);
+        budget.handle_report(after(0), OTHER, DiskReport { needs_after: Some(7), ..DiskReport::default() });
+        let held_at = |budget: &mut Budget, seconds| {
+            budget.tick(after(seconds), false);
+            budget.held()
+        };
+        assert_eq!(held_at(&mut budget, 5), Some(7));
+        budget.refuse(after(5), 100);
+        assert_eq!(budget.missing(), 100);
+        assert_eq!([14, 15, 30].map(|seconds| held_at(&mut budget, seconds)), [None, Some(7), None]);
+    }
+}

@@ -1,0 +1,224 @@
+//! A checkpoint that reads as a snapshot, without a copy: [`View`] (protocol.md §7.18).
+//!
+//! The stream of a view has the bytes that a snapshot of the same state would have. They are made in
+//! *blocks* of whole chunks. A view remembers where some blocks begin among the pairs, so any chunk
+//! costs only a short scan.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::layers::Totals;
+use super::saved::Saved;
+use super::{Scan, Version, stream};
+use crate::snapshot::stream::SnapshotHasher;
+use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo, chunk_checksum};
+use crate::storage::StorageError;
+
+/// Maximum number of chunks in a block: 1 MiB. A short stream has 64 blocks, or blocks of one chunk.
+const BLOCK_CHUNKS_MAX: u64 = 128;
+/// Number of blocks that stay in memory, for retransmissions and for several readers.
+const BLOCKS_KEPT: usize = 6;
+/// Maximum number of places that a view remembers.
+const PLACES_MAX: u64 = 4096;
+/// Number of blocks in one step of an [`Export`]. Chunks for other nodes wait meanwhile.
+const STEP_BLOCKS: usize = 4;
+
+/// The beginning of an item in the stream.
+#[derive(Clone, Debug, Default)]
+struct Place {
+    offset: u64,
+    /// The head is section 0. The tables follow, and then the pieces of the record.
+    section: usize,
+    /// The key of the pair; `None` at the beginning of the section.
+    key: Option<Vec<u8>>,
+}
+
+/// A part of the stream.
+struct Block {
+    number: u64,
+    bytes: Bytes,
+    /// The item in which the next block begins.
+    next: Place,
+}
+
+/// See the [module](self).
+pub(super) struct View {
+    info: SnapshotInfo,
+    /// The contents of the file at the checkpoint. They precede it, so that they are dropped first.
+    version: Arc<dyn Version>,
+    saved: Arc<Saved>,
+    /// Places of blocks at equal distances, in the order of the stream.
+    places: Vec<Place>,
+    /// The blocks that were made last, the newest first.
+    blocks: VecDeque<Block>,
+}
+
+impl View {
+    /// Returns the view of a checkpoint whose snapshot has the id `id`. It must be the last commit of its
+    /// file, and no other one may be under way.
+    pub(super) fn new(saved: Arc<Saved>, id: u64) -> Self {
+        let record = saved.record();
+        let tables: u64 = record.tables().iter().map(|(_, totals)| stream::len_of(*totals)).sum();
+        let info = SnapshotInfo { id, len: head(&saved).len() as u64 + tables + record.state_len(), ..record.info() };
+        let version = saved.file().engine().version();
+        Self { info, version, saved, places: vec![Place::default()], blocks: VecDeque::new() }
+    }
+
+    /// Returns the same view for another reader.
+    pub(super) fn reopen(&self) -> Self {
+        let (version, saved) = (Arc::clone(&self.version), Arc::clone(&self.saved));
+        Self { info: self.info, version, saved, places: vec![Place::default()], blocks: VecDeque::new() }
+    }
+
+    pub(super) fn info(&self) -> SnapshotInfo {
+        self.info
+    }
+
+    pub(super) fn saved(&self) -> &Arc<Saved> {
+        &self.saved
+    }
+
+    /// Returns a chunk of the stream.
+    ///
+    /// # Errors
+    /// The tables cannot be read, and the node must stop.
+    pub(super) fn chunk(&mut self, number: u64) -> Result<Chunk, StorageError> {
+        let (block, at) = (number / self.block_chunks(), (number % self.block_chunks()) as usize * CHUNK_LEN);
+        let kept = self.blocks.iter().find(|kept| kept.number == block).map(|kept| kept.bytes.clone());
+        let bytes = kept.map_or_else(|| self.make_block(block, &mut |_, _, _| ()), Ok)?;
+        let bytes = bytes.slice(at..at + self.info.chunk_len(number));
+        Ok(Chunk { number, checksum: chunk_checksum(number, &bytes), bytes })
+    }
+
+    fn block_chunks(&self) -> u64 {
+        (self.info.chunks() / 64).clamp(1, BLOCK_CHUNKS_MAX)
+    }
+
+    /// Makes a block and keeps it. `see` gets each pair that begins in it, with the position of its table.
+    fn make_block(&mut self, number: u64, see: &mut dyn FnMut(usize, &[u8], &[u8])) -> Result<Bytes, StorageError> {
+        let block_len = self.block_chunks() * CHUNK_LEN as u64;
+        let wanted = number * block_len..self.info.len.min((number + 1) * block_len);
+        let known = &self.places[self.places.partition_point(|place| place.offset <= wanted.start) - 1];
+        let recent = self.blocks.iter().map(|block| &block.next).filter(|place| place.offset <= wanted.start);
+        let from = recent.fold(known, |best, place| if place.offset > best.offset { place } else { best }).clone();
+
+        let (distance, places) = (block_len.max(self.info.len / PLACES_MAX), &mut self.places);
+        let (mut bytes, mut offset) = (Vec::with_capacity((wanted.end - wanted.start) as usize), from.offset);
+        let mut next = None;
+        let walked = walk((&self.saved, &*self.version), &from, &mut |section, pair, parts| {
+            let place = |offset| Place { offset, section, key: pair.map(|(key, _)| key.to_vec()) };
+            if places.last().is_some_and(|last| offset >= last.offset + distance) {
+                places.push(place(offset));
+            }
+            let begin = offset;
+            pair.filter(|_| wanted.contains(&begin)).into_iter().for_each(|(key, value)| see(section - 1, key, value));
+            for part in parts {
+                let cut = |at: u64| at.saturating_sub(offset).min(part.len() as u64) as usize;
+                bytes.extend_from_slice(&part[cut(wanted.start)..cut(wanted.end)]);
+                offset += part.len() as u64;
+            }
+            next = (offset > wanted.end).then(|| place(begin));
+            next.is_none()
+        });
+        walked.map_err(|error| self.saved.file().fail(&error))?;
+        if bytes.len() as u64 != wanted.end - wanted.start || next.is_some() == (wanted.end == self.info.len) {
+            return Err(self.contradiction());
+        }
+        let bytes = Bytes::from(bytes);
+        self.blocks.truncate(BLOCKS_KEPT - 1);
+        self.blocks.push_front(Block { number, bytes: bytes.clone(), next: next.unwrap_or_default() });
+        Ok(bytes)
+    }
+
+    fn contradiction(&self) -> StorageError {
+        self.saved.file().fail(&StorageError::Damaged("its pairs do not match their hash and their number".to_owned()))
+    }
+}
+
+/// The stream up to its first table.
+fn head(saved: &Saved) -> Vec<u8> {
+    let (meta, tables) = (saved.record().wanted().meta, saved.record().tables().len());
+    [&(meta.len() as u32).to_be_bytes()[..], &meta, &stream::head(tables)].concat()
+}
+
+/// Takes an item of a stream: its section, its pair if it is one, and its bytes. Returns whether it wants more.
+type Visitor<'a> = dyn FnMut(usize, Option<(&[u8], &[u8])>, &[&[u8]]) -> bool + 'a;
+
+/// Passes the items of the stream from a place on to `each`.
+fn walk((saved, version): (&Saved, &dyn Version), from: &Place, each: &mut Visitor<'_>) -> Result<(), StorageError> {
+    let (record, mut goes_on) = (saved.record(), from.section > 0 || each(0, None, &[&head(saved)]));
+    for (section, (id, totals)) in (1..).zip(record.tables()).skip(from.section.saturating_sub(1)) {
+        let first = from.key.as_deref().filter(|_| section == from.section);
+        goes_on = goes_on && (first.is_some() || each(section, None, &[&totals.len.to_be_bytes()]));
+        if !goes_on {
+            return Ok(());
+        }
+        version.scan(*id, Scan::from(first), &mut |key, value| {
+            let [key_len, value_len] = [key, value].map(stream::len_prefix);
+            goes_on = each(section, Some((key, value)), &[&key_len, key, &value_len, value]);
+            goes_on
+        })?;
+    }
+    let first_piece = record.tables().len() + 1;
+    for piece in from.section.saturating_sub(first_piece)..record.piece_count() {
+        goes_on = goes_on && each(first_piece + piece, None, &[&record.piece(version, piece)?]);
+    }
+    Ok(())
+}
+
+/// A view whose id is not known yet. It reads the checkpoint once, in steps, and so also compares the
+/// pairs with the hashes of their tables.
+pub(super) struct Export {
+    view: View,
+    hasher: SnapshotHasher,
+    /// The sums over the pairs so far, for each table.
+    totals: Vec<Totals>,
+    next_chunk: u64,
+}
+
+/// The result of a step of an [`Export`].
+pub(super) enum Step {
+    /// So many bytes of the stream are read.
+    Partial(Box<Export>, u64),
+    Complete(View),
+}
+
+impl Export {
+    /// Begins to export a checkpoint; see [`View::new`].
+    pub(super) fn new(saved: Arc<Saved>) -> Box<Self> {
+        let totals = vec![Totals::default(); saved.record().tables().len()];
+        let view = View::new(saved, 0);
+        Box::new(Self { hasher: SnapshotHasher::new(view.info.index, view.info.term), view, totals, next_chunk: 0 })
+    }
+
+    /// Reads the next blocks.
+    ///
+    /// # Errors
+    /// As for [`View::chunk`].
+    pub(super) fn step(mut self: Box<Self>) -> Result<Step, StorageError> {
+        let Self { view, hasher, totals, next_chunk } = &mut *self;
+        for _ in 0..STEP_BLOCKS {
+            let see = &mut |table: usize, key: &[u8], value: &[u8]| _ = totals[table].add(key, value);
+            for chunk in view.make_block(*next_chunk / view.block_chunks(), see)?.chunks(CHUNK_LEN) {
+                hasher.add(chunk_checksum(*next_chunk, chunk));
+                *next_chunk += 1;
+            }
+            if *next_chunk == view.info.chunks() {
+                return self.finish().map(Step::Complete);
+            }
+        }
+        let read = *next_chunk * CHUNK_LEN as u64;
+        Ok(Step::Partial(self, read))
+    }
+
+    fn finish(self) -> Result<View, StorageError> {
+        let Self { mut view, hasher, totals, .. } = self;
+        if !view.saved.record().tables().iter().map(|(_, stated)| stated).eq(&totals) {
+            return Err(view.contradiction());
+        }
+        view.info.id = hasher.finish(view.info.len);
+        Ok(view)
+    }
+}

@@ -1,0 +1,151 @@
+//! Merges runs, so that reads search few of them and deleted data gives its room back.
+//!
+//! The policy is size-tiered. Runs of similar size are merged when there are ten of them. All runs are
+//! merged when they weigh one and a half times as much as the live entries. So an entry is written
+//! about five times, and the files stay below twice the data.
+//!
+//! A merge goes through the keys in *steps*, like the incremental compaction of ScyllaDB. Each step
+//! writes one file, and removes the input files that it has passed. So a merge needs little room, a
+//! crash loses only one step, and a long merge does not delay short ones.
+
+use std::ops::{Bound, Range};
+
+use hovercraft_core::storage::StorageError;
+
+use super::Tree;
+use super::file::{FileWriter, SortedFile, weight};
+use super::runs::{Merged, Run, Runs};
+
+/// Minimum number of runs in a merge of similar ones.
+const SIMILAR_RUNS_MIN: usize = 10;
+/// Minimum factor between the result of such a merge and its largest run.
+const GROWTH_MIN: u64 = 5;
+/// Number of runs from which on any are merged, and commits wait.
+const RUNS_MAX: usize = 32;
+
+/// Weight of all runs in per cent of the live entries: from which on all are merged, and from which on
+/// commits wait.
+const MERGED_AT: u64 = 150;
+const DELAYED_AT: u64 = 170;
+/// Weight of dead entries that is never worth a merge.
+const GARBAGE_IGNORED: u64 = 256 << 10;
+
+/// Minimum room for a step, in bytes.
+const STEP_BYTES_MIN: u64 = 64 << 10;
+
+/// Returns the weight of all runs in per cent of the live entries, or 0 if those are unknown.
+fn amplification(runs: &Runs) -> u64 {
+    let all = runs.runs.iter().map(Run::weight).sum::<u64>().saturating_sub(GARBAGE_IGNORED);
+    runs.live.as_ref().filter(|_| runs.runs.len() > 1).map_or(0, |live| all * 100 / live.weight.max(1))
+}
+
+/// Returns the number of steps for which a commit waits. It rises with the work that is left undone,
+/// so writes slow down gradually.
+pub(super) fn debt(runs: &Runs) -> u64 {
+    let by_room = amplification(runs).saturating_sub(DELAYED_AT).div_ceil(4).min(8);
+    by_room.max(runs.runs.len().saturating_sub(RUNS_MAX) as u64)
+}
+
+/// Chooses consecutive runs to merge. Those that are `busy` are in other merges.
+pub(super) fn choose(runs: &Runs, busy: &[u64]) -> Option<Range<usize>> {
+    let count = runs.runs.len();
+    if amplification(runs) > MERGED_AT && (busy.is_empty() || count < RUNS_MAX) && !is_bottom_busy(runs, busy) {
+        // No further merge begins meanwhile, or this one would never find all runs free.
+        return busy.is_empty().then_some(0..count);
+    }
+    let weights: Vec<u64> = runs.runs.iter().map(Run::weight).collect();
+    let sum = |window: &Range<usize>| weights[window.clone()].iter().sum::<u64>();
+    let windows = (0..count)
+        .flat_map(|start| (start + SIMILAR_RUNS_MIN..=count).map(move |end| start..end))
+        .filter(|window| runs.runs[window.clone()].iter().all(|run| !busy.contains(&run.id)));
+    let is_similar = |window: &Range<usize>| weights[window.clone()].iter().all(|one| one * GROWTH_MIN <= sum(window));
+    let cheapest = || windows.clone().min_by_key(sum).filter(|_| count >= RUNS_MAX);
+    windows.clone().filter(is_similar).max_by_key(Range::len).or_else(cheapest)
+}
+
+/// Bytes by which the files grow at most while these runs are merged: an input leaves only when the merge
+/// has passed all its keys.
+pub(super) fn room_for(runs: &Runs, window: Range<usize>) -> u64 {
+    let longest = runs.runs[window].iter().filter_map(|run| run.files.iter().map(|file| file.info().len).max());
+    longest.sum::<u64>().min(runs.live.as_ref().map_or(u64::MAX, |live| live.weight))
+}
+
+fn is_bottom_busy(runs: &Runs, busy: &[u64]) -> bool {
+    runs.runs.last().is_some_and(|run| busy.contains(&run.id))
+}
+
+/// A merge that is under way. Its result lies directly behind its inputs, and shares no key with them.
+pub(super) struct Merge {
+    inputs: Vec<u64>,
+    output: u64,
+    /// Whether no older run exists, so that deletions need no entry.
+    is_bottom: bool,
+    entries: Merged,
+}
+
+impl Merge {
+    /// Begins to merge these runs into a new one with the id `output`.
+    pub(super) fn new(runs: &Runs, window: Range<usize>, output: u64) -> Result<Self, StorageError> {
+        let (is_bottom, inputs) = (window.end == runs.runs.len(), &runs.runs[window]);
+        let all = |run: &Run| run.entries((Bound::Unbounded, Bound::Unbounded), false, SortedFile::all_entries);
+        let entries = Merged::new(inputs.iter().map(all).collect(), false)?;
+        Ok(Self { inputs: inputs.iter().map(|run| run.id).collect(), output, is_bottom, entries })
+    }
+
+    /// The ids of the runs that no other merge may take.
+    pub(super) fn runs(&self) -> impl Iterator<Item = u64> {
+        self.inputs.iter().copied().chain([self.output])
+    }
+
+    /// Takes a step. Returns whether the merge is complete. After an error it must be dropped.
+    pub(super) fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
+        let (live, file_bytes) = (tree.newest().live.clone(), tree.file_bytes());
+        let written_max = file_bytes.min(tree.directory().room_for_merges() / 2).max(STEP_BYTES_MIN.min(file_bytes));
+        let is_live = |key: &[u8]| {
+            let table = u64::from_be_bytes(*key.first_chunk().expect("each key names its table"));
+            live.as_ref().is_none_or(|live| live.tables.binary_search(&table).is_ok())
+        };
+        let (mut writer, mut read, mut last) = (None::<FileWriter>, 0, None);
+        let is_complete = loop {
+            let Some(entry) = self.entries.next()? else { break true };
+            (read, last) = (read + weight(&entry), Some(entry.0.clone()));
+            if is_live(&entry.0) && (entry.1.is_some() || !self.is_bottom) {
+                let writer = match &mut writer {
+                    Some(writer) => writer,
+                    None if tree.directory().room_for_merges() < STEP_BYTES_MIN => {
+                        return Err(tree.directory().no_room());
+                    }
+                    None => writer.insert(FileWriter::create(tree.directory())?),
+                };
+                writer.push(entry)?;
+            }
+            if tree.is_closing() {
+                return Ok(true);
+            }
+            if writer.as_ref().is_some_and(|writer| writer.weight() >= written_max) || read >= 4 * file_bytes {
+                break false;
+            }
+        };
+        let file = writer.map(FileWriter::finish).transpose()?;
+        tree.update(|runs| {
+            let runs = &mut runs.runs;
+            if runs.iter().all(|run| run.id != self.output) {
+                let oldest = runs.iter().rposition(|run| self.inputs.contains(&run.id));
+                let output = Run { id: self.output, moved: Vec::new(), files: Vec::new() };
+                runs.insert(oldest.map_or(runs.len(), |at| at + 1), output);
+            }
+            for run in runs.iter_mut() {
+                if run.id == self.output {
+                    run.files.extend(file.clone());
+                } else if self.inputs.contains(&run.id) {
+                    if let Some(last) = last.as_ref().filter(|last| last[..] > run.moved[..]) {
+                        run.moved = last.to_vec();
+                    }
+                    run.files.retain(|file| !is_complete && file.info().keys.1 > run.moved);
+                }
+            }
+            runs.retain(|run| !run.files.is_empty());
+        })?;
+        Ok(is_complete)
+    }
+}

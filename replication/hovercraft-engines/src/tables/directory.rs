@@ -1,0 +1,174 @@
+//! The directory of one tree, and what its files share.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use hovercraft_core::storage::{Room, StorageError, io_error};
+use hovercraft_runtime::storage::{Activity, files};
+use lsm_tree::{Cache, DescriptorTable};
+
+/// Name of the manifest, and of its successor while that is written.
+pub(super) const MANIFEST: &str = "manifest";
+const NEXT_MANIFEST: &str = "manifest.part";
+/// End of the name of a sorted file. Its number precedes it.
+const SUFFIX: &str = ".sst";
+
+/// Maximum number of files that stay open for reads. Many systems permit a process only 1024.
+const OPEN_FILES_MAX: usize = 192;
+
+/// Number of attempts to lock the directory, and the pause between them. A worker of a node that has
+/// just stopped may still have it open.
+const LOCK_ATTEMPTS_MAX: u32 = 500;
+const LOCK_PAUSE: Duration = Duration::from_millis(10);
+
+/// A locked directory with a manifest and sorted files.
+pub(super) struct Directory {
+    path: PathBuf,
+    /// The directory itself, which has the lock.
+    handle: File,
+    activity: Arc<Activity>,
+    cache: Arc<Cache>,
+    descriptors: Arc<DescriptorTable>,
+    last_number: AtomicU64,
+}
+
+impl Directory {
+    /// Opens a directory, or creates it. A trial of a program `is_read_only`, and must not read the
+    /// files of a running node.
+    pub(super) fn open(path: &Path, activity: &Arc<Activity>, is_read_only: bool) -> Result<Self, StorageError> {
+        if path.is_file() {
+            return Err(StorageError::Damaged(format!("{} is no directory", path.display())));
+        }
+        if !is_read_only {
+            files().create_directory(path)?;
+        }
+        let directory = Self {
+            path: path.to_owned(),
+            handle: File::open(path).map_err(|error| io_error(&error))?,
+            activity: Arc::clone(activity),
+            cache: Arc::new(Cache::with_capacity_bytes(activity.cache_bytes())),
+            descriptors: Arc::new(DescriptorTable::new(OPEN_FILES_MAX)),
+            last_number: AtomicU64::new(0),
+        };
+        directory.lock(is_read_only)?;
+        directory.last_number.store(directory.numbers()?.into_iter().max().unwrap_or(0), Ordering::Relaxed);
+        Ok(directory)
+    }
+
+    fn lock(&self, is_shared: bool) -> Result<(), StorageError> {
+        let (mode, attempts) = if is_shared { (libc::LOCK_SH, 1) } else { (libc::LOCK_EX, LOCK_ATTEMPTS_MAX) };
+        for _ in 0..attempts {
+            // SAFETY: the call accesses no memory, and the descriptor is open.
+            if unsafe { libc::flock(self.handle.as_raw_fd(), mode | libc::LOCK_NB) } == 0 {
+                return Ok(());
+            }
+            let error = io::Error::last_os_error();
+            if error.kind() != ErrorKind::WouldBlock {
+                return Err(io_error(&error));
+            }
+            thread::park_timeout(LOCK_PAUSE);
+        }
+        Err(StorageError::InUse(self.path.clone()))
+    }
+
+    pub(super) fn activity(&self) -> &Activity {
+        &self.activity
+    }
+
+    /// The caches of blocks and of open files.
+    pub(super) fn caches(&self) -> (Arc<Cache>, Arc<DescriptorTable>) {
+        (Arc::clone(&self.cache), Arc::clone(&self.descriptors))
+    }
+
+    pub(super) fn manifest_path(&self) -> PathBuf {
+        self.path.join(MANIFEST)
+    }
+
+    pub(super) fn file_path(&self, number: u64) -> PathBuf {
+        self.path.join(format!("{number:010}{SUFFIX}"))
+    }
+
+    /// Returns the numbers of all sorted files.
+    pub(super) fn numbers(&self) -> Result<Vec<u64>, StorageError> {
+        let names = files().list(&self.path).map_err(|error| io_error(&error))?;
+        Ok(names.iter().filter_map(|name| name.strip_suffix(SUFFIX)?.parse().ok()).collect())
+    }
+
+    pub(super) fn new_number(&self) -> u64 {
+        self.last_number.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// Bytes that the tables may still take. They leave half of the [floor](Room::floor), so that
+    /// the journal can record what a checkpoint has freed.
+    fn room(&self) -> u64 {
+        files().room(&self.path).map_or(u64::MAX, |room: Room| room.available.saturating_sub(room.floor() / 2))
+    }
+
+    /// Fails with [`StorageError::Full`] unless the tables may take so many `bytes`.
+    pub(super) fn check_room(&self, bytes: u64) -> Result<(), StorageError> {
+        if self.room() >= bytes { Ok(()) } else { Err(self.no_room()) }
+    }
+
+    /// Bytes that merges may take. They never make the node stop taking entries, which may be deletions.
+    pub(super) fn room_for_merges(&self) -> u64 {
+        files().room(&self.path).map_or(u64::MAX, |room: Room| room.available.saturating_sub(room.floor() * 3 / 2))
+    }
+
+    /// Counts a write that finds no room, and returns its error.
+    pub(super) fn no_room(&self) -> StorageError {
+        self.activity.count_full_disk();
+        StorageError::Full(format!("there is no room for the tables in {}", self.path.display()))
+    }
+
+    /// Calls the library to write a file.
+    pub(super) fn writing<T>(&self, write: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
+        #[cfg(test)]
+        super::tests::fault(&self.path).map_err(|error| io_error(&error))?;
+        write().map_err(|error| match error {
+            lsm_tree::Error::Io(error) => io_error(&error),
+            other => StorageError::Io(other.to_string()),
+        })
+    }
+
+    /// Replaces the manifest in one step, and syncs it.
+    ///
+    /// # Errors
+    /// After [`StorageError::Full`] nothing has changed. After another error, either manifest may count.
+    pub(super) fn put_manifest(&self, bytes: &[u8]) -> Result<(), StorageError> {
+        let next = self.path.join(NEXT_MANIFEST);
+        let mut file = self.writing(|| Ok(File::create(&next)?))?;
+        self.writing(|| Ok(file.write_all(bytes)?))?;
+        self.writing(|| Ok(file.sync_all()?))?;
+        self.writing(|| Ok(fs::rename(&next, self.manifest_path())?))?;
+        self.activity.count_written(bytes.len() as u64);
+        self.sync().map_err(|error| StorageError::Io(error.detail()))
+    }
+
+    /// Makes the names in the directory safe.
+    pub(super) fn sync(&self) -> Result<(), StorageError> {
+        self.writing(|| Ok(())).and_then(|()| files().sync_directory(&self.path))
+    }
+}
+
+/// Calls the library to read a file. It panics on some contents that it cannot parse.
+pub(super) fn guarded<T>(read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
+    let damaged = |what: &str| StorageError::Damaged(what.to_owned());
+    catch_unwind(AssertUnwindSafe(read)).map_err(|_| damaged("it cannot be parsed"))?.map_err(|error| match error {
+        // These say nothing about the file, so it must not be set aside.
+        lsm_tree::Error::Io(error)
+            if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EACCES)) =>
+        {
+            io_error(&error)
+        }
+        lsm_tree::Error::Io(error) => damaged(&error.to_string()),
+        lsm_tree::Error::ChecksumMismatch { .. } => damaged("a block does not match its checksum"),
+        other => damaged(&format!("it has an invalid format ({other:?})")),
+    })
+}

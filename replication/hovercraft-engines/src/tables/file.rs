@@ -1,0 +1,299 @@
+//! One immutable file of sorted entries: [`SortedFile`]. `lsm-tree` has its format, with blocks,
+//! checksums, index and Bloom filter.
+//!
+//! The checksum of a block does not cover its place. After a lost write, the disk may show an intact
+//! block of a deleted file there. So the entries of a file have consecutive sequence numbers from a
+//! random start, and every read checks them. A key counts as missing only between two consecutive
+//! entries, or if index or filter lack it. Their blocks have no such numbers, but match their checksums
+//! only at the exact offset. So each file begins with a *padding* of random length.
+
+use std::fs;
+use std::ops::Bound;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use hovercraft_core::storage::StorageError;
+use hovercraft_runtime::entropy;
+use lsm_tree::table::Writer;
+use lsm_tree::table::filter::standard_bloom;
+use lsm_tree::{Checksum, InternalValue, Metrics, SeqNo, Slice, Table, ValueType};
+use serde::{Deserialize, Serialize};
+
+use super::directory::{Directory, guarded};
+
+/// Length from which on a key is stored in part with its value. The format permits only 64 KiB, and
+/// long keys would bloat its index.
+const LONG_KEY: usize = 1024;
+
+/// Bytes that an entry takes beside its key and its value, roughly.
+pub(super) const ENTRY_OVERHEAD: u64 = 16;
+
+/// Key of the padding, which precedes all others, and exclusive upper bound on its length in bytes.
+const PADDING_KEY: &[u8] = &[0];
+const PADDING_MAX: u64 = 4096;
+
+/// Number of bytes after which a writer checks the room on the disk again.
+const ROOM_CHECKED_EVERY: u64 = 128 << 10;
+
+/// A key with its value, or without one if it is deleted.
+pub(super) type Entry = (Slice, Option<Slice>);
+/// Entries in the order of their keys, or in the reverse order.
+pub(super) type Entries = Box<dyn Iterator<Item = Result<Entry, StorageError>>>;
+
+/// Returns two strings of bytes as one.
+pub(super) fn joined(start: &[u8], end: &[u8]) -> Slice {
+    [start, end].concat().into()
+}
+
+/// The size of an entry, by which compactions are planned.
+pub(super) fn weight((key, value): &Entry) -> u64 {
+    (key.len() + value.as_ref().map_or(0, |value| value.len())) as u64 + ENTRY_OVERHEAD
+}
+
+/// The description of a file in the manifest.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct FileInfo {
+    pub(super) number: u64,
+    /// Length of the file in bytes.
+    pub(super) len: u64,
+    /// XXH3 of the whole file.
+    pub(super) checksum: u128,
+    /// Sum of the [weights](weight) of its entries.
+    pub(super) weight: u64,
+    /// The lowest and the highest key.
+    pub(super) keys: (Vec<u8>, Vec<u8>),
+    /// Sequence number of the first entry, and the one behind that of the last entry.
+    seqnos: (SeqNo, SeqNo),
+}
+
+/// See the [module](self). The first read opens the file.
+pub(super) struct SortedFile {
+    info: FileInfo,
+    directory: Arc<Directory>,
+    table: OnceLock<Table>,
+    metrics: Arc<Metrics>,
+    /// Whether the manifest lacks the file, so that it is deleted when its last reader has ended.
+    is_obsolete: AtomicBool,
+}
+
+impl SortedFile {
+    /// Returns a file that the manifest names.
+    pub(super) fn new(directory: &Arc<Directory>, info: FileInfo) -> Self {
+        let (directory, table, metrics) = (Arc::clone(directory), OnceLock::new(), Arc::default());
+        Self { info, directory, table, metrics, is_obsolete: AtomicBool::new(false) }
+    }
+
+    pub(super) fn info(&self) -> &FileInfo {
+        &self.info
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.directory.file_path(self.info.number)
+    }
+
+    pub(super) fn set_obsolete(&self, is_obsolete: bool) {
+        self.is_obsolete.store(is_obsolete, Ordering::Relaxed);
+    }
+
+    /// Returns the entry of a key between the first and the last one. `hash` is [`hash_of`] it.
+    pub(super) fn get(self: &Arc<Self>, key: &[u8], hash: u64) -> Result<Option<Entry>, StorageError> {
+        if key.len() < LONG_KEY {
+            let blocks = self.metrics.data_block_load_count();
+            match self.call(|| self.table()?.get(key, SeqNo::MAX, hash))? {
+                Some(item) => return self.decode(item).map(Some),
+                // The filter lacks the key. A read of another thread only costs the search below.
+                None if self.metrics.data_block_load_count() == blocks => return Ok(None),
+                None => {}
+            }
+        }
+        let mut entries = self.entries_from(Bound::Included(key.into()), false)?;
+        Ok(entries
+            .find(|entry| !matches!(entry, Ok((found, _)) if **found < *key))
+            .transpose()?
+            .filter(|it| it.0 == key))
+    }
+
+    /// Returns the entries from `start` to the end of the file, or reversed to its beginning. Some
+    /// entries from before `start` may come first.
+    pub(super) fn entries_from(
+        self: &Arc<Self>,
+        start: Bound<Slice>,
+        is_reversed: bool,
+    ) -> Result<Entries, StorageError> {
+        let (first, end) = self.info.seqnos;
+        let table = self.call(|| self.table())?;
+        // Stored keys below `cut` come before a forward scan, or are all that a reversed one needs.
+        let cut: Slice = match (&start, is_reversed) {
+            (Bound::Unbounded, false) => return Ok(self.checked(Box::new(table.iter()), first, false)),
+            (Bound::Unbounded, true) => return Ok(self.checked(Box::new(table.iter().rev()), end - 1, true)),
+            (Bound::Included(key) | Bound::Excluded(key), false) => key[..key.len().min(LONG_KEY)].into(),
+            (Bound::Included(key) | Bound::Excluded(key), true) if key.len() < LONG_KEY => joined(key, &[0]),
+            (Bound::Included(key) | Bound::Excluded(key), true) => joined(&key[..LONG_KEY], &[0xff; 8]),
+        };
+        let (mut below, mut above) = (table.range(..cut.clone()).rev(), table.range(cut..));
+        // A foreign block at the cut would otherwise hide the entries that belong there.
+        let neighbour = self.call(|| if is_reversed { above.next() } else { below.next() }.transpose())?;
+        let neighbour = neighbour.map(|item| self.seqno_of(&item)).transpose()?;
+        Ok(match is_reversed {
+            false => self.checked(Box::new(above), neighbour.map_or(first, |seqno| seqno + 1), false),
+            true => self.checked(Box::new(below), neighbour.unwrap_or(end) - 1, true),
+        })
+    }
+
+    /// Returns all entries for a compaction, which bypasses the cache of blocks.
+    pub(super) fn all_entries(self: &Arc<Self>) -> Result<Entries, StorageError> {
+        let scanner = self.call(|| self.table()?.scan())?;
+        Ok(self.checked(Box::new(scanner), self.info.seqnos.0, false))
+    }
+
+    /// Decodes `items`, which must have all sequence numbers from `next` to one end of the file.
+    fn checked(
+        self: &Arc<Self>,
+        mut items: Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>,
+        mut next: SeqNo,
+        is_reversed: bool,
+    ) -> Entries {
+        let file = Arc::clone(self);
+        let entries = std::iter::from_fn(move || {
+            (file.info.seqnos.0..file.info.seqnos.1).contains(&next).then(|| {
+                let item = file.call(|| items.next().transpose())?.filter(|item| item.key.seqno == next);
+                next = if is_reversed { next - 1 } else { next + 1 };
+                file.decode(item.ok_or_else(|| file.foreign())?)
+            })
+        });
+        Box::new(entries.filter(|entry| !matches!(entry, Ok((key, _)) if **key == *PADDING_KEY)))
+    }
+
+    fn seqno_of(&self, item: &InternalValue) -> Result<SeqNo, StorageError> {
+        let is_own = (self.info.seqnos.0..self.info.seqnos.1).contains(&item.key.seqno);
+        is_own.then_some(item.key.seqno).ok_or_else(|| self.foreign())
+    }
+
+    /// Undoes [`encode`].
+    fn decode(&self, item: InternalValue) -> Result<Entry, StorageError> {
+        self.seqno_of(&item)?;
+        let (key, value) = (&item.key.user_key, &item.value);
+        if key.len() < LONG_KEY {
+            let value = (!item.is_tombstone()).then_some(item.value);
+            return Ok((item.key.user_key, value));
+        }
+        let split = || {
+            let (len, rest) = value.split_first_chunk()?;
+            let (end, rest) = rest.split_at_checked(u32::from_be_bytes(*len) as usize)?;
+            Some((joined(&key[..LONG_KEY], end), rest.split_first().map(|(_, value)| value.into())))
+        };
+        split().ok_or_else(|| self.foreign())
+    }
+
+    fn table(&self) -> lsm_tree::Result<&Table> {
+        if let Some(table) = self.table.get() {
+            return Ok(table);
+        }
+        let (checksum, metrics) = (Checksum::from_raw(self.info.checksum), Arc::clone(&self.metrics));
+        let (cache, descriptors) = self.directory.caches();
+        let table = Table::recover(self.path(), checksum, 0, 0, cache, Some(descriptors), false, false, metrics)?;
+        // The caches know a file by the number in it.
+        if table.id() != self.info.number || table.get_highest_seqno() + 1 != self.info.seqnos.1 {
+            return Err(lsm_tree::Error::InvalidHeader("it is another file than its name says"));
+        }
+        Ok(self.table.get_or_init(|| table))
+    }
+
+    /// Calls the library. Every failure of a read counts as damage, except a lack of resources.
+    fn call<T>(&self, read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T, StorageError> {
+        guarded(read).map_err(|error| match error {
+            StorageError::Damaged(what) => StorageError::Damaged(format!("{}: {what}", self.path().display())),
+            other => other,
+        })
+    }
+
+    fn foreign(&self) -> StorageError {
+        StorageError::Damaged(format!("{} has a block that does not belong at its place", self.path().display()))
+    }
+}
+
+impl Drop for SortedFile {
+    fn drop(&mut self) {
+        // An open descriptor would keep the room of a deleted file.
+        self.directory.caches().1.remove_for_table(&(0, self.info.number).into());
+        if *self.is_obsolete.get_mut() {
+            // After a failure, the next process deletes it.
+            _ = fs::remove_file(self.path());
+        }
+    }
+}
+
+/// The hash by which the filters know a key.
+pub(super) fn hash_of(key: &[u8]) -> u64 {
+    standard_bloom::Builder::get_hash(key)
+}
+
+/// Returns an entry as it is stored. A long key is cut, and its sequence number keeps it in order. The
+/// value then has the length of the key's end, that end, and if there is a value, a byte and that value.
+fn encode((key, value): Entry, seqno: SeqNo) -> InternalValue {
+    let Some((start, end)) = key.split_at_checked(LONG_KEY) else {
+        let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
+        return InternalValue::from_components(key, value.unwrap_or_else(Slice::empty), seqno, kind);
+    };
+    let mut stored = [&(end.len() as u32).to_be_bytes(), end].concat();
+    value.iter().for_each(|value| stored.extend([&[1], &value[..]].concat()));
+    InternalValue::from_components(joined(start, &seqno.to_be_bytes()), stored, seqno, ValueType::Value)
+}
+
+/// Writes a new file. Until a manifest names it, the file is [obsolete](SortedFile::set_obsolete).
+pub(super) struct FileWriter {
+    writer: Writer,
+    file: SortedFile,
+    /// The weight at which the room is checked next.
+    check_at: u64,
+}
+
+impl FileWriter {
+    pub(super) fn create(directory: &Arc<Directory>) -> Result<Self, StorageError> {
+        // With at most 42 bits a number takes six bytes, and two files hardly ever share one.
+        let first = (entropy::draw() >> 23) + 1;
+        let info = FileInfo { number: directory.new_number(), seqnos: (first, first + 1), ..FileInfo::default() };
+        let file = SortedFile::new(directory, info);
+        file.set_obsolete(true);
+        let writer = directory.writing(|| Writer::new(file.path(), file.info.number, 0))?;
+        // Only the cache then holds index and filter, so the memory does not grow with the data.
+        let mut writer = writer.use_partitioned_index().use_partitioned_filter();
+        let padding = (PADDING_KEY.into(), Some(vec![0; (first % PADDING_MAX) as usize].into()));
+        directory.writing(|| writer.write(encode(padding, first)))?;
+        Ok(Self { writer, file, check_at: 0 })
+    }
+
+    /// Sum of the weights of the entries so far.
+    pub(super) fn weight(&self) -> u64 {
+        self.file.info.weight
+    }
+
+    /// Adds an entry, whose key must be higher than all before.
+    pub(super) fn push(&mut self, entry: Entry) -> Result<(), StorageError> {
+        let SortedFile { info, directory, .. } = &mut self.file;
+        let is_first = info.weight == 0;
+        assert!(is_first || info.keys.1[..] < entry.0[..], "the keys of a file ascend");
+        if is_first {
+            info.keys.0 = entry.0.to_vec();
+        }
+        entry.0[..].clone_into(&mut info.keys.1);
+        info.weight += weight(&entry);
+        if info.weight >= self.check_at {
+            directory.check_room(weight(&entry))?;
+            self.check_at = info.weight + ROOM_CHECKED_EVERY;
+        }
+        info.seqnos.1 += 1;
+        directory.writing(|| self.writer.write(encode(entry, info.seqnos.1 - 1)))
+    }
+
+    /// Completes a file with at least one entry, and syncs it and its name.
+    pub(super) fn finish(self) -> Result<Arc<SortedFile>, StorageError> {
+        let Self { writer, mut file, .. } = self;
+        let path = file.path();
+        let (written, len) = file.directory.writing(|| Ok((writer.finish()?, fs::metadata(path)?.len())))?;
+        (file.info.checksum, file.info.len) = (written.expect("the file has an entry").1.into_u128(), len);
+        file.directory.activity().count_written(len);
+        Ok(Arc::new(file))
+    }
+}

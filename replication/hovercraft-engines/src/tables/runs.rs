@@ -1,0 +1,254 @@
+//! The contents of a tree at one moment: [`Runs`] of sorted files, and the manifest that names them.
+
+use std::cmp::Ordering;
+use std::collections::BinaryHeap;
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+use std::{fs, io};
+
+use bytes::Bytes;
+use hovercraft_core::storage::{StorageError, io_error};
+use hovercraft_core::table::{Scan, TableId, Version};
+use lsm_tree::Slice;
+use serde::{Deserialize, Serialize};
+
+use super::directory::Directory;
+use super::file::{Entries, Entry, FileInfo, SortedFile, hash_of, joined};
+
+/// Version of the format of the manifest and of the files. It is the first field of the manifest.
+const FORMAT: u16 = 1;
+
+/// Files whose keys do not overlap, in the order of their keys.
+#[derive(Clone)]
+pub(super) struct Run {
+    /// Names the run while it changes. The manifest lacks it.
+    pub(super) id: u64,
+    /// The keys up to this one are no part of the run, because a compaction has moved them.
+    pub(super) moved: Vec<u8>,
+    pub(super) files: Vec<Arc<SortedFile>>,
+}
+
+impl Run {
+    pub(super) fn weight(&self) -> u64 {
+        self.files.iter().map(|file| file.info().weight).sum()
+    }
+
+    /// Returns the entries of the `files` in this run that lie within `keys`. `open` reads one file.
+    pub(super) fn entries(
+        &self,
+        keys: (Bound<Slice>, Bound<Slice>),
+        is_reversed: bool,
+        open: impl Fn(&Arc<SortedFile>) -> Result<Entries, StorageError> + 'static,
+    ) -> Entries {
+        let (lower, upper) = keys;
+        let is_moved = !matches!(&lower, Bound::Included(key) | Bound::Excluded(key) if key[..] > self.moved[..]);
+        let lower = if is_moved { Bound::Excluded(self.moved[..].into()) } else { lower };
+        let (from_lower, to_upper) = ((lower, Bound::Unbounded), (Bound::Unbounded, upper));
+        let has = |keys: &(Bound<Slice>, Bound<Slice>), key: &[u8]| {
+            let keys = (keys.0.as_ref().map(|key| &key[..]), keys.1.as_ref().map(|key| &key[..]));
+            RangeBounds::<[u8]>::contains(&keys, key)
+        };
+        let start = self.files.partition_point(|file| !has(&from_lower, &file.info().keys.1));
+        let end = self.files.partition_point(|file| has(&to_upper, &file.info().keys.0));
+        let mut files = self.files[start..end.max(start)].to_vec();
+        let (near, far) = if is_reversed { (to_upper, from_lower) } else { (from_lower, to_upper) };
+        if is_reversed {
+            files.reverse();
+        }
+        let all = files
+            .into_iter()
+            .flat_map(move |file| open(&file).unwrap_or_else(|error| Box::new([Err(error)].into_iter())));
+        let begun = all.skip_while(move |entry| matches!(entry, Ok((key, _)) if !has(&near, key)));
+        Box::new(begun.take_while(move |entry| !matches!(entry, Ok((key, _)) if !has(&far, key))))
+    }
+}
+
+/// The tables that will be read again, and the weight of their entries.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Live {
+    pub(super) tables: Vec<TableId>,
+    pub(super) weight: u64,
+}
+
+/// See the [module](self). Of two entries with the same key, that in the earlier run counts.
+#[derive(Clone)]
+pub(super) struct Runs {
+    directory: Arc<Directory>,
+    /// The newest run comes first.
+    pub(super) runs: Vec<Run>,
+    /// `None` until a commit has stated it.
+    pub(super) live: Option<Live>,
+}
+
+/// The manifest, without the CRC-32 behind it.
+#[derive(Serialize, Deserialize)]
+struct Manifest {
+    format: u16,
+    live: Option<Live>,
+    runs: Vec<(Vec<u8>, Vec<FileInfo>)>,
+}
+
+impl Runs {
+    /// Reads the manifest, and checks that its files exist. Returns `None` if there is no manifest.
+    pub(super) fn load(directory: &Arc<Directory>) -> Result<Option<Self>, StorageError> {
+        let path = directory.manifest_path();
+        let damaged = |what: &str| StorageError::Damaged(format!("{} {what}", path.display()));
+        let bytes = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => return Err(damaged("cannot be read")),
+            read => read.map_err(|error| io_error(&error))?,
+        };
+        let intact = bytes.split_last_chunk().filter(|(bytes, sum)| crc32fast::hash(bytes).to_be_bytes() == **sum);
+        let (bytes, _) = intact.ok_or_else(|| damaged("does not match its checksum"))?;
+        if let Some((found, _)) = postcard::take_from_bytes::<u16>(bytes).ok().filter(|(found, _)| *found != FORMAT) {
+            return Err(StorageError::Version { found, known: FORMAT });
+        }
+        let Manifest { live, runs, .. } = postcard::from_bytes(bytes).map_err(|_| damaged("cannot be parsed"))?;
+        let run = |(moved, files): (_, Vec<_>)| Run {
+            id: directory.new_number(),
+            moved,
+            files: files.into_iter().map(|info| Arc::new(SortedFile::new(directory, info))).collect(),
+        };
+        let runs = Self { runs: runs.into_iter().map(run).collect(), live, ..Self::empty(directory) };
+        let is_whole = |file: &&Arc<SortedFile>| fs::metadata(file.path()).is_ok_and(|it| it.len() == file.info().len);
+        if let Some(file) = runs.files().find(|file| !is_whole(file)) {
+            return Err(StorageError::Damaged(format!("{} is missing or has another length", file.path().display())));
+        }
+        Ok(Some(runs))
+    }
+
+    pub(super) fn empty(directory: &Arc<Directory>) -> Self {
+        Self { directory: Arc::clone(directory), runs: Vec::new(), live: None }
+    }
+
+    /// Returns the contents of the manifest.
+    pub(super) fn manifest(&self) -> Vec<u8> {
+        let run = |run: &Run| (run.moved.clone(), run.files.iter().map(|file| file.info().clone()).collect());
+        let manifest = Manifest { format: FORMAT, live: self.live.clone(), runs: self.runs.iter().map(run).collect() };
+        let mut bytes = postcard::to_allocvec(&manifest).expect("a manifest can be encoded");
+        bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
+        bytes
+    }
+
+    pub(super) fn files(&self) -> impl Iterator<Item = &Arc<SortedFile>> {
+        self.runs.iter().flat_map(|run| &run.files)
+    }
+
+    fn find(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let hash = hash_of(key);
+        for run in self.runs.iter().filter(|run| key > &run.moved[..]) {
+            let at = run.files.partition_point(|file| &file.info().keys.1[..] < key);
+            if let Some(file) = run.files.get(at).filter(|file| &file.info().keys.0[..] <= key)
+                && let Some((_, value)) = file.get(key, hash)?
+            {
+                // A slice would keep its whole block in memory.
+                return Ok(value.map(|value| Bytes::copy_from_slice(&value)));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Length of the id of a table, with which each key in a file begins.
+pub(super) const PREFIX_LEN: usize = size_of::<TableId>();
+
+/// Returns a key of a table as the files have it.
+pub(super) fn prefixed(table: TableId, key: &[u8]) -> Slice {
+    joined(&table.to_be_bytes(), key)
+}
+
+impl Version for Runs {
+    fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.directory.activity().time_read(|| self.find(&prefixed(table, key)))
+    }
+
+    fn scan(
+        &self,
+        table: TableId,
+        Scan { keys, is_reversed }: Scan<'_>,
+        each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), StorageError> {
+        let within = |bound: Bound<&[u8]>, end| match bound {
+            Bound::Unbounded => end,
+            bound => bound.map(|key| prefixed(table, key)),
+        };
+        let lower = within(keys.0, Bound::Included(prefixed(table, &[])));
+        let upper = within(keys.1, Bound::Excluded(prefixed(table + 1, &[])));
+        let of_run = |run: &Run| {
+            let mut start = if is_reversed { upper.clone() } else { lower.clone() };
+            if !is_reversed && matches!(&start, Bound::Included(key) | Bound::Excluded(key) if key[..] < run.moved[..])
+            {
+                start = Bound::Excluded(run.moved[..].into());
+            }
+            let open = move |file: &Arc<SortedFile>| file.entries_from(start.clone(), is_reversed);
+            run.entries((lower.clone(), upper.clone()), is_reversed, open)
+        };
+        let mut merged = Merged::new(self.runs.iter().map(of_run).collect(), is_reversed)?;
+        while let Some((key, value)) = merged.next()? {
+            if value.is_some_and(|value| !each(&key[PREFIX_LEN..], &value)) {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The entries of several runs in one order, with only the newest entry of each key.
+pub(super) struct Merged {
+    /// The newest run comes first.
+    sources: Vec<Entries>,
+    heads: BinaryHeap<Head>,
+    is_reversed: bool,
+}
+
+/// The next entry of a source. The greatest head is the next one of the merge.
+struct Head {
+    entry: Entry,
+    source: usize,
+    is_reversed: bool,
+}
+
+impl Merged {
+    pub(super) fn new(sources: Vec<Entries>, is_reversed: bool) -> Result<Self, StorageError> {
+        let mut merged = Self { heads: BinaryHeap::with_capacity(sources.len()), sources, is_reversed };
+        (0..merged.sources.len()).try_for_each(|source| merged.advance(source))?;
+        Ok(merged)
+    }
+
+    pub(super) fn next(&mut self) -> Result<Option<Entry>, StorageError> {
+        let Some(Head { entry, source, .. }) = self.heads.pop() else { return Ok(None) };
+        self.advance(source)?;
+        while let Some(older) = self.heads.peek().filter(|head| head.entry.0 == entry.0).map(|head| head.source) {
+            self.heads.pop();
+            self.advance(older)?;
+        }
+        Ok(Some(entry))
+    }
+
+    fn advance(&mut self, source: usize) -> Result<(), StorageError> {
+        let entry = self.sources[source].next().transpose()?;
+        self.heads.extend(entry.map(|entry| Head { entry, source, is_reversed: self.is_reversed }));
+        Ok(())
+    }
+}
+
+impl Ord for Head {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let by_key = self.entry.0[..].cmp(&other.entry.0[..]);
+        if self.is_reversed { by_key } else { by_key.reverse() }.then(other.source.cmp(&self.source))
+    }
+}
+
+impl PartialOrd for Head {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Head {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Head {}

@@ -1,0 +1,48 @@
+//! Keeps a store able to start and to free room on a disk that others have filled (protocol.md §7.19).
+//!
+//! The file `ballast` takes half of the [floor](Room::floor) while there is plenty of room, as in
+//! CockroachDB. A store removes it when the disk is full, and writes with the room that this gives.
+
+use std::path::Path;
+
+use hovercraft_core::storage::{Room, StorageError, io_error};
+
+use crate::config::derive;
+use crate::directory::{remove_file, spare_path};
+use crate::file_system::{Access, Files};
+
+const BALLAST: &str = "ballast";
+
+/// Whether the disk keeps its floor if the store takes so many `bytes` in advance, and as many again.
+pub(crate) fn can_spare(files: &Files, path: &Path, bytes: u64) -> bool {
+    files.room(path).is_none_or(|room| room.available >= 4 * room.floor() + 2 * bytes)
+}
+
+/// Removes the spare file if room is scarce, and the ballast if the disk is full.
+pub(crate) fn release(files: &Files, path: &Path, segment_bytes: u64) -> Result<(), StorageError> {
+    if !can_spare(files, path, segment_bytes / 2) {
+        remove_file(files, &spare_path(path))?;
+    }
+    let is_full = files.room(path).is_some_and(|room| room.available < room.floor());
+    if is_full { remove_file(files, &path.join(BALLAST)) } else { Ok(()) }
+}
+
+/// Writes the ballast if it is missing and there is room. A failure only leaves the store without it.
+pub(crate) fn replenish(files: &Files, path: &Path) {
+    let Some(len) = files.room(path).map(|room| room.floor() / 2) else { return };
+    let ballast = path.join(BALLAST);
+    let found = files.open(&ballast, Access::Read).and_then(|file| file.size());
+    if !found.is_ok_and(|found| found >= len) && can_spare(files, path, len) {
+        // A file system that compresses would store zeros in no room.
+        let bytes = Vec::from_iter((0..len.div_ceil(8)).flat_map(|word| derive(len, word).to_le_bytes()));
+        _ = files.open(&ballast, Access::Replace).and_then(|file| file.write_all_at(&bytes, 0));
+    }
+}
+
+/// Fails with [`StorageError::Full`] if a file in `directory` that has grown to `len` bytes must leave the
+/// rest of the disk to the journal. A short snapshot may use the floor, because it frees the journal.
+pub(crate) fn check_growth(files: &Files, directory: &Path, len: u64) -> Result<(), StorageError> {
+    let left = |room: Room| room.floor() / 2 + if len > room.floor() / 4 { room.floor() } else { 0 };
+    let is_full = files.room(directory).is_some_and(|room| room.available < left(room));
+    if is_full { Err(io_error(&std::io::ErrorKind::StorageFull.into())) } else { Ok(()) }
+}
