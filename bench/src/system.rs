@@ -58,6 +58,9 @@ pub struct GroupArgs {
     /// How the leader chooses the node that answers a request.
     #[arg(skip)]
     pub(crate) replier_choice: ReplierChoice,
+    /// The key `limits.memory_bytes`.
+    #[arg(skip)]
+    pub(crate) memory_bytes: Option<usize>,
 }
 
 impl GroupArgs {
@@ -71,12 +74,18 @@ impl GroupArgs {
             insecure: false,
             portable: false,
             replier_choice: ReplierChoice::default(),
+            memory_bytes: None,
         }
     }
 
     /// Returns these options with another way to choose the node that answers a request.
     pub fn with_replier_choice(self, replier_choice: ReplierChoice) -> Self {
         Self { replier_choice, ..self }
+    }
+
+    /// Returns these options with a bound on the memory of each node, in bytes.
+    pub fn with_memory(self, bytes: Option<u64>) -> Self {
+        Self { memory_bytes: bytes.map(|bytes| bytes as usize), ..self }
     }
 
     /// Number of nodes.
@@ -109,6 +118,7 @@ impl GroupArgs {
         }
         config.replier_choice = self.replier_choice;
         config.limits.snapshot_bytes = usize::from(self.snapshot_mib) << 20;
+        config.limits.memory_bytes = self.memory_bytes;
         config.data_dir = (self.durability != DurabilityArg::Memory).then(|| files.runtime_dir());
     }
 }

@@ -38,7 +38,7 @@ pub const KINDS: [(&str, &[u8]); 37] = [
     ("snapshot_fetch", &[15]),
     ("snapshot_chunk", &[16]),
     ("snapshot_missing", &[17]),
-    ("receiving", &[18]),
+    ("disk_report", &[18]),
     ("installed", &[19]),
     ("arm", &[20]),
     ("armed", &[21]),

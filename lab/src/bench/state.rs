@@ -110,11 +110,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let (machine, events, bar) = (Machine::this(), Events::listen()?, progress::bar(""));
     let mut run =
         Run { args, events: &events, clock: Clock::new(), bar, controller, cgroups: Vec::new(), figures: Vec::new() };
-    let group = GroupArgs::new(ModeArg::Hovercraft, 3, args.durability);
+    let limit = (args.memory_mib > 0).then_some(u64::from(args.memory_mib) << 20);
+    // A node starts outside its cgroup, and so cannot find this limit by itself.
+    let group = GroupArgs::new(ModeArg::Hovercraft, 3, args.durability).with_memory(limit);
     let Some(mut system) = System::start(group, load.service()?, &args.placement, &load, &events)? else {
         return Ok(ExitCode::from(EXIT_FAILED));
     };
-    let limit = (args.memory_mib > 0).then_some(u64::from(args.memory_mib) << 20);
     let memory = limit.map_or_else(|| "no limit on memory".to_owned(), |it| format!("{} per node", short_bytes(it)));
     run.print(&format!("{machine}\n{}; {}; {memory}\n", system.name, load.describe()));
     run.confine(cluster(&mut system).nodes.values(), limit)?;

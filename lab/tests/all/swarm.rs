@@ -134,6 +134,12 @@ fn recent_seeds_are_clean() {
         426_848_803_214,
         // The drill began before a node with a wrong clock had announced itself to a new gateway.
         1_092_001_589_787,
+        // A node deleted its damaged tables for those of the only other node that had some, which then died.
+        890_606_916_409,
+        // A bookmark hid from a start that damage had taken a hash.
+        990_816_523_038,
+        // A refused command left a read of the journal for the next tick.
+        18_442_249_121_532_116_780,
     ] {
         let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");

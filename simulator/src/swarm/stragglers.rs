@@ -41,7 +41,7 @@ const KINDS: &[&[&str]] = &[
     &["append", "append_ack"],
     &["fetch", "bodies", "hint"],
     &["arm", "armed", "members", "members_query", "welcome", "refused", "state_hash"],
-    &["behind", "snapshot_chunk", "snapshot_missing", "receiving", "installed"],
+    &["behind", "snapshot_chunk", "snapshot_missing", "disk_report", "installed"],
 ];
 
 /// Sender, receiver, packet and UDP payload of a datagram.

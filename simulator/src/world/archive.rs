@@ -227,6 +227,11 @@ impl Archive {
         self.is_sealing().then(|| self.kept.receiving())?.map(|info| info.index)
     }
 
+    /// Returns the checkpoint whose tables the archive is giving up, if there is one.
+    pub(super) fn discarded(&self) -> Option<SnapshotInfo> {
+        matches!(self.work.front(), Some(Job::Work(ArchiveWork::DiscardTables))).then(|| self.checkpoint())?
+    }
+
     /// Whether the archive is taking a snapshot or a checkpoint.
     pub(super) fn is_taking(&self) -> bool {
         matches!(self.work.front(), Some(Job::Take(..) | Job::Save(..)))

@@ -154,6 +154,8 @@ pub(super) struct Drive {
     /// Number of syncs until the next audit.
     audit_in: u64,
     small: SmallDisk,
+    /// Index of the last checkpoint that the node has given up for lack of room.
+    given_up: LogIndex,
 }
 
 impl Drive {
@@ -177,6 +179,7 @@ impl Drive {
             rng,
             audit_in: 0,
             small: SmallDisk::default(),
+            given_up: 0,
         }
     }
 
@@ -278,6 +281,11 @@ impl Drive {
     /// Lets another program take room of a small disk `until` then.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
         self.small.squeeze(squeeze, until, self.disk.sizes(|_| true).iter().sum());
+    }
+
+    /// Notes that the node gives up the tables of its checkpoint at `index`.
+    pub(super) fn note_given_up(&mut self, index: LogIndex) {
+        self.given_up = index;
     }
 
     /// Measures a small disk if that is due. `state` is the longest file with a state on any disk so far.
@@ -563,10 +571,17 @@ impl Drive {
         self.cut_power_of(&copy);
         let choice: u64 = self.audits.random();
         let mut check = || {
-            let (stored, mut journal) = self.inspect(&copy).map_err(|error| error.detail())?;
+            let (mut stored, mut journal) = self.inspect(&copy).map_err(|error| error.detail())?;
+            // Damage may take these. A bookmark hides that from a start, and a power loss may take the bookmark.
+            if self.was_damaged {
+                (stored.peers, stored.hashes) = (self.stored().peers.clone(), self.stored().hashes.clone());
+            }
             self.acknowledged.check(&stored, &mut journal)?;
             let (base, _) = stored.log.base();
-            if base > 0 && !self.was_damaged && snapshots.iter().chain(&checkpoint).all(|info| info.index < base) {
+            if base > self.given_up
+                && !self.was_damaged
+                && snapshots.iter().chain(&checkpoint).all(|info| info.index < base)
+            {
                 return Err(format!("neither the journal, nor a snapshot, nor a checkpoint has entry {base}"));
             }
             checkpoint.iter().try_for_each(|info| self.find_checkpoint(&copy, info))?;

@@ -399,6 +399,7 @@ impl Volume {
         }
         if let (Some(drive), Some(mut thread)) = (&mut self.drive, self.thread.take()) {
             drive.crash_within(LAST_CHANGES_MAX);
+            self.archive.discarded().inspect(|own| drive.note_given_up(own.index));
             // The node does not learn the results.
             let is_archive_first = self.rng.random();
             if is_archive_first {
@@ -506,6 +507,9 @@ impl Volume {
     /// next job.
     pub(super) fn end_job(&mut self) -> Result<(Option<ArchiveEvent>, Option<Duration>), StorageError> {
         let archive = &mut self.archive;
+        if let (Some(drive), Some(own)) = (&mut self.drive, archive.discarded()) {
+            drive.note_given_up(own.index);
+        }
         let (is_taking, is_sealing) = (archive.is_taking(), archive.is_sealing());
         let event = match (&mut self.drive, &mut self.thread) {
             (Some(drive), Some(thread)) => {

@@ -33,11 +33,12 @@ fn files(cluster: &Nodes, id: u16, extension: &str) -> Vec<PathBuf> {
     paths.filter(|path| path.extension().is_some_and(|end| end == extension)).collect()
 }
 
-/// Waits until the journal of node 1 no longer has the entries that it has now.
+/// Writes until the journal of node 1 no longer has its first entries.
 fn outlast_journal(cluster: &Nodes) {
-    cluster.write_bulk(12);
-    let saved = cluster.counter(1, "node.checkpoints_saved");
-    until("node 1 has written checkpoints", || cluster.counter(1, "node.checkpoints_saved") > saved + 12);
+    until("node 1 has removed its first segment", || {
+        cluster.write_bulk(1);
+        !cluster.directory().join("data/node-1/segment-0000000001").exists()
+    });
 }
 
 #[test]

@@ -680,7 +680,8 @@ impl Node {
 
     /// The view of the parts that decides on a command which has come `now`.
     fn changes(&mut self, now: Instant) -> Changes<'_> {
-        self.parts.now = now;
+        // Even a refused command may have asked for an entry from the journal.
+        (self.parts.now, self.parts.is_unsettled) = (now, true);
         self.parts.changes()
     }
 

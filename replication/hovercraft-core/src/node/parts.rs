@@ -138,7 +138,7 @@ impl Parts {
         if self.is_log_complete {
             self.execution.expect_hashes(stored.hashes, log, &mut self.out);
             self.snapshots.restore_journal(log);
-            match stored.snapshot.filter(|_| fits) {
+            match stored.snapshot.filter(|_| fits || stored.are_tables_lost) {
                 Some((info, _)) if stored.are_tables_lost => {
                     self.snapshots.lose_tables(info);
                     self.execution.lose_tables(info.index, &mut self.out);

@@ -87,7 +87,7 @@ impl View {
     pub(super) fn chunk(&mut self, number: u64) -> Result<Chunk, StorageError> {
         let (block, at) = (number / self.block_chunks(), (number % self.block_chunks()) as usize * CHUNK_LEN);
         let kept = self.blocks.iter().find(|kept| kept.number == block).map(|kept| kept.bytes.clone());
-        let bytes = kept.map_or_else(|| self.make_block(block, &mut |_, _, _| ()), Ok)?;
+        let bytes = kept.map_or_else(|| self.make_block(block, |_, _, _| ()), Ok)?;
         let bytes = bytes.slice(at..at + self.info.chunk_len(number));
         Ok(Chunk { number, checksum: chunk_checksum(number, &bytes), bytes })
     }
@@ -97,7 +97,7 @@ impl View {
     }
 
     /// Makes a block and keeps it. `see` gets each pair that begins in it, with the position of its table.
-    fn make_block(&mut self, number: u64, see: &mut dyn FnMut(usize, &[u8], &[u8])) -> Result<Bytes, StorageError> {
+    fn make_block(&mut self, number: u64, mut see: impl FnMut(usize, &[u8], &[u8])) -> Result<Bytes, StorageError> {
         let block_len = self.block_chunks() * CHUNK_LEN as u64;
         let wanted = number * block_len..self.info.len.min((number + 1) * block_len);
         let known = &self.places[self.places.partition_point(|place| place.offset <= wanted.start) - 1];
@@ -200,7 +200,7 @@ impl Export {
     pub(super) fn step(mut self: Box<Self>) -> Result<Step, StorageError> {
         let Self { view, hasher, totals, next_chunk } = &mut *self;
         for _ in 0..STEP_BLOCKS {
-            let see = &mut |table: usize, key: &[u8], value: &[u8]| _ = totals[table].add(key, value);
+            let see = |table: usize, key: &[u8], value: &[u8]| _ = totals[table].add(key, value);
             for chunk in view.make_block(*next_chunk / view.block_chunks(), see)?.chunks(CHUNK_LEN) {
                 hasher.add(chunk_checksum(*next_chunk, chunk));
                 *next_chunk += 1;

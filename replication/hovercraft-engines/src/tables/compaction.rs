@@ -127,6 +127,7 @@ impl Merge {
             }
         };
         let file = writer.map(FileWriter::finish).transpose()?;
+        file.iter().for_each(|file| tree.charge(file.info().len));
         tree.update(|runs| {
             let runs = &mut runs.runs;
             if runs.iter().all(|run| run.id != self.output) {

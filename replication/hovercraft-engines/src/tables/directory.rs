@@ -21,7 +21,7 @@ const NEXT_MANIFEST: &str = "manifest.part";
 const SUFFIX: &str = ".sst";
 
 /// Maximum number of files that stay open for reads. Many systems permit a process only 1024.
-const OPEN_FILES_MAX: usize = 192;
+const OPEN_FILES_MAX: usize = 400;
 
 /// Number of attempts to lock the directory, and the pause between them. A worker of a node that has
 /// just stopped may still have it open.

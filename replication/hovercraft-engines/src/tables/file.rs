@@ -33,8 +33,9 @@ pub(super) const ENTRY_OVERHEAD: u64 = 16;
 const PADDING_KEY: &[u8] = &[0];
 const PADDING_MAX: u64 = 4096;
 
-/// Number of bytes after which a writer checks the room on the disk again.
-const ROOM_CHECKED_EVERY: u64 = 128 << 10;
+/// Number of bytes after which a writer syncs its file, and checks the room on the disk again. A sync of the
+/// journal would otherwise wait for a whole file.
+const SYNCED_EVERY: u64 = 256 << 10;
 
 /// A key with its value, or without one if it is deleted.
 pub(super) type Entry = (Slice, Option<Slice>);
@@ -245,7 +246,9 @@ fn encode((key, value): Entry, seqno: SeqNo) -> InternalValue {
 pub(super) struct FileWriter {
     writer: Writer,
     file: SortedFile,
-    /// The weight at which the room is checked next.
+    /// The file once more, because the writer has no method that syncs.
+    handle: fs::File,
+    /// The weight at which the next sync is due.
     check_at: u64,
 }
 
@@ -261,7 +264,8 @@ impl FileWriter {
         let mut writer = writer.use_partitioned_index().use_partitioned_filter();
         let padding = (PADDING_KEY.into(), Some(vec![0; (first % PADDING_MAX) as usize].into()));
         directory.writing(|| writer.write(encode(padding, first)))?;
-        Ok(Self { writer, file, check_at: 0 })
+        let handle = directory.writing(|| Ok(fs::File::open(file.path())?))?;
+        Ok(Self { writer, file, handle, check_at: 0 })
     }
 
     /// Sum of the weights of the entries so far.
@@ -281,7 +285,10 @@ impl FileWriter {
         info.weight += weight(&entry);
         if info.weight >= self.check_at {
             directory.check_room(weight(&entry))?;
-            self.check_at = info.weight + ROOM_CHECKED_EVERY;
+            if !is_first {
+                directory.writing(|| Ok(self.handle.sync_data()?))?;
+            }
+            self.check_at = info.weight + SYNCED_EVERY;
         }
         info.seqnos.1 += 1;
         directory.writing(|| self.writer.write(encode(entry, info.seqnos.1 - 1)))

@@ -42,10 +42,14 @@ use self::scrub::Scrub;
 /// Bounds on the size of a file in bytes.
 pub(super) const FILE_BYTES: RangeInclusive<u64> = 4 << 20..=64 << 20;
 /// Ratio between the live data and a file. A merge needs the room of one file for each of its runs.
-const FILES_PER_DATA: u64 = 128;
+const FILES_PER_DATA: u64 = 256;
 
-/// Pause of the compaction after it has found no room.
-const FULL_PAUSE: Duration = Duration::from_secs(1);
+/// Pause of the compaction after it has found no room, or has used up its credit.
+const PAUSE: Duration = Duration::from_secs(1);
+/// While reads wait for the disk, the compaction writes only with *credit*: so many bytes for each one that
+/// is committed, and so many for each pause. A large merge would otherwise take the disk for minutes.
+const CREDIT_PER_BYTE: i64 = 4;
+const CREDIT_PER_PAUSE: i64 = 1 << 20;
 
 /// Number of threads that read ahead. An SSD serves at least as many reads at once.
 const READERS: usize = 8;
@@ -85,6 +89,10 @@ struct Progress {
     is_compacting: bool,
     /// Whether a commit has come since the compaction has last looked for work.
     has_news: bool,
+    /// See [`CREDIT_PER_BYTE`]. A step may overdraw it.
+    credit: i64,
+    /// The number of steps for which a commit waits.
+    awaited: u64,
 }
 
 impl Lsm {
@@ -135,6 +143,7 @@ impl Engine for Lsm {
         write(&mut batch)?;
         let NewRun { mut files, writer, live, .. } = batch;
         files.extend(writer.map(FileWriter::finish).transpose()?);
+        let credit = CREDIT_PER_BYTE * files.iter().map(|file| file.info().len as i64).sum::<i64>();
         tree.update(|runs| {
             match (&mut runs.runs[..], files.first()) {
                 (_, None) => {}
@@ -149,7 +158,10 @@ impl Engine for Lsm {
             }
             runs.live = live.or(runs.live.take());
         })?;
-        tree.note(|progress| (progress.has_news, progress.is_compacting) = (true, true));
+        tree.note(|progress| {
+            (progress.has_news, progress.is_compacting, progress.credit) =
+                (true, true, progress.credit.min(0) + credit);
+        });
         Ok(())
     }
 
@@ -251,8 +263,10 @@ impl Tree {
 
     /// Waits for so many steps of the compaction, or until it cannot go on.
     fn await_steps(&self, count: u64) {
-        let progress = self.progress();
+        let mut progress = self.progress();
         let until = progress.steps.saturating_add(count);
+        progress.awaited = until;
+        self.changed.notify_all();
         let waits =
             |progress: &mut Progress| progress.steps < until && progress.is_compacting && self.failure.get().is_none();
         drop(self.changed.wait_while(progress, waits));
@@ -262,6 +276,7 @@ impl Tree {
     fn compact(&self) {
         let mut merges = VecDeque::new();
         while !self.is_closing() {
+            self.await_credit();
             self.progress().has_news = false;
             let pause = match self.take_step(&mut merges) {
                 Ok(true) => {
@@ -269,13 +284,33 @@ impl Tree {
                     continue;
                 }
                 Ok(false) => Duration::MAX,
-                Err(StorageError::Full(_)) => FULL_PAUSE,
+                Err(StorageError::Full(_)) => PAUSE,
                 Err(error) => return self.note(|_| _ = self.failure.set(error)),
             };
             self.note(|progress| progress.is_compacting = progress.has_news);
             let is_idle = |progress: &mut Progress| !progress.has_news && !self.is_closing();
             drop(self.changed.wait_timeout_while(self.progress(), pause, is_idle));
         }
+    }
+
+    /// Waits until the compaction may take its next step.
+    fn await_credit(&self) {
+        let mut progress = self.progress();
+        while progress.credit < 0
+            && progress.steps >= progress.awaited
+            && self.directory.activity().was_cold_within(PAUSE)
+            && !self.is_closing()
+        {
+            progress = self.changed.wait_timeout(progress, PAUSE).unwrap_or_else(PoisonError::into_inner).0;
+            progress.credit += CREDIT_PER_PAUSE;
+        }
+    }
+
+    /// Charges the compaction for a file of this length.
+    fn charge(&self, len: u64) {
+        let mut progress = self.progress();
+        // The steps of an idle time leave no debt.
+        progress.credit = progress.credit.max(0) - len as i64;
     }
 
     /// Begins a merge if one is due, and takes a step of the next one. Returns whether there was one.

@@ -77,7 +77,8 @@ fn change(batch: &mut dyn Batch, round: u64) -> Result<(), StorageError> {
     let tables = [1, 2 + round / 9];
     batch.retain(&tables.map(|id| TableSize { id, len: KEYS, bytes: 120_000 }));
     tables.into_iter().try_for_each(|table| {
-        let value = |draw: u64| (draw % 5 > 0).then(|| vec![round as u8; (draw / 5 % 6).pow(4) as usize].into());
+        let value =
+            |draw: u64| (!draw.is_multiple_of(5)).then(|| vec![round as u8; (draw / 5 % 6).pow(4) as usize].into());
         let keys = (0..KEYS).filter(|number| mix(round, *number).is_multiple_of(3));
         let changes = BTreeMap::from_iter(keys.map(|number| (key(number), value(mix(number + table, round)))));
         batch.write(table, &mut changes.into_iter())
@@ -169,7 +170,7 @@ fn a_process_that_is_killed_keeps_each_commit_that_has_returned() {
     const CHILD: &str = "HOVERCRAFT_TEST_KILLED_TABLES";
     if let Some((first, path)) = std::env::var(CHILD).ok().as_ref().and_then(|it| it.split_once(' ')) {
         let engine = Lsm::open(Path::new(path), &Arc::default(), false, SMALL_FILES).unwrap();
-        return (first.parse().unwrap()..)
+        return (first.parse().unwrap()..u64::MAX)
             .for_each(|round| println!("committed {:?}", commit(&engine, round).unwrap()));
     }
     let (place, mut rounds) = (Place::new(), 0);

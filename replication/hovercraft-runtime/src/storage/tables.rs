@@ -124,7 +124,12 @@ impl Activity {
 
     /// Whether a recent read has waited for the disk.
     pub fn is_cold(&self) -> bool {
-        self.clock.now().as_nanos() < self.cold_until.load(Ordering::Relaxed)
+        self.was_cold_within(Duration::ZERO)
+    }
+
+    /// Whether that was so at any moment of the last `time`.
+    pub fn was_cold_within(&self, time: Duration) -> bool {
+        self.clock.now().as_nanos() < self.cold_until.load(Ordering::Relaxed) + time.as_nanos() as u64
     }
 
     /// Maximum size of the engine's cache in bytes.

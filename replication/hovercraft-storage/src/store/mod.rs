@@ -388,8 +388,8 @@ impl DiskStorage {
             cursor.file().sync_all().map_err(|error| io_error(&error))?;
             if is_last {
                 // After a failed sync the system may still show batches that it will never
-                // write. Only the disk shows what is safe.
-                cursor.file().bypass_cache(from..cursor.file().size().map_err(|error| io_error(&error))?);
+                // write. Only the disk shows what is safe. It keeps a page that a range covers in part.
+                cursor.file().bypass_cache(0..cursor.file().size().map_err(|error| io_error(&error))?);
             }
         }
         let header = marked.map_or_else(|| self.read_header(number, &mut cursor), |marked| Ok(marked.header))?;

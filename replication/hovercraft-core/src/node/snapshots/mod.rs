@@ -645,16 +645,17 @@ impl Snapshots {
         self.budget.is_due(now, report).then_some(report)
     }
 
-    /// Whether this node may remove its tables to find the `missing` room for newer ones. Intact tables go
-    /// only if that suffices, and if a majority of the voters without this node has newer ones.
+    /// Whether this node may remove its tables to find the `missing` room for newer ones. They go only if a
+    /// majority of the voters without this node has newer ones, and intact ones only if that suffices.
     pub(super) fn may_discard_tables(&self, now: Instant, missing: u64, raft: &Consensus) -> bool {
-        // A received snapshot that the applier has may be in the store, although it is no checkpoint yet.
-        let Some(own) = self.checkpoints.saved().filter(|_| self.kept.iter().all(|kept| kept.is_export)) else {
-            return self.kept.is_empty() && self.checkpoints.newest_begun() == 0;
-        };
         let own_index = self.checkpoints.newest_begun();
+        // A received snapshot that the applier has may be in the store, although it is no checkpoint yet.
+        let helps = match self.checkpoints.saved() {
+            Some(own) => own.len >= missing && self.kept.iter().all(|kept| kept.is_export),
+            None => self.kept.is_empty() && own_index == 0,
+        };
         let has_newer = |member| self.budget.report_of(now, member).is_some_and(|report| report.checkpoint > own_index);
-        own.len >= missing && raft.membership().is_quorum(has_newer)
+        helps && raft.membership().is_quorum(has_newer)
     }
 
     /// Gives up what this node keeps for others if it is short of room, at every tick. Returns whether
