@@ -140,6 +140,12 @@ fn recent_seeds_are_clean() {
         990_816_523_038,
         // A refused command left a read of the journal for the next tick.
         18_442_249_121_532_116_780,
+        // Short batches filled a disk before their bytes were worth a snapshot.
+        18_442_245_990_363_760_485,
+        // A damaged snapshot was removed before a slow applier had opened it.
+        18_442_254_659_316_758_911,
+        // An audit saw a newer checkpoint, which damage had hidden from the node.
+        18_442_246_722_972_682_996,
     ] {
         let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");

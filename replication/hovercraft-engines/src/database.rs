@@ -37,6 +37,7 @@ impl Sled {
     /// Opens the database in `path`, or creates an empty one.
     pub(super) fn open(path: &Path) -> Result<Self, StorageError> {
         fs::create_dir_all(path).map_err(|error| io_error(&error))?;
+        remove_unfinished(path).map_err(|error| io_error(&error))?;
         let db = open_database(path)?;
         let log = File::open(path.join(LOG_FILE)).map_err(|error| io_error(&error))?;
         Ok(Self { db, log, _scratch: None })
@@ -112,6 +113,18 @@ fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Removes a file that sled 0.34 has begun while it was opened, before a kill or on a full disk. It would
+/// take that for its newest snapshot, and report damage.
+fn remove_unfinished(path: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(path)? {
+        let file = entry?.path();
+        if file.extension().is_some_and(|end| end == "generating") {
+            fs::remove_file(file)?;
+        }
+    }
+    Ok(())
+}
+
 /// Opens a sled database. The threads of an instance that was just dropped may still hold its lock
 /// for a moment.
 fn open_database(path: &Path) -> Result<Db, StorageError> {
@@ -151,4 +164,20 @@ fn sled_error(error: sled::Error) -> StorageError {
 
 fn damaged(why: &str) -> StorageError {
     StorageError::Damaged(format!("the directory `registers` cannot be read ({why})"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_opening_that_has_failed_on_a_full_disk_is_no_damage() {
+        let (scratch, first) =
+            (ScratchCopy::default(), std::env::temp_dir().join(format!("sled-{}", std::process::id())));
+        Sled::open(&first).unwrap().put(&[("key", vec![7])]).unwrap();
+        let path = scratch.fill(&first).unwrap();
+        fs::remove_dir_all(&first).unwrap();
+        fs::write(path.join("snap.7FFFFFFFFFFFFFFF.generating"), []).unwrap();
+        assert_eq!(Sled::open(path).unwrap().get("key").unwrap(), Some(vec![7]));
+    }
 }

@@ -1,6 +1,6 @@
 //! Keeps a store able to start and to free room on a disk that others have filled (protocol.md §7.19).
 //!
-//! The file `ballast` takes half of the [floor](Room::floor) while there is plenty of room, as in
+//! The file `ballast` takes half of the [floor](Room::floor) while two floors are free, as in
 //! CockroachDB. A store removes it when the disk is full, and writes with the room that this gives.
 
 use std::path::Path;
@@ -29,10 +29,10 @@ pub(crate) fn release(files: &Files, path: &Path, segment_bytes: u64) -> Result<
 
 /// Writes the ballast if it is missing and there is room. A failure only leaves the store without it.
 pub(crate) fn replenish(files: &Files, path: &Path) {
-    let Some(len) = files.room(path).map(|room| room.floor() / 2) else { return };
-    let ballast = path.join(BALLAST);
+    let Some(room) = files.room(path).filter(|room| room.available >= 2 * room.floor()) else { return };
+    let (len, ballast) = (room.floor() / 2, path.join(BALLAST));
     let found = files.open(&ballast, Access::Read).and_then(|file| file.size());
-    if !found.is_ok_and(|found| found >= len) && can_spare(files, path, len) {
+    if !found.is_ok_and(|found| found >= len) {
         // A file system that compresses would store zeros in no room.
         let bytes = Vec::from_iter((0..len.div_ceil(8)).flat_map(|word| derive(len, word).to_le_bytes()));
         _ = files.open(&ballast, Access::Replace).and_then(|file| file.write_all_at(&bytes, 0));

@@ -735,8 +735,10 @@ impl Drive {
         let open = |owner| Store::open(table_files(&files, &directory, &ReadFault::default()), owner).ok();
         let found = found.and_then(|(identity, ..)| open(identity.boot_id)?.checkpoint());
         let is_set_aside = self.disk.files().kind(&directory.join(tables::DAMAGED)).is_some();
-        let is_there =
-            found.is_some_and(|(found, _)| (found.index, found.term) == (info.index, info.term)) || is_set_aside;
+        // The copy has no flipped bits, so it may show a newer checkpoint that the node could not read.
+        let is_newer = |found: &SnapshotInfo| self.was_damaged && found.index > info.index;
+        let is_same = |found: &SnapshotInfo| (found.index, found.term) == (info.index, info.term);
+        let is_there = found.is_some_and(|(found, _)| is_same(&found) || is_newer(&found)) || is_set_aside;
         is_there.then_some(()).ok_or(format!("the checkpoint of entry {} is missing", info.index))
     }
 

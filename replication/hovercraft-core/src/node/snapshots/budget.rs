@@ -86,6 +86,13 @@ impl Budget {
         self.room.map_or(0, |room| needed(room).saturating_sub(room.available))
     }
 
+    /// Number of bytes that are missing to receive a snapshot of `bytes`. A node without tables may use a
+    /// part of its reserve, because only that snapshot can free its journal.
+    pub(crate) fn missing_to_receive(&self, bytes: u64) -> u64 {
+        let missing = |room: Room| (room.floor() * 3 / 2).saturating_add(bytes).saturating_sub(room.available);
+        self.room.filter(|_| self.promised > 0).map_or_else(|| self.missing_for(bytes), missing)
+    }
+
     /// The growth of the journal that is worth a snapshot while the node is short of room.
     pub(super) fn worth_freeing(&self) -> u64 {
         self.room.map_or(u64::MAX, |room| room.floor() / 2)
@@ -196,6 +203,15 @@ mod tests {
         // The reserve has two floors of 8 MiB, and 64 MiB of unsaved changes.
         let expected = [(false, 0, false), (false, 0, false), (true, 0, false), (true, 1, false), (true, 73, true)];
         assert_eq!([280, 180, 179, 79, 7].map(&mut at), expected);
+    }
+
+    #[test]
+    fn only_a_node_without_tables_receives_into_its_reserve() {
+        let mut budget = Budget::new(&Arc::new(NodeConfig::new(OTHER, Membership::of_voters([]))));
+        budget.set_room(Room { available: 30 * MIB, size: 4096 * MIB });
+        assert_eq!(budget.missing_to_receive(20 * MIB), 70 * MIB);
+        budget.promise(25 * MIB);
+        assert_eq!([18, 20].map(|len| budget.missing_to_receive(len * MIB)), [0, 2 * MIB]);
     }
 
     #[test]

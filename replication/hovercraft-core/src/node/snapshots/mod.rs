@@ -83,6 +83,8 @@ pub(super) struct Snapshots {
     journal_obsolete: LogIndex,
     /// Number of bytes in the journal since it has last started afresh, or more.
     journal_bytes: u64,
+    /// The least room that was missing since the journal has last started afresh.
+    missing_min: u64,
     /// Whether a checkpoint was saved since the last batch.
     has_new_checkpoint: bool,
     /// Whether the start has found the tables lost.
@@ -174,6 +176,7 @@ impl Snapshots {
             damaged: Vec::new(),
             journal_obsolete: 0,
             journal_bytes: 0,
+            missing_min: 0,
             has_new_checkpoint: false,
             has_lost_tables: kept.is_none() && compacted > 0,
             lost_bytes: 0,
@@ -291,7 +294,8 @@ impl Snapshots {
     /// Removes the snapshots that are no longer needed.
     pub(super) fn remove_unused(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         let newest = self.newest();
-        for replaced in self.damaged.extract_if(.., |damaged| damaged.index <= newest) {
+        let is_awaited = |index| execution.installs().is_some_and(|installs| installs.contains(&index));
+        for replaced in self.damaged.extract_if(.., |damaged| damaged.index <= newest && !is_awaited(damaged.index)) {
             // An equal snapshot has overwritten the damaged one.
             if self.kept.iter().all(|kept| kept.info != replaced) {
                 out.archive(ArchiveWork::Remove(replaced.id));
@@ -666,6 +670,7 @@ impl Snapshots {
         let lends_snapshot = self.kept.iter().any(is_lent) || self.taking.is_some() && self.progress.0;
         self.budget.tick(now, is_read && lends_snapshot);
         let missing_bytes = self.budget.missing_for(0);
+        self.missing_min = self.missing_min.min(missing_bytes);
         if missing_bytes == 0 {
             return false;
         }
@@ -679,10 +684,12 @@ impl Snapshots {
             self.budget.refuse(now, missing_bytes);
         }
         self.checkpoints.release_journal();
+        // Short entries take much more room than their bytes, so the loss of room counts too.
+        let grown = self.journal_bytes.max(4 * (missing_bytes - self.missing_min));
         let starts_afresh =
-            self.journal_obsolete <= self.compacted && self.journal_bytes >= self.budget.worth_freeing();
+            self.journal_obsolete <= self.compacted && self.journal_bytes > 0 && grown >= self.budget.worth_freeing();
         if starts_afresh {
-            (self.journal_obsolete, self.journal_bytes) = (last, 0);
+            (self.journal_obsolete, self.journal_bytes, self.missing_min) = (last, 0, missing_bytes);
         }
         starts_afresh
     }

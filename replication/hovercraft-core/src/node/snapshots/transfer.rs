@@ -196,7 +196,7 @@ impl Transfer {
             if receiver.needed_room.is_some() && now < receiver.ask_at && receiver.is_resting {
                 return;
             }
-            if budget.missing_for(room_for(info)) > 0 {
+            if budget.missing_to_receive(room_for(info)) > 0 {
                 return self.wait_for_room(now, info, budget, cx.out);
             }
             receiver.needed_room = None;
@@ -282,7 +282,7 @@ impl Transfer {
 
     fn wait_for_room(&mut self, now: Instant, info: SnapshotInfo, budget: &Budget, out: &mut Outbox) {
         let Some(receiver) = &mut self.receiver else { return };
-        let (index, len, missing_bytes) = (info.index, info.len, budget.missing_for(room_for(info)));
+        let (index, len, missing_bytes) = (info.index, info.len, budget.missing_to_receive(room_for(info)));
         tracing::warn!(
             node = %self.config.me.node(), index, len, missing_bytes,
             "no room for a snapshot that this node needs. It waits until its disk has that room"
@@ -294,7 +294,10 @@ impl Transfer {
 
     /// Number of bytes that the disk lacks for the snapshot that this node needs.
     pub(crate) fn missing_room(&self, budget: &Budget) -> u64 {
-        self.receiver.as_ref().and_then(|receiver| receiver.needed_room).map_or(0, |bytes| budget.missing_for(bytes))
+        self.receiver
+            .as_ref()
+            .and_then(|receiver| receiver.needed_room)
+            .map_or(0, |bytes| budget.missing_to_receive(bytes))
     }
 
     /// Number of bytes of the snapshot that have arrived or are asked for.
