@@ -23,6 +23,16 @@ use crate::trusted::{self, Untrusted};
 #[derive(Debug)]
 pub(super) struct OsFileSystem;
 
+/// A locked directory. A child process shares the lock until its `exec`, so closing the file may not end it.
+#[derive(Debug)]
+struct Locked(fs::File);
+
+impl Drop for Locked {
+    fn drop(&mut self) {
+        _ = self.0.unlock();
+    }
+}
+
 impl FileSystem for OsFileSystem {
     fn kind(&self, path: &Path) -> Option<Kind> {
         fs::metadata(path).ok().map(|found| if found.is_dir() { Kind::Directory } else { Kind::File })
@@ -77,7 +87,7 @@ impl FileSystem for OsFileSystem {
         let directory = fs::File::open(path).map_err(|error| io_error(&error))?;
         // SAFETY: the descriptor is open.
         if unsafe { libc::flock(directory.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {
-            Ok(Box::new(directory))
+            Ok(Box::new(Locked(directory)))
         } else {
             Err(StorageError::InUse(path.to_owned()))
         }
