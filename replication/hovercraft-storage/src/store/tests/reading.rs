@@ -160,7 +160,7 @@ fn a_bookmark_behind_the_end_of_the_journal_is_removed() {
 #[test]
 fn a_start_on_a_full_disk_gives_up_its_ballast_until_there_is_room() {
     let directory = TestStore::new();
-    for (usable, has_ballast) in [(1 << 20, true), (100_000, false), (200_000, false), (1 << 20, true)] {
+    for (usable, has_ballast) in [(1 << 20, true), (100_000, false), (130_000, false), (200_000, true)] {
         directory.0.set_size(1 << 20, usable);
         drop(directory.load());
         assert_eq!(directory.file("ballast").exists(), has_ballast, "{usable} bytes");
