@@ -1,7 +1,7 @@
 //! Keeps a store able to start and to free room on a disk that others have filled (protocol.md §7.19).
 //!
 //! The file `ballast` takes half of the [floor](Room::floor) while two floors are free, as in
-//! CockroachDB. A store removes it when the disk is full, and writes with the room that this gives.
+//! CockroachDB. A start removes it when the disk is full, and writes with the room that this gives.
 
 use std::path::Path;
 
@@ -18,11 +18,15 @@ pub(crate) fn can_spare(files: &Files, path: &Path, bytes: u64) -> bool {
     files.room(path).is_none_or(|room| room.available >= 4 * room.floor() + 2 * bytes)
 }
 
-/// Removes the spare file if room is scarce, and the ballast if the disk is full.
+/// Removes the spare file if room is scarce.
+pub(crate) fn release_spare(files: &Files, path: &Path, segment_bytes: u64) -> Result<(), StorageError> {
+    if can_spare(files, path, segment_bytes / 2) { Ok(()) } else { remove_file(files, &spare_path(path)) }
+}
+
+/// Removes the spare file if room is scarce, and the ballast if the disk is full. Only a start does this:
+/// a program that is still filling the disk would take the room of the ballast too.
 pub(crate) fn release(files: &Files, path: &Path, segment_bytes: u64) -> Result<(), StorageError> {
-    if !can_spare(files, path, segment_bytes / 2) {
-        remove_file(files, &spare_path(path))?;
-    }
+    release_spare(files, path, segment_bytes)?;
     let is_full = files.room(path).is_some_and(|room| room.available < room.floor());
     if is_full { remove_file(files, &path.join(BALLAST)) } else { Ok(()) }
 }

@@ -688,7 +688,7 @@ impl DiskStorage {
     /// Gives the room that the store has taken in advance to a full disk, and takes it again later.
     fn follow_room(&self) -> Result<(), StorageError> {
         room::replenish(self.files(), &self.path);
-        room::release(self.files(), &self.path, self.config.segment_bytes())
+        room::release_spare(self.files(), &self.path, self.config.segment_bytes())
     }
 
     /// Writes a bookmark in the background, if one is due. All batches must be published.
