@@ -80,6 +80,8 @@ fn recent_seeds_are_clean() {
     for seed in [
         // The snapshot that a slow applier had yet to open kept all newer ones.
         913_273_816_931_u64,
+        // A short queue dropped the copies for the last nodes, in 140 rounds at the speed of the network.
+        18_442_241_891_763_496_828,
         // A client with room for four questions skipped the same nodes in every round of its search.
         705_352_948_293,
         // A backup from a halted leader lacked the writes that a follower had answered after the skip.

@@ -133,7 +133,7 @@ mutations! {
         "A snapshot remembers sessionless writes whose entries come behind it";
     RestoredSettingsIgnored "restored-settings-ignored" "§7.12" "A replica answers by its earlier settings after it has restored a snapshot";
     JournalKeptInMemory "journal-kept-in-memory" "§7.4" "A restarted node keeps its whole journal in memory";
-    TablesNameUnsynced "tables-name-unsynced" "§7.18" "A node does not sync the name of a new file of tables";
+    TablesNameUnsynced "tables-name-unsynced" "§7.18" "A node does not sync the names of new tables and of their label";
     LaterChangesDropped "later-changes-dropped" "§7.18" "A checkpoint also drops the changes that came after it";
     RepairNotStored "repair-not-stored" "§7.5" "A node does not store the entries that replace damaged ones";
     // Ordering and repliers.

@@ -58,6 +58,10 @@ impl TableFiles {
     fn path(&self, number: u64) -> PathBuf {
         self.directory.join(format!("{number:010}{SUFFIX}"))
     }
+
+    fn sync_names(&self) -> Result<(), StorageError> {
+        if mutated!(TablesNameUnsynced) { Ok(()) } else { self.files.sync_directory(&self.directory) }
+    }
 }
 
 impl EngineFiles for TableFiles {
@@ -70,10 +74,7 @@ impl EngineFiles for TableFiles {
     /// syncs.
     fn open(&self, number: u64) -> Result<Arc<dyn Engine>, StorageError> {
         let engine = (self.open)(&self.path(number))?;
-        if !mutated!(TablesNameUnsynced) {
-            self.files.sync_directory(&self.directory)?;
-        }
-        Ok(engine)
+        self.sync_names().map(|()| engine)
     }
 
     fn remove(&self, number: u64) -> Result<(), StorageError> {
@@ -103,7 +104,7 @@ impl EngineFiles for TableFiles {
             file.sync_all().and_then(|()| self.files.rename(part, &path))
         };
         write(&path.with_extension("part")).map_err(|error| io_error(&error))?;
-        self.files.sync_directory(&self.directory)
+        self.sync_names()
     }
 
     fn label(&self) -> Option<Vec<u8>> {

@@ -9,6 +9,7 @@
 
 use std::fs;
 use std::ops::Bound;
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -32,6 +33,10 @@ pub(super) const ENTRY_OVERHEAD: u64 = 16;
 /// Key of the padding, which precedes all others, and exclusive upper bound on its length in bytes.
 const PADDING_KEY: &[u8] = &[0];
 const PADDING_MAX: u64 = 4096;
+
+/// Length of the *footer*, the end of a file with its table of contents. The library allocates memory by a
+/// count in there before it verifies its checksum, so a flipped bit would abort the process.
+const FOOTER_LEN: u64 = 512;
 
 /// Number of bytes after which a writer syncs its file, and checks the room on the disk again. A sync of the
 /// journal would otherwise wait for a whole file.
@@ -60,6 +65,8 @@ pub(super) struct FileInfo {
     pub(super) len: u64,
     /// XXH3 of the whole file.
     pub(super) checksum: u128,
+    /// CRC-32 of the [footer](FOOTER_LEN).
+    footer: u32,
     /// Sum of the [weights](weight) of its entries.
     pub(super) weight: u64,
     /// The lowest and the highest key.
@@ -191,6 +198,9 @@ impl SortedFile {
         if let Some(table) = self.table.get() {
             return Ok(table);
         }
+        if self.footer_checksum()? != self.info.footer {
+            return Err(lsm_tree::Error::InvalidHeader("its footer does not match its checksum"));
+        }
         let (checksum, metrics) = (Checksum::from_raw(self.info.checksum), Arc::clone(&self.metrics));
         let (cache, descriptors) = self.directory.caches();
         let table = Table::recover(self.path(), checksum, 0, 0, cache, Some(descriptors), false, false, metrics)?;
@@ -199,6 +209,13 @@ impl SortedFile {
             return Err(lsm_tree::Error::InvalidHeader("it is another file than its name says"));
         }
         Ok(self.table.get_or_init(|| table))
+    }
+
+    fn footer_checksum(&self) -> lsm_tree::Result<u32> {
+        let start = self.info.len.saturating_sub(FOOTER_LEN);
+        let mut footer = vec![0; (self.info.len - start) as usize];
+        fs::File::open(self.path())?.read_exact_at(&mut footer, start)?;
+        Ok(crc32fast::hash(&footer))
     }
 
     /// Calls the library. Every failure of a read counts as damage, except a lack of resources.
@@ -300,6 +317,7 @@ impl FileWriter {
         let path = file.path();
         let (written, len) = file.directory.writing(|| Ok((writer.finish()?, fs::metadata(path)?.len())))?;
         (file.info.checksum, file.info.len) = (written.expect("the file has an entry").1.into_u128(), len);
+        file.info.footer = file.directory.writing(|| file.footer_checksum())?;
         file.directory.activity().count_written(len);
         Ok(Arc::new(file))
     }

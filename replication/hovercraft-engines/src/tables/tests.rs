@@ -261,6 +261,14 @@ fn a_flipped_bit_gives_an_error_or_changes_no_answer_and_the_scrub_finds_it() {
 }
 
 #[test]
+fn a_flipped_bit_in_a_count_of_the_footer_does_not_abort_the_process() {
+    let highest_bits = |_: &Path, bytes: &[u8]| {
+        (bytes.len().saturating_sub(300)..bytes.len()).map(|at| (at, vec![bytes[at] ^ 0x80])).collect()
+    };
+    assert!(count_errors(&filled(1), highest_bits) >= 600);
+}
+
+#[test]
 fn a_lost_write_gives_an_error_also_if_the_disk_shows_intact_blocks_of_another_file() {
     let (place, other) = (filled(1), filled(10));
     let errors = count_errors(&place, |path, bytes| {

@@ -6,7 +6,7 @@
 //! was sent before that time, so it is repeated once for all servers.
 //!
 //! Lost packets are repeated in *rounds* of one window. If more are wanted, an inquiry follows the
-//! round, and its ACK begins the next one. After [`ROUNDS_PER_PACKET`] a timeout comes between them.
+//! round, and its ACK begins the next one. After [`SPARE_ROUNDS`] a timeout comes between them.
 //!
 //! A server forgets a request when it is complete. So if no server has a part of it, the answer may
 //! be under way, and the client waits a little longer before it repeats everything.
@@ -15,9 +15,9 @@ use std::collections::BTreeSet;
 
 use crate::Instant;
 
-/// Number of rounds for each packet of a request, after which some server evidently loses the
-/// repetitions too. Further rounds at the speed of the network would only take the link from others.
-const ROUNDS_PER_PACKET: usize = 4;
+/// Number of rounds beyond one for each packet, after which some server evidently loses the repetitions
+/// too. Further rounds at the speed of the network would only take the link from others.
+const SPARE_ROUNDS: usize = 24;
 
 /// The repetitions of a request that has a session and several packets.
 #[derive(Debug)]
@@ -118,7 +118,7 @@ impl Upload {
 
     /// Returns whether the rounds so far have failed, so that the next one waits for a timeout.
     pub(super) const fn is_stuck(&self) -> bool {
-        self.rounds >= ROUNDS_PER_PACKET * self.packets.len()
+        self.rounds >= self.packets.len() + SPARE_ROUNDS
     }
 
     /// Takes an ACK for the inquiry from the time `inquired`, or else for the last packet. It has
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upload_is_stuck_after_four_rounds_for_each_packet() {
+    fn an_upload_is_stuck_after_one_round_for_each_packet_and_the_spare_ones() {
         let mut upload = Upload::new(at(1), 8);
         for time in 1..=32 {
             assert_eq!((upload.is_stuck(), ack(&mut upload, Some(time), [3])), (false, (1, Next::Round)));
