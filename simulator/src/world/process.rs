@@ -361,7 +361,7 @@ impl Process {
             }
             mut work => {
                 self.applier.prefetch([&work]);
-                self.slice = work.slice();
+                self.slice = self.applier.slice(&work);
                 let handled = self.handle(now, (&mut work, pauses), checkers, drained);
                 if let Some(Err(error)) = self.applier.store().map(|store| store.check()) {
                     self.lose_state(error);

@@ -34,6 +34,7 @@ mod work;
 
 use std::io::Read;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::wire::{ReplyStatus, Session};
@@ -102,6 +103,8 @@ pub struct Applier {
     counters: ApplierCounters,
     /// The place for the tables of a snapshot.
     tables: Destination,
+    /// See [`Agenda::is_cold`].
+    is_cold: bool,
     /// See [`Agenda::table_growth`].
     table_growth: u64,
     /// See [`ApplierConfig::rounds_after`].
@@ -136,6 +139,7 @@ impl Applier {
             digest: None,
             counters: ApplierCounters::default(),
             tables: Destination::Memory,
+            is_cold: false,
             table_growth: 0,
             rounds_after: config.rounds_after,
         }
@@ -291,11 +295,27 @@ impl Applier {
         }
     }
 
+    /// Whether the last [`prefetch`](Self::prefetch) has found the tables [cold](Agenda::is_cold). The driver
+    /// should then pass it all the work that waits.
+    pub fn is_cold(&self) -> bool {
+        self.is_cold
+    }
+
+    /// Time after which a driver that has executed `work` sends the waiting answers; see [`Work::slice`].
+    #[inline]
+    pub fn slice(&self, work: &Work) -> Duration {
+        /// The slice while each operation waits for the disk. Single answers would make clients send
+        /// single requests, each with a sync and datagrams of its own.
+        const WHILE_COLD: Duration = Duration::from_millis(2);
+        if self.is_cold { WHILE_COLD } else { work.slice() }
+    }
+
     /// Lets the service [name the keys](crate::StateMachine::prefetch) of the `upcoming` requests
     /// that this node executes, if its tables have had to wait for the disk lately. The call is
     /// optional.
-    pub fn prefetch<'a>(&self, upcoming: impl IntoIterator<Item = &'a Work>) {
-        if !self.store().is_some_and(|store| store.is_cold()) || !self.health.is_sound() {
+    pub fn prefetch<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
+        self.is_cold = self.store().is_some_and(|store| store.is_cold());
+        if !self.is_cold || !self.health.is_sound() {
             return;
         }
         for work in upcoming {
@@ -846,7 +866,7 @@ impl Applier {
     /// Returns the work for the leader that follows from the applied state. The driver passes it to
     /// [`Node::handle_agenda`](crate::Node::handle_agenda) together with the applied index.
     pub fn agenda(&mut self) -> Agenda {
-        Agenda { table_growth: self.table_growth, ..self.replicated.agenda() }
+        Agenda { table_growth: self.table_growth, is_cold: self.is_cold, ..self.replicated.agenda() }
     }
 
     /// Returns the result of the last [`Work::Digest`], once. The driver passes it to

@@ -91,6 +91,8 @@ pub struct Agenda {
     /// Bytes of changes that the tables of the service have put into memory since this node
     /// started. It is 0 for a service without tables.
     pub table_growth: u64,
+    /// Whether the tables are *cold*: recent reads have waited for the disk.
+    pub is_cold: bool,
 }
 
 impl Agenda {
@@ -112,6 +114,7 @@ impl Default for Agenda {
             has_timers: false,
             token_surplus: 0,
             table_growth: 0,
+            is_cold: false,
         }
     }
 }
@@ -198,6 +201,7 @@ impl Replicated {
             has_messages: self.unacknowledged.is_awaiting(),
             has_timers: !self.effects.timers.is_empty(),
             token_surplus: self.numbering.token_surplus(self.applied, self.settings.history),
+            is_cold: false,
             table_growth: 0,
         }
     }

@@ -514,6 +514,7 @@ impl Node {
     /// passes it together with the applied index.
     pub fn handle_agenda(&mut self, agenda: Agenda) {
         self.parts.snapshots.handle_table_growth(agenda.table_growth);
+        self.parts.execution.backlog_mut().set_cold(agenda.is_cold);
         let before = self.parts.time.set_agenda(agenda);
         if agenda.is_urgent_after(&before) || agenda != before && self.parts.steady.is_none() {
             self.parts.unsettle();

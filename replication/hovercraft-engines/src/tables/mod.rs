@@ -13,6 +13,7 @@
 mod compaction;
 mod directory;
 mod file;
+mod prefetched;
 mod runs;
 mod scrub;
 #[cfg(test)]
@@ -36,6 +37,7 @@ use hovercraft_runtime::storage::Activity;
 use self::compaction::Merge;
 use self::directory::Directory;
 use self::file::{ENTRY_OVERHEAD, FileWriter, SortedFile};
+use self::prefetched::Lookup;
 use self::runs::{Live, PREFIX_LEN, Run, Runs, prefixed};
 use self::scrub::Scrub;
 
@@ -56,8 +58,8 @@ const READERS: usize = 8;
 /// Maximum number of keys that wait for these threads. Further ones are not read ahead.
 const PREFETCHES_MAX: usize = 1024;
 
-/// A key to read ahead, with its table.
-type Prefetch = (Arc<Runs>, TableId, Vec<u8>);
+/// A key to read ahead, with the version that is asked.
+type Prefetch = (Arc<Runs>, Arc<Lookup>);
 
 /// An open tree with its threads.
 pub(super) struct Lsm {
@@ -180,12 +182,14 @@ impl Engine for Lsm {
             for keys in std::iter::repeat_n(keys, READERS) {
                 // The read that needs the key reports an error, and does the work of a missing
                 // thread.
-                let read = move || keys.iter().for_each(|(runs, table, key)| _ = runs.get(table, &key));
+                let read = move || keys.iter().for_each(|(runs, lookup)| _ = runs.look_up(&lookup));
                 _ = thread::Builder::new().name("prefetch".to_owned()).spawn(read);
             }
             readers
         });
-        let is_queued = readers.try_send((self.tree.newest(), table, key.to_vec())).is_ok();
+        let runs = self.tree.newest();
+        let Some(lookup) = runs.announce(table, key) else { return };
+        let is_queued = readers.try_send((runs, lookup)).is_ok();
         self.tree.directory.activity().count_prefetch(is_queued);
     }
 }

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::directory::Directory;
 use super::file::{Entries, Entry, FileInfo, SortedFile, hash_of, joined};
+use super::prefetched::{Lookup, Prefetched};
 
 /// Version of the format of the manifest and of the files. It is the first field of the manifest.
 const FORMAT: u16 = 1;
@@ -78,6 +79,7 @@ pub(super) struct Runs {
     pub(super) runs: Vec<Run>,
     /// `None` until a commit has stated it.
     pub(super) live: Option<Live>,
+    prefetched: Prefetched,
 }
 
 /// The manifest, without the CRC-32 behind it.
@@ -118,7 +120,7 @@ impl Runs {
     }
 
     pub(super) fn empty(directory: &Arc<Directory>) -> Self {
-        Self { directory: Arc::clone(directory), runs: Vec::new(), live: None }
+        Self { directory: Arc::clone(directory), runs: Vec::new(), live: None, prefetched: Prefetched::default() }
     }
 
     /// Returns the contents of the manifest.
@@ -134,13 +136,35 @@ impl Runs {
         self.runs.iter().flat_map(|run| &run.files)
     }
 
+    /// Announces that a key will be needed, unless it cannot have a value.
+    pub(super) fn announce(&self, table: TableId, key: &[u8]) -> Option<Arc<Lookup>> {
+        let key = prefixed(table, key);
+        let hash = hash_of(&key);
+        self.candidates(&key).next()?;
+        Some(self.prefetched.insert(key, hash))
+    }
+
+    /// Reads an announced key, or waits for the thread that does so.
+    pub(super) fn look_up(&self, lookup: &Lookup) -> Option<Option<Bytes>> {
+        lookup.run(|key| self.timed_find(key))
+    }
+
+    fn timed_find(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.directory.activity().time_read(|| self.find(key))
+    }
+
+    /// Iterates over the files whose range has a key, the newest one first.
+    fn candidates(&self, key: &[u8]) -> impl Iterator<Item = &Arc<SortedFile>> {
+        self.runs.iter().filter(move |run| key > &run.moved[..]).filter_map(move |run| {
+            let at = run.files.partition_point(|file| &file.info().keys.1[..] < key);
+            run.files.get(at).filter(|file| &file.info().keys.0[..] <= key)
+        })
+    }
+
     fn find(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let hash = hash_of(key);
-        for run in self.runs.iter().filter(|run| key > &run.moved[..]) {
-            let at = run.files.partition_point(|file| &file.info().keys.1[..] < key);
-            if let Some(file) = run.files.get(at).filter(|file| &file.info().keys.0[..] <= key)
-                && let Some((_, value)) = file.get(key, hash)?
-            {
+        for file in self.candidates(key) {
+            if let Some((_, value)) = file.get(key, hash)? {
                 // A slice would keep its whole block in memory.
                 return Ok(value.map(|value| Bytes::copy_from_slice(&value)));
             }
@@ -159,7 +183,9 @@ pub(super) fn prefixed(table: TableId, key: &[u8]) -> Slice {
 
 impl Version for Runs {
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.directory.activity().time_read(|| self.find(&prefixed(table, key)))
+        let key = prefixed(table, key);
+        let prefetched = self.prefetched.get(&key, hash_of(&key)).and_then(|lookup| self.look_up(&lookup));
+        prefetched.map_or_else(|| self.timed_find(&key), Ok)
     }
 
     fn scan(

@@ -218,6 +218,19 @@ fn a_failed_write_or_sync_loses_no_commit_and_a_full_disk_only_delays_one() {
     }
 }
 
+#[test]
+fn a_key_that_was_read_ahead_has_the_value_of_the_version_that_is_asked() {
+    let place = Place::new();
+    let engine = place.open(false).unwrap();
+    for round in 0..6 {
+        let before = engine.version();
+        (0..KEYS).for_each(|number| engine.prefetch(1, &key(number)));
+        assert!(has_rounds(&*before, round));
+        commit(&engine, round).unwrap();
+        assert!(has_rounds(&*engine.version(), round + 1) && has_rounds(&*before, round));
+    }
+}
+
 /// Returns a closed tree with two runs, whose values are all `byte`.
 fn filled(byte: u8) -> Place {
     let place = Place::new();

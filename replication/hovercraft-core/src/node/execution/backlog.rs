@@ -21,6 +21,9 @@ use crate::log::entry::RequestHead;
 /// Number of requests that the applier needs in order to stay busy, in addition to two for each
 /// worker. Fewer are no queue, however long each of them takes.
 const BUSY: u64 = 8;
+/// The further requests that an applier with cold tables needs. It reads the keys of many requests at
+/// once, and a queue of 8 would halve its rate.
+const BUSY_WHILE_COLD: u64 = 256;
 
 /// Number of requests in a standing queue after which the counts of their keys are halved.
 const SHARES_OVER: u32 = 512;
@@ -45,6 +48,8 @@ pub(crate) struct Backlog {
     /// The value of `requests` before the present round.
     before: u64,
     busy: u64,
+    /// See [`Agenda::is_cold`](crate::applier::Agenda::is_cold).
+    is_cold: bool,
     capacity_min: u64,
     /// The end of the last round that is executed, and the number of requests up to it.
     executed: (Instant, u64),
@@ -77,6 +82,7 @@ impl Backlog {
             requests: 0,
             before: 0,
             busy,
+            is_cold: false,
             capacity_min: CAPACITY_MIN + 2 * config.workers as u64,
             executed: (Instant::ZERO, 0),
             pace: 0,
@@ -84,6 +90,11 @@ impl Backlog {
             has_caught_up: false,
             shares: Default::default(),
         }
+    }
+
+    /// Notes whether the reads of the applier's tables wait for the disk.
+    pub(crate) fn set_cold(&mut self, is_cold: bool) {
+        self.is_cold = is_cold;
     }
 
     /// Counts requests that the applier was given, and has to execute.
@@ -142,7 +153,8 @@ impl Backlog {
     /// Time for which the oldest unanswered request has waited for the applier.
     #[inline]
     pub(crate) fn wait(&self, now: Instant) -> Duration {
-        let is_queue = |round: &&Round| self.requests - round.before >= self.busy;
+        let busy = || self.busy + if self.is_cold { BUSY_WHILE_COLD } else { 0 };
+        let is_queue = |round: &&Round| self.requests - round.before >= busy();
         self.rounds.front().filter(is_queue).map_or(Duration::ZERO, |round| now.since(round.at))
     }
 
@@ -200,6 +212,17 @@ mod tests {
         assert_eq!(backlog.wait(at(50)), Duration::from_millis(45));
         backlog.applied(at(50), 5);
         assert_eq!(backlog.wait(at(50)), Duration::ZERO);
+    }
+
+    #[test]
+    fn the_requests_whose_keys_are_read_ahead_are_no_queue() {
+        let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
+        backlog.set_cold(true);
+        backlog.add(BUSY + BUSY_WHILE_COLD - 1);
+        backlog.end_round(at(5), Some(5), 0);
+        assert_eq!(backlog.wait(at(50)), Duration::ZERO);
+        backlog.add(1);
+        assert_eq!(backlog.wait(at(50)), Duration::from_millis(45));
     }
 
     #[test]

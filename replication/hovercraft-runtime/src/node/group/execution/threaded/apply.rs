@@ -12,6 +12,7 @@ use r2p2::Instant;
 use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
+use super::BATCH_MAX;
 use crate::metrics::telemetry::Recorder;
 use crate::node::error::NodeError;
 use crate::node::group::archive::ArchiveHandle;
@@ -124,8 +125,9 @@ impl ApplyThread {
         mut returner: Returner<Vec<Job>>,
     ) -> Result<(), NodeError> {
         let _guard = EndGuard { shared: Arc::clone(&self.shared), waker: self.waker.clone() };
+        let mut taken = None;
         loop {
-            let mut next = items.try_recv();
+            let mut next = taken.take().map_or_else(|| items.try_recv(), Ok);
             if matches!(next, Err(TryRecvError::Empty)) {
                 self.flush()?;
                 next = self.wait(items);
@@ -142,6 +144,15 @@ impl ApplyThread {
                 Item::Work(batch, load) => {
                     self.load = load;
                     let mut batch = VecDeque::from(batch);
+                    // Only the keys of one batch are read from the disk at once.
+                    while self.applier.is_cold() && batch.len() < BATCH_MAX {
+                        taken = items.try_recv().ok();
+                        let is_work = |item: &mut Item| matches!(item, Item::Work(..));
+                        let Some(Item::Work(mut more, load)) = taken.take_if(is_work) else { break };
+                        self.load = load;
+                        batch.extend(more.drain(..));
+                        let _ = returner.give(more);
+                    }
                     if !self.execute_batch(&mut batch)? {
                         return Ok(());
                     }
@@ -222,7 +233,7 @@ impl ApplyThread {
     /// Executes one piece of work, and returns the rest of a bundle to `upcoming`. Returns false if the
     /// thread must end because the node stops.
     fn execute(&mut self, (work, timeline): Job, upcoming: &mut VecDeque<Job>) -> Result<bool, NodeError> {
-        let (mut timeline, slice) = (timeline.filter(|_| self.applier.halted().is_none()), work.slice());
+        let (mut timeline, slice) = (timeline.filter(|_| self.applier.halted().is_none()), self.applier.slice(&work));
         if !self.is_unflushed && slice > SLICE {
             // The thread may have slept since its last flush, which must not split the first answer.
             self.last_flush = self.clock.now();

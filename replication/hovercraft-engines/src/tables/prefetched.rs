@@ -1,0 +1,60 @@
+//! The results of reads ahead: [`Prefetched`].
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
+use lsm_tree::Slice;
+
+/// Number of results that are kept. A key replaces an earlier one with the same remainder of its hash.
+const SLOTS: usize = 2048;
+/// Length in bytes of the longest value that is kept. Only the cache of blocks keeps a longer one.
+const VALUE_LEN_MAX: usize = 2048;
+
+/// The recent lookups in one version of the tree, which may still be under way.
+///
+/// The thread that needs a key takes the result of the thread that reads ahead, or waits for it. So the
+/// runs are searched once, and no two threads ask the disk for the same block.
+#[derive(Default)]
+pub(super) struct Prefetched(OnceLock<Box<[Slot]>>);
+
+type Slot = Mutex<Option<Arc<Lookup>>>;
+
+/// The lookup of one key.
+pub(super) struct Lookup {
+    key: Slice,
+    /// The value of the key. The outer `None` means that the read has failed, or that the value is too long.
+    result: OnceLock<Option<Option<Bytes>>>,
+}
+
+impl Prefetched {
+    /// Announces a lookup, which any thread may then [run](Lookup::run).
+    pub(super) fn insert(&self, key: Slice, hash: u64) -> Arc<Lookup> {
+        let slots = self.0.get_or_init(|| (0..SLOTS).map(|_| Slot::default()).collect());
+        let lookup = Arc::new(Lookup { key, result: OnceLock::new() });
+        *slot(slots, hash) = Some(Arc::clone(&lookup));
+        lookup
+    }
+
+    pub(super) fn get(&self, key: &[u8], hash: u64) -> Option<Arc<Lookup>> {
+        slot(self.0.get()?, hash).clone().filter(|lookup| lookup.key == key)
+    }
+}
+
+/// The clone belongs to another version, in which the results may be outdated. So it is empty.
+impl Clone for Prefetched {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+fn slot(slots: &[Slot], hash: u64) -> MutexGuard<'_, Option<Arc<Lookup>>> {
+    slots[hash as usize % SLOTS].lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Lookup {
+    /// Calls `find` unless another thread has done so. Returns the result if it is kept.
+    pub(super) fn run<E>(&self, find: impl FnOnce(&[u8]) -> Result<Option<Bytes>, E>) -> Option<Option<Bytes>> {
+        let is_short = |value: &Option<Bytes>| value.as_ref().is_none_or(|value| value.len() <= VALUE_LEN_MAX);
+        self.result.get_or_init(|| find(&self.key).ok().filter(is_short)).clone()
+    }
+}
