@@ -98,6 +98,19 @@ impl Disks {
         }
     }
 
+    /// Takes the room that has become free on a file system that was filled, except so many `bytes`.
+    ///
+    /// # Panics
+    /// If the file system was not filled before.
+    #[track_caller]
+    pub fn fill_except(&self, mounted: &Path, bytes: u64) {
+        let mut ballast = File::options().append(true).open(self.ballast(mounted)).expect("the disk was filled before");
+        let len = |file: &File| file.metadata().expect("the file exists").len();
+        let before = len(&ballast);
+        while ballast.write(&[0; 1 << 16]).is_ok() {}
+        ballast.set_len(before.max(len(&ballast).saturating_sub(bytes))).expect("the file can shrink");
+    }
+
     /// Removes the file that filled the file system.
     ///
     /// # Panics

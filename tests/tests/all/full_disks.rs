@@ -67,7 +67,13 @@ impl Cluster {
         until("the node says that its disk is full", || {
             self.start_if_full(id);
             let status = run(["status".as_ref(), "--config".as_ref(), self.nodes.path().as_os_str()]).stdout;
-            status.lines().any(|line| line.contains(&format!("disk of n{id} lacks")) && line.contains("no new entries"))
+            let says = |line: &str| line.contains(&format!("disk of n{id} lacks")) && line.contains("no new entries");
+            let is_full = status.lines().any(says);
+            if !is_full {
+                // The node frees its journal, which may give it enough room again. A start needs half a floor.
+                self.disks.fill_except(&self.disk(id), DISK as u64 / 32);
+            }
+            is_full
         });
     }
 
