@@ -650,12 +650,15 @@ impl Snapshots {
     }
 
     /// Whether this node may remove its tables to find the `missing` room for newer ones. They go only if a
-    /// majority of the voters without this node has newer ones, and intact ones only if that suffices.
+    /// majority of the voters without this node has newer ones, and intact ones only if that may suffice.
     pub(super) fn may_discard_tables(&self, now: Instant, missing: u64, raft: &Consensus) -> bool {
+        /// Ratio between the files and their pairs that is assumed. It exceeds the usual 2, because a full
+        /// disk stops the compaction.
+        const AMPLIFICATION: u64 = 4;
         let own_index = self.checkpoints.newest_begun();
         // A received snapshot that the applier has may be in the store, although it is no checkpoint yet.
         let helps = match self.checkpoints.saved() {
-            Some(own) => own.len >= missing && self.kept.iter().all(|kept| kept.is_export),
+            Some(own) => own.len >= missing / AMPLIFICATION && self.kept.iter().all(|kept| kept.is_export),
             None => self.kept.is_empty() && own_index == 0,
         };
         let has_newer = |member| self.budget.report_of(now, member).is_some_and(|report| report.checkpoint > own_index);
