@@ -1,7 +1,9 @@
 //! [`StoreConfig`]: what a store needs from its caller.
 
 use std::hash::Hasher;
+use std::path::Path;
 
+use hovercraft_core::storage::Room;
 use siphasher::sip::SipHasher13;
 
 use crate::Safety;
@@ -32,6 +34,12 @@ impl StoreConfig {
     #[must_use]
     pub fn with_segment_bytes(self, segment_bytes: u64) -> Self {
         Self { segment_bytes, ..self }
+    }
+
+    /// Returns this configuration with segments that fit the disk which has `path`.
+    pub(crate) fn for_disk(&self, path: &Path) -> Self {
+        let fitting = self.files.room(path).map_or(u64::MAX, Room::segment_max);
+        self.clone().with_segment_bytes(self.segment_bytes.min(fitting))
     }
 
     /// The file system of the store.

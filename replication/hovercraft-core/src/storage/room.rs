@@ -18,4 +18,10 @@ impl Room {
     pub fn floor(self) -> u64 {
         FLOOR_MAX.min(self.size / 16)
     }
+
+    /// Upper bound on a segment of the journal on this disk. Only whole segments are freed, so a larger one
+    /// would take the room that the tables need for a checkpoint or a repair.
+    pub fn segment_max(self) -> u64 {
+        self.size / 16
+    }
 }

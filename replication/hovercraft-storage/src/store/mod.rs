@@ -530,7 +530,7 @@ impl DiskStorage {
     ) -> Self {
         Self {
             path: path.to_owned(),
-            config: config.clone(),
+            config: config.for_disk(path),
             identity,
             registers,
             secret: config.secret(),

@@ -202,6 +202,11 @@ impl Checkpoints {
         last
     }
 
+    /// Notes that a segment of the journal has at most so many bytes on this node's disk.
+    pub(super) fn limit_segment(&mut self, bytes: u64) {
+        self.limits.journal_kept_min = self.limits.journal_kept_min.min(bytes.try_into().unwrap_or(usize::MAX));
+    }
+
     /// The changes that the tables have in memory, in bytes.
     fn unsaved(&self) -> u64 {
         self.growth.0 - self.growth.1

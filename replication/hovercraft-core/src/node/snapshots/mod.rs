@@ -620,6 +620,7 @@ impl Snapshots {
 
     pub(super) fn set_room(&mut self, room: Room) {
         self.budget.set_room(room);
+        self.checkpoints.limit_segment(room.segment_max());
     }
 
     /// Notes that the tables of the `checkpoint` are lost.
