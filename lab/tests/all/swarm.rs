@@ -82,6 +82,10 @@ fn recent_seeds_are_clean() {
         913_273_816_931_u64,
         // A short queue dropped the copies for the last nodes, in 140 rounds at the speed of the network.
         18_442_241_891_763_496_828,
+        // A node could not read an entry from before its checkpoint, and offered no snapshot for a repair.
+        18_442_241_964_413_584_873,
+        // False alarm: a start kept the entries before the first version of the service in memory.
+        384_927_467_049,
         // A client with room for four questions skipped the same nodes in every round of its search.
         705_352_948_293,
         // A backup from a halted leader lacked the writes that a follower had answered after the skip.

@@ -14,15 +14,16 @@ pub fn within(node: NodeId, what: &'static str, found: usize, limit: usize) -> R
 
 /// Checks the most entries that a node has had in memory while it read its journal.
 ///
-/// The node may keep as many as while it runs, or all that it does not know to be committed. It
-/// reads an eighth of its limit at a time.
+/// The node may keep as many as while it runs, or all that it does not know to be committed, or
+/// all before the first version of the service. It reads an eighth of its limit at a time.
 ///
 /// # Errors
 /// It has had more.
 pub fn restarted(node: &Node, limits: &Limits) -> Result {
     let (log, commit, retained) = (node.consensus().log(), node.consensus().commit(), limits.retention.entries_max);
     let undecided = if log.may_compact(commit) { log.last().saturating_sub(commit) } else { log.last() };
-    let limit = retained.max(undecided as usize).saturating_add(retained / 8 + 1);
+    let unversioned = (log.oldest()..=log.last()).take_while(|index| log.precedes_version(*index)).count();
+    let limit = retained.max(undecided as usize).max(unversioned).saturating_add(retained / 8 + 1);
     within(node.me().node(), "log entries during its start", log.len_peak(), limit)
 }
 

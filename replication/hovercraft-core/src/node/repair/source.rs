@@ -20,8 +20,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(in crate::node) struct RepairSource {
     config: Arc<NodeConfig>,
-    /// The request for which the journal is being read.
-    waiting: Option<(MemberId, RepairFetch)>,
+    /// The request for which the journal is being read, and the answer if that fails.
+    waiting: Option<(MemberId, RepairFetch, Holding)>,
     /// The records that were read last, the index of the first one, and the time of their last use.
     run: Option<(Vec<StoredRecord>, LogIndex, Instant)>,
 }
@@ -48,12 +48,14 @@ impl RepairSource {
             None => (log.oldest() - 1, log.term_at(index), log.last_term()),
         };
         let snapshot = damaged.map_or(base, Stored::snapshot_index);
+        // An entry that has left the memory is executed, so a snapshot can replace it.
+        let without_entry = if damaged.is_none() && has_state { Holding::Compacted } else { Holding::Unreadable };
         let holding = if index <= snapshot && has_state {
             Holding::Compacted
         } else if index <= base {
             Holding::Unreadable
         } else if fetch.ends_snapshot && term == Some(fetch.term) {
-            if damaged.is_none() && has_state { Holding::Compacted } else { Holding::Unreadable }
+            without_entry
         } else if term != Some(fetch.term) {
             Holding::Absent { last_term, has_leader: cx.raft.leader().is_some() }
         } else if log.get(index).is_some() {
@@ -62,7 +64,7 @@ impl RepairSource {
             holding
         } else {
             if self.waiting.is_none() {
-                self.waiting = Some((from, fetch));
+                self.waiting = Some((from, fetch, without_entry));
                 let bytes_max = recalled::run_bytes(&self.config.limits.retention);
                 cx.out.archive(ArchiveWork::ReadJournal { first: index, bytes_max });
             }
@@ -73,7 +75,7 @@ impl RepairSource {
 
     /// Whether this part waits for a read of the journal from the index `first` on.
     pub(in crate::node) fn awaits(&self, first: LogIndex) -> bool {
-        self.waiting.is_some_and(|(_, fetch)| fetch.index == first)
+        self.waiting.as_ref().is_some_and(|(_, fetch, _)| fetch.index == first)
     }
 
     /// Answers the waiting request with the result of the read.
@@ -85,9 +87,9 @@ impl RepairSource {
         read: Result<Vec<StoredRecord>, StorageError>,
         cx: &mut Context<'_>,
     ) -> Result<(), StorageError> {
-        let Some((to, fetch)) = self.waiting.take() else { return Ok(()) };
+        let Some((to, fetch, without_entry)) = self.waiting.take() else { return Ok(()) };
         let result = read.map(|records| self.run = Some((records, fetch.index, cx.now)));
-        let holding = self.piece_of_run(cx.now, &fetch).unwrap_or(Holding::Unreadable);
+        let holding = self.piece_of_run(cx.now, &fetch).unwrap_or(without_entry);
         cx.send(to.node(), &Message::RepairReply(RepairReply { fetch, holding }));
         result
     }
