@@ -104,10 +104,10 @@ impl Disks {
     /// If the file system was not filled before.
     #[track_caller]
     pub fn fill_except(&self, mounted: &Path, bytes: u64) {
-        let mut ballast = File::options().append(true).open(self.ballast(mounted)).expect("the disk was filled before");
+        let ballast = File::options().append(true).open(self.ballast(mounted)).expect("the disk was filled before");
         let len = |file: &File| file.metadata().expect("the file exists").len();
         let before = len(&ballast);
-        while ballast.write(&[0; 1 << 16]).is_ok() {}
+        self.fill(mounted);
         ballast.set_len(before.max(len(&ballast).saturating_sub(bytes))).expect("the file can shrink");
     }
 

@@ -22,6 +22,7 @@ type Slot = Mutex<Option<Arc<Lookup>>>;
 /// The lookup of one key.
 pub(super) struct Lookup {
     key: Slice,
+    hash: u64,
     /// The value of the key. The outer `None` means that the read has failed, or that the value is too long.
     result: OnceLock<Option<Option<Bytes>>>,
 }
@@ -30,7 +31,7 @@ impl Prefetched {
     /// Announces a lookup, which any thread may then [run](Lookup::run).
     pub(super) fn insert(&self, key: Slice, hash: u64) -> Arc<Lookup> {
         let slots = self.0.get_or_init(|| (0..SLOTS).map(|_| Slot::default()).collect());
-        let lookup = Arc::new(Lookup { key, result: OnceLock::new() });
+        let lookup = Arc::new(Lookup { key, hash, result: OnceLock::new() });
         *slot(slots, hash) = Some(Arc::clone(&lookup));
         lookup
     }
@@ -53,8 +54,8 @@ fn slot(slots: &[Slot], hash: u64) -> MutexGuard<'_, Option<Arc<Lookup>>> {
 
 impl Lookup {
     /// Calls `find` unless another thread has done so. Returns the result if it is kept.
-    pub(super) fn run<E>(&self, find: impl FnOnce(&[u8]) -> Result<Option<Bytes>, E>) -> Option<Option<Bytes>> {
+    pub(super) fn run<E>(&self, find: impl FnOnce(&[u8], u64) -> Result<Option<Bytes>, E>) -> Option<Option<Bytes>> {
         let is_short = |value: &Option<Bytes>| value.as_ref().is_none_or(|value| value.len() <= VALUE_LEN_MAX);
-        self.result.get_or_init(|| find(&self.key).ok().filter(is_short)).clone()
+        self.result.get_or_init(|| find(&self.key, self.hash).ok().filter(is_short)).clone()
     }
 }

@@ -139,18 +139,18 @@ impl Runs {
     /// Announces that a key will be needed, unless it cannot have a value.
     pub(super) fn announce(&self, table: TableId, key: &[u8]) -> Option<Arc<Lookup>> {
         let key = prefixed(table, key);
-        let hash = hash_of(&key);
         self.candidates(&key).next()?;
+        let hash = hash_of(&key);
         Some(self.prefetched.insert(key, hash))
     }
 
     /// Reads an announced key, or waits for the thread that does so.
     pub(super) fn look_up(&self, lookup: &Lookup) -> Option<Option<Bytes>> {
-        lookup.run(|key| self.timed_find(key))
+        lookup.run(|key, hash| self.timed_find(key, hash))
     }
 
-    fn timed_find(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.directory.activity().time_read(|| self.find(key))
+    fn timed_find(&self, key: &[u8], hash: u64) -> Result<Option<Bytes>, StorageError> {
+        self.directory.activity().time_read(|| self.find(key, hash))
     }
 
     /// Iterates over the files whose range has a key, the newest one first.
@@ -161,8 +161,7 @@ impl Runs {
         })
     }
 
-    fn find(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let hash = hash_of(key);
+    fn find(&self, key: &[u8], hash: u64) -> Result<Option<Bytes>, StorageError> {
         for file in self.candidates(key) {
             if let Some((_, value)) = file.get(key, hash)? {
                 // A slice would keep its whole block in memory.
@@ -184,8 +183,9 @@ pub(super) fn prefixed(table: TableId, key: &[u8]) -> Slice {
 impl Version for Runs {
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let key = prefixed(table, key);
-        let prefetched = self.prefetched.get(&key, hash_of(&key)).and_then(|lookup| self.look_up(&lookup));
-        prefetched.map_or_else(|| self.timed_find(&key), Ok)
+        let hash = hash_of(&key);
+        let prefetched = self.prefetched.get(&key, hash).and_then(|lookup| self.look_up(&lookup));
+        prefetched.map_or_else(|| self.timed_find(&key, hash), Ok)
     }
 
     fn scan(
