@@ -78,8 +78,17 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // The journal dropped entries that a node had not executed, and the `raft` crate read them.
+        1_095_977_882_811_u64,
+        18_442_243_402_516_990_013,
+        788_077_550_523,
+        // A leader wanted a snapshot at an uncommitted entry, and so took none for the follower that it needed.
+        18_442_246_434_804_761_336,
+        // A node waited for its whole reserve before it received the snapshot that would free its journal.
+        259_587_213_208,
+        18_442_241_871_779_699_092,
         // The snapshot that a slow applier had yet to open kept all newer ones.
-        913_273_816_931_u64,
+        913_273_816_931,
         // A short queue dropped the copies for the last nodes, in 140 rounds at the speed of the network.
         18_442_241_891_763_496_828,
         // A node could not read an entry from before its checkpoint, and offered no snapshot for a repair.

@@ -257,6 +257,19 @@ impl Consensus {
         }
     }
 
+    /// Drops the entries up to `index` that only the journal has, executed or not.
+    pub(crate) fn forget_journal_up_to(&mut self, index: LogIndex) {
+        self.log_mut().forget_journal_up_to(index);
+        // Before an election the crate reads all entries behind its applied index, and panics if one is gone.
+        let forgotten = self.log().oldest() - 1;
+        self.raft.raft_log.applied = self.raft.raft_log.applied.max(forgotten);
+    }
+
+    /// Whether the log has every entry that the `raft` crate may read.
+    pub(crate) fn has_unapplied_entries(&self) -> bool {
+        self.raft.raft_log.applied + 1 >= self.log().oldest()
+    }
+
     /// Takes the messages that Raft wants to send. A follower's messages must not leave before the
     /// promises in them are persisted.
     pub fn take_messages(&mut self) -> Vec<Message> {

@@ -78,7 +78,8 @@ impl Recall {
         }
         // A node without tables may be the only one that has the later entries.
         let unoffered = execution.tables_lost_at().map_or(execution.needs_after(), |_| first);
-        log.forget_journal_up_to(unoffered.min(log.first() - 1));
+        let last_journaled = log.first() - 1;
+        replica.forget_journal_up_to(unoffered.min(last_journaled));
         Err(error)
     }
 

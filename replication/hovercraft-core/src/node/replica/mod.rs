@@ -353,7 +353,7 @@ impl Replica {
         let limit = if is_replaying { applied.max(log.oldest() - 1) } else { LogIndex::MAX };
         let compacted = snapshots.compaction(self.raft.applicable().min(limit), log);
         if let Some((index, _)) = compacted {
-            self.raft.log_mut().forget_journal_up_to(index);
+            self.forget_journal_up_to(index);
         }
         self.persistence.persist(&self.raft, compacted, snapshots, out);
     }
@@ -385,7 +385,12 @@ impl Replica {
         self.persistence.start_afresh();
     }
 
-    /// The log, for changes of the part that only the journal has.
+    /// Notes that the entries up to `index` can no longer be read from the journal.
+    pub(super) fn forget_journal_up_to(&mut self, index: LogIndex) {
+        self.raft.forget_journal_up_to(index);
+    }
+
+    /// The log, for the entries that are read back from the journal.
     pub(super) fn journaled_log(&mut self) -> &mut Log {
         self.raft.log_mut()
     }
@@ -477,6 +482,7 @@ impl Replica {
             commit.max(persisted) <= last,
             "commit {commit} or persisted {persisted} is beyond the log ({last})"
         );
+        invariant!(raft.has_unapplied_entries(), "the log lacks entries that Raft reads before an election");
         raft.log().check()?;
         self.persistence.check()
     }

@@ -54,8 +54,11 @@ impl Budget {
         Self { config, room: None, promised: 0, reports, held: None, lends_from: None, refusal: None, sent }
     }
 
-    pub(super) fn set_room(&mut self, room: Room) {
+    /// Takes a measurement. Returns whether the node was full or short, and no longer is.
+    pub(super) fn set_room(&mut self, room: Room) -> bool {
+        let (was_full, was_short) = (self.is_full(), self.missing_for(0) > 0);
         self.room = Some(room);
+        was_full && !self.is_full() || was_short && self.missing_for(0) == 0
     }
 
     /// Notes that the journal grows by so many bytes.
@@ -86,11 +89,11 @@ impl Budget {
         self.room.map_or(0, |room| needed(room).saturating_sub(room.available))
     }
 
-    /// Number of bytes that are missing to receive a snapshot of `bytes`. A node without tables may use a
-    /// part of its reserve, because only that snapshot can free its journal.
+    /// Number of bytes that are missing to receive a snapshot of `bytes`. That may use a part of the
+    /// reserve, because only this snapshot can free the journal of a node that needs one.
     pub(crate) fn missing_to_receive(&self, bytes: u64) -> u64 {
         let missing = |room: Room| (room.floor() * 3 / 2).saturating_add(bytes).saturating_sub(room.available);
-        self.room.filter(|_| self.promised > 0).map_or_else(|| self.missing_for(bytes), missing)
+        self.room.map_or(0, missing)
     }
 
     /// The growth of the journal that is worth a snapshot while the node is short of room.
@@ -206,11 +209,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_without_tables_receives_into_its_reserve() {
+    fn a_node_receives_a_snapshot_into_its_reserve_but_not_into_its_floor() {
         let mut budget = Budget::new(&Arc::new(NodeConfig::new(OTHER, Membership::of_voters([]))));
         budget.set_room(Room { available: 30 * MIB, size: 4096 * MIB });
-        assert_eq!(budget.missing_to_receive(20 * MIB), 70 * MIB);
-        budget.promise(25 * MIB);
         assert_eq!([18, 20].map(|len| budget.missing_to_receive(len * MIB)), [0, 2 * MIB]);
     }
 

@@ -110,6 +110,11 @@ impl Checkpoints {
         self.retry_at.is_some()
     }
 
+    /// Ends the pause after a failure early, because the disk has got room.
+    pub(super) fn retry_now(&mut self) {
+        self.retry_at = None;
+    }
+
     /// Notes the total growth of the tables. The applier's report may be older than a checkpoint's.
     pub(super) fn set_growth(&mut self, growth: u64) {
         self.growth.0 = self.growth.0.max(growth);

@@ -97,8 +97,11 @@ pub(super) struct Snapshots {
     /// Whether the snapshot that is being taken is an export, and its length so far in bytes.
     progress: (bool, u64),
     checkpoints: Checkpoints,
-    /// Minimum index of a snapshot that another node or an operator wants.
+    /// Minimum index of a snapshot that this node or an operator wants. It may not be committed yet.
     wanted: Option<LogIndex>,
+    /// Minimum index of a snapshot that another node wants. That node may have to help before `wanted` can be
+    /// committed, so the later wish must not replace this one.
+    fetched: Option<LogIndex>,
     /// Minimum index of a checkpoint for which another member may give up its older tables.
     asked: LogIndex,
     /// Growth of the journal since the last snapshot.
@@ -183,6 +186,7 @@ impl Snapshots {
             budget: Budget::new(config),
             taking: None,
             wanted: None,
+            fetched: None,
             asked: 0,
             written,
             written_since_taking: written,
@@ -393,8 +397,9 @@ impl Snapshots {
         let (limits, log) = (&self.config.limits.snapshots, raft.log());
         let index = execution.dispatched();
         let newest = self.newest();
-        self.wanted = self.wanted.filter(|wanted| *wanted > newest);
-        let is_wanted = self.wanted.is_some_and(|wanted| wanted <= index);
+        self.wanted.take_if(|wanted| *wanted <= newest);
+        self.fetched.take_if(|fetched| *fetched <= newest);
+        let is_wanted = self.wishes().any(|wanted| wanted <= index);
         // Another leader may have replaced the end of the log by fewer entries.
         self.journal_obsolete = self.journal_obsolete.min(log.last());
         if self.checkpoints.are_used() {
@@ -418,6 +423,11 @@ impl Snapshots {
             self.written_since_taking.add(record);
         }
         cx.out.apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
+    }
+
+    /// The minimum indexes of the snapshots that anybody wants.
+    fn wishes(&self) -> impl Iterator<Item = LogIndex> {
+        self.wanted.into_iter().chain(self.fetched)
     }
 
     /// Whether the archive can take another snapshot now.
@@ -508,8 +518,8 @@ impl Snapshots {
         let unsaved = self.checkpoints.index() + 1..=index;
         let changed = log.settings().version_since * u64::from(!mutated!(NoSnapshotAtChange));
         // A received snapshot keeps the room of all its pairs until a checkpoint has replaced it.
-        let needed = [self.wanted.unwrap_or(0), self.newest(), changed, self.journal_obsolete, self.asked];
-        let is_needed = needed.iter().any(|at| unsaved.contains(at));
+        let needed = [self.newest(), changed, self.journal_obsolete, self.asked];
+        let is_needed = self.wishes().chain(needed).any(|at| unsaved.contains(&at));
         if self.journal_obsolete > self.compacted && self.journal_obsolete <= self.checkpoints.index() {
             self.checkpoints.release_journal();
         }
@@ -527,7 +537,7 @@ impl Snapshots {
     /// Exports the checkpoint if another node or an operator wants a snapshot that it contains.
     /// That needs neither the applier nor the log.
     pub(super) fn export_if_wanted(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
-        let wanted = self.wanted.filter(|wanted| *wanted > self.newest());
+        let wanted = self.wishes().filter(|wanted| *wanted > self.newest()).min();
         if let Some(saved) = wanted.and_then(|wanted| self.exportable(now, wanted, execution))
             && self.taking.is_none()
             && self.kept.len() < KEPT_MAX
@@ -619,7 +629,9 @@ impl Snapshots {
     }
 
     pub(super) fn set_room(&mut self, room: Room) {
-        self.budget.set_room(room);
+        if self.budget.set_room(room) {
+            self.checkpoints.retry_now();
+        }
         self.checkpoints.limit_segment(room.segment_max());
     }
 
@@ -745,7 +757,7 @@ impl Snapshots {
                 && (is_sound && self.can_take_soon(min, cx.raft) || self.exportable(cx.now, min, execution).is_some());
             let written = self.taking.map_or(0, |_| self.progress.1);
             if soon {
-                self.wanted = self.wanted.max(Some(min));
+                self.fetched = self.fetched.max(Some(min));
             }
             cx.send(from.node(), &Message::SnapshotMissing(SnapshotMissing { id, written, soon }));
             return;
