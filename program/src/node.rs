@@ -81,6 +81,8 @@ impl ServiceArgs {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     logging::start();
+    // Tables keep hundreds of files open, and macOS begins with a limit of 256.
+    hovercraft_platform::process::raise_open_files();
     let mut config =
         ClusterConfig::load_for_node(&args.config, NodeId(args.id), NAMES_PATIENCE).map_err(Failure::usage)?;
     for entry in config.nodes.iter_mut().filter(|entry| entry.id == args.id) {

@@ -72,8 +72,15 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::usage(format!("there is no directory {}", args.backup.display())));
     }
     let source = args.key.clone().map_or_else(|| config.key_source(), KeySource::File);
-    if let Some(keys) = source.load().map_err(Failure::new)?.filter(|_| !args.trust) {
-        keys.verify_backup(&args.backup).map_err(Failure::new)?;
+    if !args.trust {
+        match (source.peek().map_err(Failure::new)?, source.path()) {
+            (Some(keys), _) => keys.verify_backup(&args.backup).map_err(Failure::new)?,
+            (None, Some(path)) => {
+                return Err(Failure::new(format!("there is no key file {} to check the backup with", path.display()))
+                    .todo("Name the key file of the cluster that was backed up with --key, or pass --trust."));
+            }
+            (None, None) => {}
+        }
     }
     let all = Backup::list(&files(), &args.backup).map_err(Failure::new)?;
     let backup = choose(&all, args.latest)?;

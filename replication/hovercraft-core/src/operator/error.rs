@@ -155,7 +155,7 @@ pub enum BackupError {
     #[error(transparent)]
     Operator(#[from] OperatorError),
     /// The copy cannot be stored.
-    #[error("cannot store the backup: {0}")]
+    #[error("cannot store the backup: {}. If room is missing, make some, and go on with `--resume`", .0.detail())]
     Storage(#[from] StorageError),
     /// The requested node is no member.
     #[error("there is no such node in this cluster; `hovercraft cluster members` lists the nodes")]

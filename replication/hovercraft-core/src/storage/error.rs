@@ -1,7 +1,7 @@
 //! Errors of storages and snapshot archives.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::id::{MemberId, NodeId};
 
@@ -23,6 +23,12 @@ pub enum StorageError {
         "the disk fails: {0}. Acknowledged requests are safe if the disk keeps what it has synced; see the system's log"
     )]
     Io(String),
+    /// The process or the system has reached its limit on open files.
+    #[error(
+        "no further file can be opened: {0}. No acknowledged request is lost; raise the limit (`ulimit -n`, or \
+         LimitNOFILE= for systemd), and start the node again"
+    )]
+    OpenFiles(String),
     /// The data is not what was written.
     #[error(
         "the stored data is damaged: {0}. A node that starts gets the missing data from the other members of its \
@@ -64,7 +70,11 @@ pub enum StorageError {
     #[error("{0}")]
     Untrusted(String),
     /// The directory contains files, but no node's data.
-    #[error("{} holds files and no node's data; choose an empty directory as `data_dir`", .0.display())]
+    #[error(
+        "{} holds files and no node's data; choose an empty directory as `data_dir`. After an interrupted restore, \
+         delete this one and restore again",
+        .0.display()
+    )]
     NotAStore(PathBuf),
 }
 
@@ -77,7 +87,7 @@ impl StorageError {
     /// The description of the error, without the advice for a node that stops.
     pub fn detail(&self) -> String {
         match self {
-            Self::Full(detail) | Self::Io(detail) | Self::Damaged(detail) => detail.clone(),
+            Self::Full(detail) | Self::Io(detail) | Self::OpenFiles(detail) | Self::Damaged(detail) => detail.clone(),
             other => other.to_string(),
         }
     }
@@ -85,9 +95,20 @@ impl StorageError {
 
 /// Converts an error of the operating system.
 pub fn io_error(error: &io::Error) -> StorageError {
-    if error.kind() == io::ErrorKind::StorageFull {
-        StorageError::Full(error.to_string())
-    } else {
-        StorageError::Io(error.to_string())
+    io_error_with(error, error.to_string())
+}
+
+/// Converts an error of the operating system about this `path`.
+pub fn io_error_at(path: &Path, error: &io::Error) -> StorageError {
+    io_error_with(error, format!("{}: {error}", path.display()))
+}
+
+fn io_error_with(error: &io::Error, detail: String) -> StorageError {
+    /// `ENFILE` and `EMFILE`, on Linux and macOS. The standard library has no stable kind for them.
+    const OPEN_FILES: [i32; 2] = [23, 24];
+    match error.raw_os_error() {
+        _ if error.kind() == io::ErrorKind::StorageFull => StorageError::Full(detail),
+        Some(code) if OPEN_FILES.contains(&code) => StorageError::OpenFiles(detail),
+        _ => StorageError::Io(detail),
     }
 }

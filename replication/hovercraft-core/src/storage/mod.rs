@@ -41,7 +41,7 @@ use bytes::Bytes;
 
 use crate::id::{LogIndex, MemberId, Term};
 use crate::snapshot::SnapshotInfo;
-pub use crate::storage::error::{StorageError, io_error};
+pub use crate::storage::error::{StorageError, io_error, io_error_at};
 use crate::storage::hashes::ConfirmedHashes;
 pub use crate::storage::journal::{Journal, MemoryJournal};
 pub use crate::storage::record::StoredRecord;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use hovercraft_core::storage::{Room, StorageError, io_error};
+use hovercraft_core::storage::{Room, StorageError, io_error, io_error_at};
 use hovercraft_runtime::storage::{Activity, files};
 use lsm_tree::{Cache, DescriptorTable};
 
@@ -51,7 +51,7 @@ impl Directory {
         }
         let directory = Self {
             path: path.to_owned(),
-            handle: File::open(path).map_err(|error| io_error(&error))?,
+            handle: File::open(path).map_err(|error| io_error_at(path, &error))?,
             activity: Arc::clone(activity),
             cache: Arc::new(Cache::with_capacity_bytes(activity.cache_bytes())),
             descriptors: Arc::new(DescriptorTable::new(OPEN_FILES_MAX)),
@@ -95,10 +95,15 @@ impl Directory {
         self.path.join(format!("{number:010}{SUFFIX}"))
     }
 
-    /// Returns the numbers of all sorted files.
+    /// Returns the numbers of all sorted files. Files with other names are left alone.
     pub(super) fn numbers(&self) -> Result<Vec<u64>, StorageError> {
-        let names = files().list(&self.path).map_err(|error| io_error(&error))?;
-        Ok(names.iter().filter_map(|name| name.strip_suffix(SUFFIX)?.parse().ok()).collect())
+        let names = files().list(&self.path).map_err(|error| io_error_at(&self.path, &error))?;
+        let own_number = |name: &String| {
+            let number: u64 = name.strip_suffix(SUFFIX)?.parse().ok()?;
+            // No tree writes that many files, and the next number must not overflow.
+            (self.file_path(number).ends_with(name) && number <= u64::MAX / 2).then_some(number)
+        };
+        Ok(names.iter().filter_map(own_number).collect())
     }
 
     pub(super) fn new_number(&self) -> u64 {
@@ -132,7 +137,7 @@ impl Directory {
         #[cfg(test)]
         super::tests::fault(&self.path).map_err(|error| io_error(&error))?;
         write().map_err(|error| match error {
-            lsm_tree::Error::Io(error) => io_error(&error),
+            lsm_tree::Error::Io(error) => io_error_at(&self.path, &error),
             other => StorageError::Io(other.to_string()),
         })
     }

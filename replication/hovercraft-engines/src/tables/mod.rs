@@ -30,7 +30,7 @@ use std::{fmt, fs};
 
 use bytes::Bytes;
 use crossbeam_channel::{Sender, bounded};
-use hovercraft_core::storage::{StorageError, io_error};
+use hovercraft_core::storage::{StorageError, io_error, io_error_at};
 use hovercraft_core::table::{Batch, Engine, TableId, TableSize, Version};
 use hovercraft_runtime::storage::Activity;
 
@@ -112,7 +112,8 @@ impl Lsm {
             directory.sync()?;
             let named = BTreeSet::from_iter(runs.files().map(|file| file.info().number));
             for number in directory.numbers()?.into_iter().filter(|number| !named.contains(number)) {
-                fs::remove_file(directory.file_path(number)).map_err(|error| io_error(&error))?;
+                let path = directory.file_path(number);
+                fs::remove_file(&path).map_err(|error| io_error_at(&path, &error))?;
             }
         }
         let tree = Arc::new(Tree {

@@ -151,6 +151,15 @@ fn the_engine_agrees_with_its_model_and_old_versions_stay() {
 }
 
 #[test]
+fn files_that_the_engine_has_not_written_are_left_alone() {
+    let place = filled(1);
+    let strays = ["999999.sst", "+000000007.sst", "18446744073709551615.sst"].map(|name| place.0.join(name));
+    strays.iter().for_each(|path| fs::write(path, b"").unwrap());
+    commit(&place.open(false).unwrap(), 0).unwrap();
+    assert!(strays.iter().all(|path| path.exists()));
+}
+
+#[test]
 fn deleted_pairs_give_their_room_back() {
     let place = Place::new();
     let engine = place.open(false).unwrap();

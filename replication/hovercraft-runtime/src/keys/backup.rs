@@ -31,8 +31,8 @@ pub enum BackupSignatureError {
     /// The backup is not the one that the cluster has written. The message does not say what
     /// differs.
     #[error(
-        "{} is not signed with this key, or has changed since; name the key file that the cluster had at the time of \
-         the backup with --key. If nobody else could write to the directory, --trust checks only for damage",
+        "{} is not signed with this key, or it is incomplete or damaged; name the key file that the cluster had at the \
+         time of the backup with --key. If nobody else could write to the directory, --trust checks only for damage",
         path.display()
     )]
     Foreign {

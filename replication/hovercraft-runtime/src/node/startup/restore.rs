@@ -24,7 +24,7 @@ pub enum RestoreNodeError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The backup cannot be read, or the node's data cannot be written.
-    #[error(transparent)]
+    #[error("{}", explain(.0))]
     Storage(#[from] StorageError),
     /// The backup has no snapshot.
     #[error(
@@ -39,8 +39,21 @@ pub enum RestoreNodeError {
     #[error("another version of this program wrote the backup; restore it with that version")]
     Version,
     /// The node already has data.
-    #[error("node {0} already has data, and restoring would overwrite it; choose a new `data_dir`")]
+    #[error(
+        "node {0} already has data, and restoring would overwrite it; choose a new `data_dir`. After an interrupted \
+         restore, delete the directory of the node first"
+    )]
     HasData(NodeId),
+}
+
+/// Describes an error without the advice for a running node.
+fn explain(error: &StorageError) -> String {
+    match error {
+        StorageError::Full(what) => format!("the disk is full: {what}. Make room, and restore again"),
+        StorageError::Damaged(what) => format!("the backup is damaged: {what}. Restore another one"),
+        StorageError::Io(what) => format!("the disk fails: {what}"),
+        other => other.detail(),
+    }
 }
 
 /// Checks that `node` can get the data of a backup: it is an initial node, and has no data yet.
@@ -68,8 +81,8 @@ pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), Restore
 /// sessions (protocol.md §3.7).
 ///
 /// # Errors
-/// Why the data cannot be restored. A partly written data directory remains; a node refuses to
-/// start with it.
+/// Why the data cannot be restored. An incomplete copy of the backup is removed. If a partly written
+/// data directory remains, as after a crash, a node refuses to start with it.
 pub fn restore(
     config: &ClusterConfig,
     node: NodeId,
@@ -95,7 +108,14 @@ pub fn restore(
             }
             RestoreError::Refused(RestoreRefusal::Version) => RestoreNodeError::Version,
             RestoreError::Refused(RestoreRefusal::NoMember) => config.no_such_node(node).into(),
-            RestoreError::Storage(error) => error.into(),
+            RestoreError::Storage(error) => {
+                // Without a journal beside it, the copy belongs to no node. Another restore may hold its lock.
+                let is_alone = files().list(&path).is_ok_and(|names| names == [SNAPSHOTS]);
+                if is_alone && !matches!(error, StorageError::InUse(_)) {
+                    _ = std::fs::remove_dir_all(path.join(SNAPSHOTS));
+                }
+                error.into()
+            }
         }
     })
 }
