@@ -78,8 +78,14 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // Outdated wishes for entries of the journal crowded out a new one, and nothing was read.
+        473_946_404_372_u64,
+        // A node that was paused said that no member has tables, although it had asked nobody.
+        18_442_245_052_233_873_597,
+        // False alarm: a repair dropped an entry that a later leader had committed without this node.
+        579_186_870_790,
         // The journal dropped entries that a node had not executed, and the `raft` crate read them.
-        1_095_977_882_811_u64,
+        1_095_977_882_811,
         18_442_243_402_516_990_013,
         788_077_550_523,
         // A leader wanted a snapshot at an uncommitted entry, and so took none for the follower that it needed.

@@ -35,6 +35,11 @@ impl LeaderCompleteness {
         self.committed.get(&index).map(|(term, _)| *term)
     }
 
+    /// The lowest term of any node that has executed the entry at `index`.
+    pub fn committed_in(&self, index: LogIndex) -> Option<Term> {
+        self.committed.get(&index).map(|(_, committed_in)| *committed_in)
+    }
+
     /// Checks the log of a node that has become leader of `term`. The log begins at `first`, and
     /// `term_at` returns the term of each entry.
     ///

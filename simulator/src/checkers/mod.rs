@@ -338,6 +338,11 @@ impl Checkers {
         self.leader_completeness.term_at(index)
     }
 
+    /// Returns the lowest term of a node that has executed the entry at `index`.
+    pub(crate) fn committed_in(&self, index: LogIndex) -> Option<Term> {
+        self.leader_completeness.committed_in(index)
+    }
+
     /// Records that the state of a node may differ from that of the others.
     pub fn excuse_state(&mut self, node: NodeId) {
         self.same_state.excused.insert(node);

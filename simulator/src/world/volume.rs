@@ -87,7 +87,7 @@ pub struct Volume {
     /// Whether the process closes its store when it is killed.
     closes: bool,
     /// The log with which the current process has started, until the node has restored it.
-    loaded: Option<Terms>,
+    loaded: Option<(Terms, Term)>,
     /// Index of the snapshot from which the node has restored that log. Earlier entries only serve others.
     started_from: LogIndex,
     is_audited: bool,
@@ -373,7 +373,8 @@ impl Volume {
             self.counters.starts_behind_snapshot += u64::from(stored.log.term_at(newest.index) != Some(newest.term));
         }
         self.archive.restart(Box::new(DurableArchive::new(archive, &tables)), Some(tables));
-        (self.thread, self.was_trapped, self.loaded) = (Some(thread), false, Some(stored.log.clone()));
+        (self.thread, self.was_trapped, self.loaded) =
+            (Some(thread), false, Some((stored.log.clone(), stored.hard_state.term)));
         self.started_from = stored.snapshot_index();
         self.counters.starts_crashed += crashes;
         self.judge(checked);
@@ -580,12 +581,14 @@ impl Volume {
         persisted::counted(node.me().node(), index, node.consensus().log().term_at(index), safe)
     }
 
-    /// Checks once for each process that its restored log lacks no committed entry of its disk.
+    /// Checks once for each process that its restored log lacks no entry whose commit may have counted it.
     pub(super) fn check_restored(&mut self, node: &Node, checkers: &Checkers) -> checkers::Result {
-        let Some(loaded) = self.loaded.take_if(|_| node.damaged_at().is_none()) else { return Ok(()) };
+        let Some((loaded, stored_term)) = self.loaded.take_if(|_| node.damaged_at().is_none()) else { return Ok(()) };
         self.started_from = node.snapshots().map(|info| info.index).fold(self.started_from, u64::max);
         let next = node.consensus().log().last() + 1;
-        match loaded.term_at(next).filter(|_| node.counters().recoveries == 0) {
+        // The leader of a term that the node has never reached has committed the entry without it.
+        let may_be_counted = checkers.committed_in(next).is_some_and(|term| term <= stored_term);
+        match loaded.term_at(next).filter(|_| node.counters().recoveries == 0 && may_be_counted) {
             Some(term) if checkers.committed_term(next) == Some(term) => {
                 Err(Violation::NotDurable { node: self.node, what: format!("it drops the committed entry {next}") })
             }

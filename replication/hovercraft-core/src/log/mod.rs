@@ -405,6 +405,11 @@ impl Log {
         self.recalled.take_wish(|index| readable.contains(&index))
     }
 
+    /// Whether [`Self::recall`] may have missed an entry without leaving a wish.
+    pub(crate) fn drops_wishes(&self) -> bool {
+        self.recalled.is_full()
+    }
+
     /// Takes the records that the journal has returned from the index `first` on.
     ///
     /// # Errors

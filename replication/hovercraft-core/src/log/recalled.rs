@@ -69,6 +69,11 @@ impl Recalled {
         run.records.get(at)
     }
 
+    /// Whether a further wish would be dropped.
+    pub(super) fn is_full(&self) -> bool {
+        self.wishes.borrow().len() >= WISHES_MAX
+    }
+
     /// Takes the oldest wish for an entry that is still missing and that `is_readable`.
     pub(super) fn take_wish(&mut self, is_readable: impl Fn(LogIndex) -> bool) -> Option<LogIndex> {
         while let Some(index) = self.wishes.get_mut().pop_front() {

@@ -38,18 +38,20 @@ impl Recall {
         Self { config: Arc::clone(config), is_reading: false, idle_check: (now, 0) }
     }
 
-    /// Begins the next read, if an entry is wished for and no read is under way.
+    /// Begins the next read, if an entry is wished for and no read is under way. Returns whether the parts must
+    /// ask again at once, because outdated wishes have crowded theirs out.
     #[inline]
-    pub(super) fn read_if_wished(&mut self, replica: &mut Replica, out: &mut Outbox) {
-        if self.config.durable
-            && !self.is_reading
-            && let Some(first) = replica.journaled_log().take_wish()
-        {
-            self.is_reading = true;
-            out.counters_mut().journal_reads += 1;
-            let bytes_max = recalled::run_bytes(&self.config.limits.retention);
-            out.archive(ArchiveWork::ReadJournal { first, bytes_max });
+    pub(super) fn read_if_wished(&mut self, replica: &mut Replica, out: &mut Outbox) -> bool {
+        if !self.config.durable || self.is_reading {
+            return false;
         }
+        let was_full = replica.raft().log().drops_wishes();
+        let Some(first) = replica.journaled_log().take_wish() else { return was_full };
+        self.is_reading = true;
+        out.counters_mut().journal_reads += 1;
+        let bytes_max = recalled::run_bytes(&self.config.limits.retention);
+        out.archive(ArchiveWork::ReadJournal { first, bytes_max });
+        false
     }
 
     /// Gives the log the records that were read from the index `first` on.

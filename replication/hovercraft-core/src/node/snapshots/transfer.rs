@@ -61,6 +61,9 @@ const ROUND_PAUSE: Duration = Duration::from_millis(100);
 /// Time without any progress after which a search for a snapshot counts as in vain.
 const IN_VAIN_AFTER: Duration = Duration::from_secs(5);
 
+/// Time between two ticks from which on the process counts as paused.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+
 /// Factor between the pause after a lack of room, and that until a node asks whether a smaller snapshot
 /// fits. The source must read its whole state for that.
 const SIZE_ASKED_AFTER: u32 = 6;
@@ -74,12 +77,15 @@ pub(crate) struct Transfer {
     catching_up: Option<(Instant, LogIndex)>,
     /// When the transfer or the catching up has last made progress.
     progress_at: Instant,
+    /// Since when this process has run without a long pause, and its last tick.
+    awake: (Instant, Instant),
 }
 
 impl Transfer {
     /// Creates the part without a transfer.
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
-        Self { config: Arc::clone(config), receiver: None, catching_up: None, progress_at: Instant::ZERO }
+        let (config, awake) = (Arc::clone(config), Default::default());
+        Self { config, receiver: None, catching_up: None, progress_at: Instant::ZERO, awake }
     }
 
     /// Receives a snapshot of at least the index `min`, because the leader's log no longer has the
@@ -309,12 +315,15 @@ impl Transfer {
     pub(crate) fn is_in_vain(&self, now: Instant) -> bool {
         let is_idle =
             |it: &Receiver| it.needed_room.is_none() && it.chunks.is_none() && now >= it.began + IN_VAIN_AFTER;
-        self.receiver.as_ref().is_some_and(is_idle) && now >= self.progress_at + IN_VAIN_AFTER
+        // A process that was paused has asked nobody.
+        let has_asked = now.since(self.awake.1) < PAUSE_MIN && now >= self.awake.0 + IN_VAIN_AFTER;
+        self.receiver.as_ref().is_some_and(is_idle) && now >= self.progress_at + IN_VAIN_AFTER && has_asked
     }
 
     /// Follows the room and the progress, at every tick. Returns what this node needs of the members.
     pub(crate) fn tick(&mut self, budget: &Budget, execution: &Execution, cx: &mut Context<'_>) -> DiskReport {
         let (now, commit, missing) = (cx.now, cx.raft.commit(), self.missing_room(budget));
+        self.awake = (if now.since(self.awake.1) < PAUSE_MIN { self.awake.0 } else { now }, now);
         self.catching_up.take_if(|(since, _)| execution.up_to_date_at() >= Some(*since));
         if let Some((_, before)) = self.catching_up.as_mut().filter(|(_, before)| commit > *before) {
             (*before, self.progress_at) = (commit, now);
