@@ -103,6 +103,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
         reports.iter().filter_map(crate::health::overload_of).for_each(|finding| say(finding.what));
         reports.iter().filter_map(crate::health::missing_room).for_each(|finding| say(finding.what));
+        reports.iter().find_map(crate::health::unsafe_rollback).into_iter().for_each(|finding| say(finding.what));
         for report in &reports {
             if args.counters {
                 say(format_args!("\nn{} counters{}", report.node, counter_lines(&report.counters)));
@@ -325,7 +326,8 @@ const DROPS: [&str; 11] = [
 
 /// Whether the counter of this name counts refused or lost requests, replies or datagrams.
 pub fn counts_drops(name: &str) -> bool {
-    DROPS.iter().any(|word| name.contains(word))
+    // Every new client is challenged once, and so is every scrape of the metrics.
+    DROPS.iter().any(|word| name.contains(word)) && name != "guard.packets_refused_unproved"
 }
 
 fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {

@@ -78,8 +78,10 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // A follower behind a long queue of its link still gave a third of the answers.
+        18_442_243_191_042_312_668_u64,
         // Outdated wishes for entries of the journal crowded out a new one, and nothing was read.
-        473_946_404_372_u64,
+        473_946_404_372,
         // A node that was paused said that no member has tables, although it had asked nobody.
         18_442_245_052_233_873_597,
         // False alarm: a repair dropped an entry that a later leader had committed without this node.

@@ -1,6 +1,8 @@
 //! A user's service with a table, in simulated clusters (protocol.md §7.18).
 
-use hovercraft_core::service::Migration;
+use std::time::Duration;
+
+use hovercraft_core::service::{Migration, Needs, Parallel, ParallelService, Parts};
 use hovercraft_core::table::{MigratingTable, Table};
 use hovercraft_core::{Class, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
@@ -82,8 +84,8 @@ bank!(
     Migrated,
     2,
     u64,
-    fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        self.accounts.migrate(context, id);
+    fn timer(&mut self, _: u64, context: &mut Context<'_>) {
+        self.accounts.migrate(context);
     },
     fn migration() -> Option<Migration<Self>> {
         Some(Migration::new(first, |old| Self { accounts: MigratingTable::new(old.accounts) }))
@@ -117,4 +119,116 @@ fn a_table_migrates_in_steps_while_nodes_crash() {
     let is_whole = |bank: &Migrated| bank.accounts.len() == u64::from(ACCOUNTS);
     let new = || Migrated { accounts: MigratingTable::new(accounts()) };
     assert_clean(check(new).invariant(is_whole).upgrade_from(first));
+}
+
+/// The row of a version: 1 has a balance, and 2 and 3 each have one more field.
+trait Account: Default + Serialize + serde::de::DeserializeOwned + Send + Sync + 'static {
+    const VERSION: u32;
+
+    fn fields(&mut self) -> Vec<&mut u32>;
+}
+
+fn seven() -> u32 {
+    7
+}
+
+macro_rules! account {
+    ($name:ident $version:literal: $($(#[$meta:meta])* $field:ident),*) => {
+        #[derive(Default, Serialize, Deserialize)]
+        struct $name { $($(#[$meta])* $field: u32),* }
+
+        impl Account for $name {
+            const VERSION: u32 = $version;
+
+            fn fields(&mut self) -> Vec<&mut u32> {
+                vec![$(&mut self.$field),*]
+            }
+        }
+    };
+}
+
+account!(Plain 1: balance);
+account!(Limited 2: balance, #[serde(default = "seven")] limit);
+account!(Rated 3: balance, #[serde(default = "seven")] limit, #[serde(default)] rate);
+
+/// A bank on workers, whose writes fail half-way if their amount is odd. With `COUNTS`, they also raise a counter.
+#[derive(Serialize, Deserialize)]
+#[serde(bound = "A: Account")]
+struct Branch<A, const COUNTS: bool = false> {
+    accounts: Table<u16, A>,
+    writes: u64,
+}
+
+fn branches<A: Account, const COUNTS: bool>() -> Parallel<Branch<A, COUNTS>> {
+    Parallel::new(|_| Branch { accounts: (0..ACCOUNTS / 4).map(|number| (number, A::default())).collect(), writes: 0 })
+}
+
+impl<A: Account, const COUNTS: bool> Service for Branch<A, COUNTS> {
+    type Request = Request;
+    /// The fields that the version in force has, and the size of the table.
+    type Reply = Result<(Vec<u32>, u64), ()>;
+    type Event = ();
+    const VERSION: u32 = A::VERSION;
+
+    fn classify(request: &Request) -> Class {
+        First::classify(request)
+    }
+
+    fn apply(&mut self, request @ (number, amount): Request, context: &mut Context<'_>) -> Self::Reply {
+        context.transaction(self, |branch, context| {
+            let mut row = branch.accounts.get(&u16::from(number)).unwrap_or_default();
+            row.fields().into_iter().for_each(|field| *field += u32::from(amount.unwrap_or(0)));
+            branch.accounts.put(&u16::from(number), &row);
+            branch.writes += u64::from(COUNTS);
+            context.set_timer(number.into(), context.now() + Duration::from_millis(5)).map_err(drop)?;
+            branch.query(request, context).and_then(|reply| amount.filter(|it| it % 2 == 0).map(|_| reply).ok_or(()))
+        })
+    }
+
+    fn query(&self, (number, _): Request, context: &QueryContext) -> Self::Reply {
+        let mut row = self.accounts.get(&u16::from(number)).ok_or(())?;
+        let fields = row.fields().into_iter().take(context.version() as usize);
+        Ok((fields.map(|field| *field).collect(), self.accounts.size()))
+    }
+}
+
+impl<A: Account, const COUNTS: bool> ParallelService for Branch<A, COUNTS> {
+    const PARTITIONS: usize = 2;
+
+    fn cost(_: &Request) -> Duration {
+        Duration::from_micros(100)
+    }
+
+    fn needs((number, _): &Request) -> Needs {
+        if number % 5 == 0 { Needs::ALL } else { Needs::one((*number).into()) }
+    }
+
+    fn apply_across(parts: &mut Parts<Self>, request: Request, context: &mut Context<'_>) -> Self::Reply {
+        context.transaction(parts, |parts, context| {
+            parts[0].apply((request.0, Some(2)), context)?;
+            parts[1].apply(request, context)
+        })
+    }
+
+    fn query_across(parts: &Parts<Self>, request: Request, context: &QueryContext) -> Self::Reply {
+        parts[1].query(request, context)
+    }
+}
+
+#[test]
+fn rows_get_new_fields_while_workers_undo_writes() {
+    let is_even = |bank: &Parallel<Branch<Limited>>| {
+        bank.iter().all(|branch| branch.accounts.iter().take(8).all(|(_, account)| account.balance % 2 == 0))
+    };
+    assert_clean(check(branches::<Limited, false>).invariant(is_even).upgrade_from(branches::<Plain, false>));
+    assert_clean(check(branches::<Rated, false>).upgrade_from(branches::<Limited, false>));
+}
+
+#[test]
+fn a_failed_write_that_has_raised_a_counter_is_reported_with_one_call() {
+    let simulation = Simulation::from(check(branches::<Plain, true>));
+    let report = simulation.run(&Case::parse(&simulation, "--seed 1 --without all --faults none").unwrap());
+    let text = report.verdict.to_string();
+    assert!(text.contains("a field that is not undone") && text.contains(".writes"), "{text}");
+    assert_eq!(text.split_once("this suffices:\n").map(|(_, calls)| calls.lines().count()), Some(1), "{text}");
 }

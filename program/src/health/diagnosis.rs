@@ -33,6 +33,7 @@ pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
 pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let mut findings = Vec::from_iter(two_clusters(interval.nodes.iter().map(|node| &node.now)));
     findings.extend(without_leader(interval));
+    findings.extend(interval.nodes.iter().find_map(|node| unsafe_rollback(&node.now)));
     for node in &interval.nodes {
         if node.now.is_waiting() {
             findings.push(waiting(interval, node));
@@ -285,6 +286,14 @@ fn upgrade(interval: &Interval) -> Option<Finding> {
     })
 }
 
+/// Warns against the previous program, if the node with this report has a pair that it could not decode.
+pub(crate) fn unsafe_rollback(report: &StatusReport) -> Option<Finding> {
+    let (pair, version) = (report.premature_pair.as_ref()?, report.version_in_force);
+    let what = format!("the program of version {version} cannot decode {pair}");
+    let todo = "Do not go back to that program. Complete the upgrade with `hovercraft cluster upgrade release`.";
+    Some(Warning.of("RollbackUnsafe", what).todo(todo))
+}
+
 fn elections(interval: &Interval) -> Option<Finding> {
     let won = interval.increase("node.elections_won");
     let todo = "Look for pauses: CPU limits, swapping, a bad link. Set realtime = true, or raise `timing.tick_ms`.";
@@ -384,6 +393,7 @@ mod tests {
 
     #[test]
     fn a_refused_time_is_a_cause() {
+        assert_eq!(causes(|all| all.nodes[1].now.premature_pair = Some("a pair".into())), ["RollbackUnsafe"]);
         assert_eq!(causes(|all| all.nodes[0].now.upgrade_waits = Some("waits".into())), ["UpgradeWaiting"]);
         assert_eq!(causes(|all| all.nodes[1].now.clock_jump_s = Some(3600)), ["ClockJumped"]);
         assert_eq!(causes(|all| all.nodes[0].now.median_jump_s = Some(-3600)), ["ClockJumped"]);

@@ -10,7 +10,7 @@ mod interval;
 mod observer;
 
 pub use diagnosis::{OVERLOADED, diagnose};
-pub(crate) use diagnosis::{SYNC_MAX, is_nearly_full, missing_room, overload_of, two_clusters};
+pub(crate) use diagnosis::{SYNC_MAX, is_nearly_full, missing_room, overload_of, two_clusters, unsafe_rollback};
 pub use finding::{Finding, Severity};
 pub use interval::{Activity, Interval};
 pub use observer::Observer;

@@ -98,12 +98,14 @@ pub(super) fn put(Payload { before, batch, log }: &Payload<'_>, to: &mut Vec<u8>
     }
     if !batch.hashes.is_empty() {
         to.put_u16(batch.hashes.iter().len() as u16);
-        for (StateHash { index, replies, state, program }, outcome) in batch.hashes.iter() {
+        for (StateHash { index, replies, state, is_of_tables, program }, outcome) in batch.hashes.iter() {
             to.put_u64(index);
             to.put_u64(replies);
             to.put_u32(program.version);
             to.put_u64(program.build);
-            to.put_u8(u8::from(state.is_some()) | u8::from(outcome == Outcome::Held) << 1);
+            to.put_u8(
+                u8::from(state.is_some()) | u8::from(outcome == Outcome::Held) << 1 | u8::from(is_of_tables) << 2,
+            );
             to.put_u64(state.unwrap_or(0));
         }
     }
@@ -169,7 +171,8 @@ pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Payload<'static>, B
                 Program { version: from.try_get_u32().map_err(read)?, build: from.try_get_u64().map_err(read)? };
             let (bits, state) = (from.try_get_u8().map_err(read)?, from.try_get_u64().map_err(read)?);
             let outcome = if bits & 2 == 0 { Outcome::Confirmed } else { Outcome::Held };
-            hashes.push(StateHash { index, replies, state: (bits & 1 != 0).then_some(state), program }, outcome);
+            let (state, is_of_tables) = ((bits & 1 != 0).then_some(state), bits & 4 != 0);
+            hashes.push(StateHash { index, replies, state, is_of_tables, program }, outcome);
         }
     }
     let log = if flags & FLAG_SUMMARY != 0 { Some(parse_terms(&mut from).ok_or_else(damaged)?) } else { None };
@@ -262,7 +265,7 @@ pub(super) mod tests {
         let start = any::<(u32, u64)>().prop_map(|(process, loaded)| Start { process, loaded });
         let starts = proptest::collection::vec(start, 0..3).prop_map(Starts::from_iter);
         let hash = any::<(u64, u64, Option<u64>, u32, u64)>().prop_map(|(index, replies, state, version, build)| {
-            StateHash { index, replies, state, program: Program { version, build } }
+            StateHash { index, replies, state, is_of_tables: build % 2 == 1, program: Program { version, build } }
         });
         let hashes = proptest::collection::vec(hash, 0..3).prop_map(ConfirmedHashes::from_iter);
         (1..99u64, hard_state, boot_ids, peers, starts, hashes, compacted, 1..99u64, records).prop_map(

@@ -98,13 +98,13 @@
 pub use bytes::Bytes;
 #[doc(inline)]
 pub use hovercraft_core::service::{
-    AgreedClock, BoxError, Bytewise, DecodeError, Descriptor, Effects, History, Interface, IntoStateMachine, Message,
-    Migration, NESTING_MAX, Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Parts, Reply,
-    SnapshotView, StateMachine, TIMERS_MAX, Timers, TooManyTimers, Typed, Valuewise, decode, decode_message, encode,
-    partition_of,
+    AgreedClock, BoxError, Bytewise, DecodeError, Descriptor, Effects, History, Interface, IntoStateMachine,
+    MIGRATION_TIMER, Message, Migration, NESTING_MAX, Needs, PARTITIONS_MAX, Parallel, ParallelMachine,
+    ParallelService, Parts, Reply, SnapshotView, StateMachine, TIMERS_MAX, Timers, TooManyTimers, Typed, Valuewise,
+    decode, decode_message, encode, partition_of,
 };
 
 #[doc(no_inline)]
 pub use crate::Service;
 #[doc(inline)]
-pub use hovercraft_core::table::{ByteTable, Pairs};
+pub use hovercraft_core::table::{ByteTable, Pairs, Range, StartsWith};

@@ -14,6 +14,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use hovercraft_core::service::audit::Mistake;
 use hovercraft_core::service::{Machine, Timers};
 use hovercraft_core::{ClientId, Context, LogIndex, QueryContext, Reply, SessionEnd};
 use r2p2::Instant;
@@ -156,6 +157,8 @@ pub(crate) enum Finding {
     States { at: Place, by: [Replica; 2], found: [State; 2] },
     /// An invariant does not hold after a call.
     Invariant { call: Call, done: Done, name: String, state: Option<Bytes> },
+    /// A check within a call has failed.
+    Audited { call: Call, done: Done, mistake: Mistake },
     /// The service panicked.
     Panicked { call: Call, message: String },
     /// A replica cannot write a snapshot.
@@ -173,16 +176,24 @@ pub(crate) enum Finding {
 }
 
 impl Finding {
-    /// Index of the entry that shows the mistake, if it is known.
-    pub(super) fn index(&self) -> Option<LogIndex> {
+    /// The call that shows the mistake, if a single one does.
+    pub(super) fn call(&self) -> Option<&Call> {
         match self {
             Self::Results { call, .. }
             | Self::Invariant { call, .. }
+            | Self::Audited { call, .. }
             | Self::Panicked { call, .. }
             | Self::Versions { call, .. }
-            | Self::Refused { call, .. } => Some(call.context.index()),
+            | Self::Refused { call, .. } => Some(call),
+            _ => None,
+        }
+    }
+
+    /// Index of the entry that shows the mistake, if it is known.
+    pub(super) fn index(&self) -> Option<LogIndex> {
+        match self {
             Self::States { at: (index, _), .. } | Self::Unwritable { at: (index, _), .. } => Some(*index),
-            Self::Unrestorable { .. } | Self::MigrationFailed { .. } | Self::Migrated { .. } => None,
+            _ => self.call().map(|call| call.context.index()),
         }
     }
 }

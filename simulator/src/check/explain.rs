@@ -5,10 +5,12 @@ use std::fmt::Write;
 
 use bytes::Bytes;
 use history::subject::{Difference, Value, shorten};
+use hovercraft_core::service::audit::Mistake;
 
 use super::executed::{Action, Answer, Call, Done, Executed, Finding, Place, Replica};
 use super::plan::{Age, Plan};
 use super::replay::ServiceCopy;
+use super::shortest::shortest;
 use crate::checkers::Violation;
 
 /// Number of copies that execute the same calls, to see whether they differ. Each copy orders two
@@ -18,8 +20,20 @@ const COPIES: usize = 32;
 /// Number of last calls in [`last_calls`].
 const CALLS_MAX: usize = 50;
 
-/// Explains a finding.
+/// Explains a finding, with the fewest calls that show it.
 pub(super) fn explain(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
+    let mut violation = describe(plan, log, finding);
+    if let Violation::InvariantBroken { what }
+    | Violation::ServicePanicked { what }
+    | Violation::NotDeterministic { what }
+    | Violation::UpgradeUnsafe { what } = &mut violation
+    {
+        what.extend(shortest(plan, log, finding));
+    }
+    violation
+}
+
+fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
     let index = finding.index().unwrap_or_default();
     let texts_of = |call: &Call| plan.texts(call.context.version());
     let outcome = |call: &Call, done: &Done| {
@@ -66,6 +80,25 @@ pub(super) fn explain(plan: &Plan, log: &Executed, finding: &Finding) -> Violati
             if let Some(state) = state.as_deref().and_then(texts_of(call).state) {
                 _ = write!(what, "\n  state: {}", state.short());
             }
+            Violation::InvariantBroken { what }
+        }
+        Finding::Audited { call, done, mistake: Mistake::KeyOrder(why) } => {
+            _ = write!(what, "at index {index}, {why}{}", outcome(call, done));
+            Violation::InvariantBroken { what }
+        }
+        Finding::Audited { call, done, mistake: Mistake::NotUndone } => {
+            let mut copy = copy_before(plan, log, call, Age::New);
+            let states = [copy.state(), (copy.call(call), copy.state()).1].map(|state| Some(state.ok()?.service));
+            let change = states[0].as_ref().zip(states[1].as_ref());
+            let change = change.and_then(|(before, after)| difference(texts_of(call).state, before, after));
+            _ = write!(
+                what,
+                "at index {index}, a transaction has failed, but it has changed a field that is not undone{}{}\n  Only \
+                 pairs of tables, timers and messages are undone. Change other fields after the last step that can fail, \
+                 or keep them in a table.",
+                outcome(call, done),
+                difference_text(change.as_ref())
+            );
             Violation::InvariantBroken { what }
         }
         Finding::Panicked { call, message } => {
@@ -201,11 +234,20 @@ fn cause_in_upgrade(plan: &Plan, log: &Executed, call: &Call, by: [Replica; 2], 
 /// Returns whether a program executes a call before the change differently if it has just restored
 /// its own snapshot.
 fn needs_more_than_snapshot(plan: &Plan, log: &Executed, call: &Call, age: Age) -> bool {
-    let mut copy = ServiceCopy::new(plan, age);
-    let earlier = log.calls.range(..=(call.context.index(), u32::MAX)).map(|(_, (earlier, ..))| earlier);
-    earlier.take_while(|earlier| *earlier != call).for_each(|earlier| _ = copy.call(earlier));
+    let mut copy = copy_before(plan, log, call, age);
     let restored = copy.state().and_then(|state| ServiceCopy::restored(plan, age, &state));
     restored.is_ok_and(|mut restored| (restored.call(call), restored.state()) != (copy.call(call), copy.state()))
+}
+
+/// Returns a copy that has executed the log up to a call.
+fn copy_before<'a>(plan: &'a Plan, log: &Executed, call: &Call, age: Age) -> ServiceCopy<'a> {
+    let mut copy = ServiceCopy::new(plan, age);
+    let earlier = log.calls.range(..=(call.context.index(), u32::MAX)).map(|(_, (earlier, ..))| earlier);
+    for earlier in earlier.take_while(|earlier| *earlier != call) {
+        _ = copy.advance(earlier, log).map(|()| copy.call(earlier));
+    }
+    _ = copy.advance(call, log);
+    copy
 }
 
 /// Lets copies of the programs of two replicas execute the last calls up to a place. They begin

@@ -42,6 +42,8 @@
 //!   snapshot;
 //! - a client receives another reply than the log gives, or one that is out of date;
 //! - the service panics, or an [invariant](Check::invariant) does not hold;
+//! - a key of a table sorts otherwise than its `Ord`, or a failed transaction has changed a field that is
+//!   not undone;
 //! - a [model](Check::model), if there is one, does not explain the history of the clients;
 //! - the cluster itself breaks one of its [rules](crate::checkers), or does not recover after the
 //!   faults.
@@ -61,6 +63,7 @@ pub(crate) mod observed;
 pub(crate) mod operation;
 pub(crate) mod plan;
 mod replay;
+mod shortest;
 mod simulation;
 
 use std::collections::BTreeMap;

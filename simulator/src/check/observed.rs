@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hovercraft_core::applier::Applier;
 use hovercraft_core::service::{Descriptor, Effects, Machine, Partitions, SnapshotView, Versions};
-use hovercraft_core::table::UNREADABLE;
+use hovercraft_core::table::{Summary, UNREADABLE};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
 use r2p2::Instant;
 use r2p2::client::Kind;
@@ -201,6 +201,12 @@ impl Machine for Observed {
 
     fn state_hash(&self) -> Option<u64> {
         self.machine.state_hash().map(|hash| hash ^ u64::from(self.is_damaged))
+    }
+
+    fn tables(&self, is_needed: bool) -> Option<Summary> {
+        self.machine
+            .tables(is_needed)
+            .map(|tables| Summary { hash: tables.hash ^ u64::from(self.is_damaged), ..tables })
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {

@@ -4,14 +4,18 @@
 //! an upgrade, each of the two programs executes all calls before the change. So a difference
 //! between them shows, whichever nodes have executed these calls in the cluster.
 
+use hovercraft_core::service::audit::audited;
 use hovercraft_core::service::{Effects, Machine};
+use hovercraft_core::table::copy_state;
 use hovercraft_core::{Context, LogIndex, Reply};
+use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
 use super::executed::{Action, Call, Done, Executed, Finding, Place, Replica, State};
 use super::observed::{migrate, restore, snapshot_of, state_of};
 use super::plan::{Age, Plan};
+use crate::panics;
 
 /// Share of the known states from which the copy is restored.
 const RESTORES: f64 = 0.1;
@@ -53,6 +57,17 @@ impl<'a> ServiceCopy<'a> {
         state_of(&*self.machine, &self.effects, self.version)
     }
 
+    /// The timer that fires next, if it is due `now`.
+    pub(super) fn due_timer(&self, now: Instant) -> Option<u64> {
+        self.effects.timers.iter().next().filter(|(at, _)| *at <= now).map(|(_, id)| id)
+    }
+
+    /// Whether the invariant does not hold whose name begins this text.
+    pub(super) fn breaks(&self, text: &str) -> bool {
+        let mut named = self.plan.build(self.me.age()).invariants.iter().filter(|of| text.starts_with(&of.name));
+        named.any(|invariant| panics::catch(|| (invariant.holds)(&*self.machine)) != Ok(true))
+    }
+
     /// Executes a call of the version in force.
     pub(super) fn call(&mut self, call: &Call) -> Done {
         let mut reply = Reply::new(call.reply_max);
@@ -70,7 +85,16 @@ impl<'a> ServiceCopy<'a> {
     fn hand_over(&mut self, age: Age, at: Place) -> Result<(), Box<Finding>> {
         let state = self.state().map_err(|error| Finding::Unwritable { at, by: self.me, error })?;
         let (from, by) = (Some(self.me), Replica::new(self.plan, 0, age));
-        let copy = Self::restored(self.plan, age, &state).map_err(|error| Finding::Unrestorable { from, by, error })?;
+        let mut copy =
+            Self::restored(self.plan, age, &state).map_err(|error| Finding::Unrestorable { from, by, error })?;
+        // Unlike the snapshot of a node, `state` has all rows in one layout, which changes their size.
+        if self.machine.tables(true).is_some() {
+            copy_state(&*self.machine, &mut *copy.machine).map_err(|error| Finding::Unrestorable {
+                from,
+                by,
+                error,
+            })?;
+        }
         *self = Self { index: self.index, ..copy };
         Ok(())
     }
@@ -106,7 +130,10 @@ impl<'a> ServiceCopy<'a> {
     /// Executes a call, and compares the result with that of a replica.
     fn repeat(&mut self, (call, known, by): &(Call, Done, Replica), log: &Executed) -> Result<(), Box<Finding>> {
         self.advance(call, log)?;
-        let found = self.call(call);
+        let (found, mistake) = audited(|| self.call(call));
+        if let Some(mistake) = mistake {
+            return Err(Finding::Audited { call: call.clone(), done: found, mistake }.into());
+        }
         if found == *known {
             return Ok(());
         }

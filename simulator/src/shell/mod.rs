@@ -58,7 +58,7 @@ pub(crate) fn find(simulation: &Simulation, swarm: u64, count: u64) -> Option<Fa
     let goes_on = |tried| tried < SHRINK_RUNS && start.elapsed() < SHRINK_TIME;
     let shrunk = shrink_simulation(simulation, &case, &report, |progress| goes_on(progress.tried));
     let page = write_page(simulation, &shrunk.case, &shrunk.report);
-    Some(Failure { runs: number + 1, first: report, shrunk, page })
+    Some(Failure { runs: number + 1, first: report, command: replay_command(simulation, &shrunk.case), shrunk, page })
 }
 
 /// A failed run of a swarm.
@@ -75,6 +75,8 @@ pub struct Failure {
     pub shrunk: Shrunk,
     /// The page with a diagram of the smallest run, if it could be written.
     pub page: Option<PathBuf>,
+    /// The command that repeats the smallest run.
+    command: String,
 }
 
 impl fmt::Display for Failure {
@@ -82,17 +84,17 @@ impl fmt::Display for Failure {
         let Shrunk { case, report, tried, .. } = &self.shrunk;
         let options = case.options();
         writeln!(f, "run {} fails: {}", self.runs, reason(&report.verdict))?;
+        let counted = |count: usize, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         writeln!(
             f,
-            "\nThis is the smallest of {tried} runs that were tried. It has {} nodes, {} clients, {} operations and {} \
-             faults.",
-            options.nodes,
-            options.clients + options.plain_clients,
-            report.operations,
-            crate::swarm::faults::schedule(&options).len()
+            "\nThe smallest cluster that fails in this way, of {tried} that were tried, has {}, {}, {} and {}.",
+            counted(options.nodes.into(), "node"),
+            counted(options.clients + options.plain_clients, "client"),
+            counted(report.operations as usize, "operation"),
+            counted(crate::swarm::faults::schedule(&options).len(), "fault"),
         )?;
         write_log(f, report)?;
-        writeln!(f, "\nrepeat it: {}", replay_command(case))?;
+        writeln!(f, "\nrepeat it: {}", self.command)?;
         match &self.page {
             Some(page) => write!(f, "diagram:   {}", page.display()),
             None => write!(f, "diagram:   the page could not be written"),
@@ -153,8 +155,9 @@ fn replay(simulation: &Simulation, case: Case) -> Option<String> {
     for event in &report.recent[report.recent.len().saturating_sub(EVENTS_SHOWN)..] {
         println!("{event}");
     }
-    let page = recording
-        .and_then(|recording| write(&page(&recording, &About::of(simulation, &case, &report, replay_command(&case)))));
+    let page = recording.and_then(|recording| {
+        write(&page(&recording, &About::of(simulation, &case, &report, replay_command(simulation, &case))))
+    });
     if let Some(page) = page {
         println!("diagram: {}", page.display());
     }
@@ -171,7 +174,7 @@ fn replay(simulation: &Simulation, case: Case) -> Option<String> {
 fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<PathBuf> {
     let fails_again = |(report, _): &(Report, _)| report.verdict.kind() == failed.verdict.kind();
     let (report, recording) = run_again(simulation, || simulation.record(case, DATAGRAMS_MAX), fails_again);
-    write(&page(&recording?, &About::of(simulation, case, &report, replay_command(case))))
+    write(&page(&recording?, &About::of(simulation, case, &report, replay_command(simulation, case))))
 }
 
 /// Writes a page into the target directory of the test, or else into that for temporary files.
@@ -196,8 +199,9 @@ fn test_name() -> Option<String> {
 }
 
 /// Command that repeats a run inside the same test.
-fn replay_command(case: &Case) -> String {
+fn replay_command(simulation: &Simulation, case: &Case) -> String {
     let package = std::env::var("CARGO_PKG_NAME").map(|name| format!(" -p {name}")).unwrap_or_default();
     let test = test_name().map(|name| format!(" {name}")).unwrap_or_default();
+    let case = case.arguments(simulation);
     format!("{REPLAY}='{case}' cargo test{package}{test} -- --exact --include-ignored --nocapture")
 }

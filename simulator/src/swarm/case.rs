@@ -28,6 +28,19 @@ impl Case {
         self.overrides.draw(self.seed)
     }
 
+    /// Formats the run as [`Display`](fmt::Display) does, but names the features that it has if that is shorter.
+    pub fn arguments(&self, simulation: &Simulation) -> String {
+        let kept = simulation.features().into_iter().filter(|feature| simulation.without(self, feature).is_some());
+        let kept: String = kept.map(|feature| format!(",+{feature}")).collect();
+        let (long, short) = (
+            self.to_string(),
+            format!("--seed {} --without all{kept}{}", self.seed, self.overrides.with_all_features()),
+        );
+        let is_same =
+            |case: Self| case.options() == self.options() && simulation.describe(&case) == simulation.describe(self);
+        if short.len() < long.len() && Self::parse(simulation, &short).is_ok_and(is_same) { short } else { long }
+    }
+
     /// Parses the arguments that [`Display`](fmt::Display) formats, for a run of `simulation`.
     ///
     /// # Errors
@@ -69,6 +82,16 @@ impl fmt::Display for Case {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_run_with_few_features_names_those() {
+        let simulation = Simulation::of_registers();
+        for seed in 0..20 {
+            let case = Case::parse(&simulation, &format!("--seed {seed} --without all,+loss --faults none")).unwrap();
+            let kept = if case.options().network.loss > 0.0 { ",+loss" } else { "" };
+            assert_eq!(case.arguments(&simulation), format!("--seed {seed} --without all{kept} --faults none"));
+        }
+    }
 
     #[test]
     fn printed_runs_can_be_parsed() {

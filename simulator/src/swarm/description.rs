@@ -18,8 +18,9 @@ impl fmt::Display for Options {
         let Self { nodes, replier_choice, direct_reads, tick, stuck_after, .. } = self;
         writeln!(
             f,
-            "cluster    {nodes} nodes, mode {}, replier choice {replier_choice:?}, \
+            "cluster    {nodes} {}, mode {}, replier choice {replier_choice:?}, \
              direct reads {direct_reads}, tick {tick:?}, leader transfer after a hang of {stuck_after:?}",
+            if *nodes == 1 { "node" } else { "nodes" },
             self.mode.name()
         )?;
         let Self { replier_queue_max, window_entries_max, batch_entries_max, retained_entries_max, .. } = self;

@@ -237,15 +237,21 @@ impl Overrides {
         self.mode = Some(mode);
     }
 
-    /// Leaves out a feature of the runs of `simulation`, by name.
+    /// Leaves out a feature of the runs of `simulation`, by name. `all` stands for every feature, and `+name`
+    /// takes one of them back.
     ///
     /// # Errors
     /// There is no feature of this name.
     pub fn leave_out(&mut self, simulation: &Simulation, name: &str) -> Result<(), String> {
         let known = simulation.features();
-        let feature = known.iter().find(|known| **known == name);
-        self.without
-            .insert(feature.ok_or_else(|| format!("unknown feature '{name}'; use one of: {}", known.join(", ")))?);
+        if name == "all" {
+            self.without.extend(known);
+            return Ok(());
+        }
+        let feature = known.iter().find(|known| **known == name.trim_start_matches('+'));
+        let feature =
+            feature.ok_or_else(|| format!("unknown feature '{name}'; use `all` or one of: {}", known.join(", ")))?;
+        _ = if name.starts_with('+') { self.without.remove(feature) } else { self.without.insert(feature) };
         Ok(())
     }
 
@@ -301,6 +307,11 @@ impl Overrides {
         let mut smaller = self.clone();
         smaller.without.insert(feature);
         smaller
+    }
+
+    /// Returns the same changes with all features.
+    pub(super) fn with_all_features(&self) -> Self {
+        Self { without: BTreeSet::new(), ..self.clone() }
     }
 
     /// Returns the same changes with this value of a quantity.

@@ -37,7 +37,7 @@ impl SmallDisk {
     /// Lets another program take room `until` then from a node that has `used` so many bytes.
     pub(super) fn squeeze(&mut self, squeeze: Squeeze, until: Instant, used: u64) {
         let floor = Room { available: 0, size: SIZE }.floor();
-        self.tight = if let Squeeze::Leaves(sixteenths) = squeeze { floor * sixteenths / 16 } else { 3 * floor };
+        self.tight = if let Squeeze::Leaves(sixteenths) = squeeze { floor * sixteenths / 16 } else { floor * 3 / 2 };
         self.squeeze = Some((squeeze, until, used + self.tight));
     }
 

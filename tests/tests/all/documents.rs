@@ -55,6 +55,15 @@ fn the_example_configurations_are_valid() {
 }
 
 #[test]
+fn the_page_on_tables_quotes_the_ledger() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let (page, ledger) = (read(&root.join("docs/tables.md")), read(&root.join("apps/examples/ledger.rs")));
+    let quotes = page.split("```rust,ignore\n").skip(1).filter_map(|rest| rest.split("```").next());
+    quotes.flat_map(str::lines).for_each(|line| assert!(ledger.contains(line.trim()), "{line}"));
+    assert!(ledger.lines().count() <= 200);
+}
+
+#[test]
 fn every_relative_link_has_a_target() {
     let root = root();
     let mut documents = Vec::new();

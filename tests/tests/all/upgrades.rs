@@ -98,6 +98,53 @@ fn migrate(stored: Stored) {
     cluster.assert_replicas_agree();
 }
 
+#[test]
+fn the_rows_of_a_large_table_get_two_fields_under_load() {
+    const ROWS: u64 = 30_000;
+    const BATCH: u64 = 500;
+    let mut cluster = Cluster::stopped(Durability::Os);
+    (1..=3).for_each(|id| cluster.start(id, "rows-1", &[]));
+    let path = cluster.nodes.path();
+    let raise = |first: u64, count: u64| {
+        let mut command = command("rows-1");
+        command.args(["call", &json!({ "Raise": [first, count] }).to_string(), "--timeout=30", "--config"]).arg(&path);
+        finish(command, b"").good();
+    };
+    (0..ROWS / 2000).for_each(|part| raise(part * 2000, 2000));
+    let (stop, stopped) = std::sync::mpsc::channel::<()>();
+    let batches = std::thread::scope(|scope| {
+        // Half of the rows are never written again.
+        let load = scope.spawn(move || {
+            let runs = |_: &u64| stopped.try_recv() != Err(std::sync::mpsc::TryRecvError::Disconnected);
+            (0..).take_while(runs).inspect(|batch| raise(batch * BATCH % (ROWS / 2), BATCH)).count() as u64
+        });
+        let _stop = stop;
+        cluster.upgrade(&["hold"]).good();
+        for program in ["rows-2", "rows-1", "rows-2"] {
+            (1..=3).for_each(|id| cluster.restart(id, program));
+            cluster.nodes.cluster(&["snapshot"]).good();
+            cluster.assert_replicas_agree();
+        }
+        cluster.upgrade(&["release"]).good();
+        cluster.wait_for_version(2);
+        until("no node needs version 1", || cluster.upgrade(&[]).json()["needs_previous_version"] == false);
+        (1..=3).for_each(|id| cluster.restart(id, "rows-3"));
+        cluster.wait_for_version(3);
+        cluster.nodes.stop(2);
+        fs::remove_dir_all(cluster.data(2)).expect("the directory can be removed");
+        cluster.start(2, "rows-3", &[]);
+        cluster.wait(2);
+        drop(_stop);
+        load.join().expect("every write succeeds")
+    });
+    cluster.restart_all("rows-3");
+    let sums: [u64; 5] = serde_json::from_value(cluster.call("rows-3", "Sums").json()).unwrap();
+    assert_eq!(sums[..4], [ROWS, ROWS + batches * BATCH, 7 * ROWS, 7 * ROWS]);
+    // A row of the first version has 69 bytes with its key, and each new field takes one more.
+    assert!((69 * ROWS..=70 * ROWS).contains(&sums[4]), "{sums:?}");
+    cluster.assert_replicas_agree();
+}
+
 /// Upgrades a cluster node by node to `new`, with one rollback, and returns when version 2 is in
 /// force. Only that version knows `request`.
 fn roll(new: &str, request: &str, stored: Stored) -> Cluster {

@@ -27,16 +27,19 @@ pub struct StateDigest {
     pub replies: u64,
     /// The service's [`state_hash`](crate::StateMachine::state_hash).
     pub state: Option<u64>,
+    /// Whether `state` is the [hash of the tables](crate::table::Summary) of the version in force.
+    pub is_of_tables: bool,
 }
 
 impl StateDigest {
     /// Returns the hashes that other programs can compare, if `program` has computed these.
     ///
     /// A program of a later version may hash an equal state differently. Its new fields may also
-    /// differ between replicas until that version is in force.
+    /// differ between replicas until that version is in force. But all programs hash its tables alike.
+    /// Before the first version, each program has the tables of its own.
     pub(crate) fn comparable(self, program: Program) -> StateHash {
-        let state = self.state.filter(|_| self.version == program.version);
-        StateHash { index: self.index, replies: self.replies, state, program }
+        let state = self.state.filter(|_| self.version == program.version || self.is_of_tables && self.version > 0);
+        StateHash { index: self.index, replies: self.replies, state, is_of_tables: self.is_of_tables, program }
     }
 }
 
@@ -86,8 +89,8 @@ impl StateDigests {
     pub(crate) fn judge(&self, me: MemberId, from: LogIndex, members: &Membership) -> Option<(LogIndex, Verdict)> {
         let mut dispute = None;
         for own in self.0.get(&me)?.iter().rev().take_while(|own| own.index >= from) {
-            let vote = |part| self.vote(own, part, members);
-            let verdict = match (vote(|hash| Some(hash.replies)), vote(|hash| hash.state)) {
+            let vote = |part: &dyn Fn(&StateHash) -> _| self.vote(own, part, members);
+            let verdict = match (vote(&|hash| Some(hash.replies)), vote(&|hash| hash.state_like(own))) {
                 (Vote::Lost, _) | (_, Vote::Lost) => Verdict::Diverged,
                 (Vote::Won, Vote::Won) => Verdict::Confirmed(*own),
                 (Vote::Won, Vote::Open) => Verdict::Confirmed(StateHash { state: None, ..*own }),
@@ -105,7 +108,7 @@ impl StateDigests {
     }
 
     /// Counts the voters that agree with one `part` of `own`. Voters without that part abstain.
-    fn vote(&self, own: &StateHash, part: fn(&StateHash) -> Option<u64>, members: &Membership) -> Vote {
+    fn vote(&self, own: &StateHash, part: &dyn Fn(&StateHash) -> Option<u64>, members: &Membership) -> Vote {
         let Some(mine) = part(own) else { return Vote::Open };
         let part_of = |member| self.at(member, own.index).and_then(part);
         let has_quorum = |hash| members.is_quorum(|member| part_of(member) == Some(hash));
@@ -178,7 +181,7 @@ mod tests {
 
     #[test]
     fn only_a_program_of_the_version_in_force_reports_a_hash_of_the_state() {
-        let digest = StateDigest { index: 5, version: 1, replies: 6, state: Some(7) };
+        let digest = StateDigest { index: 5, version: 1, replies: 6, state: Some(7), is_of_tables: false };
         let states = [1, 2].map(|version| digest.comparable(Program { version, build: 0 }).state);
         assert_eq!(states, [Some(7), None]);
     }

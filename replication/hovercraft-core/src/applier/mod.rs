@@ -105,6 +105,8 @@ pub struct Applier {
     tables: Destination,
     /// See [`Agenda::is_cold`].
     is_cold: bool,
+    /// Whether the last digest has found a [premature pair](Self::premature_pair).
+    has_premature_pair: bool,
     /// See [`Agenda::table_growth`].
     table_growth: u64,
     /// See [`ApplierConfig::rounds_after`].
@@ -140,6 +142,7 @@ impl Applier {
             counters: ApplierCounters::default(),
             tables: Destination::Memory,
             is_cold: false,
+            has_premature_pair: false,
             table_growth: 0,
             rounds_after: config.rounds_after,
         }
@@ -223,7 +226,16 @@ impl Applier {
                 Effect::Repeated
             }
             Work::Digest => {
-                self.digest = Some(self.replicated.digest());
+                let (digest, premature) = self.replicated.digest();
+                if let Some(pair) = premature.as_ref().filter(|_| !self.has_premature_pair) {
+                    tracing::error!(
+                        "version {} of the service, which is in force, cannot decode {pair}. Do not go back to its \
+                         program, which would panic there; complete the upgrade. A service must store new variants only \
+                         when `Context::version` is its own",
+                        digest.version
+                    );
+                }
+                (self.digest, self.has_premature_pair) = (Some(digest), premature.is_some());
                 Effect::Hashed
             }
             Work::Reset => self.reset(),
@@ -890,6 +902,12 @@ impl Applier {
     /// has no state hash, has panicked, has scheduled work, or is in the middle of a bundle.
     pub fn state_hash(&self) -> Option<u64> {
         if self.halt().is_none() && self.is_at_index() { self.replicated.state_hash() } else { None }
+    }
+
+    /// Names a pair of a table that the program of the version in force could not decode, with the reason.
+    /// It is `None` whenever [`Self::state_hash`] cannot look at the state.
+    pub fn premature_pair(&self) -> Option<String> {
+        if self.halt().is_none() && self.is_at_index() { self.replicated.premature_pair() } else { None }
     }
 
     /// Whether the service has exactly the state after the applied index.

@@ -23,7 +23,7 @@ use crate::service::{
     Timers, UnixTime,
 };
 use crate::session::{Admission, SessionTable, Standing, mix, mix_bytes};
-use crate::table::ByteTable;
+use crate::table::{ByteTable, Summary};
 
 /// Maximum number of probes for one [`Work::Probe`](super::Work::Probe).
 const PROBES_MAX: usize = 256;
@@ -504,14 +504,32 @@ impl Replicated {
         catch(|| self.service.state_hash()).ok()?
     }
 
-    /// The hashes that replicas compare.
-    pub(super) fn digest(&self) -> StateDigest {
-        StateDigest {
+    /// The summary of the tables, if replicas compare these. While an older version is in force they do in
+    /// any case, because the service's own hash may contain new fields.
+    fn tables(&self) -> Option<Summary> {
+        catch(|| self.service.tables(self.is_ahead())).ok()?
+    }
+
+    fn is_ahead(&self) -> bool {
+        (1..self.program).contains(&self.settings.service_version())
+    }
+
+    /// Names a pair of a table that the program of the version in force could not decode.
+    pub(super) fn premature_pair(&self) -> Option<String> {
+        self.is_ahead().then(|| self.tables()?.premature)?
+    }
+
+    /// The hashes that replicas compare, and a [premature pair](Self::premature_pair).
+    pub(super) fn digest(&self) -> (StateDigest, Option<String>) {
+        let tables = self.tables();
+        let digest = StateDigest {
             index: self.applied,
             version: self.settings.service_version(),
             replies: self.hash_without_service(),
-            state: self.hash_of_service(),
-        }
+            state: tables.as_ref().map(|tables| tables.hash).or_else(|| self.hash_of_service()),
+            is_of_tables: tables.is_some(),
+        };
+        (digest, tables.and_then(|tables| tables.premature))
     }
 
     fn hash_without_service(&self) -> u64 {

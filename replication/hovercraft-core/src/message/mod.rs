@@ -193,9 +193,11 @@ pub struct StateHash {
     pub index: LogIndex,
     /// See [`StateDigest::replies`](crate::applier::StateDigest::replies).
     pub replies: u64,
-    /// The service's hash of its state. `None` if it has none, or if another version than that of
-    /// `program` is in force.
+    /// The hash of the service's state. `None` if it has none. While another version than that of
+    /// `program` is in force, there is only that of the tables.
     pub state: Option<u64>,
+    /// Whether `state` is the hash of the tables, and not one that the service computes.
+    pub is_of_tables: bool,
     /// The program that has computed the hashes.
     pub program: Program,
 }
@@ -203,7 +205,12 @@ pub struct StateHash {
 impl StateHash {
     /// Whether two replicas differ that have computed these hashes at the same index.
     pub(crate) fn contradicts(&self, other: &Self) -> bool {
-        self.replies != other.replies || self.state.zip(other.state).is_some_and(|(one, two)| one != two)
+        self.replies != other.replies || self.state.zip(other.state_like(self)).is_some_and(|(one, two)| one != two)
+    }
+
+    /// The hash of the state, if it is of the same kind as that of `other`.
+    pub(crate) fn state_like(&self, other: &Self) -> Option<u64> {
+        self.state.filter(|_| self.is_of_tables == other.is_of_tables)
     }
 }
 
@@ -358,7 +365,7 @@ impl Message {
                 to.u64(state.replies);
                 to.u32(state.program.version);
                 to.u64(state.program.build);
-                to.u8(state.state.is_some().into());
+                to.u8(u8::from(state.state.is_some()) | u8::from(state.is_of_tables) << 1);
                 to.u64(state.state.unwrap_or(0));
             }
             Self::SnapshotFetch(fetch) => fetch.emit(&mut to),
@@ -486,8 +493,9 @@ impl Message {
             kind::STATE_HASH => {
                 let (index, replies) = (from.number()?, from.u64()?);
                 let program = Program { version: from.u32()?, build: from.u64()? };
-                let (has_state, state) = (from.u8()? != 0, from.u64()?);
-                Self::StateHash(StateHash { index, replies, state: has_state.then_some(state), program })
+                let (flags, state) = (from.u8()?, from.u64()?);
+                let (state, is_of_tables) = ((flags & 1 != 0).then_some(state), flags & 2 != 0);
+                Self::StateHash(StateHash { index, replies, state, is_of_tables, program })
             }
             kind::SNAPSHOT_FETCH => Self::SnapshotFetch(SnapshotFetch::parse(&mut from)?),
             kind::SNAPSHOT_CHUNK => Self::SnapshotChunk(SnapshotChunk::parse(bytes, &mut from)?),

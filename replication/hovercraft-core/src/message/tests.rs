@@ -281,7 +281,13 @@ fn any_message() -> impl Strategy<Value = Message> {
         }),
         any::<(u64, u32)>().prop_map(|(boot_id, process)| Message::Welcome(Welcome { boot_id, process })),
         (number(), any::<(u64, Option<u64>, u32, u64)>()).prop_map(|(index, (replies, state, version, build))| {
-            Message::StateHash(StateHash { index, replies, state, program: Program { version, build } })
+            Message::StateHash(StateHash {
+                index,
+                replies,
+                state,
+                is_of_tables: build % 2 == 1,
+                program: Program { version, build },
+            })
         }),
         snapshot_messages(),
         prop::collection::vec(any::<u128>(), 0..5)

@@ -113,6 +113,7 @@ impl Report<'_> {
             service: String::new(),
             group: self.config.group.0,
             state_hash: None,
+            premature_pair: None,
             epoch: raft.committed_membership().epoch,
             election: (self.config.mode != Mode::Unreplicated).then(|| self.election.status(now)),
             behind_us: self.execution.up_to_date_at().map(|at| now.since(at).as_micros() as u64),

@@ -189,6 +189,9 @@ pub struct StatusReport {
     /// Why the version does not change although a member has a newer program. Only a leader knows.
     #[prost(string, optional, tag = "136")]
     pub upgrade_waits: Option<String>,
+    /// Names a pair of a table that the program of the version in force could not decode, with the reason.
+    #[prost(string, optional, tag = "162")]
+    pub premature_pair: Option<String>,
     /// Number of the latest [format](crate::Format) that this node's program knows.
     #[prost(uint32, tag = "137")]
     pub program_format: u32,

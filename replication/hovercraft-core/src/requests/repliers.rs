@@ -99,6 +99,8 @@ struct Queue {
     commit_delay: PathDelay,
     /// Times from the commit of an entry to the node's report.
     report_delay: PathDelay,
+    /// Whether the last of these times has exceeded [`WORK_MAX`].
+    is_late: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -134,6 +136,7 @@ impl Queue {
             reported: 0,
             commit_delay: PathDelay::default(),
             report_delay: PathDelay::default(),
+            is_late: false,
         }
     }
 
@@ -172,6 +175,7 @@ impl Queue {
         let to_commit = to_commit.saturating_sub(base).max(to_commit.min(base));
         let queue = Queueing::observe(&mut self.commit_delay, now, to_commit);
         let queue = queue.max(Queueing::observe(&mut self.report_delay, now, now.since(committed)));
+        self.is_late = now.since(committed) > WORK_MAX;
         let cost = std::mem::take(&mut self.reported).min(self.bound);
         queue.adapt(&mut self.window, now, InFlight { sent, cost, total: self.bound });
         (self.bound, self.timed) = (self.window.size(), None);
@@ -275,10 +279,13 @@ impl Repliers {
     ///
     /// An answer that waits for a full link has left its queue here. And the leader's queue is the
     /// shortest, because it needs no report. [The leader sends a third of the replies of five nodes.]
+    ///
+    /// A node that reports late gets one entry at a time, while others have room. [A follower's link has
+    /// a standing queue of 130 ms, and a third of all answers waits there.]
     pub fn choose_in_turn(&mut self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let work_max = self.work_max.min(self.queue_max);
         let able = self.queues.iter_mut().filter(|queue| queue.has_room(work_max) && eligible(queue.node));
-        let picked = able.min_by_key(|queue| queue.last_chosen)?;
+        let picked = able.min_by_key(|queue| (queue.is_late && queue.operations > 0, queue.last_chosen))?;
         self.chosen += 1;
         (picked.last_chosen, self.run) = (self.chosen, None);
         Some(picked.node)

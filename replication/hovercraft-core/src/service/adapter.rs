@@ -19,14 +19,14 @@ use bytes::Bytes;
 use super::BoxError;
 use super::codec::{DecodeError, decode, decode_first, decode_request, encode, encode_into};
 use super::idempotency::IdempotencyTable;
+use super::parallel::Filter;
 use super::schema::{Mapping, NewVariants, Rules, compare, decode_older, encode_older, is_older};
 use super::version::Schemas;
 use super::{
     Class, ClientId, Context, Descriptor, Machine, Partitions, QueryContext, Reply, Service, SessionEnd, SnapshotView,
     StateMachine, Versions,
 };
-use crate::session::mix;
-use crate::table::scope;
+use crate::table::{self, Entered, Summary, scope};
 
 /// The state machine of a [`Service`]: decodes requests and encodes replies.
 ///
@@ -39,7 +39,9 @@ pub struct Typed<S>(pub S, IdempotencyTable, InForce);
 /// The version in force, seen from the service.
 #[derive(Debug, Default)]
 enum InForce {
+    /// No log has named a version. The service has its initial state, or runs without a log.
     #[default]
+    None,
     Own,
     /// An older version that the service extends.
     Older(Arc<Older>),
@@ -53,13 +55,14 @@ enum InForce {
 struct Older {
     requests: Mapping,
     state: Mapping,
+    tables: Arc<table::InForce>,
 }
 
 const FITS: &str = "the caller has checked that this program fits the version";
 
 impl<S: Service> Typed<S> {
     pub(super) fn new(service: S) -> Self {
-        Self(service, IdempotencyTable::default(), InForce::Own)
+        Self(service, IdempotencyTable::default(), InForce::None)
     }
 
     /// Decodes a [snapshot](StateMachine::snapshot) of the service's own version.
@@ -89,22 +92,18 @@ impl<S: Service> Typed<S> {
         }
     }
 
-    /// Lets the service itself execute a version, which is its own or one that it extends.
-    fn execute_as(&mut self, in_force: &Descriptor) {
-        self.2 = match in_force.schemas() {
-            _ if !(1..S::VERSION).contains(&in_force.version()) => InForce::Own,
-            None => InForce::Older(Arc::default()),
-            Some(old) => {
-                let new = Schemas::of::<S>().expect(FITS);
-                let requests = compare(old.request(), new.request(), Rules::Message).expect(FITS);
-                let state = compare(old.state(), new.state(), Rules::State).expect(FITS);
+    /// Compares the service with a version that it executes itself: its own, or one that it extends.
+    fn compare_with(in_force: &Descriptor) -> InForce {
+        match in_force.version() {
+            0 => InForce::None,
+            version if version >= S::VERSION => InForce::Own,
+            _ => {
                 if let Some(doubt) = Descriptor::of::<S>(in_force.name()).expect(FITS).doubt(in_force) {
                     tracing::warn!("{doubt}");
                 }
-                InForce::Older(Arc::new(Older { requests, state }))
+                InForce::Older(Arc::new(Older::of::<S>(in_force)))
             }
-        };
-        self.restrict_workers();
+        }
     }
 
     /// Keeps requests that the version in force does not know from the workers, which would execute
@@ -112,7 +111,10 @@ impl<S: Service> Typed<S> {
     fn restrict_workers(&mut self) {
         let older = if let InForce::Older(older) = &self.2 { Some(Arc::clone(older)) } else { None };
         if let Some(partitions) = self.0.partitions() {
-            partitions.restrict(older.map(|older| Arc::new(move |request: &[u8]| older.knows::<S>(request)) as Arc<_>));
+            partitions.restrict(older.map(|older| {
+                let tables = Arc::clone(&older.tables);
+                Filter::new(Arc::new(move |request| older.knows::<S>(request)), &tables)
+            }));
         }
     }
 
@@ -122,6 +124,7 @@ impl<S: Service> Typed<S> {
         let versions = previous.versions(name)?;
         // The previous service may itself extend the version that was in force.
         previous.upgrade(versions.own())?;
+        let _layouts = self.2.enter();
         (self.0, self.1) = migration.run(previous);
         let (old, new) = (versions.own().schemas().expect("the previous service is typed"), Schemas::of::<S>()?);
         let is_extended = |old, new| compare(old, new, Rules::Message).is_ok_and(|mapping| mapping.removed().is_none());
@@ -129,14 +132,6 @@ impl<S: Service> Typed<S> {
             self.1.drop_replies("executed before an upgrade that has changed requests or replies; the reply is lost");
         }
         Ok(())
-    }
-
-    /// Hashes the tables in the state; `None` if its type has none. The other fields may contain a
-    /// hash map, whose order differs between replicas, so the order of the tables does not count.
-    fn hash_of_tables(&self) -> Option<u64> {
-        Schemas::of::<S>().ok().filter(|schemas| schemas.state().has_tables())?;
-        let (written, tables) = scope::collect(|| postcard::experimental::serialized_size(&self.0));
-        written.ok().map(|_| tables.iter().map(|table| mix(&[table.state_hash()])).fold(0, u64::wrapping_add))
     }
 
     /// Writes the idempotency keys, and the state in the layout of the version in force.
@@ -149,7 +144,7 @@ impl<S: Service> Typed<S> {
                          only when `Context::version` is its own"
                     )
                 }),
-            InForce::Own => Ok(encode(&(&self.1, &self.0)).into()),
+            InForce::None | InForce::Own => Ok(encode(&(&self.1, &self.0)).into()),
             InForce::Previous(previous) => {
                 let mut to = Vec::new();
                 previous.view().write(&mut to).map(|()| to).map_err(|error| error.to_string())
@@ -158,7 +153,23 @@ impl<S: Service> Typed<S> {
     }
 }
 
+impl InForce {
+    /// Lets the tables of this thread write the layouts of an older version.
+    #[inline]
+    fn enter(&self) -> Option<Entered> {
+        if let Self::Older(older) = self { Some(older.tables.enter()) } else { None }
+    }
+}
+
 impl Older {
+    fn of<S: Service>(version: &Descriptor) -> Self {
+        let Some(old) = version.schemas() else { return Self::default() };
+        let (new, tables) = Schemas::with_tables::<S>().expect(FITS);
+        let requests = compare(old.request(), new.request(), Rules::Message).expect(FITS);
+        let state = compare(old.state(), new.state(), Rules::State).expect(FITS);
+        Self { tables: Arc::new(table::InForce::new([old.state(), new.state()], &state, &tables)), requests, state }
+    }
+
     /// Whether a request is free of new variants.
     fn knows<S: Service>(&self, request: &[u8]) -> bool {
         // `is_older` has no limit on nesting.
@@ -194,6 +205,7 @@ impl<S: Service> StateMachine for Typed<S> {
         if key.is_some_and(|key| self.1.repeat(context, key, request, reply)) {
             return;
         }
+        let _layouts = self.2.enter();
         encode_into(&self.0.apply(value, &mut context.with_events()), reply);
         if let Some(key) = key {
             self.1.record(context, key, request, reply);
@@ -219,6 +231,7 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
+        let _layouts = self.2.enter();
         match &mut self.2 {
             InForce::Previous(previous) => previous.timer(id, context),
             _ => self.0.timer(id, &mut context.with_events()),
@@ -226,6 +239,7 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
+        let _layouts = self.2.enter();
         match &mut self.2 {
             InForce::Previous(previous) => previous.session_opened(client, context),
             _ => self.0.session_opened(client, &mut context.with_events()),
@@ -233,6 +247,7 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
+        let _layouts = self.2.enter();
         match &mut self.2 {
             InForce::Previous(previous) => previous.session_closed(client, reason, context),
             _ => self.0.session_closed(client, reason, &mut context.with_events()),
@@ -242,7 +257,20 @@ impl<S: Service> StateMachine for Typed<S> {
     /// There is none while an older version is in force: new fields differ between replicas until
     /// the change.
     fn state_hash(&self) -> Option<u64> {
-        if let InForce::Own = self.2 { self.0.state_hash().or_else(|| self.hash_of_tables()) } else { None }
+        let is_own = matches!(self.2, InForce::None | InForce::Own);
+        is_own.then(|| self.0.state_hash().or_else(|| Some(self.tables(true)?.hash)))?
+    }
+
+    fn tables(&self, is_needed: bool) -> Option<Summary> {
+        let has_tables = || Schemas::of::<S>().is_ok_and(|schemas| schemas.state().has_tables());
+        match &self.2 {
+            InForce::Previous(previous) => previous.tables(is_needed),
+            _ if !has_tables() || !is_needed && self.0.state_hash().is_some() => None,
+            InForce::Older(older) => {
+                scope::inspect(|| encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new()))
+            }
+            InForce::None | InForce::Own => scope::inspect(|| postcard::experimental::serialized_size(&self.0)),
+        }
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
@@ -266,7 +294,7 @@ impl<S: Service> StateMachine for Typed<S> {
         if let InForce::Previous(previous) = &mut self.2 {
             return Ok(previous.restore_from(&mut snapshot)?);
         }
-        let (keys, state) = decode_first(snapshot)?;
+        let ((keys, state), _layouts) = (decode_first(snapshot)?, self.2.enter());
         self.0 = if let InForce::Older(older) = &self.2 { decode_older(state, &older.state)? } else { decode(state)? };
         self.1 = keys;
         self.restrict_workers();
@@ -284,7 +312,15 @@ impl<S: Service> StateMachine for Typed<S> {
                 previous.follow(in_force);
                 self.2 = InForce::Previous(previous);
             }
-            None => self.execute_as(in_force),
+            None => {
+                let is_initial = matches!(std::mem::replace(&mut self.2, Self::compare_with(in_force)), InForce::None);
+                // The rows of the initial state were written before the version in force was known.
+                if is_initial && matches!(&self.2, InForce::Older(older) if older.tables.has_new_fields()) {
+                    let _layouts = self.2.enter();
+                    self.0 = decode(&encode(&self.0)).expect("a service can read the state that it has written");
+                }
+                self.restrict_workers();
+            }
         }
     }
 
@@ -294,17 +330,18 @@ impl<S: Service> StateMachine for Typed<S> {
         {
             return Ok(previous.upgrade(to)?);
         }
-        match std::mem::take(&mut self.2) {
+        match std::mem::replace(&mut self.2, Self::compare_with(to)) {
             InForce::Previous(previous) => self.migrate(previous, to.name())?,
             // Each replica has written to the new fields since its own restart.
             InForce::Older(older) if older.state.added().is_some() && !mutated!(NewFieldsKept) => {
                 let (state, tables) =
                     scope::collect(|| encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new()));
+                let _layouts = Arc::new(older.tables.change_to(&Older::of::<S>(to).tables)).enter();
                 self.0 = scope::provide(tables, || decode_older(&state?, &older.state))?;
             }
-            InForce::Own | InForce::Older(_) => {}
+            InForce::None | InForce::Own | InForce::Older(_) => {}
         }
-        self.execute_as(to);
+        self.restrict_workers();
         Ok(())
     }
 }

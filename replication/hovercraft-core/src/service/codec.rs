@@ -103,13 +103,13 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
 /// # Errors
 /// As [`decode`], and if the value is nested deeper than [`NESTING_MAX`] levels.
 pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    whole(nesting::take(bytes).map_err(|error| explain(error, bytes, name::<T>())))
+    whole(nesting::take(bytes).map_err(|error| explain(error, bytes, &type_name::<T>())))
 }
 
 fn whole<T>(first: Result<(T, &[u8]), String>) -> Result<T, DecodeError> {
     match first.map_err(DecodeError)? {
         (value, []) => Ok(value),
-        (_, rest) => Err(DecodeError(format!("{} bytes follow a complete {}", rest.len(), name::<T>()))),
+        (_, rest) => Err(DecodeError(format!("{} bytes follow a complete {}", rest.len(), type_name::<T>()))),
     }
 }
 
@@ -129,7 +129,7 @@ pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Op
 
 /// Decodes a value, and returns the bytes behind it.
 pub(super) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
-    postcard::take_from_bytes(bytes).map_err(|error| explain(error, bytes, name::<T>()))
+    postcard::take_from_bytes(bytes).map_err(|error| explain(error, bytes, &type_name::<T>()))
 }
 
 fn explain(error: postcard::Error, bytes: &[u8], name: &str) -> String {
@@ -142,6 +142,13 @@ fn explain(error: postcard::Error, bytes: &[u8], name: &str) -> String {
     format!("{} bytes are not a valid {name}: {why}", bytes.len())
 }
 
-fn name<T>() -> &'static str {
-    std::any::type_name::<T>().rsplit("::").next().unwrap_or_default()
+/// The name of a type as its user would write it.
+pub(crate) fn type_name<T: ?Sized>() -> String {
+    without_paths(std::any::type_name::<T>())
+}
+
+/// Removes the modules from all names in a type.
+pub(super) fn without_paths(name: &str) -> String {
+    let paths = name.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_' && c != ':');
+    paths.filter_map(|path| path.rsplit("::").next()).collect()
 }

@@ -9,11 +9,13 @@ use bytes::Bytes;
 use r2p2::Instant;
 use serde::{Deserialize, Serialize};
 
+use super::audit::{self, Mistake};
 use super::codec::encode_event;
 use super::history::History;
-use super::timers::{Timers, TooManyTimers};
+use super::timers::{MIGRATION_TIMER, SavedTimer, Timers, TooManyTimers};
 use super::wall_clock::{AgreedClock, UnixTime};
 use crate::session::mix;
+use crate::table::{ByteTable, UndoLog, scope};
 
 /// A client, as a service sees it: one session of one client process.
 ///
@@ -83,6 +85,12 @@ impl QueryContext {
     #[must_use]
     pub const fn with_client(self, client: ClientId) -> Self {
         Self { caller: Caller { client: Some(client), ..self.caller }, ..self }
+    }
+
+    /// Replaces the number of the key with which the request was sent.
+    #[must_use]
+    pub const fn with_client_key(self, number: u32) -> Self {
+        Self { caller: Caller { key: number, ..self.caller }, ..self }
     }
 
     /// Replaces the log time that [`now`](Self::now) returns.
@@ -187,6 +195,15 @@ impl QueryContext {
         self.caller.client
     }
 
+    /// The number of the key with which the request was sent, as `hovercraft key client` has printed it. Use
+    /// it for rights and audits: the sender has proved that it has this key.
+    ///
+    /// A client's name keeps its number until the secret of the clients is rotated. A front end sends with its own
+    /// key. It is `None` for timers and callbacks, and in a cluster without keys.
+    pub const fn client_key(&self) -> Option<u32> {
+        if self.caller.key == 0 { None } else { Some(self.caller.key) }
+    }
+
     /// Whether the request came with a key that may operate the cluster: the cluster's own, or one
     /// from `hovercraft key client --operate`. In a cluster without keys, every session may.
     pub const fn is_operator(&self) -> bool {
@@ -208,6 +225,8 @@ impl QueryContext {
 pub struct Context<'a, E = ()> {
     at: QueryContext,
     effects: &'a mut Effects,
+    /// The timers as they were before each change, during a transaction.
+    saved_timers: Option<&'a mut Vec<SavedTimer>>,
     event: PhantomData<fn(E)>,
 }
 
@@ -224,12 +243,59 @@ pub struct Effects {
 impl<'a, E> Context<'a, E> {
     /// Creates a context whose effects are collected in `effects`.
     pub fn new(at: QueryContext, effects: &'a mut Effects) -> Self {
-        Self { at, effects, event: PhantomData }
+        Self { at, effects, saved_timers: None, event: PhantomData }
     }
 
     /// Lends this context to code with another type of events, such as a service inside this one.
     pub fn with_events<F>(&mut self) -> Context<'_, F> {
-        Context::new(self.at, self.effects)
+        Context { saved_timers: self.saved_timers.as_deref_mut(), ..Context::new(self.at, self.effects) }
+    }
+
+    /// Runs `write` on `state`, which is usually the service. If that returns an error, **all its changes of
+    /// [tables](crate::table::Table), timers and messages are undone.**
+    ///
+    /// **Other fields are not undone,** and neither is the replacement of a whole table. So change them after
+    /// the last step that can fail, or keep them in a table. The simulator reports a failed transaction that
+    /// has changed one. Transactions may be nested, and no other operation is affected.
+    ///
+    /// ```
+    /// # use hovercraft_core::service::{Context, Effects, QueryContext};
+    /// # use hovercraft_core::table::Table;
+    /// # let mut effects = Effects::default();
+    /// # let context = &mut Context::<()>::new(QueryContext::at(1), &mut effects);
+    /// let mut balances: Table<String, u64> = Table::new();
+    /// let paid = context.transaction(&mut balances, |balances, _| {
+    ///     balances.put("bob", &5);
+    ///     balances.delete("ada").ok_or("no such account")
+    /// });
+    /// assert_eq!((paid, balances.get("bob")), (Err("no such account"), None));
+    /// ```
+    ///
+    /// # Errors
+    /// The error of `write`.
+    pub fn transaction<S: Serialize + ?Sized, T, Error>(
+        &mut self,
+        state: &mut S,
+        write: impl FnOnce(&mut S, &mut Context<'_, E>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let fields = |state: &S| scope::collect(|| postcard::to_allocvec(state));
+        let (before, messages) = (audit::is_on().then(|| fields(state)), self.effects.messages.len());
+        let (tables, mut timers) = (UndoLog::begin(), Vec::new());
+        let result =
+            write(state, &mut Context { saved_timers: Some(&mut timers), ..Context::new(self.at, self.effects) });
+        if result.is_ok() {
+            self.saved_timers.iter_mut().for_each(|outer| outer.append(&mut timers));
+            return result;
+        }
+        tables.undo();
+        timers.into_iter().rev().for_each(|timer| self.effects.timers.restore(timer));
+        self.effects.messages.truncate(messages);
+        if let Some(((bytes, tables), after)) = before.map(|before| (before, fields(state)))
+            && (bytes != after.0 || !tables.iter().zip(&after.1).all(|(one, other)| ByteTable::is(one, other)))
+        {
+            audit::report(Mistake::NotUndone);
+        }
+        result
     }
 
     /// The effects of the service so far, for code that observes a service.
@@ -248,14 +314,25 @@ impl<'a, E> Context<'a, E> {
     /// the present call or among the timers that fire now.
     ///
     /// # Errors
-    /// [`TooManyTimers`] if [`TIMERS_MAX`](super::TIMERS_MAX) other timers are pending.
+    /// [`TooManyTimers`] if [`TIMERS_MAX`](super::TIMERS_MAX) other timers are pending, and for the one id
+    /// [`MIGRATION_TIMER`].
     pub fn set_timer(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
+        if id == MIGRATION_TIMER { Err(TooManyTimers) } else { self.set_any_timer(id, at) }
+    }
+
+    pub(crate) fn set_any_timer(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
+        self.save_timer(id);
         self.effects.timers.set(id, at.max(self.at.now + Duration::from_nanos(1)))
     }
 
     /// Cancels a timer. Returns whether it was pending.
     pub fn cancel_timer(&mut self, id: u64) -> bool {
-        self.effects.timers.cancel(id)
+        self.save_timer(id);
+        id != MIGRATION_TIMER && self.effects.timers.cancel(id)
+    }
+
+    fn save_timer(&mut self, id: u64) {
+        self.saved_timers.iter_mut().for_each(|saved| saved.push(self.effects.timers.save(id)));
     }
 
     /// Sends a message to a client without encoding it, as a [`StateMachine`](super::StateMachine)

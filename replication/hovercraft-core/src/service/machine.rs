@@ -10,6 +10,7 @@ use super::{
     Class, ClientId, Context, Descriptor, Partitions, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine,
     Versions,
 };
+use crate::table::Summary;
 
 /// A [`StateMachine`] as a trait object, so that the applier, the runtime and the simulator are
 /// compiled once for all services.
@@ -55,6 +56,8 @@ pub trait Machine: Any + Send {
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>);
     /// Returns a hash of the whole state; see [`StateMachine::state_hash`].
     fn state_hash(&self) -> Option<u64>;
+    /// Returns the summary of the tables; see [`StateMachine::tables`].
+    fn tables(&self, is_needed: bool) -> Option<Summary>;
     /// Returns a view of the whole state; see [`StateMachine::view`].
     fn view(&self) -> Box<dyn SnapshotView>;
     /// Replaces the state by the one that a view wrote.
@@ -156,6 +159,10 @@ impl<M: StateMachine> Machine for Adapter<M> {
 
     fn state_hash(&self) -> Option<u64> {
         self.0.state_hash()
+    }
+
+    fn tables(&self, is_needed: bool) -> Option<Summary> {
+        self.0.tables(is_needed)
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {

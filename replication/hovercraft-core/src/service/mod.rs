@@ -12,6 +12,8 @@
 //! machine becomes a `Box<dyn Machine>`, the only form that the applier knows ([`Machine`]).
 
 mod adapter;
+#[doc(hidden)]
+pub mod audit;
 mod codec;
 mod context;
 mod history;
@@ -31,9 +33,11 @@ use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 
+use crate::table::Summary;
+
 pub use adapter::Typed;
-pub(crate) use codec::encode_behind;
 pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode};
+pub(crate) use codec::{encode_behind, type_name};
 pub(crate) use context::{Caller, Seed};
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
 pub use history::History;
@@ -47,7 +51,7 @@ pub use parallel::{
 };
 pub use reply::Reply;
 pub use schema::Schema;
-pub use timers::{TIMERS_MAX, Timers, TooManyTimers};
+pub use timers::{MIGRATION_TIMER, TIMERS_MAX, Timers, TooManyTimers};
 pub use typed::{Bytewise, IntoStateMachine, Service, Valuewise};
 pub use version::{DESCRIPTOR_LEN_MAX, Descriptor, Fit, Introduction, Migration, Misfit, Versions};
 pub use wall_clock::{AgreedClock, UnixTime};
@@ -299,6 +303,14 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Returns the partitions of a [`Parallel`] service, which the node lends to worker threads.
+    /// Returns the summary of the tables of a [`Service`], as far as the version in force has them. There
+    /// is none if the service hashes its state itself, unless `is_needed`.
+    #[doc(hidden)]
+    fn tables(&self, is_needed: bool) -> Option<Summary> {
+        let _ = is_needed;
+        None
+    }
+
     /// Only a wrapper around such a service overrides this method, to pass the call on.
     #[doc(hidden)]
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {

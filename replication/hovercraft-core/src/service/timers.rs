@@ -10,7 +10,11 @@ use crate::session::mix;
 /// Maximum number of pending timers of a service. Each takes about 100 bytes.
 pub const TIMERS_MAX: usize = 1 << 20;
 
-/// [`TIMERS_MAX`] timers are pending, so the new one was not set.
+/// Id of the timer with which a [`MigratingTable`](crate::table::MigratingTable) takes its steps. A service can
+/// neither set nor cancel it, so no id of its own collides with it.
+pub const MIGRATION_TIMER: u64 = u64::from_be_bytes(*b"\xffmigrate");
+
+/// [`TIMERS_MAX`] timers are pending, or the id is [`MIGRATION_TIMER`]. The timer was not set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error(
     "{TIMERS_MAX} timers are pending, or a partition's share of them; cancel some, or let one timer do the work of several"
@@ -38,6 +42,9 @@ struct Pending {
     /// Sum of the hashes of all timers.
     sum: u64,
 }
+
+/// The id of a timer, and if it is pending, its time and its partitions.
+pub(super) type SavedTimer = (u64, Option<(Instant, Option<u64>)>);
 
 static NO_TIMERS: Pending =
     Pending { by_time: BTreeSet::new(), by_id: BTreeMap::new(), across: BTreeMap::new(), sum: 0 };
@@ -80,6 +87,19 @@ impl Timers {
         let at = pending.by_id[&id];
         let before = pending.across.insert((at, id), partitions).unwrap_or(0);
         pending.sum = pending.sum.wrapping_sub(hash(id, at, before)).wrapping_add(hash(id, at, partitions));
+    }
+
+    /// Returns the present state of a timer, for [`Self::restore`].
+    pub(super) fn save(&self, id: u64) -> SavedTimer {
+        (id, self.get(id).map(|at| (at, self.pending().across.get(&(at, id)).copied())))
+    }
+
+    /// Takes a change of a timer back. All later changes must have been taken back, so that there is room.
+    pub(super) fn restore(&mut self, (id, saved): SavedTimer) {
+        self.cancel(id);
+        let Some((at, partitions)) = saved else { return };
+        self.set(id, at).expect("the timer has had room before");
+        partitions.into_iter().for_each(|partitions| self.widen(id, partitions));
     }
 
     /// Removes a timer. Returns whether it was pending.

@@ -44,7 +44,7 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// [`StateMachine::VERSION`].
     ///
     /// A higher version may append variants to any enum, and add fields with `#[serde(default)]` to
-    /// any struct of the state. Every other change of a type needs a
+    /// any struct of the state, also in the rows of a table. Every other change of a type needs a
     /// [`migration`](Self::migration). A program that breaks these rules refuses to start
     /// (docs/upgrading.md).
     const VERSION: u32 = 1;
@@ -59,6 +59,10 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     fn classify(request: &Self::Request) -> Class;
 
     /// Executes a write: changes the state and returns the reply.
+    ///
+    /// **Nothing is undone by itself,** also if the reply is an `Err`: a change before a `?` stays. Within
+    /// [`Context::transaction`], an error undoes the changes of tables, timers and messages. Other fields
+    /// are never undone.
     ///
     /// Every node calls this in log order, once for each write, and again for the newest writes
     /// after a restart. State and reply must be the same on every node.

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::layers::Layers;
-use super::{Scan, scope};
+use super::scope::{self, Read};
+use super::{Scan, undo};
 use crate::small_bytes::SmallBytes;
 
 /// Number of pairs that an iterator reads first. Most ranges are short, or are not read to the end.
@@ -84,7 +85,22 @@ impl ByteTable {
     }
 
     #[inline(always)]
-    fn change(&mut self, key: &[u8], value: Option<&[u8]>, see_old: impl FnMut(&SmallBytes)) {
+    fn change(&mut self, key: &[u8], value: Option<&[u8]>, mut see_old: impl FnMut(&SmallBytes)) {
+        if undo::is_recording() {
+            return self.change_undoably(key, value, &mut see_old);
+        }
+        self.change_layers(key, value, see_old);
+    }
+
+    #[inline(never)]
+    fn change_undoably(&mut self, key: &[u8], value: Option<&[u8]>, see_old: &mut dyn FnMut(&SmallBytes)) {
+        let mut replaced = None;
+        self.change_layers(key, value, |old| see_old(replaced.insert(old.clone())));
+        undo::record(self, key, replaced);
+    }
+
+    #[inline(always)]
+    fn change_layers(&mut self, key: &[u8], value: Option<&[u8]>, see_old: impl FnMut(&SmallBytes)) {
         let mut layers = self.write();
         layers.change(key, value, see_old);
         self.0.len.store(layers.totals().len, Ordering::Relaxed);
@@ -166,6 +182,11 @@ impl ByteTable {
         Self(Arc::clone(&self.0))
     }
 
+    /// Whether both are handles of the same table.
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     pub(super) fn downgrade(&self) -> WeakTable {
         WeakTable(Arc::downgrade(&self.0))
     }
@@ -211,13 +232,18 @@ impl fmt::Debug for ByteTable {
 
 impl Serialize for ByteTable {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        scope::serialize(self, |(key, value)| (key.to_vec(), value.to_vec()), serializer)
+        let pairs = || self.iter().map(|(key, value)| (key.to_vec(), value.to_vec()));
+        scope::serialize(scope::register(self, &[], None), self.len(), pairs, serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for ByteTable {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        scope::deserialize(|table, key: Vec<u8>, value: Vec<u8>| table.set(&key, &value), deserializer)
+        let put = |table: &mut Self, key: Vec<u8>, value: Vec<u8>| table.set(&key, &value);
+        Ok(match scope::deserialize(None, put, deserializer)? {
+            Read::Map(table) => table,
+            Read::Parts(parts) => parts.pairs,
+        })
     }
 }
 
@@ -235,6 +261,17 @@ pub struct Pairs<'a> {
 }
 
 impl Pairs<'_> {
+    /// Leaves out `key` and all keys beyond it, at the start or at the end.
+    pub(super) fn cut(&mut self, key: &[u8], is_end: bool) {
+        let is_left = |other: &[u8]| if is_end { other < key } else { other > key };
+        [&mut self.front, &mut self.back].into_iter().for_each(|read| read.retain(|(other, _)| is_left(other)));
+        let Some((start, end)) = &mut self.unread else { return };
+        let bound = if is_end { end } else { start };
+        if !matches!(bound, Bound::Included(other) | Bound::Excluded(other) if is_left(other)) {
+            *bound = Bound::Excluded(key.to_vec());
+        }
+    }
+
     /// The key that [`Self::next_from`] returns next.
     pub(super) fn peek_from(&mut self, is_reversed: bool) -> Option<Bytes> {
         let (key, value) = self.next_from(is_reversed)?;

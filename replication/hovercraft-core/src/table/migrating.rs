@@ -1,15 +1,17 @@
 //! A table whose values change their type step by step: [`MigratingTable`].
 
 use std::fmt;
-use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::typed::{decode_pair, decode_value, encode_key};
-use super::{ByteTable, Pairs, Table};
-use crate::service::{Context, Message, encode};
+use super::key_codec::{decode_key, encode_key};
+use super::layout::decode_row;
+use super::typed::between;
+use super::{ByteTable, Pairs, Range, StartsWith, Table};
+use crate::service::{Context, MIGRATION_TIMER, Message, encode};
+use crate::session::mix;
 
 /// Maximum number of pairs in one step.
 const STEP_PAIRS_MAX: usize = 256;
@@ -23,9 +25,9 @@ const STEP_PAUSE: Duration = Duration::from_millis(10);
 /// A [migration](crate::Service::migration) runs within one log entry, so it must not read a large
 /// table. It wraps the table in this type instead, which takes no time. From then on all values
 /// appear as `New`, and [`migrate`](Self::migrate) converts the stored ones in steps. The progress
-/// is a part of the replicated state, so it survives a restart.
+/// is a part of the replicated state, so it survives a restart. A new field with a default needs none of this.
 #[derive(Serialize, Deserialize)]
-#[serde(bound = "K: Message, Old: Message, New: Message")]
+#[serde(bound = "K: Message + Ord, Old: Message, New: Message")]
 pub struct MigratingTable<K, Old, New> {
     /// The pairs that are still to be converted. No key is in both tables.
     old: Table<K, Old>,
@@ -34,39 +36,42 @@ pub struct MigratingTable<K, Old, New> {
     last: Option<Vec<u8>>,
 }
 
-impl<K: Message, Old: Message, New: Message + From<Old>> MigratingTable<K, Old, New> {
+impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K, Old, New> {
     /// Takes over the table of the previous version.
     pub fn new(old: Table<K, Old>) -> Self {
         Self { old, new: Table::new(), last: None }
     }
 
-    /// Converts up to 256 pairs if a step is due, and sets the timer `id` for the next step.
+    /// Converts up to 256 pairs if a step is due, and sets [`MIGRATION_TIMER`] for the next step.
     ///
     /// Call it in [`apply`](crate::Service::apply), where it starts the steps, and in
     /// [`timer`](crate::Service::timer). It does nothing while that timer is pending, and after the
-    /// last step.
-    pub fn migrate<E>(&mut self, context: &mut Context<'_, E>, id: u64) {
-        if self.is_complete() || context.effects().timers.get(id).is_some() {
+    /// last step. So several tables migrate one after the other.
+    pub fn migrate<E>(&mut self, context: &mut Context<'_, E>) {
+        if self.is_complete() || context.effects().timers.get(MIGRATION_TIMER).is_some() {
             return;
         }
         self.step();
         if !self.is_complete() {
             // Without room for a timer, each write takes a step.
-            _ = context.set_timer(id, context.now() + STEP_PAUSE);
+            _ = context.set_any_timer(MIGRATION_TIMER, context.now() + STEP_PAUSE);
         }
     }
 
     fn step(&mut self) {
-        let (start, mut bytes) = (self.last.take().map_or(Bound::Unbounded, Bound::Excluded), 0);
-        let pairs =
-            self.old.bytes().between(start, Bound::Unbounded).take(STEP_PAIRS_MAX).take_while(|(key, value)| {
-                let has_room = bytes < STEP_BYTES_MAX;
-                bytes += key.len() + value.len();
-                has_room
-            });
-        for (key, value) in Vec::from_iter(pairs) {
-            self.old.bytes_mut().delete(&key);
-            self.new.bytes_mut().set(&key, &encode(&New::from(decode_value(&value))));
+        let start = self.last.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let (mut rest, mut pairs, mut bytes) =
+            (self.old.select(|rows| rows.between(start.clone(), Bound::Unbounded)), Vec::new(), 0);
+        while pairs.len() < STEP_PAIRS_MAX
+            && bytes < STEP_BYTES_MAX
+            && let Some((key, len, row)) = rest.next_from(false)
+        {
+            bytes += key.len() + len;
+            pairs.push((key, row));
+        }
+        for (key, row) in pairs {
+            self.old.remove(&key);
+            self.new.store(&decode_key::<K>(&key), &New::from(row));
             self.last = Some(key.into());
         }
     }
@@ -106,19 +111,48 @@ impl<K: Message, Old: Message, New: Message + From<Old>> MigratingTable<K, Old, 
         self.new.delete(key).or_else(|| self.old.delete(key).map(New::from))
     }
 
+    /// Whether a key has a value.
+    pub fn contains<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> bool {
+        self.new.contains(key) || self.old.contains(key)
+    }
+
     /// Iterates over the pairs in a range of keys, in their order.
-    pub fn range(&self, keys: impl RangeBounds<K>) -> impl DoubleEndedIterator<Item = (K, New)> {
-        let (start, end) = (keys.start_bound().map(encode_key), keys.end_bound().map(encode_key));
-        self.merge(|table| table.between(start.clone(), end.clone()))
+    pub fn range(&self, keys: impl RangeBounds<K>) -> Range<'_, K, New> {
+        self.select(between(keys))
     }
 
     /// Iterates over all pairs, in the order of their keys.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (K, New)> {
+    pub fn iter(&self) -> Range<'_, K, New> {
         self.range(..)
     }
 
-    fn merge<'a>(&'a self, select: impl Fn(&'a ByteTable) -> Pairs<'a>) -> Merged<'a, K, Old, New> {
-        Merged { old: select(self.old.bytes()), new: select(self.new.bytes()), types: PhantomData }
+    /// Iterates over the pairs whose keys begin with `prefix`; see [`Table::with_prefix`].
+    pub fn with_prefix<Q: ToOwned + Serialize + ?Sized>(&self, prefix: &Q) -> Range<'_, K, New>
+    where
+        K: StartsWith<Q::Owned>,
+    {
+        let prefix = encode_key(prefix);
+        self.select(|rows| rows.with_prefix(&prefix))
+    }
+
+    fn select<'a>(&'a self, select: impl Fn(&'a ByteTable) -> Pairs<'a>) -> Range<'a, K, New> {
+        let old = self.old.sources(&select, |bytes, mapping| decode_row::<Old>(bytes, mapping).into());
+        Range::new(self.new.sources(&select, decode_row).chain(old))
+    }
+
+    /// Length of all encoded keys and values in bytes, converted or not; see [`Table::size`].
+    pub fn size(&self) -> u64 {
+        self.old.size() + self.new.size()
+    }
+
+    /// Hash of all pairs; see [`Table::state_hash`].
+    pub fn state_hash(&self) -> u64 {
+        mix(&[self.old.state_hash(), self.new.state_hash()])
+    }
+
+    /// Returns a copy for a long read; see [`Table::read_view`].
+    pub fn read_view(&self) -> Option<Self> {
+        Some(Self { old: self.old.read_view()?, new: self.new.read_view()?, last: self.last.clone() })
     }
 
     /// Number of pairs.
@@ -138,20 +172,6 @@ impl<K: Message, Old: Message, New: Message + From<Old>> MigratingTable<K, Old, 
     }
 }
 
-impl<A: Message, B: Message, Old: Message, New: Message + From<Old>> MigratingTable<(A, B), Old, New> {
-    /// Iterates over the pairs whose keys begin with `first`.
-    pub fn with_prefix<Q>(
-        &self,
-        first: &Q,
-    ) -> impl DoubleEndedIterator<Item = ((A, B), New)> + use<'_, A, B, Old, New, Q>
-    where
-        Q: ToOwned<Owned = A> + Serialize + ?Sized,
-    {
-        let prefix = encode_key(first);
-        self.merge(|table| table.with_prefix(&prefix))
-    }
-}
-
 impl<K, Old, New> Default for MigratingTable<K, Old, New> {
     fn default() -> Self {
         Self { old: Table::default(), new: Table::default(), last: None }
@@ -164,40 +184,23 @@ impl<K, Old, New> Clone for MigratingTable<K, Old, New> {
     }
 }
 
-impl<K, Old, New> fmt::Debug for MigratingTable<K, Old, New> {
+impl<K: Message + Ord, Old: Message, New: Message + From<Old>> FromIterator<(K, New)> for MigratingTable<K, Old, New> {
+    fn from_iter<I: IntoIterator<Item = (K, New)>>(pairs: I) -> Self {
+        Self { new: pairs.into_iter().collect(), ..Self::default() }
+    }
+}
+
+/// Tables are equal if their keys and converted values have equal encodings.
+impl<K: Message + Ord, Old: Message, New: Message + From<Old>> PartialEq for MigratingTable<K, Old, New> {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().map(|pair| encode(&pair)).eq(other.iter().map(|pair| encode(&pair)))
+    }
+}
+
+impl<K: Message + Ord, Old: Message, New: Message + From<Old>> Eq for MigratingTable<K, Old, New> {}
+
+impl<K: Message + Ord, Old: Message, New: Message + From<Old>> fmt::Debug for MigratingTable<K, Old, New> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MigratingTable").field("old", self.old.bytes()).field("new", self.new.bytes()).finish()
-    }
-}
-
-/// Iterator over the pairs of both tables of a [`MigratingTable`].
-struct Merged<'a, K, Old, New> {
-    old: Pairs<'a>,
-    new: Pairs<'a>,
-    types: PhantomData<fn(Old) -> (K, New)>,
-}
-
-impl<K: Message, Old: Message, New: Message + From<Old>> Merged<'_, K, Old, New> {
-    fn next_from(&mut self, is_reversed: bool) -> Option<(K, New)> {
-        let (old, new) = (self.old.peek_from(is_reversed), self.new.peek_from(is_reversed));
-        if old.is_some_and(|old| new.is_none_or(|new| (old < new) != is_reversed)) {
-            self.old.next_from(is_reversed).map(decode_pair::<K, Old>).map(|(key, value)| (key, value.into()))
-        } else {
-            self.new.next_from(is_reversed).map(decode_pair)
-        }
-    }
-}
-
-impl<K: Message, Old: Message, New: Message + From<Old>> Iterator for Merged<'_, K, Old, New> {
-    type Item = (K, New);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.next_from(false)
-    }
-}
-
-impl<K: Message, Old: Message, New: Message + From<Old>> DoubleEndedIterator for Merged<'_, K, Old, New> {
-    fn next_back(&mut self) -> Option<Self::Item> {
-        self.next_from(true)
+        f.debug_struct("MigratingTable").field("len", &self.len()).field("remaining", &self.remaining()).finish()
     }
 }

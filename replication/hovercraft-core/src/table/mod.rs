@@ -5,7 +5,9 @@
 //!
 //! | module | task |
 //! |---|---|
-//! | `typed`, `migrating`, `bytewise` | the tables that a service uses |
+//! | `typed`, `migrating`, `bytewise`, `range` | the tables that a service uses |
+//! | `key_codec`, `layout` | the stored form of keys, and of the rows of each version |
+//! | `undo` | takes the changes of a failed transaction back |
 //! | `layers`, `key` | the changes in memory, on top of the file |
 //! | `scope` | finds the tables of a service while serde writes or reads its state |
 //! | `store`, `saved`, `file`, `record` | checkpoints: [`Store`] writes and loads them |
@@ -35,9 +37,12 @@ mod engine;
 mod file;
 mod import;
 mod key;
+mod key_codec;
 mod layers;
+mod layout;
 mod migrating;
 mod pair_hash;
+mod range;
 mod record;
 mod saved;
 pub(crate) mod scope;
@@ -46,6 +51,7 @@ pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
 mod typed;
+mod undo;
 mod view;
 
 pub use archive::DurableArchive;
@@ -53,10 +59,14 @@ pub(crate) use archive::EARLY_CHUNKS_MAX;
 pub use bytewise::{ByteTable, Pairs};
 pub use engine::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version};
 pub use file::{GIVEN_UP, UNREADABLE};
+pub(crate) use layout::{Entered, InForce, TableType};
 pub use migrating::MigratingTable;
+pub use range::{Range, StartsWith};
+pub use scope::{Summary, copy_state};
 pub use store::Store;
 pub use stream::has_tables;
 pub use typed::Table;
+pub(crate) use undo::UndoLog;
 
 /// Name under which a table appears in the schema of a state.
 pub(crate) const TYPE_NAME: &str = "hovercraft::Table";

@@ -9,12 +9,13 @@
 use std::cell::{Cell, RefCell};
 use std::fmt;
 
-use bytes::Bytes;
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{ByteTable, TYPE_NAME};
+use super::{ByteTable, TYPE_NAME, TableType};
+use crate::service::Machine;
+use crate::session::mix;
 
 #[derive(Default)]
 enum Scope {
@@ -22,10 +23,21 @@ enum Scope {
     None,
     Collecting(Vec<ByteTable>),
     Providing(Vec<Option<ByteTable>>),
+    Inspecting(Summary),
+}
+
+/// The facts about all tables of a state that do not depend on the program.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Summary {
+    /// Hash of the pairs. The order of the tables does not count, because they may be in a hash map.
+    pub hash: u64,
+    /// Names a pair that the version in force cannot decode, with the reason.
+    pub premature: Option<String>,
 }
 
 thread_local! {
     static SCOPE: RefCell<Scope> = RefCell::default();
+    static DESERIALIZED: Cell<Option<TableType>> = const { Cell::new(None) };
     static GROWTH: Cell<u64> = const { Cell::new(0) };
 }
 
@@ -44,6 +56,26 @@ pub(crate) fn collect<R>(write: impl FnOnce() -> R) -> (R, Vec<ByteTable>) {
     let written = write();
     let Scope::Collecting(tables) = SCOPE.take() else { unreachable!("an inner scope restores this one") };
     (written, tables)
+}
+
+/// Runs `write`, and returns the summary of the tables that it has serialized, unless it fails.
+pub(crate) fn inspect<T, E>(write: impl FnOnce() -> Result<T, E>) -> Option<Summary> {
+    let _outer = Outer(SCOPE.replace(Scope::Inspecting(Summary::default())));
+    write().ok()?;
+    let Scope::Inspecting(summary) = SCOPE.take() else { unreachable!("an inner scope restores this one") };
+    Some(summary)
+}
+
+/// Restores a [`Service`](crate::Service) from the state of another one, as a node would: its tables keep
+/// their bytes.
+///
+/// # Errors
+/// Why the state cannot be written or restored.
+pub fn copy_state(from: &dyn Machine, to: &mut dyn Machine) -> Result<(), String> {
+    let mut state = Vec::new();
+    let (written, tables) = collect(|| from.view().write(&mut state));
+    written.map_err(|error| error.to_string())?;
+    provide(tables.clone(), || to.restore_from(&mut &state[..]))
 }
 
 /// Runs `read`, which deserializes what [`collect`] has written together with these `tables`.
@@ -66,72 +98,121 @@ pub(super) fn count_growth(bytes: usize) {
     GROWTH.set(GROWTH.get() + bytes as u64);
 }
 
-/// Serializes a table. `convert` turns its bytes into the keys and values of the map.
-pub(super) fn serialize<K: Serialize, V: Serialize, S: Serializer>(
-    table: &ByteTable,
-    convert: fn((Bytes, Bytes)) -> (K, V),
+/// The tables that make up one table of the service.
+pub(super) struct Parts {
+    pub(super) pairs: ByteTable,
+    /// The catalog and the rows of earlier layouts, if there are any.
+    pub(super) others: Vec<ByteTable>,
+    /// The keys of the pairs that the version in force cannot decode.
+    pub(super) premature: Option<ByteTable>,
+}
+
+/// Names the [parts](Parts) of a table to the scope; `premature` has the table's name. Returns the number
+/// that stands for the table, or `None` outside a scope.
+///
+/// Its low half is the position of the first part. Above are a flag for `premature`, and the number of `others`.
+pub(super) fn register(pairs: &ByteTable, others: &[&ByteTable], premature: Option<(&str, &ByteTable)>) -> Option<u64> {
+    let compared = [pairs].into_iter().chain(others.iter().copied());
+    SCOPE.with_borrow_mut(|scope| match scope {
+        Scope::Collecting(tables) => {
+            let number = tables.len() as u64 | u64::from(premature.is_some()) << 32 | (others.len() as u64) << 33;
+            tables.extend(compared.chain(premature.map(|(_, keys)| keys)).map(ByteTable::alias));
+            Some(number)
+        }
+        Scope::Inspecting(summary) => {
+            summary.hash = compared.map(|table| mix(&[table.state_hash()])).fold(summary.hash, u64::wrapping_add);
+            if let Some((name, keys)) = premature.filter(|_| summary.premature.is_none()) {
+                let why = keys.iter().next().map(|(_, why)| String::from_utf8_lossy(&why).into_owned());
+                summary.premature = why.map(|why| format!("a pair in the table `{name}`, because {why}"));
+            }
+            Some(0)
+        }
+        Scope::None | Scope::Providing(_) => None,
+    })
+}
+
+/// Takes the parts for a number of [`register`].
+fn take(number: u64) -> Option<Parts> {
+    SCOPE.with_borrow_mut(|scope| {
+        let Scope::Providing(tables) = scope else { return None };
+        let mut tables = tables.iter_mut().skip(number as u32 as usize);
+        let mut next = || tables.next()?.take();
+        let (pairs, others) = (next()?, (0..number >> 33).map(|_| next()).collect::<Option<_>>()?);
+        Some(Parts { pairs, others, premature: if number >> 32 & 1 == 1 { Some(next()?) } else { None } })
+    })
+}
+
+/// Serializes a table as its `number` in the scope, or without one as a map with `len` `pairs`.
+pub(super) fn serialize<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)>, S: Serializer>(
+    number: Option<u64>,
+    len: u64,
+    pairs: impl Fn() -> I,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let position = SCOPE.with_borrow_mut(|scope| {
-        let Scope::Collecting(tables) = scope else { return None };
-        tables.push(table.alias());
-        Some(tables.len() - 1)
-    });
-    match position {
-        Some(position) => serializer.serialize_newtype_struct(TYPE_NAME, &position),
-        None => serializer.serialize_newtype_struct(TYPE_NAME, &AsMap { table, convert }),
+    match number {
+        Some(number) => serializer.serialize_newtype_struct(TYPE_NAME, &number),
+        None => serializer.serialize_newtype_struct(TYPE_NAME, &AsMap { len, pairs }),
     }
 }
 
-/// Deserializes a table. `put` adds a key and a value of the map to it.
-pub(super) fn deserialize<'de, K: Deserialize<'de>, V: Deserialize<'de>, D: Deserializer<'de>>(
-    put: fn(&mut ByteTable, K, V),
+/// A deserialized table.
+pub(super) enum Read<T> {
+    Map(T),
+    Parts(Parts),
+}
+
+/// Deserializes a table of this type. `put` adds a key and a value of a map to it.
+pub(super) fn deserialize<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'de>, D: Deserializer<'de>>(
+    table: Option<TableType>,
+    put: fn(&mut T, K, V),
     deserializer: D,
-) -> Result<ByteTable, D::Error> {
+) -> Result<Read<T>, D::Error> {
+    DESERIALIZED.set(table);
     deserializer.deserialize_newtype_struct(TYPE_NAME, TableVisitor { put })
 }
 
-struct AsMap<'a, K, V> {
-    table: &'a ByteTable,
-    convert: fn((Bytes, Bytes)) -> (K, V),
+/// The type of the table that this thread has last begun to deserialize; `None` for a [`ByteTable`].
+pub(crate) fn deserialized() -> Option<TableType> {
+    DESERIALIZED.get()
 }
 
-impl<K: Serialize, V: Serialize> Serialize for AsMap<'_, K, V> {
+struct AsMap<F> {
+    len: u64,
+    pairs: F,
+}
+
+impl<K: Serialize, V: Serialize, I: Iterator<Item = (K, V)>, F: Fn() -> I> Serialize for AsMap<F> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(self.table.len() as usize))?;
-        self.table.iter().map(self.convert).try_for_each(|(key, value)| map.serialize_entry(&key, &value))?;
+        let mut map = serializer.serialize_map(Some(self.len as usize))?;
+        (self.pairs)().try_for_each(|(key, value)| map.serialize_entry(&key, &value))?;
         map.end()
     }
 }
 
-struct TableVisitor<K, V> {
-    put: fn(&mut ByteTable, K, V),
+struct TableVisitor<T, K, V> {
+    put: fn(&mut T, K, V),
 }
 
-impl<'de, K: Deserialize<'de>, V: Deserialize<'de>> Visitor<'de> for TableVisitor<K, V> {
-    type Value = ByteTable;
+impl<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'de>> Visitor<'de> for TableVisitor<T, K, V> {
+    type Value = Read<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a table")
     }
 
-    fn visit_newtype_struct<D: Deserializer<'de>>(self, deserializer: D) -> Result<ByteTable, D::Error> {
+    fn visit_newtype_struct<D: Deserializer<'de>>(self, deserializer: D) -> Result<Read<T>, D::Error> {
         if !SCOPE.with_borrow(|scope| matches!(scope, Scope::Providing(_))) {
             return deserializer.deserialize_map(self);
         }
-        let position = usize::deserialize(deserializer)?;
-        let table = SCOPE.with_borrow_mut(|scope| match scope {
-            Scope::Providing(tables) => tables.get_mut(position)?.take(),
-            _ => None,
-        });
-        table.ok_or_else(|| D::Error::custom(format!("the snapshot has no table {position}")))
+        let number = u64::deserialize(deserializer)?;
+        take(number).map(Read::Parts).ok_or_else(|| D::Error::custom(format!("the snapshot has no table {number}")))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<ByteTable, A::Error> {
-        let mut table = ByteTable::new();
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Read<T>, A::Error> {
+        let mut table = T::default();
         while let Some((key, value)) = map.next_entry()? {
             (self.put)(&mut table, key, value);
         }
-        Ok(table)
+        Ok(Read::Map(table))
     }
 }

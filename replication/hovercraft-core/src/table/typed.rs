@@ -1,15 +1,19 @@
 //! Tables of serde values: [`Table`].
 
-use std::cell::Cell;
 use std::fmt;
 use std::marker::PhantomData;
-use std::ops::RangeBounds;
+use std::ops::{Bound, RangeBounds};
 
-use bytes::Bytes;
+use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{ByteTable, scope};
-use crate::service::{Message, decode, encode, encode_behind};
+use super::key_codec::{REMEDY, decode_key, encode_key, with_key};
+use super::layout::{Layouts, TableType, decode_row, is_older_in_force};
+use super::range::{Decode, Source};
+use super::scope::{self, Read};
+use super::{ByteTable, Pairs, Range, StartsWith};
+use crate::service::audit::{self, Mistake};
+use crate::service::{Message, encode, encode_behind, type_name};
 
 /// An ordered map in the state of a service, which may be larger than memory (docs/tables.md).
 ///
@@ -17,8 +21,10 @@ use crate::service::{Message, decode, encode, encode_behind};
 /// pairs on its disk, and saves them together with the other fields, the sessions and the timers.
 /// Other nodes, tests and the simulator keep them in memory. The results are the same.
 ///
-/// Keys sort as `#[derive(Ord)]` would sort them. They may be numbers, strings, lists, options,
-/// tuples, structs and enums, but no maps.
+/// Keys sort as their `Ord` does. They may consist of numbers, strings, bytes, UUIDs, addresses, lists,
+/// options, tuples, structs and enums. A program refuses to start if made-up keys sort otherwise in
+/// their stored form, as times, decimals and `Reverse` do. The value of a key is its *row*, and may get
+/// new fields in a later version.
 ///
 /// ```
 /// # use hovercraft_core::table::Table;
@@ -34,145 +40,186 @@ use crate::service::{Message, decode, encode, encode_behind};
 /// stops. Its next start fetches the state from another member.
 ///
 /// # Panics
-/// If a key contains a map, or if a type cannot deserialize what it has serialized.
+/// If a type fails to serialize a value, or cannot deserialize what it has serialized.
 pub struct Table<K, V> {
+    /// The rows that have the layout of the version in force.
     pairs: ByteTable,
+    layouts: Option<Box<Layouts>>,
     types: PhantomData<fn() -> (K, V)>,
 }
 
-impl<K: Message, V: Message> Table<K, V> {
+impl<K: Message + Ord, V: Message> Table<K, V> {
     /// Creates an empty table.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Returns a copy of the value of a key. To change the value, [`put`](Self::put) it back.
+    /// Returns a copy of the row of a key. To change the row, [`put`](Self::put) it back.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
-        with_key(key, |key| self.pairs.get_pinned(key)).map(|value| decode_value(&value))
+        with_key(key, |key| match self.pairs.get_pinned(key) {
+            Some(row) => Some(decode_row(&row, self.layouts.as_deref().and_then(Layouts::mapping))),
+            None => self.layouts.as_ref()?.earlier().find_map(|(rows, of)| Some(decode_row(&rows.get(key)?, Some(of)))),
+        })
     }
 
-    /// Whether a key has a value.
+    /// Whether a key has a row.
     pub fn contains<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> bool {
-        with_key(key, |key| self.pairs.get_pinned(key)).is_some()
+        with_key(key, |key| self.parts().any(|rows| rows.get_pinned(key).is_some()))
     }
 
-    /// Sets the value of a key.
-    pub fn put<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q, value: &V) {
+    /// Sets the row of a key.
+    pub fn put<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q, row: &V) {
+        self.store(key, row);
+        if audit::is_on() {
+            self.audit_order(&key.to_owned());
+        }
+    }
+
+    #[inline]
+    pub(super) fn store<Q: Serialize + ?Sized>(&mut self, key: &Q, row: &V) {
         with_key(key, |buffer| {
-            let key_len = buffer.len();
-            encode_behind(buffer, value);
-            self.pairs.set(&buffer[..key_len], &buffer[key_len..]);
+            if self.layouts.is_none() && is_older_in_force() && self.pairs.is_empty() {
+                self.layouts = Layouts::of_new(TableType::of::<K, V>());
+            }
+            if let Some(layouts) = &mut self.layouts {
+                if self.pairs.put(buffer, &layouts.encode((key, buffer), row)).is_none() {
+                    layouts.delete_earlier(buffer);
+                }
+            } else {
+                let key_len = buffer.len();
+                encode_behind(buffer, row);
+                self.pairs.set(&buffer[..key_len], &buffer[key_len..]);
+            }
         });
     }
 
-    /// Deletes the value of a key, and returns it.
-    pub fn delete<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q) -> Option<V> {
-        with_key(key, |key| self.pairs.delete(key)).map(|value| decode_value(&value))
+    /// Checks that a stored key is equal to itself, and lies between its neighbours.
+    #[cold]
+    fn audit_order(&self, key: &K) {
+        let (stored, all) = (encode_key(key), || self.iter().map(|(key, _)| key));
+        let below = self.select(|rows| rows.between(Bound::Unbounded, Bound::Excluded(stored.clone()))).next_back();
+        let above = self.select(|rows| rows.between(Bound::Excluded(stored.clone()), Bound::Unbounded)).next();
+        let is_between = below.is_none_or(|(below, _)| below < *key) && above.is_none_or(|(above, _)| *key < above);
+        if !is_between || decode_key::<K>(&stored) != *key {
+            let rank = all().take_while(|other| encode_key(other) != stored).count() + 1;
+            audit::report(Mistake::KeyOrder(format!(
+                "a new key of a `Table<{}, {}>` is number {rank} of {} in its stored form, which contradicts its `Ord`. \
+                 {REMEDY}",
+                type_name::<K>(),
+                type_name::<V>(),
+                self.len()
+            )));
+        }
     }
 
-    /// Iterates over the pairs in a range of keys. It reads only as many as are taken from it.
-    pub fn range(&self, keys: impl RangeBounds<K>) -> impl DoubleEndedIterator<Item = (K, V)> {
-        self.pairs.between(keys.start_bound().map(encode_key), keys.end_bound().map(encode_key)).map(decode_pair)
+    /// Deletes the row of a key, and returns it.
+    pub fn delete<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&mut self, key: &Q) -> Option<V> {
+        with_key(key, |key| self.remove(key))
+    }
+
+    pub(super) fn remove(&mut self, key: &[u8]) -> Option<V> {
+        let row = self.pairs.delete(key);
+        let Some(layouts) = &mut self.layouts else { return row.map(|row| decode_row(&row, None)) };
+        layouts.forget_premature(key);
+        match row {
+            Some(row) => Some(decode_row(&row, layouts.mapping())),
+            None => layouts.delete_earlier(key).map(|(row, mapping)| decode_row(&row, Some(mapping))),
+        }
+    }
+
+    /// Iterates over the pairs in a range of keys.
+    pub fn range(&self, keys: impl RangeBounds<K>) -> Range<'_, K, V> {
+        self.select(between(keys))
     }
 
     /// Iterates over all pairs, in the order of their keys.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (K, V)> {
+    pub fn iter(&self) -> Range<'_, K, V> {
         self.range(..)
+    }
+
+    /// Iterates over the pairs whose keys [begin with](StartsWith) `prefix`, such as the orders of one
+    /// customer. [`Range::after`] continues behind a key.
+    pub fn with_prefix<Q: ToOwned + Serialize + ?Sized>(&self, prefix: &Q) -> Range<'_, K, V>
+    where
+        K: StartsWith<Q::Owned>,
+    {
+        let prefix = encode_key(prefix);
+        self.select(|rows| rows.with_prefix(&prefix))
+    }
+
+    pub(super) fn select<'a>(&'a self, select: impl Fn(&'a ByteTable) -> Pairs<'a>) -> Range<'a, K, V> {
+        Range::new(self.sources(&select, decode_row))
+    }
+
+    /// The selected rows of each layout.
+    pub(super) fn sources<'a, T>(
+        &'a self,
+        select: &impl Fn(&'a ByteTable) -> Pairs<'a>,
+        decode: Decode<T>,
+    ) -> impl Iterator<Item = Source<'a, T>> {
+        let earlier = self.layouts.iter().flat_map(|layouts| layouts.earlier()).map(|(rows, of)| (rows, Some(of)));
+        let all = [(&self.pairs, self.layouts.as_deref().and_then(Layouts::mapping))].into_iter().chain(earlier);
+        all.map(move |(rows, mapping)| Source::new(select(rows), mapping, decode))
     }
 
     /// Number of pairs.
     pub fn len(&self) -> u64 {
-        self.pairs.len()
+        self.parts().map(ByteTable::len).sum()
     }
 
     /// Whether there is no pair.
     pub fn is_empty(&self) -> bool {
-        self.pairs.is_empty()
+        self.len() == 0
     }
 
-    /// Length of all encoded keys and values in bytes. It is equal on all replicas, so it can
-    /// enforce a quota.
+    /// Length of all encoded keys and rows in bytes, as they were written. It is equal on all replicas, so it
+    /// can enforce a quota.
     pub fn size(&self) -> u64 {
-        self.pairs.size()
+        self.parts().map(ByteTable::size).sum()
     }
 
     /// Hash of all pairs, for a service that overrides [`state_hash`](crate::Service::state_hash).
     pub fn state_hash(&self) -> u64 {
-        self.pairs.state_hash()
+        let others = self.layouts.iter().flat_map(|layouts| layouts.hashed());
+        others.fold(self.pairs.state_hash(), |hash, other| crate::session::mix(&[hash, other.state_hash()]))
     }
 
     /// Asks another thread to read a key from the disk, so that a later call finds it in memory. It
     /// returns at once, and changes no result. Call it in
     /// [`Service::prefetch`](crate::Service::prefetch).
     pub fn prefetch<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) {
-        self.pairs.prefetch(&encode_key(key));
+        with_key(key, |key| self.parts().for_each(|rows| rows.prefetch(key)));
     }
 
     /// Returns a copy for a [long read](crate::service::ParallelService::read_view) in constant
     /// time. It returns `None` while earlier copies have slowed the table down.
     pub fn read_view(&self) -> Option<Self> {
-        self.pairs.read_view().map(Self::of)
+        let layouts = self.layouts.as_ref().map_or(Some(None), |layouts| Some(Some(Box::new(layouts.read_view()?))))?;
+        Some(Self::of(self.pairs.read_view()?, layouts))
     }
-}
 
-impl<A: Message, B: Message, V: Message> Table<(A, B), V> {
-    /// Iterates over the pairs whose keys begin with `first`, such as the orders of one customer.
-    pub fn with_prefix<Q>(&self, first: &Q) -> impl DoubleEndedIterator<Item = ((A, B), V)> + use<'_, A, B, V, Q>
-    where
-        Q: ToOwned<Owned = A> + Serialize + ?Sized,
-    {
-        self.pairs.with_prefix(&encode_key(first)).map(decode_pair)
+    /// The rows of each layout.
+    #[inline]
+    fn parts(&self) -> impl Iterator<Item = &ByteTable> {
+        let earlier = self.layouts.iter().flat_map(|layouts| layouts.earlier());
+        std::iter::once(&self.pairs).chain(earlier.map(|(rows, _)| rows))
     }
 }
 
 impl<K, V> Table<K, V> {
-    fn of(pairs: ByteTable) -> Self {
-        Self { pairs, types: PhantomData }
-    }
-
-    pub(super) fn bytes(&self) -> &ByteTable {
-        &self.pairs
-    }
-
-    pub(super) fn bytes_mut(&mut self) -> &mut ByteTable {
-        &mut self.pairs
+    fn of(pairs: ByteTable, layouts: Option<Box<Layouts>>) -> Self {
+        Self { pairs, layouts, types: PhantomData }
     }
 }
 
-pub(super) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
-    with_key(key, |key| key.clone())
-}
-
-/// Calls `using` with an encoded key, in a buffer that the thread keeps for its next call.
-fn with_key<K: Serialize + ?Sized, R>(key: &K, using: impl FnOnce(&mut Vec<u8>) -> R) -> R {
-    /// Maximum size in bytes of a buffer that is kept.
-    const KEPT_MAX: usize = 64 << 10;
-    thread_local! {
-        static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
-    }
-    let mut buffer = BUFFER.take();
-    buffer.clear();
-    key.serialize(&mut memcomparable::Serializer::new(&mut buffer))
-        .unwrap_or_else(|error| panic!("this type cannot be the key of a table: {error}"));
-    let result = using(&mut buffer);
-    if buffer.capacity() <= KEPT_MAX {
-        BUFFER.set(buffer);
-    }
-    result
-}
-
-pub(super) fn decode_value<V: Message>(bytes: &[u8]) -> V {
-    decode(bytes).unwrap_or_else(|why| panic!("a value of a table cannot be decoded: {why}"))
-}
-
-pub(super) fn decode_pair<K: Message, V: Message>((key, value): (Bytes, Bytes)) -> (K, V) {
-    let key = memcomparable::from_slice(&key);
-    (key.unwrap_or_else(|error| panic!("a key of a table cannot be decoded: {error}")), decode_value(&value))
+/// Returns the function that selects a range of keys.
+pub(super) fn between<'a, K: Serialize>(keys: impl RangeBounds<K>) -> impl Fn(&'a ByteTable) -> Pairs<'a> {
+    move |rows| rows.between(keys.start_bound().map(encode_key), keys.end_bound().map(encode_key))
 }
 
 impl<K, V> Default for Table<K, V> {
     fn default() -> Self {
-        Self::of(ByteTable::new())
+        Self::of(ByteTable::new(), None)
     }
 }
 
@@ -180,44 +227,51 @@ impl<K, V> Default for Table<K, V> {
 /// part of the state, the next checkpoint writes all its pairs.
 impl<K, V> Clone for Table<K, V> {
     fn clone(&self) -> Self {
-        Self::of(self.pairs.clone())
+        Self::of(self.pairs.clone(), self.layouts.clone())
     }
 }
 
-impl<K, V> PartialEq for Table<K, V> {
+/// Tables are equal if their keys and rows have equal encodings.
+impl<K: Message + Ord, V: Message> PartialEq for Table<K, V> {
     fn eq(&self, other: &Self) -> bool {
-        self.pairs == other.pairs
+        self.len() == other.len() && self.iter().map(|pair| encode(&pair)).eq(other.iter().map(|pair| encode(&pair)))
     }
 }
 
-impl<K, V> Eq for Table<K, V> {}
+impl<K: Message + Ord, V: Message> Eq for Table<K, V> {}
 
-impl<K: Message + fmt::Debug, V: Message + fmt::Debug> fmt::Debug for Table<K, V> {
+impl<K: Message + Ord + fmt::Debug, V: Message + fmt::Debug> fmt::Debug for Table<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.iter()).finish()
     }
 }
 
-impl<K: Message, V: Message> FromIterator<(K, V)> for Table<K, V> {
+impl<K: Message + Ord, V: Message> FromIterator<(K, V)> for Table<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(pairs: I) -> Self {
-        let mut table = ByteTable::new();
-        pairs.into_iter().for_each(|(key, value)| put(&mut table, key, value));
-        Self::of(table)
+        let mut table = Self::new();
+        pairs.into_iter().for_each(|(key, row)| table.store(&key, &row));
+        table
     }
 }
 
-fn put<K: Message, V: Message>(table: &mut ByteTable, key: K, value: V) {
-    table.set(&encode_key(&key), &encode(&value));
-}
-
-impl<K: Message, V: Message> Serialize for Table<K, V> {
+impl<K: Message + Ord, V: Message> Serialize for Table<K, V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        scope::serialize(&self.pairs, decode_pair::<K, V>, serializer)
+        let number = match &self.layouts {
+            Some(layouts) => layouts.register(&self.pairs),
+            None => scope::register(&self.pairs, &[], None),
+        };
+        scope::serialize(number, self.len(), || self.iter(), serializer)
     }
 }
 
-impl<'de, K: Message, V: Message> Deserialize<'de> for Table<K, V> {
+impl<'de, K: Message + Ord, V: Message> Deserialize<'de> for Table<K, V> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        scope::deserialize(put::<K, V>, deserializer).map(Self::of)
+        let table = TableType::of::<K, V>();
+        match scope::deserialize(Some(table), |to: &mut Self, key: K, row: V| to.store(&key, &row), deserializer)? {
+            Read::Map(table) => Ok(table),
+            Read::Parts(parts) => Layouts::restore(table, parts)
+                .map(|(pairs, layouts)| Self::of(pairs, layouts))
+                .map_err(D::Error::custom),
+        }
     }
 }

@@ -268,9 +268,9 @@ impl Serializer for Tree {
         Ok(Fields { name: variant, fields: Vec::new() })
     }
 
-    /// The compact encoding of requests is not readable either, and both must show the same value.
+    /// A UUID or an address then appears as its text, and not as its bytes.
     fn is_human_readable(&self) -> bool {
-        false
+        true
     }
 }
 

@@ -12,8 +12,10 @@
 //! | `third` | 3 | is `migrated` without `first` |
 //! | `other` | 1 | is a counter |
 //! | `tagged` | 1 | has requests that the encoding cannot carry |
+//! | `rows-1` to `rows-3` | 1 to 3 | has a table instead, whose rows get a field in each version |
 
 mod first;
+mod rows;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -298,6 +300,9 @@ fn main() -> ExitCode {
         "third" => run::<migrated::Jobs<3>>(),
         "other" => run::<Other>(),
         "tagged" => run::<tagged::Jobs>(),
+        "rows-1" => run::<rows::Rows<rows::First>>(),
+        "rows-2" => run::<rows::Rows<rows::Second>>(),
+        "rows-3" => run::<rows::Rows<rows::Third>>(),
         unknown => {
             eprintln!("JOBS_PROGRAM is {unknown:?}; {} lists the programs", file!());
             ExitCode::from(2)

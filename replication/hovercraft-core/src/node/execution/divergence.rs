@@ -461,7 +461,7 @@ mod tests {
 
     /// The hashes of entry 5 from the build with this number.
     fn hash((replies, state, build): (u64, Option<u64>, u64)) -> StateHash {
-        StateHash { index: 5, replies, state, program: Program { version: 1, build } }
+        StateHash { index: 5, replies, state, is_of_tables: false, program: Program { version: 1, build } }
     }
 
     /// Judges this replica of build 0, whose hashes at entry 5 are both 1. Members 2 and 3 have

@@ -763,7 +763,7 @@ mod tests {
             parts.execution.expect_hashes([stored].into_iter().collect(), log, &mut parts.out);
             assert!(matches!(parts.commit()[..], [Work::Apply(_), Work::Apply(_), Work::Digest]));
             assert!(parts.commit().is_empty() && !parts.execution.is_verified());
-            let digest = StateDigest { index: 2, version: 1, replies, state: None };
+            let digest = StateDigest { index: 2, version: 1, replies, state: None, is_of_tables: false };
             parts.execution.check_replay(START, digest, 0, &mut parts.out);
             assert_eq!((parts.out.is_stopped(), entries(parts.commit())), (rest.is_empty(), rest));
         }

@@ -126,7 +126,7 @@ mod tests {
     use crate::node::fixture::*;
 
     fn hash(index: LogIndex, replies: u64) -> StateHash {
-        StateHash { index, replies, state: None, program: Program::default() }
+        StateHash { index, replies, ..StateHash::default() }
     }
 
     /// The replay of a node that has stored the hash 1 for the entries 10, 20 and 30.

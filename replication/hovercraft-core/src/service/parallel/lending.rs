@@ -10,6 +10,7 @@ use r2p2::wire::Items;
 
 use super::{Needs, Parallel, PartitionSet};
 use crate::service::{Class, ClientId, Context, Reply, SessionEnd, Timers};
+use crate::table::InForce;
 
 /// The partitions of a service, which the node lends to its workers. Only [`Parallel`] implements
 /// it.
@@ -61,8 +62,27 @@ pub trait Partitions {
     fn drop_timer(&mut self, partition: u64, of_applier: &mut Timers);
 }
 
-/// Decides whether a worker may execute an encoded request.
-pub(super) type Filter = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
+/// The rules of an older version in force, as far as workers need them.
+#[derive(Clone)]
+pub struct Filter {
+    accepts: Arc<Accepts>,
+    tables: Arc<InForce>,
+}
+
+type Accepts = dyn Fn(&[u8]) -> bool + Send + Sync;
+
+impl Filter {
+    /// `accepts` decides whether a worker may execute an encoded request.
+    pub(in crate::service) fn new(accepts: Arc<Accepts>, tables: &Arc<InForce>) -> Self {
+        Self { accepts, tables: Arc::clone(tables) }
+    }
+}
+
+impl std::fmt::Debug for Filter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Filter").finish_non_exhaustive()
+    }
+}
 
 /// The way in which a request borrows its partitions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -111,7 +131,8 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
     }
 
     fn of_request(&self, request: &[u8]) -> Option<PartitionSet> {
-        let needs = Kind::needs(request).filter(|_| self.filter.as_ref().is_none_or(|accepts| accepts(request)))?;
+        let needs =
+            Kind::needs(request).filter(|_| self.filter.as_ref().is_none_or(|filter| (filter.accepts)(request)))?;
         Some(needs.of_request(Kind::COUNT))
     }
 
@@ -129,7 +150,7 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
             Access::Shared => self.parts.share(set),
             Access::View => self.parts.copy(set, |state| Kind::read_view(state).map(Arc::new))?,
         };
-        Some(Box::new(Self::holding(parts)))
+        Some(Box::new(Self { filter: self.filter.clone(), ..Self::holding(parts) }))
     }
 
     fn take_back(&mut self, loan: Box<dyn Loan>) {
@@ -157,6 +178,7 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
 
 impl<S: Send + Sync + 'static, Kind: Layer<S>> Loan for Parallel<S, Kind> {
     fn execute(&mut self, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        let _layouts = self.filter.as_ref().map(|filter| filter.tables.enter());
         Kind::execute(self, class, context, request, reply);
     }
 }

@@ -4,6 +4,7 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use r2p2::Instant;
+use serde::{Serialize, Serializer};
 
 use super::PartitionSet;
 use crate::service::{Context, Timers, TooManyTimers};
@@ -132,6 +133,13 @@ impl<S> Parts<S> {
         let number = number % self.count as u64;
         assert!(self.declared.0 >> number & 1 == 1, "the call uses partition {number}; declare it in `needs`");
         number
+    }
+}
+
+/// A list of the declared partitions, so that they can be the state of a [transaction](Context::transaction).
+impl<S: Serialize> Serialize for Parts<S> {
+    fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
+        self.iter().collect::<Vec<_>>().serialize(serializer)
     }
 }
 

@@ -4,12 +4,13 @@
 //! variants at their end, and structs of a state further fields with defaults. Fields and variants
 //! are matched by name. The names of types do not matter, and a newtype equals its contents.
 //!
-//! The pairs of a table stay in the layout in which they were written, so they follow the rules of
-//! messages.
+//! The keys of a table stay in the form in which they were written, so they cannot get new fields.
 //!
 //! A client chooses the schema in its introduction, so the work here is bounded for any input.
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
 
 use super::{Field, Names, Primitive, Schema, Shape, ShapeId, UNIT, Variant};
 
@@ -29,21 +30,30 @@ pub(crate) enum Rules {
     State,
 }
 
-/// The differences between two schemas that agree on all that they have in common.
-#[derive(Clone, Debug, Default)]
+/// The differences between two schemas that agree on all that they have in common. The catalog of a table
+/// stores its steps. The default is that between equal schemas.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Mapping {
     /// One step for each pair of shapes, beginning with the roots.
     steps: Vec<Step>,
     /// The first field or variant that only the new schema has.
+    #[serde(skip)]
     added: Option<String>,
+    #[serde(skip)]
+    has_new_fields: bool,
     /// The first variant that only the old schema has.
+    #[serde(skip)]
     removed: Option<String>,
     /// The first new field of which the schema does not know whether it has a default.
+    #[serde(skip)]
     unproven: Option<String>,
+    /// The old shape of each table, by its new one.
+    #[serde(skip)]
+    tables: BTreeMap<ShapeId, ShapeId>,
 }
 
 /// A shape of the new schema, seen from the old one.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Step {
     /// Whether this shape or one inside it has a new field or variant.
     differs: bool,
@@ -51,12 +61,27 @@ struct Step {
 }
 
 /// An item, a key, a value, an element, a field or a variant of the new schema.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Part {
-    /// Name of a field or variant.
+    /// Name of a field; empty for other parts.
     name: String,
     /// Index of its step; `None` if the old schema lacks this part.
     step: Option<usize>,
+    /// The encoded value of a new field, and the step that leads from its layout to the new schema.
+    default: Option<(Vec<u8>, usize)>,
+}
+
+/// Stands for the step between equal shapes.
+const SAME: usize = u32::MAX as usize;
+
+impl Part {
+    fn at(step: usize) -> Self {
+        Self { step: Some(step), ..Self::default() }
+    }
+
+    fn is_new_field(&self) -> bool {
+        self.step.is_none() && !self.name.is_empty()
+    }
 }
 
 /// The treatment of a variant that the older schema lacks.
@@ -79,7 +104,7 @@ pub(super) struct Cursor<'a> {
 
 impl Mapping {
     /// Names the first field or variant that only the new schema has.
-    pub(in crate::service) fn added(&self) -> Option<&str> {
+    pub(crate) fn added(&self) -> Option<&str> {
         self.added.as_deref()
     }
 
@@ -91,6 +116,80 @@ impl Mapping {
     /// Names the first new field that was accepted although it may lack a default.
     pub(in crate::service) fn unproven(&self) -> Option<&str> {
         self.unproven.as_deref()
+    }
+
+    /// Whether the same value may have other bytes in the old schema.
+    #[inline]
+    pub(crate) fn has_new_fields(&self) -> bool {
+        self.has_new_fields
+    }
+
+    /// The shape that the table with the shape `new` has in the old schema.
+    pub(crate) fn old_table(&self, new: ShapeId) -> Option<ShapeId> {
+        self.tables.get(&new).copied()
+    }
+
+    /// The step of a part of this `step`; `None` if the old schema lacks it.
+    pub(super) fn step_of_part(&self, step: usize, position: usize) -> Option<usize> {
+        self.steps.get(step).and_then(|step| step.parts.get(position)).map_or(Some(SAME), |part| part.step)
+    }
+
+    pub(super) fn set_default(&mut self, (step, position): (usize, usize), bytes: Vec<u8>) {
+        self.steps[step].parts[position].default = Some((bytes, SAME));
+    }
+
+    /// Names a new field whose default only a program knows.
+    pub(crate) fn field_without_default(&self) -> Option<&str> {
+        let mut parts = self.steps.iter().flat_map(|step| &step.parts);
+        parts.find(|part| part.is_new_field() && part.default.is_none()).map(|part| part.name.as_str())
+    }
+
+    /// The mapping from the old schema of this one to the new schema of `next`, which begins where this one
+    /// ends. Both are joined by positions, so a field may have had any names on the way. The defaults of `next`
+    /// must have the layout of its new schema.
+    pub(crate) fn then(&self, next: &Self) -> Self {
+        let (mut pairs, mut known, mut steps) = (vec![(0, 0)], BTreeMap::from([((0, 0), 0)]), Vec::new());
+        while let Some(&(first, second)) = pairs.get(steps.len()) {
+            let mut step_of = |pair| {
+                *known.entry(pair).or_insert_with(|| {
+                    pairs.push(pair);
+                    pairs.len() - 1
+                })
+            };
+            let [earlier, later] = [(self, first), (next, second)].map(|(of, step)| of.parts_of(step));
+            // Without a change, `next` has the parts of this mapping.
+            let same = Vec::from_iter(earlier.iter().map(|part| Part { name: part.name.clone(), ..Part::at(SAME) }));
+            let mut earlier = earlier.iter();
+            let join = |later: &Part| {
+                let name = later.name.clone();
+                let Some(second) = later.step else {
+                    // A new variant has the layout of the version that has written it.
+                    return if later.is_new_field() {
+                        Part { name, step: None, default: later.default.clone() }
+                    } else {
+                        Part::at(SAME)
+                    };
+                };
+                match earlier.next() {
+                    Some(field) if field.is_new_field() => {
+                        let default =
+                            field.default.as_ref().map(|(bytes, first)| (bytes.clone(), step_of((*first, second))));
+                        Part { name: if name.is_empty() { field.name.clone() } else { name }, step: None, default }
+                    }
+                    kept => {
+                        Part { name, ..Part::at(step_of((kept.and_then(|part| part.step).unwrap_or(SAME), second))) }
+                    }
+                }
+            };
+            let parts = Vec::from_iter(if later.is_empty() { &same } else { later }.iter().map(join));
+            steps.push(Step { differs: parts.iter().any(|part| part.step.is_none()), parts });
+        }
+        spread_differences(&mut steps);
+        Self { has_new_fields: steps[0].differs, steps, ..Self::default() }
+    }
+
+    fn parts_of(&self, step: usize) -> &[Part] {
+        self.steps.get(step).map_or(&[], |step| &step.parts)
     }
 
     pub(super) fn root(&self, new_variants: NewVariants) -> Cursor<'_> {
@@ -132,9 +231,14 @@ impl<'a> Cursor<'a> {
         self.parts().get(position).map(|part| part.name.as_str())
     }
 
-    /// Whether the new shape itself has a field or variant that the old one lacks.
-    pub(super) fn has_new_parts(self) -> bool {
-        self.parts().iter().any(|part| part.step.is_none())
+    /// The encoded default of a new field, if the mapping has it, and its place.
+    pub(super) fn default(self, position: usize) -> Option<(&'a [u8], Self)> {
+        self.parts().get(position)?.default.as_ref().map(|(bytes, step)| (&bytes[..], self.at(*step)))
+    }
+
+    /// Whether the new struct itself has a field whose value neither the input nor the mapping has.
+    pub(super) fn needs_defaults(self) -> bool {
+        self.parts().iter().any(|part| part.step.is_none() && part.default.is_none())
     }
 
     fn parts(self) -> &'a [Part] {
@@ -165,7 +269,7 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
         newtypes,
         pairs: Vec::new(),
         known: BTreeMap::new(),
-        is_in_table: false,
+        table: None,
         mapping: Mapping::default(),
     };
     walk.step_of(Schema::ROOT, Schema::ROOT, None);
@@ -189,7 +293,11 @@ pub(crate) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mappin
 fn spread_differences(steps: &mut [Step]) {
     let mut holders = vec![Vec::new(); steps.len()];
     for (holder, step) in steps.iter().enumerate() {
-        step.parts.iter().filter_map(|part| part.step).for_each(|part| holders[part].push(holder));
+        step.parts
+            .iter()
+            .filter_map(|part| part.step)
+            .filter(|part| *part != SAME)
+            .for_each(|part| holders[part].push(holder));
     }
     let mut marked: Vec<usize> = (0..steps.len()).filter(|step| steps[*step].differs).collect();
     while let Some(step) = marked.pop() {
@@ -203,8 +311,11 @@ struct Pair<'a> {
     old: ShapeId,
     new: ShapeId,
     within: Option<(&'a str, &'a Names)>,
-    is_in_table: bool,
+    table: Option<InTable>,
 }
+
+/// The new shape of a table, and whether a shape is a part of its keys.
+type InTable = (ShapeId, bool);
 
 /// A comparison in progress.
 struct Walk<'a> {
@@ -216,24 +327,52 @@ struct Walk<'a> {
     /// The pair of each step, including those that are still to be compared.
     pairs: Vec<Pair<'a>>,
     known: BTreeMap<(ShapeId, ShapeId, bool), usize>,
-    /// Whether the parts that are being compared belong to the pairs of a table.
-    is_in_table: bool,
+    /// The table to which the parts belong that are being compared.
+    table: Option<InTable>,
     mapping: Mapping,
 }
 
 impl<'a> Walk<'a> {
     /// Returns the index of the step for two shapes, and queues them if they are new.
     fn step_of(&mut self, old: ShapeId, new: ShapeId, within: Option<(&'a str, &'a Names)>) -> usize {
-        *self.known.entry((old, new, self.is_in_table)).or_insert_with(|| {
-            self.pairs.push(Pair { old, new, within, is_in_table: self.is_in_table });
+        *self.known.entry((old, new, self.is_in_key())).or_insert_with(|| {
+            self.pairs.push(Pair { old, new, within, table: self.table });
             self.pairs.len() - 1
         })
     }
 
-    fn parts(&mut self, Pair { old, new, within, is_in_table }: Pair<'a>) -> Result<Vec<Part>, String> {
+    fn is_in_key(&self) -> bool {
+        self.table.is_some_and(|(_, is_key)| is_key)
+    }
+
+    /// Notes that a table has these shapes. A program knows the layout of a table by its type alone.
+    fn note_table(&mut self, old: ShapeId, new: ShapeId) -> Result<(), String> {
+        let other = *self.mapping.tables.entry(new).or_insert(old);
+        let rows = |table| self.old.pair_of(table).map(|[_, row]| row);
+        let are_equal =
+            |(one, two)| compare(&one, &two, Rules::Message).is_ok_and(|it| it.added.is_none() && it.removed.is_none());
+        if self.rules == Rules::State && other != old && !rows(other).zip(rows(old)).is_none_or(are_equal) {
+            return Err(format!(
+                "the tables `{}` have one type, and had different types of rows; keep a type of row for each",
+                self.new.place_of(new).replace("` or `", "` and `")
+            ));
+        }
+        Ok(())
+    }
+
+    fn parts(&mut self, Pair { old, new, within, table }: Pair<'a>) -> Result<Vec<Part>, String> {
+        let (before, after) = (self.old, self.new);
         let changed = |old, new| {
-            let place = within.map_or(String::new(), |(name, part)| format!("in `{name}::{part}`, "));
-            Err(format!("{place}`{}` has become `{}`", self.old.text(old), self.new.text(new)))
+            let table = table.map(|(id, is_key)| {
+                format!("in the {} of the table `{}`, ", if is_key { "keys" } else { "rows" }, after.place_of(id))
+            });
+            let field = within.map(|(name, part)| format!("in `{name}::{part}`, "));
+            let place = table.into_iter().chain(field).collect::<String>();
+            let [was, is] = [before.text(old), after.text(new)];
+            if was != is {
+                return Err(format!("{place}`{was}` has become `{is}`"));
+            }
+            Err(format!("{place}`{was}` was {} and is now {}", kind(before, old), kind(after, new)))
         };
         // A newtype may get another name. But if both names are still in use, two ids were
         // exchanged.
@@ -243,15 +382,24 @@ impl<'a> Walk<'a> {
         {
             return changed(old, new);
         }
-        let are_tables =
-            [newtypes(self.old, old), newtypes(self.new, new)].map(|mut all| all.any(|(_, of)| of.is_table()));
+        let tables = [newtypes(self.old, old), newtypes(self.new, new)]
+            .map(|mut all| all.find(|(_, of)| of.is_table()).map(|(id, _)| id));
         let wrapped = (old, new);
-        self.is_in_table = is_in_table || are_tables[1];
+        self.table = table;
         let (old, new) = (unwrapped(self.old, old), unwrapped(self.new, new));
         let (was, is) = (self.old.shape(old), self.new.shape(new));
         match (was, is) {
             (Shape::Unknown, _) | (_, Shape::Unknown) => return Ok(Vec::new()),
-            _ if are_tables[0] != are_tables[1] => return changed(wrapped.0, wrapped.1),
+            _ if tables[0].is_some() != tables[1].is_some() => return changed(wrapped.0, wrapped.1),
+            (Shape::Map(old_key, old_row), Shape::Map(key, row)) if tables[1].is_some() => {
+                let [old, new] = tables.map(Option::unwrap_or_default);
+                self.note_table(old, new)?;
+                let mut part = |(old, part, is_key): (&ShapeId, &ShapeId, bool)| {
+                    self.table = Some((new, is_key));
+                    Part::at(self.step_of(*old, *part, None))
+                };
+                return Ok(vec![part((old_key, key, true)), part((old_row, row, false))]);
+            }
             (Shape::Struct(_, was), Shape::Struct(name, is)) => return self.fields(name, was, is),
             (Shape::Primitive(Primitive::Unit), Shape::Struct(name, is)) => return self.fields(name, &[], is),
             (Shape::Enum(_, was), Shape::Enum(name, is)) => return self.variants(name, was, is),
@@ -263,7 +411,7 @@ impl<'a> Walk<'a> {
             (Shape::Map(..), Shape::Map(..)) => {}
             _ => return changed(old, new),
         }
-        let part = |(old, new)| Part { name: String::new(), step: Some(self.step_of(old, new, within)) };
+        let part = |(old, new)| Part::at(self.step_of(old, new, within));
         Ok(was.parts().zip(is.parts()).map(part).collect())
     }
 
@@ -284,10 +432,11 @@ impl<'a> Walk<'a> {
             let old = was.next_if(|(_, kept_at)| *kept_at == at);
             let step = old.map(|(old, _)| self.step_of(old.shape, *shape, Some((name, names))));
             if step.is_none() {
-                if self.is_in_table {
+                if let Some((table, true)) = self.table {
                     return Err(format!(
-                        "the field `{name}::{names}` is new, and the stored pairs of a table cannot get new fields; \
-                         append a variant to an enum, or convert the pairs with a `MigratingTable`"
+                        "the field `{name}::{names}` is new, and the keys of the table `{}` cannot get new fields; \
+                         move the pairs to a new table",
+                        self.new.place_of(table)
                     ));
                 }
                 if self.rules != Rules::State {
@@ -303,8 +452,9 @@ impl<'a> Walk<'a> {
                     self.mapping.unproven.get_or_insert_with(|| format!("{name}::{names}"));
                 }
                 self.mapping.added.get_or_insert_with(|| format!("the field `{name}::{names}`"));
+                self.mapping.has_new_fields = true;
             }
-            Ok(Part { name: names.first().to_owned(), step })
+            Ok(Part { name: names.first().to_owned(), step, default: None })
         };
         is.iter().enumerate().map(part).collect()
     }
@@ -322,13 +472,26 @@ impl<'a> Walk<'a> {
                 });
             }
             let step = self.step_of(old.shape.unwrap_or(UNIT), new.shape.unwrap_or(UNIT), Some((name, &new.names)));
-            parts.push(Part { name: String::new(), step: Some(step) });
+            parts.push(Part::at(step));
         }
         let named = |variant: &Variant| format!("the variant `{name}::{}`", variant.names);
         self.mapping.added = self.mapping.added.take().or_else(|| is.get(was.len()).map(named));
         self.mapping.removed = self.mapping.removed.take().or_else(|| was.get(is.len()).map(named));
-        parts.resize(is.len(), Part { name: String::new(), step: None });
+        parts.resize(is.len(), Part::default());
         Ok(parts)
+    }
+}
+
+/// Describes a named type by its contents.
+fn kind(schema: &Schema, id: ShapeId) -> String {
+    match schema.shape(id) {
+        Shape::Enum(..) => "an enum".to_owned(),
+        Shape::Struct(_, fields) => format!(
+            "a struct with the fields {}",
+            fields.iter().map(|of| format!("`{}`", of.names)).collect::<Vec<_>>().join(", ")
+        ),
+        Shape::Newtype(_, inner) => format!("a name for `{}`", schema.text(*inner)),
+        other => format!("a type with {} parts", other.parts().count()),
     }
 }
 

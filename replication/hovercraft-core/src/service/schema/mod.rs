@@ -9,11 +9,14 @@
 //! | `trace` | finds the schema of a type through its `Deserialize` implementation |
 //! | `compare` | decides whether one schema extends another, and maps their parts |
 //! | `read`, `write` | decode and encode values of a type in the layout of an older schema |
+//! | `made_up`, `defaults` | make values to check the order of keys, and to find the defaults of new fields |
 //!
 //! The crate serde-reflection traces types too. It needs a sample value from the user for each type
 //! that validates its input, and it does not find out which fields have defaults.
 
 mod compare;
+mod defaults;
+mod made_up;
 mod read;
 #[cfg(test)]
 mod tests;
@@ -27,9 +30,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Message;
+use crate::table::TableType;
 pub(crate) use compare::{Mapping, NewVariants, Rules, compare};
-pub(super) use read::{decode_older, is_older};
-pub(super) use write::encode_older;
+pub(crate) use defaults::find_defaults;
+pub(crate) use made_up::made_up;
+pub(crate) use read::{decode_older, is_older};
+pub(crate) use write::encode_older;
 
 /// The structure of one serde type, as a graph of [`Shape`]s. A recursive type has a cycle.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -155,7 +161,55 @@ impl Schema {
     /// # Errors
     /// A sentence that names the part of `T` that postcard cannot carry, and the remedy.
     pub fn of<T: Message>() -> Result<Self, String> {
-        trace::binary::<T>()
+        trace::binary::<T>(false).map(|(schema, _)| schema)
+    }
+
+    /// Like [`of`](Self::of), for a state. It also checks the types of its tables, and returns them.
+    pub(super) fn of_state<T: Message>() -> Result<(Self, Vec<(ShapeId, TableType)>), String> {
+        trace::binary::<T>(true)
+    }
+
+    /// The schemas of the keys and of the rows of the table with this id.
+    pub(crate) fn pair_of(&self, table: ShapeId) -> Option<[Self; 2]> {
+        let Shape::Newtype(_, map) = self.shape(table) else { return None };
+        let Shape::Map(key, row) = self.shape(*map) else { return None };
+        // The root of a schema is its first shape. The shapes that it does not reach do no harm.
+        let rooted = |root: &ShapeId| {
+            let mut shapes = self.shapes.clone();
+            shapes[Self::ROOT] = shapes[*root].clone();
+            shapes.push(self.shapes[Self::ROOT].clone());
+            let former_root = shapes.len() - 1;
+            shapes
+                .iter_mut()
+                .flat_map(Shape::parts_mut)
+                .filter(|id| **id == Self::ROOT)
+                .for_each(|id| *id = former_root);
+            Self { shapes }
+        };
+        Some([key, row].map(rooted))
+    }
+
+    /// Names the fields that have the shape with this id, or else its type.
+    pub(crate) fn place_of(&self, id: ShapeId) -> String {
+        let (mut inside, mut places) = (vec![id], Vec::new());
+        let mut at = 0;
+        while let Some(&part) = inside.get(at) {
+            for (holder, shape) in self.shapes.iter().enumerate().filter(|(_, of)| of.parts().any(|of| of == part)) {
+                match shape {
+                    // The fields of a `MigratingTable` mean nothing to its user.
+                    Shape::Struct(name, fields) if name != "MigratingTable" => {
+                        places.extend(
+                            fields.iter().filter(|of| of.shape == part).map(|of| format!("{name}::{}", of.names)),
+                        );
+                    }
+                    Shape::Newtype(name, _) if !shape.is_table() => places.push(name.clone()),
+                    _ if !inside.contains(&holder) => inside.push(holder),
+                    _ => {}
+                }
+            }
+            at += 1;
+        }
+        if places.is_empty() { self.text(id) } else { places.join("` or `") }
     }
 
     /// Finds the schema of `T` in formats for people, such as JSON. A UUID is a string there.
@@ -249,6 +303,17 @@ impl fmt::Display for Schema {
 impl Shape {
     fn is_table(&self) -> bool {
         matches!(self, Self::Newtype(name, _) if name == crate::table::TYPE_NAME)
+    }
+
+    fn parts_mut(&mut self) -> Vec<&mut ShapeId> {
+        match self {
+            Self::Unknown | Self::Primitive(_) => Vec::new(),
+            Self::Option(item) | Self::Seq(item) | Self::Newtype(_, item) => vec![item],
+            Self::Map(key, value) => vec![key, value],
+            Self::Tuple(items) => items.iter_mut().collect(),
+            Self::Struct(_, fields) => fields.iter_mut().map(|field| &mut field.shape).collect(),
+            Self::Enum(_, variants) => variants.iter_mut().filter_map(|variant| variant.shape.as_mut()).collect(),
+        }
     }
 
     /// Iterates over the shapes that this one contains directly.

@@ -1,7 +1,7 @@
 //! Decodes a value from the layout of an older schema: [`decode_older`].
 //!
 //! A struct with new fields gets its old ones as a map from their names. Its derived implementation
-//! then fills in the defaults. Parts without differences go to postcard directly.
+//! then fills in the defaults, unless the mapping has them. Parts without differences go to postcard directly.
 
 use std::marker::PhantomData;
 
@@ -20,14 +20,14 @@ use super::{Mapping, NewVariants};
 ///
 /// # Errors
 /// A sentence that says what is wrong with the bytes.
-pub(in crate::service) fn decode_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> Result<T, String> {
+pub(crate) fn decode_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> Result<T, String> {
     decode_seed(bytes, mapping, PhantomData)
 }
 
 /// Like [`decode_older`], for a type that is known only at run time.
 pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     bytes: &'de [u8],
-    mapping: &Mapping,
+    mapping: &'de Mapping,
     seed: T,
 ) -> Result<T::Value, String> {
     let mut from = postcard::Deserializer::from_bytes(bytes);
@@ -41,21 +41,21 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
 /// Whether `bytes` begin with a `T` that has no variant which the older schema lacks.
 ///
 /// The bytes count, and not the decoded value: a map forgets the first value of a repeated key.
-pub(in crate::service) fn is_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> bool {
+pub(crate) fn is_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> bool {
     let from = &mut postcard::Deserializer::from_bytes(bytes);
     read(from, mapping.root(NewVariants::Refused), PhantomData::<T>).is_ok()
 }
 
 type Input<'de> = postcard::Deserializer<'de, Slice<'de>>;
 
-fn read<'de, T: DeserializeSeed<'de>>(from: &mut Input<'de>, at: Cursor<'_>, seed: T) -> Result<T::Value, Error> {
+fn read<'de, T: DeserializeSeed<'de>>(from: &mut Input<'de>, at: Cursor<'de>, seed: T) -> Result<T::Value, Error> {
     if at.is_same() { seed.deserialize(from).map_err(Error::custom) } else { seed.deserialize(Reader { from, at }) }
 }
 
 /// Deserializer for a value that has a difference somewhere inside.
 struct Reader<'a, 'de> {
     from: &'a mut Input<'de>,
-    at: Cursor<'a>,
+    at: Cursor<'de>,
 }
 
 impl<'a, 'de> Reader<'a, 'de> {
@@ -173,9 +173,9 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
     }
 
     fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Error> {
-        let has_new_fields = self.at.has_new_parts();
+        let needs_defaults = self.at.needs_defaults();
         let parts = self.parts(fields.len(), Kind::Fields);
-        if has_new_fields { visitor.visit_map(parts) } else { visitor.visit_seq(parts) }
+        if needs_defaults { visitor.visit_map(parts) } else { visitor.visit_seq(parts) }
     }
 }
 
@@ -191,7 +191,7 @@ enum Kind {
 /// The parts of one value.
 struct Parts<'a, 'de> {
     from: &'a mut Input<'de>,
-    at: Cursor<'a>,
+    at: Cursor<'de>,
     kind: Kind,
     /// Position in the shape of the part that is read next.
     next: usize,
@@ -199,14 +199,24 @@ struct Parts<'a, 'de> {
     left: usize,
 }
 
+impl<'de> Parts<'_, 'de> {
+    /// Reads the part at `position` from the input, or from its default.
+    fn read<T: DeserializeSeed<'de>>(&mut self, position: usize, seed: T) -> Result<T::Value, Error> {
+        match self.at.default(position) {
+            Some((bytes, at)) => read(&mut postcard::Deserializer::from_bytes(bytes), at, seed),
+            None => read(self.from, self.at.kept(position), seed),
+        }
+    }
+}
+
 impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
         let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
-        let at = self.at.kept(self.next);
-        (self.left, self.next) = (left, self.next + usize::from(self.kind == Kind::Fields));
-        read(self.from, at, seed).map(Some)
+        let position = self.next;
+        (self.left, self.next) = (left, position + usize::from(self.kind == Kind::Fields));
+        self.read(position, seed).map(Some)
     }
 }
 
@@ -217,7 +227,7 @@ impl<'de> MapAccess<'de> for Parts<'_, 'de> {
         if self.kind == Kind::Items {
             return self.next_element_seed(seed);
         }
-        while self.at.part(self.next).is_none() {
+        while self.at.part(self.next).is_none() && self.at.default(self.next).is_none() {
             self.next += 1;
         }
         self.at.name(self.next).map(|name| seed.deserialize(StrDeserializer::new(name))).transpose()
@@ -228,6 +238,6 @@ impl<'de> MapAccess<'de> for Parts<'_, 'de> {
             return read(self.from, self.at.kept(1), seed);
         }
         self.next += 1;
-        read(self.from, self.at.kept(self.next - 1), seed)
+        self.read(self.next - 1, seed)
     }
 }

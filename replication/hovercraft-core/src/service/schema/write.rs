@@ -11,7 +11,7 @@ use super::{Mapping, NewVariants};
 ///
 /// # Errors
 /// A sentence that names a refused variant, or the error of the type's `Serialize` implementation.
-pub(in crate::service) fn encode_older<T: Serialize>(
+pub(crate) fn encode_older<T: Serialize>(
     value: &T,
     mapping: &Mapping,
     new_variants: NewVariants,

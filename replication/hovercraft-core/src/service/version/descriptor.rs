@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::Introduction;
 use crate::Format;
-use crate::service::schema::{Rules, Schema, Shape, Variant, compare};
+use crate::service::schema::{Rules, Schema, Shape, ShapeId, Variant, compare};
 use crate::service::{Service, encode};
 use crate::session::mix_bytes;
+use crate::table::TableType;
 
 /// Maximum length of an encoded [`Descriptor`] or [`Introduction`] in bytes. A field or a variant
 /// takes about 4 bytes beside its name.
@@ -51,6 +52,9 @@ pub(in crate::service) struct Schemas {
     messages: [Schema; 3],
     state: Schema,
 }
+
+/// The schemas of a service, and the types of the tables in its state by their shapes.
+type Traced = (Arc<Schemas>, Arc<[(ShapeId, TableType)]>);
 
 /// The values that clients and a service exchange: their names, and how they may change.
 pub(super) const MESSAGES: [(&str, Rules); 3] =
@@ -204,24 +208,30 @@ impl fmt::Display for Descriptor {
 impl Schemas {
     /// Traces the types of a service. The error names a type that the encoding cannot carry.
     pub(in crate::service) fn of<S: Service>() -> Result<Arc<Self>, String> {
-        // The result depends only on the type. A simulation starts thousands of nodes, and an HTTP
-        // server opens a client for each session.
-        static TRACED: Mutex<BTreeMap<TypeId, Result<Arc<Schemas>, String>>> = Mutex::new(BTreeMap::new());
-        let mut traced = TRACED.lock().unwrap_or_else(PoisonError::into_inner);
-        traced.entry(TypeId::of::<S>()).or_insert_with(|| Self::trace::<S>().map(Arc::new)).clone()
+        Self::with_tables::<S>().map(|(schemas, _)| schemas)
     }
 
-    fn trace<S: Service>() -> Result<Self, String> {
-        let of = |role: &str, traced: Result<Schema, String>| {
+    /// Like [`of`](Self::of), with the types of the tables in the state.
+    pub(in crate::service) fn with_tables<S: Service>() -> Result<Traced, String> {
+        // The result depends only on the type. A simulation starts thousands of nodes, and an HTTP
+        // server opens a client for each session.
+        static TRACED: Mutex<BTreeMap<TypeId, Result<Traced, String>>> = Mutex::new(BTreeMap::new());
+        let mut traced = TRACED.lock().unwrap_or_else(PoisonError::into_inner);
+        traced.entry(TypeId::of::<S>()).or_insert_with(Self::trace::<S>).clone()
+    }
+
+    fn trace<S: Service>() -> Result<Traced, String> {
+        fn of<T>(role: &str, traced: Result<T, String>) -> Result<T, String> {
             traced.map_err(|why| format!("the {role} of the service cannot be encoded: {why}"))
-        };
+        }
         let [requests, replies, events] = MESSAGES.map(|(role, _)| role);
         let messages = [
             of(requests, Schema::of::<S::Request>())?,
             of(replies, Schema::of::<S::Reply>())?,
             of(events, Schema::of::<S::Event>())?,
         ];
-        Ok(Self { messages, state: of("state", Schema::of::<S>())? })
+        let (state, tables) = of("state", Schema::of_state::<S>())?;
+        Ok((Arc::new(Self { messages, state }), tables.into()))
     }
 
     pub(super) fn messages(&self) -> &[Schema; 3] {

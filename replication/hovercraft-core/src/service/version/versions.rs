@@ -81,8 +81,9 @@ pub enum Misfit {
     /// The program would read values of the version in force with another meaning, or not at all.
     #[error(
         "this program does not fit the {role} of version {version} of the service: {difference}. To keep the change, \
-         raise `VERSION` and give the service a `migration` from version {version}. If an earlier program had that \
-         migration, use that program first"
+         {}give the service a `migration` from version {version}. If an earlier program had that migration, use that \
+         program first",
+        if *.is_raised { "" } else { "raise `VERSION` and " }
     )]
     Incompatible {
         /// The version in force.
@@ -91,6 +92,8 @@ pub enum Misfit {
         role: &'static str,
         /// The first difference, with a remedy if there is a simple one.
         difference: String,
+        /// Whether this program has a higher version.
+        is_raised: bool,
     },
     /// The program has dropped a migration that the log still needs, or has one that the log lacks.
     #[error(
@@ -227,7 +230,8 @@ impl Versions {
         };
         let mut extended = None;
         for (((role, rules), old), (_, new)) in old.all().zip(new.all()) {
-            let incompatible = |difference| Misfit::Incompatible { version, role, difference };
+            let incompatible =
+                |difference| Misfit::Incompatible { version, role, difference, is_raised: self.version() > version };
             let mapping = compare(old, new, rules).map_err(incompatible)?;
             if let Some(removed) = mapping.removed() {
                 return Err(incompatible(format!("{removed} is gone; keep it")));

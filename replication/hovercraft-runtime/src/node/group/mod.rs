@@ -404,6 +404,7 @@ impl Group {
         let (mut status, report) = (self.node.status(now), self.status_requests.report());
         status.durability = self.durability.name().to_owned();
         status.service.clone_from(&self.service);
+        status.premature_pair.clone_from(&report.premature_pair);
         if let Some(hash) = report.state_hash {
             // The hash is that of the state at this index, which may be lower than the current one.
             status.applied = report.applied;

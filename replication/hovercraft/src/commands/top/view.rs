@@ -146,8 +146,6 @@ fn latencies(histogram: impl Fn(&str) -> Histogram) -> Table<'static> {
 fn drops(model: &Model) -> Table<'static> {
     let all = model.interval.nodes.iter().flat_map(|node| node.now.counters.iter().map(move |found| (node, found)));
     let mut drops: Vec<_> = all.filter(|(_, found)| found.value > 0 && counts_drops(&found.name)).collect();
-    // Every new client is challenged once, and so is every scrape of the metrics.
-    drops.retain(|(_, found)| found.name != "guard.packets_refused_unproved");
     drops.sort_by_key(|(node, found)| std::cmp::Reverse((node.increase(&found.name), found.value)));
     let rows = drops.into_iter().map(|(node, found)| {
         let mut reason = found.name.split_once('.').map_or(&*found.name, |(_, rest)| rest).to_owned();

@@ -9,6 +9,7 @@ use serde::de::{DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess,
 
 use super::tracer::{CompoundId, Content, Goal, Layout, Tracer, Way};
 use crate::service::schema::Primitive;
+use crate::table::{TYPE_NAME, scope};
 
 /// The error of a pass. It keeps only the name of a missing field.
 #[derive(Debug, thiserror::Error)]
@@ -102,7 +103,7 @@ impl<'de> Deserializer<'de> for At<'_> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
-        self.tracer.note_self_describing(self.way.slot);
+        self.tracer.note_self_describing(self.way.slot, type_name::<V::Value>());
         visitor.visit_str(&self.tracer.sample(self.way).text())
     }
 
@@ -113,7 +114,11 @@ impl<'de> Deserializer<'de> for At<'_> {
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Traced<V::Value> {
-        self.parts_of::<V>(Layout::Newtype(name)).enter(0, |at| visitor.visit_newtype_struct(at))
+        let mut parts = self.parts_of::<V>(Layout::Newtype(name));
+        if let Some(table) = scope::deserialized().filter(|_| name == TYPE_NAME) {
+            parts.tracer.note_table(parts.id, table);
+        }
+        parts.enter(0, |at| visitor.visit_newtype_struct(at))
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {

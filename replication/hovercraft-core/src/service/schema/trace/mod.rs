@@ -16,39 +16,73 @@ mod tracer;
 
 use serde::de::DeserializeOwned;
 
-use super::Schema;
+use super::{Schema, ShapeId};
+use crate::applier::catch;
 use crate::service::Message;
+use crate::service::codec::without_paths;
+use crate::table::TableType;
 use tracer::{Goal, Tracer};
 
-/// Finds the schema of `T` in postcard, and checks that postcard can carry `T`.
-pub(super) fn binary<T: Message>() -> Result<Schema, String> {
+pub(super) use samples::TEXTS;
+pub(super) use tracer::PANICS_MAX;
+
+/// Finds the schema of `T` in postcard with the types of its tables, and checks that postcard can carry `T`.
+pub(super) fn binary<T: Message>(checks_tables: bool) -> Result<(Schema, Vec<(ShapeId, TableType)>), String> {
     let mut tracer = explored::<T>(false);
-    if let Some(place) = tracer.self_describing() {
-        return Err(format!(
-            "{place} needs an encoding that describes itself, which postcard is not. That is so with \
-             `#[serde(tag)]`, `#[serde(untagged)]`, `#[serde(flatten)]` and `serde_json::Value`; use a plain enum or \
-             struct instead"
-        ));
+    if let Some((place, asker)) = tracer.self_describing() {
+        let remedy = if asker.contains("serde::") || asker.contains("serde_core::") {
+            "That is so with `#[serde(tag)]`, `#[serde(untagged)]` and `#[serde(flatten)]`; use a plain enum or struct"
+                .to_owned()
+        } else {
+            format!(
+                "The type `{}` asks for it. Give the field a fixed form with `#[serde(with = \"…\")]`, such as \
+                 `rust_decimal::serde::str` for a `Decimal`, or use another type",
+                without_paths(asker)
+            )
+        };
+        return Err(format!("{place} needs an encoding that describes itself, which postcard is not. {remedy}"));
     }
-    let schema = tracer.schema();
-    for (route, place) in tracer.routes() {
-        for is_empty in [true, false] {
-            let sample = tracer.pursue(&route, Goal::Sample { is_empty }, |at| T::deserialize(at));
-            if let Some(fault) = sample.as_ref().and_then(round_trip_fault) {
+    let (schema, tables) = tracer.schema();
+    for (id, table) in tables.iter().filter(|_| checks_tables) {
+        table.check().map_err(|why| format!("the table `{}` {why}", schema.place_of(*id)))?;
+    }
+    for (sample, place) in sampled::<T>(&mut tracer) {
+        match catch(|| round_trip_fault(&sample)) {
+            Ok(None) => {}
+            Ok(Some(fault)) => {
                 return Err(format!(
                     "a value with {place} cannot be read back after it was written ({fault}). Postcard needs every \
                      field and variant in both directions, so it cannot carry `#[serde(skip_serializing_if)]`, \
                      `skip_serializing` or `skip_deserializing`; remove the attribute"
                 ));
             }
+            Err(panic) => {
+                return Err(format!(
+                    "a made-up value with {place} panics when it is written and read back ({panic}). A type must be able to \
+                     serialize all that it deserializes; let it refuse such a value with an error"
+                ));
+            }
         }
     }
-    Ok(schema)
+    Ok((schema, tables))
+}
+
+/// Returns made-up values of `T` that together have each of its parts.
+pub(super) fn samples<T: Message>() -> Vec<T> {
+    sampled(&mut explored::<T>(false)).map(|(sample, _)| sample).collect()
+}
+
+/// Returns up to two values for each part, with the name of that part.
+fn sampled<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)> {
+    let passes = tracer.routes().into_iter().flat_map(|route| [(route.clone(), true), (route, false)]);
+    passes.filter_map(|((route, place), is_empty)| {
+        Some((tracer.pursue(&route, Goal::Sample { is_empty }, |at| T::deserialize(at))?, place))
+    })
 }
 
 /// Finds the schema of `T` in formats for people.
 pub(super) fn text<T: DeserializeOwned>() -> Schema {
-    explored::<T>(true).schema()
+    explored::<T>(true).schema().0
 }
 
 fn explored<T: DeserializeOwned>(is_text: bool) -> Tracer {
@@ -62,7 +96,7 @@ fn explored<T: DeserializeOwned>(is_text: bool) -> Tracer {
 fn round_trip_fault<T: Message>(value: &T) -> Option<String> {
     use postcard::Error::{SerdeDeCustom, SerdeSerCustom};
     let rest = || postcard::take_from_bytes::<T>(&postcard::to_allocvec(value)?).map(|(_, rest)| rest.len());
-    match std::panic::catch_unwind(std::panic::AssertUnwindSafe(rest)).ok()? {
+    match rest() {
         Ok(0) | Err(SerdeSerCustom | SerdeDeCustom) => None,
         Ok(rest) => Some(format!("{rest} bytes are left over")),
         Err(error) => Some(error.to_string()),

@@ -1,7 +1,7 @@
 //! Made-up values for types that validate their input.
 
 /// Texts in the forms that common types demand.
-const TEXTS: &[&str] = &[
+pub(in crate::service::schema) const TEXTS: &[&str] = &[
     "",
     "1",
     "abc",

@@ -7,6 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use super::deserializer::{At, Refused};
 use super::samples::{Sample, VARIATIONS_MAX};
 use crate::service::schema::{Field, NAMES_MAX, Names, Primitive, Schema, Shape, ShapeId, Variant};
+use crate::table::TableType;
 
 /// Maximum nesting of a pass. A type without a finite value exceeds it.
 const DEPTH_MAX: u32 = 200;
@@ -15,7 +16,7 @@ const DEPTH_MAX: u32 = 200;
 const VALUES_MAX: u32 = 100_000;
 
 /// Number of panics after which a slot is hopeless. Each one prints a message.
-const PANICS_MAX: u32 = 4;
+pub(in crate::service::schema) const PANICS_MAX: u32 = 4;
 
 /// Index of a [`Slot`].
 pub(super) type SlotId = usize;
@@ -34,8 +35,10 @@ pub(super) struct Tracer {
     /// The compounds by their Rust type. A type that occurs again is not traced again, so recursion
     /// ends.
     by_type: BTreeMap<(&'static str, Layout), CompoundId>,
-    /// The first slot whose type asks the input what it contains.
-    self_describing: Option<SlotId>,
+    /// The first slot whose type asks the input what it contains, and the name of that type.
+    self_describing: Option<(SlotId, &'static str)>,
+    /// The compounds that are tables.
+    tables: BTreeMap<CompoundId, TableType>,
     pass: Pass,
 }
 
@@ -145,8 +148,8 @@ pub(super) struct Way<'a> {
 /// Passes.
 impl Tracer {
     pub(super) fn new(is_text: bool) -> Self {
-        let (compounds, by_type, pass) = Default::default();
-        Self { is_text, slots: vec![Slot::default()], compounds, by_type, self_describing: None, pass }
+        let (compounds, by_type, tables, pass) = Default::default();
+        Self { is_text, slots: vec![Slot::default()], compounds, by_type, self_describing: None, tables, pass }
     }
 
     /// Finds all parts of a type. `run` deserializes it.
@@ -302,9 +305,14 @@ impl Tracer {
     }
 
     /// Notes that the type in a slot asks the input what it contains.
-    pub(super) fn note_self_describing(&mut self, slot: SlotId) {
-        self.self_describing.get_or_insert(slot);
+    pub(super) fn note_self_describing(&mut self, slot: SlotId, rust_type: &'static str) {
+        self.self_describing.get_or_insert((slot, rust_type));
         self.note(slot, Content::Varying);
+    }
+
+    /// Notes that a compound is a table of this type.
+    pub(super) fn note_table(&mut self, id: CompoundId, table: TableType) {
+        self.tables.insert(id, table);
     }
 
     /// Notes that a slot has a type with parts. `rust_type` is `None` for the fields of a variant,
@@ -395,9 +403,9 @@ impl Tracer {
 
 /// Results.
 impl Tracer {
-    /// Names the first part whose type needs an encoding that describes itself.
-    pub(super) fn self_describing(&self) -> Option<String> {
-        self.self_describing.map(|slot| self.place(slot))
+    /// Names the first part whose type needs an encoding that describes itself, and that type.
+    pub(super) fn self_describing(&self) -> Option<(String, &'static str)> {
+        self.self_describing.map(|(slot, rust_type)| (self.place(slot), rust_type))
     }
 
     /// The route to each part that was reached, with a name for the part.
@@ -428,8 +436,8 @@ impl Tracer {
         }
     }
 
-    /// Returns the schema. Its shapes are numbered breadth first from the root.
-    pub(super) fn schema(&self) -> Schema {
+    /// Returns the schema, and its tables. Its shapes are numbered breadth first from the root.
+    pub(super) fn schema(&self) -> (Schema, Vec<(ShapeId, TableType)>) {
         let (mut contents, mut shapes) = (vec![self.slots[ROOT].content], Vec::new());
         while let Some(&content) = contents.get(shapes.len()) {
             let mut number = |content: Content| {
@@ -444,7 +452,8 @@ impl Tracer {
                 Content::Compound(id) => self.shape(id, &mut number),
             });
         }
-        Schema { shapes }
+        let shape_of = |id| contents.iter().position(|content| *content == Content::Compound(id));
+        (Schema { shapes }, self.tables.iter().filter_map(|(id, table)| Some((shape_of(*id)?, *table))).collect())
     }
 
     /// A struct that takes no map cannot be given some of its fields.

@@ -141,6 +141,8 @@ pub(super) struct Report {
     pub(super) applied: LogIndex,
     /// Hash of the replicated state at `applied`.
     pub(super) state_hash: Option<u64>,
+    /// See [`Applier::premature_pair`].
+    pub(super) premature_pair: Option<String>,
     pub(super) counters: Vec<(String, u64)>,
     pub(super) histograms: Vec<Histogram>,
 }
@@ -152,6 +154,7 @@ impl Report {
         Self {
             applied: applier.applied(),
             state_hash: applier.state_hash(),
+            premature_pair: applier.premature_pair(),
             counters,
             histograms: recorder.histograms(),
         }

@@ -3,6 +3,9 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+mod keys;
+mod rows;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 use serde::{Deserialize, Serialize};
@@ -508,21 +511,21 @@ fn the_file_of_another_journal_is_not_used() {
 
 #[test]
 fn stored_pairs_get_new_variants_but_no_new_fields() {
-    #[derive(Serialize, Deserialize)]
+    #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
     struct Row {
         a: u8,
     }
-    #[derive(Serialize, Deserialize)]
+    #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
     struct LongerRow {
         a: u8,
         #[serde(default)]
         b: u8,
     }
-    #[derive(Serialize, Deserialize)]
+    #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
     enum One {
         A,
     }
-    #[derive(Serialize, Deserialize)]
+    #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
     enum Two {
         A,
         B,
@@ -532,9 +535,17 @@ fn stored_pairs_get_new_variants_but_no_new_fields() {
     }
     assert_eq!(difference::<Table<One, One>, Table<Two, Two>>(), None);
     assert_eq!(difference::<(Row, Table<u8, u8>), (LongerRow, Table<u8, u8>)>(), None);
-    let new_field = difference::<(Row, Table<u8, Row>), (LongerRow, Table<u8, LongerRow>)>();
-    assert!(new_field.unwrap().contains("`MigratingTable`"));
-    assert_eq!(difference::<Table<u8, u8>, Table<u16, u8>>().unwrap(), "`u8` has become `u16`");
+    assert_eq!(difference::<(Row, Table<u8, Row>), (LongerRow, Table<u8, LongerRow>)>(), None);
+    let in_key = difference::<Table<Row, Row>, Table<LongerRow, LongerRow>>();
+    assert!(in_key.unwrap().contains("the keys of the table `Table<LongerRow, LongerRow>` cannot get new fields"));
+    let merged = difference::<(Table<u8, Row>, Table<u8, LongerRow>), [Table<u8, LongerRow>; 2]>();
+    assert!(merged.unwrap().contains("keep a type of row for each"));
+    #[derive(Serialize, Deserialize)]
+    struct S<T>(T);
+    let wider = difference::<S<Table<u8, u32>>, S<Table<u8, u64>>>();
+    assert_eq!(wider.unwrap(), "in the rows of the table `S`, `u32` has become `u64`");
+    let stored = difference::<S<BTreeMap<u8, u8>>, S<Table<u8, u8>>>();
+    assert_eq!(stored.unwrap(), "`S` was a name for `Map<u8, u8>` and is now a name for `Table<u8, u8>`");
     assert_eq!(difference::<BTreeMap<u8, u8>, Table<u8, u8>>().unwrap(), "`Map<u8, u8>` has become `Table<u8, u8>`");
 }
 
@@ -546,7 +557,7 @@ fn a_migration_takes_steps_and_shows_the_new_type_throughout() {
     assert_eq!(table.delete(&500), Some(1));
     for remaining in [742, 486, 230, 0] {
         // The second call stands for a write, which finds the timer pending.
-        (0..2).for_each(|_| table.migrate(&mut Context::<()>::new(at, &mut effects), 3));
+        (0..2).for_each(|_| table.migrate(&mut Context::<()>::new(at, &mut effects)));
         assert_eq!((table.remaining(), table.len(), table.get(&999)), (remaining, 999, Some(5)));
         assert!(table.range(..999).eq((0..999).filter(|key| *key != 500).map(|key| (key, 1))));
         let (mut pairs, mut expected) = (table.range(200..800), (200..800).filter(|key| *key != 500));
@@ -556,7 +567,7 @@ fn a_migration_takes_steps_and_shows_the_new_type_throughout() {
             assert_eq!(found, key.map(|key| (key, 1)));
         }
         at = at.with_time(effects.timers.next().unwrap_or_default());
-        assert_eq!(effects.timers.take_due(at.now()), (remaining > 0).then_some(3));
+        assert_eq!(effects.timers.take_due(at.now()), (remaining > 0).then_some(crate::service::MIGRATION_TIMER));
     }
     assert_eq!(table.into_table().len(), 999);
 }

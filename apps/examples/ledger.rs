@@ -1,0 +1,181 @@
+//! A payments ledger whose state is in tables. docs/tables.md explains it.
+//!
+//! ```console
+//! $ cargo run --release --example ledger -- up --data ./data
+//! $ cargo run --release --example ledger -- call '{"Open": ["67e55044-10b1-426f-9247-bb680e5fe0c8", 100]}'
+//! ```
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use hovercraft::{Class, Context, QueryContext, Service, Table};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+const HOLD_FOR: Duration = Duration::from_secs(600);
+const PAGE: usize = 50;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Ledger {
+    /// The money that each account can spend.
+    balances: Table<Uuid, u64>,
+    /// Money that is set aside. The number of a hold is also the id of its timer.
+    holds: Table<u64, (Uuid, u64)>,
+    transfers: Table<u64, Transfer>,
+    /// An index: the numbers of the transfers of each account.
+    by_account: Table<(Uuid, u64), ()>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Transfer {
+    from: Uuid,
+    to: Uuid,
+    amount: u64,
+    /// The number of the key with which it was ordered, for audits.
+    by: Option<u32>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Request {
+    Open(Uuid, u32),
+    Hold(Uuid, u32),
+    /// Pays the money of a hold into an account.
+    Capture {
+        hold: u64,
+        to: Uuid,
+    },
+    Statement {
+        account: Uuid,
+        after: Option<u64>,
+    },
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+enum Answer {
+    Done,
+    Held(u64),
+    Statement { balance: u64, transfers: Vec<(u64, Transfer)> },
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+enum Error {
+    Exists,
+    NoAccount,
+    NoHold,
+    Insufficient,
+    Busy,
+}
+
+impl Ledger {
+    fn write(&mut self, request: Request, context: &mut Context<'_>) -> Result<Answer, Error> {
+        match request {
+            Request::Open(account, _) if self.balances.contains(&account) => return Err(Error::Exists),
+            Request::Open(account, amount) => self.balances.put(&account, &amount.into()),
+            Request::Hold(account, amount) => {
+                let balance = self.balances.get(&account).ok_or(Error::NoAccount)?;
+                self.balances.put(&account, &balance.checked_sub(amount.into()).ok_or(Error::Insufficient)?);
+                self.holds.put(&context.token(), &(account, amount.into()));
+                context.set_timer(context.token(), context.now() + HOLD_FOR).map_err(|_| Error::Busy)?;
+                return Ok(Answer::Held(context.token()));
+            }
+            Request::Capture { hold, to } => {
+                let (from, amount) = self.holds.delete(&hold).ok_or(Error::NoHold)?;
+                context.cancel_timer(hold);
+                // If this fails, the hold and its timer come back.
+                self.credit(to, amount)?;
+                let number = self.transfers.len();
+                self.transfers.put(&number, &Transfer { from, to, amount, by: context.client_key() });
+                [from, to].iter().for_each(|account| self.by_account.put(&(*account, number), &()));
+            }
+            Request::Statement { .. } => return self.query(request, context),
+        }
+        Ok(Answer::Done)
+    }
+
+    fn credit(&mut self, account: Uuid, amount: u64) -> Result<(), Error> {
+        let balance = self.balances.get(&account).ok_or(Error::NoAccount)?;
+        self.balances.put(&account, &(balance + amount));
+        Ok(())
+    }
+}
+
+impl Service for Ledger {
+    type Request = Request;
+    type Reply = Result<Answer, Error>;
+    type Event = ();
+
+    fn classify(request: &Request) -> Class {
+        if matches!(request, Request::Statement { .. }) { Class::Read } else { Class::Write }
+    }
+
+    fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Self::Reply {
+        context.transaction(self, |ledger, context| ledger.write(request, context))
+    }
+
+    fn query(&self, request: Request, _: &QueryContext) -> Self::Reply {
+        let Request::Statement { account, after } = request else { return Ok(Answer::Done) };
+        let page = self.by_account.with_prefix(&account).after(after.map(|number| (account, number))).take(PAGE);
+        let transfers = page.filter_map(|((_, number), ())| Some((number, self.transfers.get(&number)?))).collect();
+        Ok(Answer::Statement { balance: self.balances.get(&account).ok_or(Error::NoAccount)?, transfers })
+    }
+
+    fn timer(&mut self, hold: u64, _: &mut Context<'_>) {
+        if let Some((account, amount)) = self.holds.delete(&hold) {
+            self.credit(account, amount).expect("no account is ever closed");
+        }
+    }
+}
+
+fn main() -> ExitCode {
+    hovercraft::main("ledger", Ledger::default)
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft::service::Effects;
+    use hovercraft::simulator::{self, rand::Rng};
+
+    use super::*;
+
+    const ADA: Uuid = Uuid::from_u128(1);
+
+    #[test]
+    fn money_is_conserved_under_faults() {
+        let is_conserved = |ledger: &Ledger| {
+            let held = ledger.holds.iter().map(|(_, (_, amount))| amount);
+            ledger.balances.iter().map(|(_, balance)| balance).chain(held).sum::<u64>() == 100 * ledger.balances.len()
+        };
+        let check = simulator::check(Ledger::default).invariant(is_conserved).requests(|rng, client| {
+            let account = Uuid::from_u128(rng.random_range(0..4));
+            match (client.last_reply::<Result<Answer, Error>>(), rng.random_range(0..4)) {
+                (Some(Ok(Answer::Held(hold))), 0..3) => Request::Capture { hold, to: account },
+                // Nobody opens account 0, so that captures fail half-way.
+                (_, 0) => Request::Open(account.max(ADA), 100),
+                (_, 1) => Request::Statement { account, after: None },
+                _ => Request::Hold(account, rng.random_range(1..20)),
+            }
+        });
+        check.runs(20);
+    }
+
+    #[test]
+    fn a_failed_capture_keeps_its_hold_and_a_statement_has_pages() {
+        let (mut ledger, mut effects) = (Ledger::default(), Effects::default());
+        let mut apply = |index, request| {
+            let reply = ledger.apply(request, &mut Context::new(QueryContext::at(index), &mut effects));
+            (reply, effects.timers.len())
+        };
+        assert_eq!(apply(1, Request::Open(ADA, 100)), (Ok(Answer::Done), 0));
+        for index in 2..62 {
+            let (Ok(Answer::Held(hold)), 1) = apply(index, Request::Hold(ADA, 1)) else { panic!("no hold") };
+            assert_eq!(apply(index, Request::Capture { hold, to: Uuid::nil() }), (Err(Error::NoAccount), 1));
+            assert_eq!(apply(index, Request::Capture { hold, to: ADA }), (Ok(Answer::Done), 0));
+        }
+        let (Ok(Answer::Statement { transfers, .. }), _) =
+            apply(62, Request::Statement { account: ADA, after: Some(49) })
+        else {
+            panic!("no statement")
+        };
+        assert!(transfers.iter().map(|(number, _)| *number).eq(50..60));
+    }
+}

@@ -1,0 +1,79 @@
+//! Finds the defaults of new fields, so that a state can keep them: [`find_defaults`].
+//!
+//! Serde shows a default only within a whole value. So made-up values lose their new fields and get
+//! them back, and the defaults are cut out of their bytes.
+
+use std::collections::BTreeMap;
+
+use super::{Mapping, NewVariants, Primitive, Schema, Shape, ShapeId, UNIT, decode_older, encode_older, trace};
+use crate::service::Message;
+
+/// The encoded defaults by step and position; `None` if a field has got different values.
+type Found = BTreeMap<(usize, usize), Option<Vec<u8>>>;
+
+/// Adds the defaults of its new fields to `change`, which leads to the schema `after`. `to_own` lead from
+/// both its schemas to that of `T`.
+///
+/// A field gets none if its struct accepts no made-up value, or if the type computes it from other fields.
+pub(crate) fn find_defaults<T: Message>(change: &mut Mapping, after: &Schema, to_own: [&Mapping; 2]) {
+    let mut found = Found::new();
+    for sample in trace::samples::<T>() {
+        let older = |value: &T, mapping| encode_older(value, mapping, NewVariants::Kept, Vec::new()).ok();
+        let defaulted = older(&sample, to_own[0]).and_then(|bytes| decode_older(&bytes, to_own[0]).ok());
+        if let Some(bytes) = defaulted.and_then(|value| older(&value, to_own[1])) {
+            Walk { schema: after, change, rest: &bytes, found: &mut found }.pass(Schema::ROOT, Some(0));
+        }
+    }
+    for (field, default) in found {
+        default.into_iter().for_each(|default| change.set_default(field, default));
+    }
+}
+
+/// Passes over a value in postcard.
+struct Walk<'a> {
+    schema: &'a Schema,
+    change: &'a Mapping,
+    rest: &'a [u8],
+    found: &'a mut Found,
+}
+
+impl Walk<'_> {
+    fn take<T: Message>(&mut self) -> Option<T> {
+        let value;
+        (value, self.rest) = postcard::take_from_bytes(self.rest).ok()?;
+        Some(value)
+    }
+
+    /// `step` is `None` within a part that the older schema lacks.
+    fn pass(&mut self, id: ShapeId, step: Option<usize>) -> Option<()> {
+        let (shape, change) = (self.schema.shape(id), self.change);
+        let step_of = |position| change.step_of_part(step?, position);
+        let count = match shape {
+            Shape::Unknown => return None,
+            Shape::Primitive(Primitive::Unit) => return Some(()),
+            Shape::Primitive(Primitive::Bool | Primitive::I8 | Primitive::U8) => return self.take::<u8>().map(drop),
+            Shape::Primitive(Primitive::F32) => return self.take::<f32>().map(drop),
+            Shape::Primitive(Primitive::F64) => return self.take::<f64>().map(drop),
+            Shape::Primitive(Primitive::Char | Primitive::String | Primitive::Bytes) => {
+                return self.take::<Vec<u8>>().map(drop);
+            }
+            Shape::Primitive(_) => return self.take::<u128>().map(drop),
+            Shape::Newtype(_, inner) => return self.pass(*inner, step),
+            Shape::Enum(_, variants) => {
+                let index: usize = self.take()?;
+                return self.pass(variants.get(index)?.shape.unwrap_or(UNIT), step_of(index));
+            }
+            Shape::Option(_) | Shape::Seq(_) | Shape::Map(..) => self.take()?,
+            Shape::Tuple(_) | Shape::Struct(..) => 1_usize,
+        };
+        for (position, part) in (0..count).flat_map(|_| shape.parts().enumerate()) {
+            let start = self.rest;
+            self.pass(part, step_of(position))?;
+            if let (Some(step), None) = (step, step_of(position)) {
+                let bytes = &start[..start.len() - self.rest.len()];
+                self.found.entry((step, position)).or_insert(Some(bytes.to_vec())).take_if(|known| known != bytes);
+            }
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,211 @@
+//! The stored form of keys, whose bytes sort as the keys do, and the check of that order.
+//!
+//! The format is that of MyRocks, as the crate `memcomparable` writes it. Its own deserializer claims to
+//! be a format for people, and lends no strings or bytes, so it reads only the parts without structure.
+
+use std::cell::Cell;
+
+use memcomparable::Error;
+use serde::de::value::U32Deserializer;
+use serde::de::{DeserializeSeed, Deserializer, EnumAccess, SeqAccess, VariantAccess, Visitor};
+use serde::{Deserialize, Serialize};
+
+use crate::applier::catch;
+use crate::service::schema::{Schema, made_up};
+use crate::service::{Message, type_name};
+
+/// Advice for a type that cannot be a key.
+pub(super) const REMEDY: &str = "Build the key from numbers, strings, bytes, UUIDs and addresses, with a derived `Ord`. \
+     For a time, a decimal or a descending order, use a number (docs/tables.md, \"Keys\")";
+
+pub(super) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
+    with_key(key, |key| key.clone())
+}
+
+/// Calls `using` with an encoded key, in a buffer that the thread keeps for its next call.
+pub(super) fn with_key<K: Serialize + ?Sized, R>(key: &K, using: impl FnOnce(&mut Vec<u8>) -> R) -> R {
+    /// Maximum size in bytes of a buffer that is kept.
+    const KEPT_MAX: usize = 64 << 10;
+    thread_local! {
+        static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    }
+    let mut buffer = BUFFER.take();
+    buffer.clear();
+    key.serialize(&mut memcomparable::Serializer::new(&mut buffer))
+        .unwrap_or_else(|error| panic!("a key of a table cannot be encoded: {error}"));
+    let result = using(&mut buffer);
+    if buffer.capacity() <= KEPT_MAX {
+        BUFFER.set(buffer);
+    }
+    result
+}
+
+pub(super) fn decode_key<K: Message>(bytes: &[u8]) -> K {
+    try_decode(bytes).unwrap_or_else(|error| panic!("a key of a table cannot be decoded: {error}"))
+}
+
+fn try_decode<K: Message>(bytes: &[u8]) -> Result<K, Error> {
+    let mut from = Reader(memcomparable::Deserializer::new(bytes));
+    let key = K::deserialize(&mut from)?;
+    if from.0.has_remaining() { Err(Error::TrailingCharacters) } else { Ok(key) }
+}
+
+/// Checks on made-up keys that a table with these keys has the order of `K`. The error completes a
+/// sentence that begins with the table's name.
+pub(super) fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), String> {
+    let keys = made_up::<K>(schema);
+    let fault = catch(|| order_fault(keys)).unwrap_or_else(|panic| Some(format!("a made-up key panics ({panic})")));
+    fault.map_or(Ok(()), |fault| Err(format!("cannot have keys of the type `{}`: {fault}. {REMEDY}", type_name::<K>())))
+}
+
+fn order_fault<K: Message + Ord>(mut keys: Vec<(K, String)>) -> Option<String> {
+    keys.sort_by(|(one, _), (other, _)| one.cmp(other));
+    let mut last: Option<(&K, &str, Vec<u8>)> = None;
+    for (key, text) in &keys {
+        let bytes = match memcomparable::to_vec(key) {
+            Ok(bytes) => bytes,
+            Err(Error::NotSupported(what)) => return Some(format!("a key cannot contain a {what}")),
+            // The type itself refuses to write this value.
+            Err(_) => continue,
+        };
+        if !try_decode::<K>(&bytes).is_ok_and(|read| read == *key) {
+            return Some(format!("the key ({text}) is another one after it was written and read"));
+        }
+        if let Some((before, before_text, before_bytes)) = last
+            && before.cmp(key) != before_bytes.cmp(&bytes)
+        {
+            let relation = if before < key { "less than" } else { "equal to" };
+            return Some(format!("({before_text}) is {relation} ({text}) by its `Ord`, but not in its stored form"));
+        }
+        last = Some((key, text, bytes));
+    }
+    None
+}
+
+struct Reader<'a>(memcomparable::Deserializer<&'a [u8]>);
+
+macro_rules! forward {
+    ($($method:ident)*) => {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            self.0.$method(visitor)
+        })*
+    };
+}
+
+impl<'de> Deserializer<'de> for &mut Reader<'de> {
+    type Error = Error;
+
+    forward! {
+        deserialize_any deserialize_ignored_any deserialize_identifier deserialize_map deserialize_unit
+        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
+        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
+        deserialize_bool deserialize_f32 deserialize_f64 deserialize_char deserialize_string deserialize_byte_buf
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_string(visitor)
+    }
+
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_byte_buf(visitor)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_unit()
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if bool::deserialize(&mut *self)? { visitor.visit_some(self) } else { visitor.visit_none() }
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_seq(Items { from: self, left: None })
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_seq(Items { from: self, left: Some(len) })
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        len: usize,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_tuple(len, visitor)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_tuple(fields.len(), visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_enum(self)
+    }
+}
+
+impl<'de> EnumAccess<'de> for &mut Reader<'de> {
+    type Error = Error;
+    type Variant = Self;
+
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Error> {
+        let index = u8::deserialize(&mut *self)?;
+        Ok((seed.deserialize(U32Deserializer::<Error>::new(index.into()))?, self))
+    }
+}
+
+impl<'de> VariantAccess<'de> for &mut Reader<'de> {
+    type Error = Error;
+
+    fn unit_variant(self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Error> {
+        seed.deserialize(self)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_tuple(len, visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_tuple(fields.len(), visitor)
+    }
+}
+
+/// The elements of a tuple, of which so many are `left`; or the items of a list, each behind a flag.
+struct Items<'a, 'de> {
+    from: &'a mut Reader<'de>,
+    left: Option<usize>,
+}
+
+impl<'de> SeqAccess<'de> for Items<'_, 'de> {
+    type Error = Error;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
+        let has_next = match &mut self.left {
+            Some(left) => std::mem::replace(left, left.saturating_sub(1)) > 0,
+            None => bool::deserialize(&mut *self.from)?,
+        };
+        has_next.then(|| seed.deserialize(&mut *self.from)).transpose()
+    }
+}

@@ -1,0 +1,271 @@
+//! The layouts in which a table stores its rows, as the versions of a service come and go (protocol.md
+//! §7.18).
+//!
+//! # Contract
+//! A row has no tag. A table has one [`ByteTable`] for each layout instead, and each key is in one of them.
+//! A version with new fields begins a new one, and a `put` moves its row there. The others keep their
+//! bytes, and a *catalog* has for each the [`Mapping`] to the layout in force, with the defaults.
+//!
+//! # Invariants
+//! 1. Only `put` encodes a row, in the layout of the version in force.
+//! 2. The catalog changes only at the entry that changes the version, and alike in all programs.
+//!
+//! A table may be created during any call, and serde passes no argument down. So the layouts of an older
+//! version in force belong to the thread, and a table keeps the one that it has found there.
+
+use std::any::TypeId;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::key_codec::check_order;
+use super::{ByteTable, scope};
+use crate::service::schema::{
+    Mapping, NewVariants, Rules, Schema, ShapeId, compare, decode_older, encode_older, find_defaults,
+};
+use crate::service::{Message, decode, encode};
+
+const FITS: &str = "the state of this program extends that of the version in force";
+
+/// A type `Table<K, V>`, without its parameters.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TableType {
+    id: TypeId,
+    trace: fn() -> Result<[Schema; 2], String>,
+    check_order: fn(&Schema) -> Result<(), String>,
+    find_defaults: fn(&mut Mapping, &Schema, [&Mapping; 2]),
+}
+
+impl TableType {
+    pub(super) fn of<K: Message + Ord, V: Message>() -> Self {
+        Self {
+            id: TypeId::of::<(K, V)>(),
+            trace: || Ok([Schema::of::<K>()?, Schema::of::<V>()?]),
+            check_order: check_order::<K>,
+            find_defaults: find_defaults::<V>,
+        }
+    }
+
+    /// Checks that a table can store these types. The error completes a sentence that begins with the
+    /// table's name.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        (self.check_order)(&self.schemas().map_err(|why| format!("cannot store its pairs: {why}"))?[0])
+    }
+
+    /// The schemas of key and row.
+    fn schemas(&self) -> Result<Arc<[Schema; 2]>, String> {
+        static TRACED: Mutex<BTreeMap<TypeId, Arc<[Schema; 2]>>> = Mutex::new(BTreeMap::new());
+        let traced = || TRACED.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = traced().get(&self.id).cloned();
+        let schemas = known.map_or_else(|| (self.trace)().map(Arc::new), Ok)?;
+        Ok(Arc::clone(traced().entry(self.id).or_insert(schemas)))
+    }
+}
+
+/// The pairs of one type of table in an older version, seen from this program.
+#[derive(Debug)]
+struct Layout {
+    table: TableType,
+    name: String,
+    row_schema: Schema,
+    keys: Mapping,
+    rows: Mapping,
+}
+
+/// The layouts of all types of tables in the version in force.
+#[derive(Debug, Default)]
+pub(crate) struct InForce {
+    layouts: Vec<Arc<Layout>>,
+    /// At the change to this version: the way from the former layout, for each type with new fields.
+    changes: Option<Vec<(TypeId, Mapping)>>,
+}
+
+thread_local! {
+    static IN_FORCE: RefCell<Option<Arc<InForce>>> = const { RefCell::new(None) };
+}
+
+/// Keeps an [`InForce`] on its thread until it is dropped.
+pub(crate) struct Entered(Option<Arc<InForce>>);
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        IN_FORCE.set(self.0.take());
+    }
+}
+
+impl InForce {
+    /// `mapping` leads from the state `old` in force to the state `own`, which has these `tables`.
+    pub(crate) fn new([old, own]: [&Schema; 2], mapping: &Mapping, tables: &[(ShapeId, TableType)]) -> Self {
+        let layout = |&(id, table): &(ShapeId, TableType)| {
+            let ([key_schema, row_schema], schemas) = (old.pair_of(mapping.old_table(id)?)?, table.schemas().ok()?);
+            let keys = compare(&key_schema, &schemas[0], Rules::State).expect(FITS);
+            let rows = compare(&row_schema, &schemas[1], Rules::State).expect(FITS);
+            Some(Arc::new(Layout { table, name: own.place_of(id), row_schema, keys, rows }))
+        };
+        Self { layouts: tables.iter().filter_map(layout).collect(), changes: None }
+    }
+
+    /// Whether any rows have another layout than in this program.
+    pub(crate) fn has_new_fields(&self) -> bool {
+        self.layouts.iter().any(|layout| layout.rows.has_new_fields())
+    }
+
+    /// The change from this version to `next`. A table that is deserialized within it makes that change.
+    pub(crate) fn change_to(&self, next: &Self) -> Self {
+        let change = |before: &Arc<Layout>| {
+            // Both schemas are from the log, so that all programs write the same catalog.
+            let after = next.layouts.iter().find(|after| after.table.id == before.table.id)?;
+            let change = compare(&before.row_schema, &after.row_schema, Rules::State).expect(FITS);
+            let mut change = Some(change).filter(Mapping::has_new_fields)?;
+            (before.table.find_defaults)(&mut change, &after.row_schema, [&before.rows, &after.rows]);
+            if let Some(field) = change.field_without_default() {
+                tracing::warn!(
+                    "the default of the new field `{field}` in the table `{}` cannot be recorded, because no made-up \
+                     row shows it. Old rows get it from the program, so later versions must keep it as it is",
+                    before.name
+                );
+            }
+            Some((before.table.id, change))
+        };
+        Self { layouts: next.layouts.clone(), changes: Some(self.layouts.iter().filter_map(change).collect()) }
+    }
+
+    pub(crate) fn enter(self: &Arc<Self>) -> Entered {
+        Entered(IN_FORCE.replace(Some(Arc::clone(self))))
+    }
+
+    /// The layout of a type of table, unless it is that of this program.
+    fn find(&self, id: TypeId) -> Option<&Arc<Layout>> {
+        self.layouts
+            .iter()
+            .find(|layout| layout.table.id == id && layout.keys.added().or(layout.rows.added()).is_some())
+    }
+}
+
+/// Whether this thread makes a call of an older version.
+#[inline]
+pub(super) fn is_older_in_force() -> bool {
+    IN_FORCE.with_borrow(Option::is_some)
+}
+
+/// Everything that a table has beside its rows of the layout in force. Most tables need none of it.
+#[derive(Clone, Default)]
+pub(super) struct Layouts {
+    /// `None` if the layout in force is that of this program.
+    in_force: Option<Arc<Layout>>,
+    /// The rows of earlier layouts, the newest first, each with its mapping to this program.
+    earlier: Vec<(ByteTable, Arc<Mapping>)>,
+    /// The mapping from each earlier layout to that in force, by its position.
+    catalog: ByteTable,
+    /// The keys of the pairs that the version in force cannot decode, each with the reason.
+    premature: ByteTable,
+}
+
+impl Layouts {
+    /// The layouts for a table that gets its first row now.
+    pub(super) fn of_new(table: TableType) -> Option<Box<Self>> {
+        let in_force = IN_FORCE.with_borrow(|in_force| in_force.as_ref()?.find(table.id).cloned())?;
+        Some(Box::new(Self { in_force: Some(in_force), ..Self::default() }))
+    }
+
+    /// Puts a table together from the parts that [`Self::register`] has named. At the change of the
+    /// version, its rows become earlier ones if they lack new fields.
+    pub(super) fn restore(table: TableType, parts: scope::Parts) -> Result<(ByteTable, Option<Box<Self>>), String> {
+        let scope::Parts { mut pairs, others, premature } = parts;
+        let (mut others, thread) = (others.into_iter(), IN_FORCE.with_borrow(Option::clone).unwrap_or_default());
+        let (in_force, mut catalog) = (thread.find(table.id).cloned(), others.next().unwrap_or_default());
+        // The trial of a program loads no pairs, and so finds no mappings.
+        let mapping = |at: u32| catalog.get(&at.to_be_bytes()).map_or(Ok(Mapping::default()), |bytes| decode(&bytes));
+        let stored = others.zip(0..).map(|(rows, at)| Ok((rows, mapping(at)?)));
+        let mut stored = stored.collect::<Result<Vec<_>, String>>()?;
+        if let Some((_, change)) = thread.changes.iter().flatten().find(|(id, _)| *id == table.id) {
+            stored.insert(0, (std::mem::take(&mut pairs), Mapping::default()));
+            stored.retain(|(rows, _)| !rows.is_empty());
+            catalog = ByteTable::new();
+            for ((_, mapping), at) in stored.iter_mut().zip(0_u32..) {
+                *mapping = mapping.then(change);
+                catalog.set(&at.to_be_bytes(), &encode(mapping));
+            }
+        }
+        if in_force.is_none() && stored.is_empty() {
+            return Ok((pairs, None));
+        }
+        let own = &table.schemas()?[1];
+        let to_own = in_force.as_ref().map_or_else(|| compare(own, own, Rules::State), |it| Ok(it.rows.clone()))?;
+        let earlier = stored.into_iter().map(|(rows, mapping)| (rows, Arc::new(mapping.then(&to_own)))).collect();
+        let premature = premature.filter(|_| in_force.is_some() && thread.changes.is_none()).unwrap_or_default();
+        Ok((pairs, Some(Box::new(Self { in_force, earlier, catalog, premature }))))
+    }
+
+    /// Names the parts of a table with these layouts to the [scope], if there is one.
+    pub(super) fn register(&self, pairs: &ByteTable) -> Option<u64> {
+        let name = self.in_force.as_ref().map_or("", |layout| &layout.name);
+        scope::register(
+            pairs,
+            &Vec::from_iter(self.hashed()),
+            Some((name, &self.premature)).filter(|it| !it.1.is_empty()),
+        )
+    }
+
+    /// The further tables that replicas compare.
+    pub(super) fn hashed(&self) -> impl Iterator<Item = &ByteTable> {
+        (!self.earlier.is_empty()).then_some(&self.catalog).into_iter().chain(self.earlier.iter().map(|(rows, _)| rows))
+    }
+
+    /// The mapping for the rows of the layout in force; `None` if this program has the same fields.
+    #[inline]
+    pub(super) fn mapping(&self) -> Option<&Mapping> {
+        self.in_force.as_ref().map(|layout| &layout.rows).filter(|rows| rows.has_new_fields())
+    }
+
+    /// The rows of earlier layouts, with their mappings.
+    pub(super) fn earlier(&self) -> impl Iterator<Item = (&ByteTable, &Mapping)> {
+        self.earlier.iter().filter(|(rows, _)| !rows.is_empty()).map(|(rows, mapping)| (rows, &**mapping))
+    }
+
+    /// Returns a copy for a long read, like [`ByteTable::read_view`].
+    pub(super) fn read_view(&self) -> Option<Self> {
+        let earlier = self.earlier.iter().map(|(rows, mapping)| Some((rows.read_view()?, Arc::clone(mapping))));
+        let (in_force, catalog) = (self.in_force.clone(), self.catalog.clone());
+        Some(Self { in_force, earlier: earlier.collect::<Option<_>>()?, catalog, premature: ByteTable::new() })
+    }
+
+    /// Encodes a row in the layout in force, and notes if that version cannot decode the pair.
+    pub(super) fn encode<K: serde::Serialize + ?Sized, V: Message>(
+        &mut self,
+        (key, bytes): (&K, &[u8]),
+        row: &V,
+    ) -> Vec<u8> {
+        self.forget_premature(bytes);
+        let Some(layout) = &self.in_force else { return encode(row).into() };
+        let checked = encode_older(&key, &layout.keys, NewVariants::Refused, Vec::new())
+            .and_then(|_| encode_older(row, &layout.rows, NewVariants::Refused, Vec::new()));
+        checked.unwrap_or_else(|why| {
+            self.premature.set(bytes, why.as_bytes());
+            encode_older(row, &layout.rows, NewVariants::Kept, Vec::new())
+                .unwrap_or_else(|why| panic!("a row of a table cannot be encoded: {why}"))
+        })
+    }
+
+    pub(super) fn forget_premature(&mut self, key: &[u8]) {
+        if !self.premature.is_empty() {
+            self.premature.delete(key);
+        }
+    }
+
+    /// Deletes the row of a key from the earlier layouts, and returns it with its mapping.
+    pub(super) fn delete_earlier(&mut self, key: &[u8]) -> Option<(bytes::Bytes, &Mapping)> {
+        let mut filled = self.earlier.iter_mut().filter(|(rows, _)| !rows.is_empty());
+        filled.find_map(|(rows, mapping)| Some((rows.delete(key)?, &**mapping)))
+    }
+}
+
+/// Decodes a row, which has the layout of this program unless there is a `mapping`.
+#[inline]
+pub(super) fn decode_row<V: Message>(bytes: &[u8], mapping: Option<&Mapping>) -> V {
+    let row = match mapping {
+        None => decode(bytes).map_err(String::from),
+        Some(mapping) => decode_older(bytes, mapping),
+    };
+    row.unwrap_or_else(|why| panic!("a row of a table cannot be decoded: {why}"))
+}

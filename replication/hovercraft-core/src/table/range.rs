@@ -1,0 +1,127 @@
+//! Iteration over the pairs of a table: [`Range`].
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use bytes::Bytes;
+
+use super::Pairs;
+use super::key_codec::{decode_key, encode_key};
+use crate::service::Message;
+use crate::service::schema::Mapping;
+
+/// A key that begins with a `Prefix`, for [`Table::with_prefix`](super::Table::with_prefix).
+///
+/// A tuple of up to five parts begins with its first part, and with the tuple of its first two or more.
+/// Implement it for a struct of your own with the type of its first field, or a tuple of its first fields.
+pub trait StartsWith<Prefix> {}
+
+macro_rules! starts_with {
+    ($($parts:ident),+: $($prefix:ty),+) => { starts_with!(@ ($($parts),+) $($prefix),+); };
+    (@ ($($parts:ident),+) $prefix:ty $(, $rest:ty)*) => {
+        impl<$($parts),+> StartsWith<$prefix> for ($($parts),+) {}
+        starts_with!(@ ($($parts),+) $($rest),*);
+    };
+    (@ $parts:tt) => {};
+}
+
+starts_with!(A, B: A);
+starts_with!(A, B, C: A, (A, B));
+starts_with!(A, B, C, D: A, (A, B), (A, B, C));
+starts_with!(A, B, C, D, E: A, (A, B), (A, B, C), (A, B, C, D));
+
+/// Iterator over pairs of a table in the order of their keys, from either end. It reads only as many as
+/// are taken from it.
+///
+/// ```
+/// # use hovercraft_core::table::Table;
+/// let orders: Table<(String, u64), ()> = (1..=5).map(|number| (("ada".to_owned(), number), ())).collect();
+/// let page = |last| Vec::from_iter(orders.with_prefix("ada").after(last).take(2).map(|(key, ())| key));
+/// let last = page(None).pop();
+/// assert_eq!(page(last), [("ada".to_owned(), 3), ("ada".to_owned(), 4)]);
+/// ```
+pub struct Range<'a, K, V> {
+    first: Source<'a, V>,
+    /// No key is in two sources.
+    others: Vec<Source<'a, V>>,
+    key: PhantomData<fn() -> K>,
+}
+
+/// The rows of one layout.
+pub(super) struct Source<'a, V> {
+    pairs: Pairs<'a>,
+    mapping: Option<&'a Mapping>,
+    decode: Decode<V>,
+}
+
+pub(super) type Decode<V> = fn(&[u8], Option<&Mapping>) -> V;
+
+impl<'a, V> Source<'a, V> {
+    pub(super) fn new(pairs: Pairs<'a>, mapping: Option<&'a Mapping>, decode: Decode<V>) -> Self {
+        Self { pairs, mapping, decode }
+    }
+}
+
+impl<'a, K: Message, V> Range<'a, K, V> {
+    pub(super) fn new(mut sources: impl Iterator<Item = Source<'a, V>>) -> Self {
+        let first = sources.next().expect("every table has the layout in force");
+        Self { first, others: sources.collect(), key: PhantomData }
+    }
+
+    /// Leaves out `key` and all lower ones, or nothing for `None`. Pass the last key of a page to get the
+    /// next page.
+    #[must_use]
+    pub fn after(self, key: impl Into<Option<K>>) -> Self {
+        self.narrow(key.into(), false)
+    }
+
+    /// Leaves out `key` and all higher ones, or nothing for `None`. With [`rev`](Iterator::rev) this pages
+    /// backwards.
+    #[must_use]
+    pub fn before(self, key: impl Into<Option<K>>) -> Self {
+        self.narrow(key.into(), true)
+    }
+
+    fn narrow(mut self, key: Option<K>, is_end: bool) -> Self {
+        if let Some(key) = key.as_ref().map(encode_key) {
+            self.sources().for_each(|source| source.pairs.cut(&key, is_end));
+        }
+        self
+    }
+
+    fn sources(&mut self) -> impl Iterator<Item = &mut Source<'a, V>> {
+        std::iter::once(&mut self.first).chain(&mut self.others)
+    }
+
+    /// Returns the next encoded key, the length of its stored row, and the row.
+    pub(super) fn next_from(&mut self, is_reversed: bool) -> Option<(Bytes, usize, V)> {
+        let source = if self.others.is_empty() {
+            &mut self.first
+        } else {
+            let heads = self.sources().filter_map(|source| Some((source.pairs.peek_from(is_reversed)?, source)));
+            heads.reduce(|one, other| if (one.0 < other.0) == is_reversed { other } else { one })?.1
+        };
+        let (key, row) = source.pairs.next_from(is_reversed)?;
+        Some((key, row.len(), (source.decode)(&row, source.mapping)))
+    }
+}
+
+impl<K: Message, V> Iterator for Range<'_, K, V> {
+    type Item = (K, V);
+
+    fn next(&mut self) -> Option<(K, V)> {
+        self.next_from(false).map(|(key, _, row)| (decode_key(&key), row))
+    }
+}
+
+impl<K: Message, V> DoubleEndedIterator for Range<'_, K, V> {
+    fn next_back(&mut self) -> Option<(K, V)> {
+        self.next_from(true).map(|(key, _, row)| (decode_key(&key), row))
+    }
+}
+
+impl<K, V> fmt::Debug for Range<'_, K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Range").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,240 @@
+//! Rows across versions of a service, and transactions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use r2p2::Instant;
+use serde::{Deserialize, Serialize};
+
+use crate::service::audit::{Mistake, audited};
+use crate::service::{
+    Class, ClientId, Context, Descriptor, Effects, IntoStateMachine, MIGRATION_TIMER, Machine, Message, QueryContext,
+    Reply, Service, Typed, encode,
+};
+use crate::table::{Table, copy_state};
+
+/// A request stores the row that [`Row::of`] makes of its number. Number 0 replaces the table.
+#[derive(Serialize, Deserialize)]
+#[serde(bound = "R: Message")]
+struct Store<R> {
+    rows: Table<u8, R>,
+}
+
+trait Row: Message {
+    const VERSION: u32;
+    fn of(number: u8) -> Self;
+}
+
+impl<R: Row> Service for Store<R> {
+    type Request = u8;
+    type Reply = ();
+    type Event = ();
+    const VERSION: u32 = R::VERSION;
+
+    fn classify(_: &u8) -> Class {
+        Class::Write
+    }
+    fn apply(&mut self, number: u8, _: &mut Context<'_>) {
+        if number == 0 {
+            self.rows = Table::new();
+        }
+        self.rows.put(&number, &R::of(number));
+    }
+    fn query(&self, _: u8, _: &QueryContext) {}
+}
+
+/// Defines a version whose rows have a name and a list of items, and further fields.
+macro_rules! version {
+    ($name:ident $version:literal {$($row:tt)*} {$($item:tt)*} {$($kind:tt)*} |$number:ident| $of:expr) => {
+        mod $name {
+            use super::*;
+
+            #[derive(PartialEq, Debug, Serialize, Deserialize)]
+            pub(super) struct Entry { $($row)* }
+            #[derive(PartialEq, Debug, Default, Serialize, Deserialize)]
+            pub(super) struct Item { $($item)* }
+            #[derive(PartialEq, Debug, Serialize, Deserialize)]
+            pub(super) enum Kind { $($kind)* }
+
+            impl Row for Entry {
+                const VERSION: u32 = $version;
+                fn of($number: u8) -> Self { $of }
+            }
+        }
+    };
+}
+
+fn euro() -> String {
+    "EUR".to_owned()
+}
+
+fn dollar() -> String {
+    "USD".to_owned()
+}
+
+version!(v1 1 { name: u8, kind: Kind } { price: u64 } { Items(Vec<Item>) }
+    |name| Self { name, kind: Kind::Items(vec![Item { price: 300 }]) });
+version!(v2 2 { #[serde(default)] first: Item, #[serde(alias = "name")] id: u8, kind: Kind }
+{ #[serde(default = "euro")] currency: String, price: u64 } { Items(Vec<Item>), Gift }
+|id| Self {
+    first: Item::default(),
+    id,
+    kind: if id == 9 { Kind::Gift } else { Kind::Items(vec![Item { currency: "CHF".into(), price: 300 }]) },
+});
+version!(v3 3 { first: Item, id: u8, kind: Kind }
+    { #[serde(default = "dollar")] currency: String, price: u64, tax: Option<u8> } { Items(Vec<Item>), Gift }
+    |id| Self { first: Item::default(), id, kind: Kind::Gift });
+
+type Program = Box<dyn Machine>;
+
+fn descriptor<R: Row>() -> Descriptor {
+    Descriptor::clone(program::<R>(&Descriptor::default()).versions("store").unwrap().own())
+}
+
+/// A program whose initial state has row 1.
+fn program<R: Row>(in_force: &Descriptor) -> Program {
+    let mut machine: Program = Store { rows: Table::from_iter([(1, R::of(1))]) }.into_state_machine().into();
+    assert_eq!(machine.versions("store").unwrap().check(in_force), Ok(()));
+    machine.follow(in_force);
+    machine
+}
+
+fn restarted<R: Row>(from: &Program, in_force: &Descriptor) -> Program {
+    let mut machine = program::<R>(in_force);
+    copy_state(&**from, &mut *machine).unwrap();
+    assert_eq!(machine.tables(true).map(|it| it.hash), from.tables(true).map(|it| it.hash));
+    machine
+}
+
+fn put(program: &mut Program, number: u8) {
+    program.apply(
+        &mut Context::new(QueryContext::at(1), &mut Effects::default()),
+        &encode(&number),
+        &mut Reply::new(9),
+    );
+}
+
+fn table<R: Row>(program: &Program) -> &Table<u8, R> {
+    &program.downcast::<Typed<Store<R>>>().0.rows
+}
+
+#[test]
+fn until_the_change_both_programs_store_the_same_bytes() {
+    let first = descriptor::<v1::Entry>();
+    let (mut old, mut new) = (program::<v1::Entry>(&first), program::<v2::Entry>(&first));
+    for number in [2, 1, 0, 3] {
+        [&mut old, &mut new].into_iter().for_each(|program| put(program, number));
+        assert_eq!(new.tables(true), old.tables(true));
+        assert_eq!(table::<v2::Entry>(&new).size(), table::<v1::Entry>(&old).size());
+    }
+    assert_eq!(table::<v1::Entry>(&restarted::<v1::Entry>(&new, &first)), table::<v1::Entry>(&old));
+}
+
+#[test]
+fn old_rows_keep_their_bytes_and_the_defaults_of_their_change() {
+    let [first, second, third] =
+        [descriptor::<v1::Entry>, descriptor::<v2::Entry>, descriptor::<v3::Entry>].map(|it| it());
+    let mut running = program::<v2::Entry>(&first);
+    [2, 3].into_iter().for_each(|number| put(&mut running, number));
+    let size = table::<v2::Entry>(&running).size();
+    running.upgrade(&second).unwrap();
+    assert_eq!(table::<v2::Entry>(&running).size(), size);
+    put(&mut running, 2);
+    let mut running = restarted::<v3::Entry>(&running, &second);
+    for version in [second, third] {
+        running = restarted::<v3::Entry>(&running, &version);
+        let rows = table::<v3::Entry>(&running);
+        let texts = Vec::from_iter(rows.iter().rev().map(|(_, row)| format!("{row:?}").replace('"', "")));
+        let text = |id, currency| {
+            let item = |currency, price| format!("Item {{ currency: {currency}, price: {price}, tax: None }}");
+            format!("Entry {{ first: {}, id: {id}, kind: Items([{}]) }}", item("", 0), item(currency, 300))
+        };
+        assert_eq!(texts, [text(3, "EUR"), text(2, "CHF"), text(1, "EUR")]);
+        assert!(rows.len() == 3 && rows.iter().all(|(key, row)| rows.contains(&key) && rows.get(&key) == Some(row)));
+        let mut view = rows.read_view().unwrap();
+        assert_eq!((view.delete(&3), view.len()), (rows.get(&3), 2));
+        if version.version() == 2 {
+            running.upgrade(&descriptor::<v3::Entry>()).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_pair_that_the_version_in_force_cannot_decode_is_reported_until_it_can() {
+    let (first, premature) = (descriptor::<v1::Entry>(), |of: &Program| of.tables(true).unwrap().premature);
+    let mut running = program::<v2::Entry>(&first);
+    put(&mut running, 9);
+    let mut running = restarted::<v2::Entry>(&running, &first);
+    let expected = "a pair in the table `Store::rows`, because it contains the new variant `Kind::Gift`";
+    assert_eq!(premature(&running).as_deref(), Some(expected));
+    running.upgrade(&descriptor::<v2::Entry>()).unwrap();
+    assert_eq!((premature(&running), table(&running).get(&9)), (None, Some(v2::Entry::of(9))));
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Counted {
+    rows: Table<u8, String>,
+    count: u8,
+}
+
+proptest::proptest! {
+    /// Each change has a key, and a length or none for a deletion.
+    #[test]
+    fn a_failed_transaction_undoes_exactly_its_own_changes(
+        changes: [[(u8, Option<u8>); 4]; 4],
+        inner_fails: bool,
+        outer_fails: bool,
+    ) {
+        let change = |at: usize, state: &mut Counted, context: &mut Context<'_>| {
+            for (key, len) in changes[at].map(|(key, len)| (key % 6, len)) {
+                context.send(ClientId(key.into()), &());
+                if let Some(len) = len {
+                    state.rows.put(&key, &"x".repeat(len.into()));
+                    context.set_timer(key.into(), Instant::ZERO + Duration::from_secs(len.into())).unwrap();
+                } else {
+                    state.rows.delete(&key);
+                    context.cancel_timer(key.into());
+                }
+            }
+        };
+        let [(mut state, mut effects), (mut model, mut expected)] = <[(Counted, Effects); 2]>::default();
+        let context = &mut Context::new(QueryContext::at(1), &mut effects);
+        change(0, &mut state, context);
+        _ = context.transaction(&mut state, |state, context| {
+            change(1, state, context);
+            _ = context.transaction(state, |state, context| {
+                change(2, state, &mut context.with_events());
+                if inner_fails { Err(()) } else { Ok(()) }
+            });
+            change(3, state, context);
+            if outer_fails { Err(()) } else { Ok(()) }
+        });
+        for at in (0..4).filter(|at| *at == 0 || !outer_fails && (*at != 2 || !inner_fails)) {
+            change(at, &mut model, &mut Context::new(QueryContext::at(1), &mut expected));
+        }
+        let facts = |rows: &Table<_, _>| (BTreeMap::from_iter(rows.iter()), rows.len(), rows.size(), rows.state_hash());
+        assert_eq!((facts(&state.rows), effects), (facts(&model.rows), expected));
+    }
+}
+
+#[test]
+fn an_audit_finds_a_failed_transaction_that_has_changed_another_field() {
+    let mistake = |write: fn(&mut Counted), result: Result<(), ()>| {
+        let (mut effects, mut state) = Default::default();
+        let mut context = Context::<()>::new(QueryContext::at(1), &mut effects);
+        audited(|| context.transaction(&mut state, |state, _| (write(state), result).1)).1
+    };
+    assert_eq!(mistake(|state| state.count += 1, Err(())), Some(Mistake::NotUndone));
+    assert_eq!(mistake(|state| state.rows = Table::new(), Err(())), Some(Mistake::NotUndone));
+    assert_eq!(mistake(|state| state.count += 1, Ok(())), None);
+    assert_eq!(mistake(|state| state.rows.put(&1, &String::new()), Err(())), None);
+}
+
+#[test]
+fn a_service_can_neither_set_nor_cancel_the_timer_of_a_migration() {
+    let mut effects = Effects::default();
+    let mut context = Context::<()>::new(QueryContext::at(1), &mut effects);
+    assert!(context.set_timer(MIGRATION_TIMER, Instant::ZERO).is_err());
+    context.set_any_timer(MIGRATION_TIMER, Instant::ZERO).unwrap();
+    assert!(!context.cancel_timer(MIGRATION_TIMER) && effects.timers.len() == 1);
+}
