@@ -315,7 +315,7 @@ impl<S: Service> StateMachine for Typed<S> {
             None => {
                 let is_initial = matches!(std::mem::replace(&mut self.2, Self::compare_with(in_force)), InForce::None);
                 // The rows of the initial state were written before the version in force was known.
-                if is_initial && matches!(&self.2, InForce::Older(older) if older.tables.has_new_fields()) {
+                if is_initial && matches!(&self.2, InForce::Older(older) if older.tables.differs()) {
                     let _layouts = self.2.enter();
                     self.0 = decode(&encode(&self.0)).expect("a service can read the state that it has written");
                 }

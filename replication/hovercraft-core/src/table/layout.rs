@@ -33,7 +33,7 @@ pub(crate) struct TableType {
     id: TypeId,
     trace: fn() -> Result<[Schema; 2], String>,
     check_order: fn(&Schema) -> Result<(), String>,
-    find_defaults: fn(&mut Mapping, &Schema, [&Mapping; 2]),
+    find_defaults: fn(&mut Mapping, [&Schema; 2], [&Mapping; 2]),
 }
 
 impl TableType {
@@ -105,9 +105,9 @@ impl InForce {
         Self { layouts: tables.iter().filter_map(layout).collect(), changes: None }
     }
 
-    /// Whether any rows have another layout than in this program.
-    pub(crate) fn has_new_fields(&self) -> bool {
-        self.layouts.iter().any(|layout| layout.rows.has_new_fields())
+    /// Whether any pairs have another layout than in this program.
+    pub(crate) fn differs(&self) -> bool {
+        self.layouts.iter().any(|layout| self.find(layout.table.id).is_some())
     }
 
     /// The change from this version to `next`. A table that is deserialized within it makes that change.
@@ -117,7 +117,11 @@ impl InForce {
             let after = next.layouts.iter().find(|after| after.table.id == before.table.id)?;
             let change = compare(&before.row_schema, &after.row_schema, Rules::State).expect(FITS);
             let mut change = Some(change).filter(Mapping::has_new_fields)?;
-            (before.table.find_defaults)(&mut change, &after.row_schema, [&before.rows, &after.rows]);
+            (before.table.find_defaults)(
+                &mut change,
+                [&before.row_schema, &after.row_schema],
+                [&before.rows, &after.rows],
+            );
             if let Some(field) = change.field_without_default() {
                 tracing::warn!(
                     "the default of the new field `{field}` in the table `{}` cannot be recorded, because no made-up \

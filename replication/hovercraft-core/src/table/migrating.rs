@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::key_codec::{decode_key, encode_key};
 use super::layout::decode_row;
 use super::typed::between;
-use super::{ByteTable, Pairs, Range, StartsWith, Table};
+use super::{ByteTable, Pairs, Range, StartsWith, Table, undo};
 use crate::service::{Context, MIGRATION_TIMER, Message, encode};
 use crate::session::mix;
 
@@ -59,7 +59,7 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
     }
 
     fn step(&mut self) {
-        let start = self.last.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let start = self.last.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let (mut rest, mut pairs, mut bytes) =
             (self.old.select(|rows| rows.between(start.clone(), Bound::Unbounded)), Vec::new(), 0);
         while pairs.len() < STEP_PAIRS_MAX
@@ -72,7 +72,10 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> MigratingTable<K,
         for (key, row) in pairs {
             self.old.remove(&key);
             self.new.store(&decode_key::<K>(&key), &New::from(row));
-            self.last = Some(key.into());
+            // A failed transaction would bring the pair back, and leave this field as it is.
+            if !undo::is_recording() {
+                self.last = Some(key.into());
+            }
         }
     }
 

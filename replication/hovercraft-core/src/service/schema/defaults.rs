@@ -1,26 +1,26 @@
 //! Finds the defaults of new fields, so that a state can keep them: [`find_defaults`].
 //!
-//! Serde shows a default only within a whole value. So made-up values lose their new fields and get
-//! them back, and the defaults are cut out of their bytes.
+//! Serde shows a default only within a whole value. So the type reads made-up values of the older schema,
+//! and the defaults are cut out of what it writes. These values follow from the log alone, so all programs
+//! find the same fields.
 
 use std::collections::BTreeMap;
 
-use super::{Mapping, NewVariants, Primitive, Schema, Shape, ShapeId, UNIT, decode_older, encode_older, trace};
+use super::made_up::made_up_older;
+use super::{Mapping, NewVariants, Primitive, Schema, Shape, ShapeId, UNIT, encode_older};
 use crate::service::Message;
 
 /// The encoded defaults by step and position; `None` if a field has got different values.
 type Found = BTreeMap<(usize, usize), Option<Vec<u8>>>;
 
-/// Adds the defaults of its new fields to `change`, which leads to the schema `after`. `to_own` lead from
-/// both its schemas to that of `T`.
+/// Adds the defaults of its new fields to `change`, which leads from the schema `before` to `after`. `to_own`
+/// lead from these to the schema of `T`.
 ///
 /// A field gets none if its struct accepts no made-up value, or if the type computes it from other fields.
-pub(crate) fn find_defaults<T: Message>(change: &mut Mapping, after: &Schema, to_own: [&Mapping; 2]) {
+pub(crate) fn find_defaults<T: Message>(change: &mut Mapping, [before, after]: [&Schema; 2], to_own: [&Mapping; 2]) {
     let mut found = Found::new();
-    for sample in trace::samples::<T>() {
-        let older = |value: &T, mapping| encode_older(value, mapping, NewVariants::Kept, Vec::new()).ok();
-        let defaulted = older(&sample, to_own[0]).and_then(|bytes| decode_older(&bytes, to_own[0]).ok());
-        if let Some(bytes) = defaulted.and_then(|value| older(&value, to_own[1])) {
+    for sample in made_up_older::<T>(before, to_own[0]) {
+        if let Ok(bytes) = encode_older(&sample, to_own[1], NewVariants::Kept, Vec::new()) {
             Walk { schema: after, change, rest: &bytes, found: &mut found }.pass(Schema::ROOT, Some(0));
         }
     }

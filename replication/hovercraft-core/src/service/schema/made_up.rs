@@ -1,4 +1,4 @@
-//! Many different values of a type, for checks of their order: [`made_up`].
+//! Many different values of a type, for the order of keys and the defaults of new fields: [`made_up`].
 //!
 //! Each part of a value is one of a few *options*. The search finds a value that the type accepts, and then
 //! tries all options of each part while the others stay. So values differ in any one part alone, also
@@ -6,19 +6,22 @@
 //! gives a further value to start from.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::panic::catch_unwind;
 
+use super::read::try_older;
 use super::trace::{PANICS_MAX, TEXTS};
-use super::{Primitive, Schema, Shape, ShapeId, UNIT};
+use super::{Mapping, Primitive, Schema, Shape, ShapeId, UNIT};
+use crate::applier::catch;
 use crate::service::{Message, encode_behind};
 use crate::session::mix;
 
 /// Number of attempts at which the search ends.
 const ATTEMPTS_MAX: u64 = 20_000;
+/// Number of values that are made from nothing.
+const STARTS: usize = 3;
 /// Number of attempts to fill the new parts of a value.
-const FILLS_MAX: usize = 300;
+const FILLS_MAX: usize = 600;
 /// Maximum nesting of a value.
-const DEPTH_MAX: u32 = 12;
+const DEPTH_MAX: u32 = 20;
 
 /// Numbers on both sides of the places where signs, digits and bytes change. None is large enough to
 /// overflow a computation.
@@ -38,54 +41,90 @@ const MORE_TEXTS: &[&str] = &[
 /// Returns values of `T`, which has this `schema`. Each comes with a list of its parts for people.
 /// There are none if the type accepts no made-up value.
 pub(crate) fn made_up<T: Message>(schema: &Schema) -> Vec<(T, String)> {
-    let mut search = Search { schema, values: Vec::new(), attempts: 0, panics: 0 };
-    let mut starts = VecDeque::from_iter(search.fill(&Choices::new(), ATTEMPTS_MAX as usize / 2));
-    let mut reached = BTreeSet::from_iter(starts.iter().flat_map(Choices::keys).copied());
-    while let Some(start) = starts.pop_front() {
-        for (path, option, count) in
-            start.iter().flat_map(|(path, &(_, count))| (0..count).map(move |at| (*path, at, count)))
-        {
-            let mut choices = start.clone();
-            choices.insert(path, (option, count));
-            let found = search.fill(&choices, FILLS_MAX);
-            starts.extend(found.filter(|found| found.keys().filter(|path| reached.insert(**path)).count() > 0));
-        }
-    }
-    search.values
+    Search::new(schema, &Mapping::default()).run(|_| true)
 }
 
-/// The chosen option and the number of options, by a hash of the path to their part.
-type Choices = BTreeMap<u64, (usize, usize)>;
+/// Returns a few values of `T` for each variant and each optional part of an older `schema`. They have the
+/// defaults of the fields that are new in the `mapping`.
+pub(super) fn made_up_older<T: Message>(schema: &Schema, mapping: &Mapping) -> impl Iterator<Item = T> {
+    Search::new(schema, mapping).run(|choice| choice.is_structure).into_iter().map(|(value, _)| value)
+}
+
+#[derive(Clone, Copy)]
+struct Choice {
+    option: usize,
+    /// Number of options.
+    count: usize,
+    /// Whether it decides which further parts there are.
+    is_structure: bool,
+    /// Position of its bytes in the value.
+    offset: usize,
+}
+
+/// The choices of a value, by a hash of the path to their part.
+type Choices = BTreeMap<u64, Choice>;
 
 struct Search<'a, T> {
     schema: &'a Schema,
+    mapping: &'a Mapping,
     values: Vec<(T, String)>,
     attempts: u64,
     panics: u32,
 }
 
-impl<T: Message> Search<'_, T> {
+impl<'a, T: Message> Search<'a, T> {
+    fn new(schema: &'a Schema, mapping: &'a Mapping) -> Self {
+        Self { schema, mapping, values: Vec::new(), attempts: 0, panics: 0 }
+    }
+
+    /// Tries all options of the choices that `varies` accepts.
+    fn run(mut self, varies: fn(&Choice) -> bool) -> Vec<(T, String)> {
+        let mut starts = VecDeque::from_iter((0..STARTS).filter_map(|_| self.fill(&Choices::new(), 5 * FILLS_MAX)));
+        let mut reached = BTreeSet::from_iter(starts.iter().flat_map(Choices::keys).copied());
+        while let Some(start) = starts.pop_front().filter(|_| self.attempts < ATTEMPTS_MAX) {
+            for (path, choice) in start.iter().filter(|(_, choice)| varies(choice)) {
+                for option in (0..choice.count).filter(|option| *option != choice.option) {
+                    let mut choices = start.clone();
+                    choices.insert(*path, Choice { option, ..*choice });
+                    let found = self.fill(&choices, FILLS_MAX);
+                    starts.extend(found.filter(|found| found.keys().filter(|path| reached.insert(**path)).count() > 0));
+                }
+            }
+        }
+        self.values
+    }
+
     /// Makes a value with the `given` choices, and tries options for its other parts until the type accepts it.
     /// Returns all its choices.
     fn fill(&mut self, given: &Choices, attempts_max: usize) -> Option<Choices> {
-        for _ in 0..attempts_max {
+        let mut kept = given.clone();
+        for attempt in 1..=attempts_max {
             self.attempts += 1;
             if self.attempts > ATTEMPTS_MAX || self.panics >= PANICS_MAX {
                 return None;
             }
             let (made, bytes, parts) = Default::default();
-            let mut maker = Maker { schema: self.schema, given, attempt: self.attempts, made, bytes, parts };
+            let mut maker = Maker { schema: self.schema, given: &kept, attempt: self.attempts, made, bytes, parts };
             // A type may refuse a value by a panic.
-            match maker.make(Schema::ROOT, (0, 0)).map(|()| catch_unwind(|| postcard::from_bytes::<T>(&maker.bytes))) {
-                Some(Ok(Ok(value))) => {
+            let made = maker.make(Schema::ROOT, (0, 0));
+            let read = match made
+                .and_then(|()| catch(|| try_older(&maker.bytes, self.mapping)).inspect_err(|_| self.panics += 1).ok())
+            {
+                Some(Ok(value)) => {
                     self.values.push((value, maker.parts.join(", ")));
                     return Some(maker.made);
                 }
-                failed => self.panics += u32::from(matches!(failed, Some(Err(_)))),
-            }
+                refused => refused.and_then(Result::err).unwrap_or(0),
+            };
             if maker.made.keys().all(|path| given.contains_key(path)) {
                 return None;
             }
+            // The parts before the last one that was read are probably valid. A rule over several of them needs
+            // a fresh start now and then.
+            let last = maker.made.values().map(|choice| choice.offset).filter(|offset| *offset < read).max();
+            let valid =
+                maker.made.into_iter().filter(|(_, choice)| Some(choice.offset) < last && attempt % FILLS_MAX > 0);
+            kept = given.clone().into_iter().chain(valid).collect();
         }
         None
     }
@@ -102,18 +141,16 @@ struct Maker<'a> {
 }
 
 impl Maker<'_> {
-    /// In every second attempt, all new parts of one kind get the same option. Several dates are then valid
-    /// as often as one.
-    fn choose(&mut self, path: u64, count: usize) -> usize {
-        let drawn = (mix(&[self.attempt, path * (self.attempt % 2), count as u64]) % count.max(1) as u64) as usize;
-        let chosen = self.given.get(&path).map_or(drawn, |(given, _)| *given);
-        self.made.insert(path, (chosen, count));
-        chosen
+    fn choose(&mut self, path: u64, count: usize, is_structure: bool) -> usize {
+        let drawn = (mix(&[self.attempt, path]) % count.max(1) as u64) as usize;
+        let option = self.given.get(&path).map_or(drawn, |given| given.option);
+        self.made.insert(path, Choice { option, count, is_structure, offset: self.bytes.len() });
+        option
     }
 
     /// Chooses a length, a flag or a variant, and writes it.
     fn choose_prefix(&mut self, path: u64, count: usize) -> usize {
-        let chosen = self.choose(path, count);
+        let chosen = self.choose(path, count, true);
         encode_behind(&mut self.bytes, &chosen);
         chosen
     }
@@ -148,8 +185,8 @@ impl Maker<'_> {
 
     fn primitive(&mut self, path: u64, primitive: Primitive) {
         let text = |at: usize| TEXTS.get(at).unwrap_or_else(|| &MORE_TEXTS[at - TEXTS.len()]);
-        let at = self
-            .choose(path, if primitive == Primitive::String { TEXTS.len() + MORE_TEXTS.len() } else { NUMBERS.len() });
+        let count = if primitive == Primitive::String { TEXTS.len() + MORE_TEXTS.len() } else { NUMBERS.len() };
+        let at = self.choose(path, count, false);
         let number = NUMBERS[at % NUMBERS.len()];
         let unsigned = number.unsigned_abs();
         match primitive {
@@ -169,7 +206,7 @@ impl Maker<'_> {
                 // The first and the last byte show the order of all.
                 let mut bytes = vec![1_u8; LENS[at % LENS.len()]];
                 for end in [0, bytes.len().saturating_sub(1)].into_iter().take(bytes.len()) {
-                    bytes[end] = [0, 1, b'A', b'B', b'a', 255][self.choose(mix(&[path, end.min(1) as u64]), 6)];
+                    bytes[end] = [0, 1, b'A', b'B', b'a', 255][self.choose(mix(&[path, end.min(1) as u64]), 6, false)];
                 }
                 self.write(bytes);
             }

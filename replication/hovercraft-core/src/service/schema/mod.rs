@@ -189,6 +189,12 @@ impl Schema {
         Some([key, row].map(rooted))
     }
 
+    /// The id of each table, and the schema of its rows.
+    pub(super) fn rows(&self) -> impl Iterator<Item = (ShapeId, Self)> {
+        let tables = (0..self.shapes.len()).filter(|id| self.shapes[*id].is_table());
+        tables.filter_map(|id| self.pair_of(id).map(|[_, rows]| (id, rows)))
+    }
+
     /// Names the fields that have the shape with this id, or else its type.
     pub(crate) fn place_of(&self, id: ShapeId) -> String {
         let (mut inside, mut places) = (vec![id], Vec::new());

@@ -46,6 +46,13 @@ pub(crate) fn is_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> 
     read(from, mapping.root(NewVariants::Refused), PhantomData::<T>).is_ok()
 }
 
+/// Like [`decode_older`], but the error is the number of bytes that were read up to it.
+pub(super) fn try_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> Result<T, usize> {
+    let mut from = postcard::Deserializer::from_bytes(bytes);
+    let value = read(&mut from, mapping.root(NewVariants::Kept), PhantomData);
+    value.map_err(|_| bytes.len() - from.finalize().map_or(0, <[u8]>::len))
+}
+
 type Input<'de> = postcard::Deserializer<'de, Slice<'de>>;
 
 fn read<'de, T: DeserializeSeed<'de>>(from: &mut Input<'de>, at: Cursor<'de>, seed: T) -> Result<T::Value, Error> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{DESCRIPTOR_LEN_MAX, Descriptor};
 use crate::Format;
 use crate::service::Service;
-use crate::service::schema::compare;
+use crate::service::schema::{Rules, Schema, compare};
 
 /// The versions of a service that a program contains: its own, and the previous ones that it has
 /// for [migrations](super::Migration).
@@ -254,7 +254,14 @@ impl Versions {
         self.check(to)?;
         let executor = |version| self.contained.iter().position(|ours| ours.version() >= version);
         let is_change = (1..to.version()).contains(&from);
-        if is_change && to.migrates(from) != (executor(from) != executor(to.version())) {
+        let moves_later_rows = || {
+            let next = executor(to.version()).filter(|next| Some(*next) != executor(from))?;
+            let [previous, own, to] = [&*self.contained[next - 1], &*self.contained[next], to].map(Descriptor::schemas);
+            Some(shares_extended_rows(previous?.state(), own?.state(), to?.state()))
+        };
+        let is_other =
+            || to.migrates(from) != (executor(from) != executor(to.version())) || moves_later_rows() == Some(true);
+        if is_change && is_other() {
             return Err(Misfit::Migration { from, to: to.version() });
         }
         Ok(())
@@ -282,6 +289,18 @@ impl Versions {
         };
         gaps.map(warning).collect()
     }
+}
+
+/// Whether the `previous` service of a migration has a type of row that has got fields since the version `to`. A
+/// table that the migration moves would then have a later layout than on the nodes with the program of `to`.
+fn shares_extended_rows(previous: &Schema, own: &Schema, to: &Schema) -> bool {
+    let Ok(tables) = compare(to, own, Rules::State) else { return false };
+    own.rows().any(|(id, rows)| {
+        let gets_fields = |from: &Schema| compare(from, &rows, Rules::State).ok().map(|it| it.has_new_fields());
+        let in_force = tables.old_table(id).and_then(|table| to.pair_of(table));
+        in_force.is_some_and(|[_, before]| gets_fields(&before) == Some(true))
+            && previous.rows().any(|(_, shared)| gets_fields(&shared) == Some(false))
+    })
 }
 
 fn plural(role: &'static str) -> &'static str {

@@ -7,9 +7,10 @@ use r2p2::Instant;
 use serde::{Deserialize, Serialize};
 
 use crate::service::audit::{Mistake, audited};
+use crate::service::schema::{Rules, Schema, compare, find_defaults};
 use crate::service::{
-    Class, ClientId, Context, Descriptor, Effects, IntoStateMachine, MIGRATION_TIMER, Machine, Message, QueryContext,
-    Reply, Service, Typed, encode,
+    Class, ClientId, Context, Descriptor, Effects, IntoStateMachine, MIGRATION_TIMER, Machine, Message, Migration,
+    Misfit, QueryContext, Reply, Service, StateMachine, Typed, encode,
 };
 use crate::table::{Table, copy_state};
 
@@ -46,6 +47,7 @@ impl<R: Row> Service for Store<R> {
 /// Defines a version whose rows have a name and a list of items, and further fields.
 macro_rules! version {
     ($name:ident $version:literal {$($row:tt)*} {$($item:tt)*} {$($kind:tt)*} |$number:ident| $of:expr) => {
+        #[allow(dead_code, reason = "not every version has items")]
         mod $name {
             use super::*;
 
@@ -171,6 +173,79 @@ fn a_pair_that_the_version_in_force_cannot_decode_is_reported_until_it_can() {
     assert_eq!((premature(&running), table(&running).get(&9)), (None, Some(v2::Entry::of(9))));
 }
 
+/// A row that few made-up values fit.
+#[derive(Serialize, Deserialize)]
+struct Strict(chrono::NaiveDate, uuid::Uuid, chrono::NaiveTime, chrono::Weekday, chrono::NaiveDateTime);
+
+version!(w1 1 { kinds: Vec<Kind> } {} { Open, Sent { at: Option<u8>, number: u8 } } |_number| Self { kinds: vec![Kind::Open] });
+version!(w2 2 { kinds: Vec<Kind> } {} { Open, Sent { at: Option<u8>, number: u8, #[serde(default = "euro")] by: String }, Lost }
+    |number| Self { kinds: vec![if number == 9 { Kind::Lost } else { Kind::Open }] });
+version!(w3 3 { #[serde(default)] last: Option<Kind>, kinds: Vec<Kind> } {}
+    { Open, Sent { at: Option<u8>, number: u8, #[serde(default = "euro")] by: String }, Lost, Found }
+    |number| Self { last: None, kinds: vec![if number == 9 { Kind::Found } else { Kind::Open }] });
+
+#[test]
+fn a_later_program_makes_a_change_as_its_own_program_did() {
+    let (first, second) = (descriptor::<w1::Entry>(), descriptor::<w2::Entry>());
+    let [mut own, mut later] = [program::<w2::Entry>(&first), program::<w3::Entry>(&first)];
+    [&mut own, &mut later].into_iter().for_each(|program| program.upgrade(&second).unwrap());
+    assert_eq!(own.tables(true), later.tables(true));
+}
+
+#[test]
+fn a_default_is_found_behind_many_parts_that_validate_their_input() {
+    #[derive(Serialize, Deserialize)]
+    struct Row<T> {
+        strict: [Strict; 2],
+        inner: Option<T>,
+    }
+    let schemas = [Schema::of::<Row<v1::Item>>().unwrap(), Schema::of::<Row<v2::Item>>().unwrap()];
+    let mapping = compare(&schemas[0], &schemas[1], Rules::State).unwrap();
+    let mut change = mapping.clone();
+    find_defaults::<Row<v2::Item>>(&mut change, schemas.each_ref(), [&mapping, &Default::default()]);
+    assert_eq!((mapping.field_without_default(), change.field_without_default()), (Some("currency"), None));
+}
+
+version!(x2 2 { kinds: Vec<Kind> } {} { Open, Sent { at: Option<u8>, number: u8 }, Lost }
+    |number| Self { kinds: vec![if number == 9 { Kind::Lost } else { Kind::Open }] });
+
+#[test]
+fn a_new_variant_is_reported_also_in_a_table_of_the_initial_state() {
+    let mut running = program::<x2::Entry>(&descriptor::<w1::Entry>());
+    put(&mut running, 9);
+    assert!(running.tables(true).unwrap().premature.is_some());
+}
+
+/// Version `N` of a store, whose migration moves the table of the version `FROM`.
+#[derive(Serialize, Deserialize)]
+#[serde(bound = "R: Message")]
+struct Moved<R, const N: u32, const FROM: u32>(Table<u8, R>);
+
+impl<R: Message, const N: u32, const FROM: u32> Service for Moved<R, N, FROM> {
+    type Request = u8;
+    type Reply = ();
+    type Event = ();
+    const VERSION: u32 = N;
+
+    fn migration() -> Option<Migration<Self>> {
+        (FROM > 0).then(|| Migration::new(|| Moved::<R, FROM, 0>(Table::new()), |old| Self(old.0)))
+    }
+    fn classify(_: &u8) -> Class {
+        Class::Write
+    }
+    fn apply(&mut self, _: u8, _: &mut Context<'_>) {}
+    fn query(&self, _: u8, _: &QueryContext) {}
+}
+
+#[test]
+fn a_migration_whose_previous_service_has_got_later_rows_is_refused() {
+    let third = Typed::<Moved<v1::Item, 3, 2>>::versions("store").unwrap();
+    let [same, longer] = [Typed::<Moved<v1::Item, 4, 2>>::versions, Typed::<Moved<v2::Item, 4, 2>>::versions]
+        .map(|of| of("store").unwrap());
+    assert_eq!(same.check_change(1, third.own()), Ok(()));
+    assert_eq!(longer.check_change(1, third.own()), Err(Misfit::Migration { from: 1, to: 3 }));
+}
+
 #[derive(Default, Serialize, Deserialize)]
 struct Counted {
     rows: Table<u8, String>,
@@ -227,6 +302,12 @@ fn an_audit_finds_a_failed_transaction_that_has_changed_another_field() {
     assert_eq!(mistake(|state| state.count += 1, Err(())), Some(Mistake::NotUndone));
     assert_eq!(mistake(|state| state.rows = Table::new(), Err(())), Some(Mistake::NotUndone));
     assert_eq!(mistake(|state| state.count += 1, Ok(())), None);
+    let mut table = crate::table::MigratingTable::<u8, u8, u16>::new(Table::from_iter([(1, 1)]));
+    let step = |table: &mut crate::table::MigratingTable<_, _, _>, context: &mut Context<'_>| {
+        Err::<(), _>(table.migrate(context))
+    };
+    let found = audited(|| Context::new(QueryContext::at(1), &mut Effects::default()).transaction(&mut table, step)).1;
+    assert_eq!((found, table.remaining()), (None, 1));
     assert_eq!(mistake(|state| state.rows.put(&1, &String::new()), Err(())), None);
 }
 

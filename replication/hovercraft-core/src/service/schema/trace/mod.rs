@@ -67,11 +67,6 @@ pub(super) fn binary<T: Message>(checks_tables: bool) -> Result<(Schema, Vec<(Sh
     Ok((schema, tables))
 }
 
-/// Returns made-up values of `T` that together have each of its parts.
-pub(super) fn samples<T: Message>() -> Vec<T> {
-    sampled(&mut explored::<T>(false)).map(|(sample, _)| sample).collect()
-}
-
 /// Returns up to two values for each part, with the name of that part.
 fn sampled<T: Message>(tracer: &mut Tracer) -> impl Iterator<Item = (T, String)> {
     let passes = tracer.routes().into_iter().flat_map(|route| [(route.clone(), true), (route, false)]);
