@@ -326,8 +326,10 @@ const DROPS: [&str; 11] = [
 
 /// Whether the counter of this name counts refused or lost requests, replies or datagrams.
 pub fn counts_drops(name: &str) -> bool {
-    // Every new client is challenged once, and so is every scrape of the metrics.
-    DROPS.iter().any(|word| name.contains(word)) && name != "guard.packets_refused_unproved"
+    // Every new client is challenged once, and so is every scrape of the metrics. A restarted node is ignored
+    // until it has introduced itself.
+    let is_normal = ["guard.packets_refused_unproved", "node.peer_messages_ignored_unintroduced"].contains(&name);
+    DROPS.iter().any(|word| name.contains(word)) && !is_normal
 }
 
 fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {

@@ -94,7 +94,7 @@ fn describe(plan: &Plan, log: &Executed, finding: &Finding) -> Violation {
             _ = write!(
                 what,
                 "at index {index}, a transaction has failed, but it has changed a field that is not undone{}{}\n  Only \
-                 pairs of tables, timers and messages are undone. Change other fields after the last step that can fail, \
+                 pairs of tables, timers and messages are undone, and no replacement of a whole table. Change other fields after the last step that can fail, \
                  or keep them in a table.",
                 outcome(call, done),
                 difference_text(change.as_ref())

@@ -805,11 +805,11 @@ impl Applier {
     ) -> Result<(), RestoreError> {
         assert!(!self.health.is_broken(), "an applier cannot go on after an error");
         let head = Head::read((version, from), self.applied(), &self.replicated)?;
-        let empty_counted_tables = stream::emptier(&tables, &self.tables);
+        let recount_tables = stream::recounter(&tables, &self.tables);
         // The node core takes checkpoints only for a service whose tables have grown.
         self.table_growth += u64::from(!tables.is_empty());
         let restored = self.replicated.restore(head, (tables, from));
-        empty_counted_tables();
+        recount_tables();
         self.health.restored(restored.is_ok());
         if !mutated!(RestoredSettingsIgnored) {
             self.answering.follow(self.replicated.settings());

@@ -295,7 +295,11 @@ impl<S: Service> StateMachine for Typed<S> {
             return Ok(previous.restore_from(&mut snapshot)?);
         }
         let ((keys, state), _layouts) = (decode_first(snapshot)?, self.2.enter());
-        self.0 = if let InForce::Older(older) = &self.2 { decode_older(state, &older.state)? } else { decode(state)? };
+        let restored = match &self.2 {
+            InForce::Older(older) => decode_older(state, &older.state),
+            _ => decode(state).map_err(String::from),
+        };
+        self.0 = restored.map_err(scope::explain)?;
         self.1 = keys;
         self.restrict_workers();
         Ok(())
@@ -337,7 +341,7 @@ impl<S: Service> StateMachine for Typed<S> {
                 let (state, tables) =
                     scope::collect(|| encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new()));
                 let _layouts = Arc::new(older.tables.change_to(&Older::of::<S>(to).tables)).enter();
-                self.0 = scope::provide(tables, || decode_older(&state?, &older.state))?;
+                self.0 = scope::provide(tables, || decode_older(&state?, &older.state)).map_err(scope::explain)?;
             }
             InForce::None | InForce::Own | InForce::Older(_) => {}
         }

@@ -103,7 +103,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
 /// # Errors
 /// As [`decode`], and if the value is nested deeper than [`NESTING_MAX`] levels.
 pub fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    whole(nesting::take(bytes).map_err(|error| explain(error, bytes, &type_name::<T>())))
+    whole(nesting::take(bytes).map_err(|error| explain(error, bytes, std::any::type_name::<T>())))
 }
 
 fn whole<T>(first: Result<(T, &[u8]), String>) -> Result<T, DecodeError> {
@@ -129,9 +129,10 @@ pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Op
 
 /// Decodes a value, and returns the bytes behind it.
 pub(super) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
-    postcard::take_from_bytes(bytes).map_err(|error| explain(error, bytes, &type_name::<T>()))
+    postcard::take_from_bytes(bytes).map_err(|error| explain(error, bytes, std::any::type_name::<T>()))
 }
 
+#[cold]
 fn explain(error: postcard::Error, bytes: &[u8], name: &str) -> String {
     let why = match error {
         // Postcard drops the text of such an error.
@@ -139,7 +140,7 @@ fn explain(error: postcard::Error, bytes: &[u8], name: &str) -> String {
         TOO_DEEP => format!("they are nested deeper than {NESTING_MAX} levels"),
         other => other.to_string(),
     };
-    format!("{} bytes are not a valid {name}: {why}", bytes.len())
+    format!("{} bytes are not a valid {}: {why}", bytes.len(), without_paths(name))
 }
 
 /// The name of a type as its user would write it.
@@ -148,7 +149,7 @@ pub(crate) fn type_name<T: ?Sized>() -> String {
 }
 
 /// Removes the modules from all names in a type.
-pub(super) fn without_paths(name: &str) -> String {
+pub(crate) fn without_paths(name: &str) -> String {
     let paths = name.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_' && c != ':');
     paths.filter_map(|path| path.rsplit("::").next()).collect()
 }

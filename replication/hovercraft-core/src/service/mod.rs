@@ -37,7 +37,7 @@ use crate::table::Summary;
 
 pub use adapter::Typed;
 pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode};
-pub(crate) use codec::{encode_behind, type_name};
+pub(crate) use codec::{encode_behind, type_name, without_paths};
 pub(crate) use context::{Caller, Seed};
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
 pub use history::History;

@@ -17,7 +17,8 @@ pub const MIGRATION_TIMER: u64 = u64::from_be_bytes(*b"\xffmigrate");
 /// [`TIMERS_MAX`] timers are pending, or the id is [`MIGRATION_TIMER`]. The timer was not set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error(
-    "{TIMERS_MAX} timers are pending, or a partition's share of them; cancel some, or let one timer do the work of several"
+    "the id is `MIGRATION_TIMER`, or {TIMERS_MAX} timers are pending, or a partition's share of them; take another id, \
+     cancel some, or let one timer do the work of several"
 )]
 pub struct TooManyTimers;
 

@@ -15,7 +15,8 @@ use crate::service::schema::{Schema, made_up};
 use crate::service::{Message, type_name};
 
 /// Advice for a type that cannot be a key.
-pub(super) const REMEDY: &str = "Build the key from numbers, strings, bytes, UUIDs and addresses, with a derived `Ord`. \
+pub(super) const REMEDY: &str = "Build the key from numbers, strings, bytes, UUIDs and addresses, with a derived `Ord` and \
+     no explicit discriminants. \
      For a time, a decimal or a descending order, use a number (docs/tables.md, \"Keys\")";
 
 pub(super) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
@@ -54,6 +55,13 @@ fn try_decode<K: Message>(bytes: &[u8]) -> Result<K, Error> {
 /// sentence that begins with the table's name.
 pub(super) fn check_order<K: Message + Ord>(schema: &Schema) -> Result<(), String> {
     let keys = made_up::<K>(schema);
+    if keys.is_empty() {
+        tracing::warn!(
+            "the order of the keys `{}` of a table cannot be checked, because the type accepts no made-up value. Test \
+             the service in the simulator, which checks real keys",
+            type_name::<K>()
+        );
+    }
     let fault = catch(|| order_fault(keys)).unwrap_or_else(|panic| Some(format!("a made-up key panics ({panic})")));
     fault.map_or(Ok(()), |fault| Err(format!("cannot have keys of the type `{}`: {fault}. {REMEDY}", type_name::<K>())))
 }

@@ -232,7 +232,7 @@ impl Layers {
         Self { layers: self.layers.clone(), base: self.base.as_ref().map(Base::pin), totals: self.totals }
     }
 
-    /// Sets the sums of a table without pairs.
+    /// Sets the sums of a table that a trial has loaded in part.
     pub(super) fn set_totals(&mut self, totals: Totals) {
         self.totals = totals;
     }

@@ -21,9 +21,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use super::key_codec::check_order;
 use super::{ByteTable, scope};
 use crate::service::schema::{
-    Mapping, NewVariants, Rules, Schema, ShapeId, compare, decode_older, encode_older, find_defaults,
+    Defaults, Mapping, NewVariants, Rules, Schema, ShapeId, compare, decode_older, encode_older,
 };
-use crate::service::{Message, decode, encode};
+use crate::service::{Message, decode, encode, without_paths};
+
+/// Number of the first rows of each layout that are read when a table is restored or changes its layout.
+pub(super) const ROWS_CHECKED: usize = 64;
 
 const FITS: &str = "the state of this program extends that of the version in force";
 
@@ -31,18 +34,25 @@ const FITS: &str = "the state of this program extends that of the version in for
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TableType {
     id: TypeId,
+    name: fn() -> &'static str,
     trace: fn() -> Result<[Schema; 2], String>,
     check_order: fn(&Schema) -> Result<(), String>,
-    find_defaults: fn(&mut Mapping, [&Schema; 2], [&Mapping; 2]),
+    defaults: fn(Mapping, [&Schema; 2], [&Mapping; 2]) -> Defaults,
+    rewrite: Rewrite,
 }
+
+/// Reads a row through the first mapping, and writes it through the second.
+type Rewrite = fn(&[u8], [&Mapping; 2]) -> Result<Vec<u8>, String>;
 
 impl TableType {
     pub(super) fn of<K: Message + Ord, V: Message>() -> Self {
         Self {
             id: TypeId::of::<(K, V)>(),
+            name: std::any::type_name::<super::Table<K, V>>,
             trace: || Ok([Schema::of::<K>()?, Schema::of::<V>()?]),
             check_order: check_order::<K>,
-            find_defaults: find_defaults::<V>,
+            defaults: Defaults::of::<V>,
+            rewrite: |row, [from, to]| encode_older(&decode_older::<V>(row, from)?, to, NewVariants::Kept, Vec::new()),
         }
     }
 
@@ -50,6 +60,24 @@ impl TableType {
     /// table's name.
     pub(crate) fn check(&self) -> Result<(), String> {
         (self.check_order)(&self.schemas().map_err(|why| format!("cannot store its pairs: {why}"))?[0])
+    }
+
+    /// Reads the first of these stored `rows`, and returns them as the second mapping writes them. No made-up
+    /// row may fit a type that validates its input, so this is the last check of its new fields.
+    fn rewrite_first(&self, rows: &ByteTable, mappings: [&Mapping; 2]) -> Result<Vec<Vec<u8>>, String> {
+        let rewrite = |row: &[u8]| {
+            let written = (self.rewrite)(row, mappings).map_err(|why| {
+                format!("cannot be read: {why}. A new field needs `#[serde(default)]`, also an `Option` with `#[serde(with)]`")
+            })?;
+            Some(written).filter(|written| (self.rewrite)(row, mappings).as_ref() == Ok(written)).ok_or_else(|| {
+                "is another one at each read. A default must be constant, and a row must contain no `HashMap`"
+                    .to_owned()
+            })
+        };
+        // A row may have a table within it, which is a map.
+        let rewritten: Result<_, String> =
+            scope::provide(Vec::new(), || rows.iter().take(ROWS_CHECKED).map(|(_, row)| rewrite(&row)).collect());
+        rewritten.map_err(|why| format!("a stored row of a `{}` {why}", without_paths((self.name)())))
     }
 
     /// The schemas of key and row.
@@ -76,8 +104,36 @@ struct Layout {
 #[derive(Debug, Default)]
 pub(crate) struct InForce {
     layouts: Vec<Arc<Layout>>,
-    /// At the change to this version: the way from the former layout, for each type with new fields.
-    changes: Option<Vec<(TypeId, Mapping)>>,
+    /// At the change to this version: the types of tables whose rows get fields.
+    changes: Option<Vec<Change>>,
+}
+
+#[derive(Debug)]
+struct Change {
+    before: Arc<Layout>,
+    after: Arc<Layout>,
+    defaults: Defaults,
+}
+
+impl Change {
+    /// Leads the mappings of a table's layouts on to the new one.
+    fn make(&self, stored: &mut [(ByteTable, Mapping)]) -> Result<(), String> {
+        let (Self { before, after, .. }, mut defaults) = (self, self.defaults.clone());
+        for (rows, mapping) in &*stored {
+            let rewritten = before.table.rewrite_first(rows, [&mapping.then(&before.rows), &after.rows])?;
+            rewritten.iter().for_each(|row| defaults.add(&after.row_schema, row));
+        }
+        let change = defaults.into_mapping();
+        if let Some(field) = change.field_without_default().filter(|_| !stored.is_empty()) {
+            tracing::warn!(
+                "the default of the new field `{field}` in the table `{}` is not recorded, because the rows that were tried \
+                 show none, or different ones. Old rows get it from the program, so later versions must keep it as it is",
+                before.name
+            );
+        }
+        stored.iter_mut().for_each(|(_, mapping)| *mapping = mapping.then(&change));
+        Ok(())
+    }
 }
 
 thread_local! {
@@ -116,20 +172,9 @@ impl InForce {
             // Both schemas are from the log, so that all programs write the same catalog.
             let after = next.layouts.iter().find(|after| after.table.id == before.table.id)?;
             let change = compare(&before.row_schema, &after.row_schema, Rules::State).expect(FITS);
-            let mut change = Some(change).filter(Mapping::has_new_fields)?;
-            (before.table.find_defaults)(
-                &mut change,
-                [&before.row_schema, &after.row_schema],
-                [&before.rows, &after.rows],
-            );
-            if let Some(field) = change.field_without_default() {
-                tracing::warn!(
-                    "the default of the new field `{field}` in the table `{}` cannot be recorded, because no made-up \
-                     row shows it. Old rows get it from the program, so later versions must keep it as it is",
-                    before.name
-                );
-            }
-            Some((before.table.id, change))
+            let (schemas, to_own) = ([&before.row_schema, &after.row_schema], [&before.rows, &after.rows]);
+            let defaults = (before.table.defaults)(Some(change).filter(Mapping::has_new_fields)?, schemas, to_own);
+            Some(Change { before: Arc::clone(before), after: Arc::clone(after), defaults })
         };
         Self { layouts: next.layouts.clone(), changes: Some(self.layouts.iter().filter_map(change).collect()) }
     }
@@ -178,16 +223,15 @@ impl Layouts {
         let scope::Parts { mut pairs, others, premature } = parts;
         let (mut others, thread) = (others.into_iter(), IN_FORCE.with_borrow(Option::clone).unwrap_or_default());
         let (in_force, mut catalog) = (thread.find(table.id).cloned(), others.next().unwrap_or_default());
-        // The trial of a program loads no pairs, and so finds no mappings.
-        let mapping = |at: u32| catalog.get(&at.to_be_bytes()).map_or(Ok(Mapping::default()), |bytes| decode(&bytes));
+        let mapping = |at: u32| decode::<Mapping>(&catalog.get(&at.to_be_bytes()).unwrap_or_default());
         let stored = others.zip(0..).map(|(rows, at)| Ok((rows, mapping(at)?)));
         let mut stored = stored.collect::<Result<Vec<_>, String>>()?;
-        if let Some((_, change)) = thread.changes.iter().flatten().find(|(id, _)| *id == table.id) {
+        if let Some(change) = thread.changes.iter().flatten().find(|change| change.before.table.id == table.id) {
             stored.insert(0, (std::mem::take(&mut pairs), Mapping::default()));
             stored.retain(|(rows, _)| !rows.is_empty());
+            change.make(&mut stored)?;
             catalog = ByteTable::new();
-            for ((_, mapping), at) in stored.iter_mut().zip(0_u32..) {
-                *mapping = mapping.then(change);
+            for ((_, mapping), at) in stored.iter().zip(0_u32..) {
                 catalog.set(&at.to_be_bytes(), &encode(mapping));
             }
         }
@@ -198,7 +242,13 @@ impl Layouts {
         let to_own = in_force.as_ref().map_or_else(|| compare(own, own, Rules::State), |it| Ok(it.rows.clone()))?;
         let earlier = stored.into_iter().map(|(rows, mapping)| (rows, Arc::new(mapping.then(&to_own)))).collect();
         let premature = premature.filter(|_| in_force.is_some() && thread.changes.is_none()).unwrap_or_default();
-        Ok((pairs, Some(Box::new(Self { in_force, earlier, catalog, premature }))))
+        let layouts = Self { in_force, earlier, catalog, premature };
+        for (rows, mapping) in layouts.mapping().map(|mapping| (&pairs, mapping)).into_iter().chain(layouts.earlier()) {
+            if mapping.field_without_default().is_some() {
+                table.rewrite_first(rows, [mapping, &Mapping::default()])?;
+            }
+        }
+        Ok((pairs, Some(Box::new(layouts))))
     }
 
     /// Names the parts of a table with these layouts to the [scope], if there is one.
@@ -257,6 +307,12 @@ impl Layouts {
         }
     }
 
+    /// Returns the row of a key from the earlier layouts.
+    #[inline(never)]
+    pub(super) fn get_earlier<V: Message>(&self, key: &[u8]) -> Option<V> {
+        self.earlier().find_map(|(rows, mapping)| Some(decode_older_row(&rows.get_pinned(key)?, mapping)))
+    }
+
     /// Deletes the row of a key from the earlier layouts, and returns it with its mapping.
     pub(super) fn delete_earlier(&mut self, key: &[u8]) -> Option<(bytes::Bytes, &Mapping)> {
         let mut filled = self.earlier.iter_mut().filter(|(rows, _)| !rows.is_empty());
@@ -265,11 +321,20 @@ impl Layouts {
 }
 
 /// Decodes a row, which has the layout of this program unless there is a `mapping`.
-#[inline]
+#[inline(always)]
 pub(super) fn decode_row<V: Message>(bytes: &[u8], mapping: Option<&Mapping>) -> V {
-    let row = match mapping {
-        None => decode(bytes).map_err(String::from),
-        Some(mapping) => decode_older(bytes, mapping),
-    };
-    row.unwrap_or_else(|why| panic!("a row of a table cannot be decoded: {why}"))
+    match mapping {
+        None => decode(bytes).unwrap_or_else(|why| undecodable::<V>(&why)),
+        Some(mapping) => decode_older_row(bytes, mapping),
+    }
+}
+
+#[inline(never)]
+fn decode_older_row<V: Message>(bytes: &[u8], mapping: &Mapping) -> V {
+    decode_older(bytes, mapping).unwrap_or_else(|why| undecodable::<V>(&why))
+}
+
+#[cold]
+fn undecodable<V>(why: &dyn std::fmt::Display) -> ! {
+    panic!("a stored `{}` of a table cannot be decoded: {why}", crate::service::type_name::<V>())
 }

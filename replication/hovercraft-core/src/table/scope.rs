@@ -38,6 +38,7 @@ pub struct Summary {
 thread_local! {
     static SCOPE: RefCell<Scope> = RefCell::default();
     static DESERIALIZED: Cell<Option<TableType>> = const { Cell::new(None) };
+    static REFUSAL: Cell<Option<String>> = const { Cell::new(None) };
     static GROWTH: Cell<u64> = const { Cell::new(0) };
 }
 
@@ -169,6 +170,18 @@ pub(super) fn deserialize<'de, T: Default, K: Deserialize<'de>, V: Deserialize<'
 ) -> Result<Read<T>, D::Error> {
     DESERIALIZED.set(table);
     deserializer.deserialize_newtype_struct(TYPE_NAME, TableVisitor { put })
+}
+
+/// Returns the error of a table that cannot be restored. Postcard drops its text, so [`explain`] has it too.
+pub(super) fn refuse<E: serde::de::Error>(why: String) -> E {
+    let error = E::custom(&why);
+    REFUSAL.set(Some(why));
+    error
+}
+
+/// Returns why a table has [refused](refuse) to be restored, or else this `error` of the whole state.
+pub(crate) fn explain(error: impl Into<String>) -> String {
+    REFUSAL.take().unwrap_or_else(|| error.into())
 }
 
 /// The type of the table that this thread has last begun to deserialize; `None` for a [`ByteTable`].

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 
 use super::layers::Totals;
+use super::layout::ROWS_CHECKED;
 use super::{ByteTable, Store};
 use crate::applier::RestoreError;
 use crate::applier::frozen::{array, read_exactly};
@@ -53,7 +54,8 @@ pub(crate) enum Destination {
     Memory,
     /// Memory, until the next checkpoint in this store. Received tables go straight to a file instead.
     Disk(Arc<Store>),
-    /// The pairs only count for the hash of the state. A trial of a program needs no more.
+    /// The pairs only count for the hash of the state, apart from the first ones. A trial of a program needs
+    /// no more.
     Nowhere,
 }
 
@@ -93,7 +95,12 @@ pub(crate) fn read(from: &mut dyn Read, destination: &Destination) -> Result<Vec
             let mut part = || array(from).and_then(|len| read_exactly(from, u32::from_be_bytes(len).into()));
             let (key, value) = (part()?, part()?);
             match destination {
-                Destination::Nowhere => _ = totals.add(&key, &value),
+                Destination::Nowhere => {
+                    totals.add(&key, &value);
+                    if totals.len <= ROWS_CHECKED as u64 {
+                        table.set(&key, &value);
+                    }
+                }
                 Destination::Memory | Destination::Disk(_) => table.set(&key, &value),
             }
             if last.replace(key) >= last {
@@ -108,11 +115,15 @@ pub(crate) fn read(from: &mut dyn Read, destination: &Destination) -> Result<Vec
     Ok(tables)
 }
 
-/// Returns a function that makes these `tables` empty, if they have only the sums over their pairs.
-pub(crate) fn emptier(tables: &[ByteTable], destination: &Destination) -> impl FnOnce() + use<> {
+/// Returns a function that lets these `tables` count only the pairs that they have, if they lack the others.
+pub(crate) fn recounter(tables: &[ByteTable], destination: &Destination) -> impl FnOnce() + use<> {
     let counted = tables.iter().filter(|_| matches!(destination, Destination::Nowhere));
     let counted = Vec::from_iter(counted.map(ByteTable::downgrade));
     move || {
-        counted.iter().filter_map(|table| table.upgrade()).for_each(|table| table.write().set_totals(Totals::default()))
+        for table in counted.iter().filter_map(|table| table.upgrade()) {
+            let mut totals = Totals::default();
+            table.iter().for_each(|(key, value)| _ = totals.add(&key, &value));
+            table.write().set_totals(totals);
+        }
     }
 }

@@ -4,7 +4,6 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
 
-use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::key_codec::{REMEDY, decode_key, encode_key, with_key};
@@ -56,10 +55,10 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
 
     /// Returns a copy of the row of a key. To change the row, [`put`](Self::put) it back.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
-        with_key(key, |key| match self.pairs.get_pinned(key) {
+        match with_key(key, |key| self.pairs.get_pinned(key)) {
             Some(row) => Some(decode_row(&row, self.layouts.as_deref().and_then(Layouts::mapping))),
-            None => self.layouts.as_ref()?.earlier().find_map(|(rows, of)| Some(decode_row(&rows.get(key)?, Some(of)))),
-        })
+            None => self.layouts.as_ref().and_then(|layouts| with_key(key, |key| layouts.get_earlier(key))),
+        }
     }
 
     /// Whether a key has a row.
@@ -269,9 +268,9 @@ impl<'de, K: Message + Ord, V: Message> Deserialize<'de> for Table<K, V> {
         let table = TableType::of::<K, V>();
         match scope::deserialize(Some(table), |to: &mut Self, key: K, row: V| to.store(&key, &row), deserializer)? {
             Read::Map(table) => Ok(table),
-            Read::Parts(parts) => Layouts::restore(table, parts)
-                .map(|(pairs, layouts)| Self::of(pairs, layouts))
-                .map_err(D::Error::custom),
+            Read::Parts(parts) => {
+                Layouts::restore(table, parts).map(|(pairs, layouts)| Self::of(pairs, layouts)).map_err(scope::refuse)
+            }
         }
     }
 }

@@ -643,7 +643,8 @@ impl Execution {
         let Some(info) = kept.filter(|info| info.index >= trusted_from).last() else {
             return self.divergence.may_repair(cx.now).then_some(trusted_from);
         };
-        if info.index <= raft.applicable() {
+        // The version may have changed among the entries that this node has not executed.
+        if info.index <= raft.applicable() && self.can_execute(&raft.log().settings_at(info.index).service, cx.out) {
             self.divergence.begin_repair(cx.now);
             // The snapshot also revives a service that has panicked.
             self.revived = self.halted().map(|at| skip_decision(at, raft));

@@ -446,7 +446,11 @@ impl<'a> Walk<'a> {
                     ));
                 }
                 if *has_default == Some(false) {
-                    return Err(format!("the new field `{name}::{names}` has no default; add `#[serde(default)]`"));
+                    let table = self.table.map(|(table, _)| format!(" in the table `{}`", self.new.place_of(table)));
+                    let table = table.unwrap_or_default();
+                    return Err(format!(
+                        "the new field `{name}::{names}`{table} has no default; add `#[serde(default)]`"
+                    ));
                 }
                 if has_default.is_none() && !matches!(self.new.shape(*shape), Shape::Option(_)) {
                     self.mapping.unproven.get_or_insert_with(|| format!("{name}::{names}"));

@@ -1,7 +1,7 @@
-//! Finds the defaults of new fields, so that a state can keep them: [`find_defaults`].
+//! Finds the defaults of new fields, so that a state can keep them: [`Defaults`].
 //!
-//! Serde shows a default only within a whole value. So the type reads made-up values of the older schema,
-//! and the defaults are cut out of what it writes. These values follow from the log alone, so all programs
+//! Serde shows a default only within a whole value. So the type reads made-up and stored values of the
+//! older schema, and the defaults are cut out of what it writes. These values follow from the log alone, so all programs
 //! find the same fields.
 
 use std::collections::BTreeMap;
@@ -10,22 +10,41 @@ use super::made_up::made_up_older;
 use super::{Mapping, NewVariants, Primitive, Schema, Shape, ShapeId, UNIT, encode_older};
 use crate::service::Message;
 
+/// The values that the new fields of a `change` have in rows that were written without them.
+#[derive(Clone, Debug)]
+pub(crate) struct Defaults {
+    change: Mapping,
+    found: Found,
+}
+
 /// The encoded defaults by step and position; `None` if a field has got different values.
 type Found = BTreeMap<(usize, usize), Option<Vec<u8>>>;
 
-/// Adds the defaults of its new fields to `change`, which leads from the schema `before` to `after`. `to_own`
-/// lead from these to the schema of `T`.
-///
-/// A field gets none if its struct accepts no made-up value, or if the type computes it from other fields.
-pub(crate) fn find_defaults<T: Message>(change: &mut Mapping, [before, after]: [&Schema; 2], to_own: [&Mapping; 2]) {
-    let mut found = Found::new();
-    for sample in made_up_older::<T>(before, to_own[0]) {
-        if let Ok(bytes) = encode_older(&sample, to_own[1], NewVariants::Kept, Vec::new()) {
-            Walk { schema: after, change, rest: &bytes, found: &mut found }.pass(Schema::ROOT, Some(0));
+impl Defaults {
+    /// Looks at made-up values. `change` leads from the schema `before` to `after`, and `to_own` lead from
+    /// these to the schema of `T`.
+    pub(crate) fn of<T: Message>(change: Mapping, [before, after]: [&Schema; 2], to_own: [&Mapping; 2]) -> Self {
+        let mut defaults = Self { change, found: Found::new() };
+        for sample in made_up_older::<T>(before, to_own[0]) {
+            encode_older(&sample, to_own[1], NewVariants::Kept, Vec::new())
+                .iter()
+                .for_each(|row| defaults.add(after, row));
         }
+        defaults
     }
-    for (field, default) in found {
-        default.into_iter().for_each(|default| change.set_default(field, default));
+
+    /// Looks at an old `row`, which the type has read and then written with the schema `after`.
+    pub(crate) fn add(&mut self, after: &Schema, row: &[u8]) {
+        Walk { schema: after, change: &self.change, rest: row, found: &mut self.found }.pass(Schema::ROOT, Some(0));
+    }
+
+    /// Returns the change with its defaults. A field has none if no row has shown it, or if the type computes it
+    /// from other fields.
+    pub(crate) fn into_mapping(mut self) -> Mapping {
+        for (field, default) in self.found {
+            default.into_iter().for_each(|default| self.change.set_default(field, default));
+        }
+        self.change
     }
 }
 

@@ -11,7 +11,7 @@ use super::read::try_older;
 use super::trace::{PANICS_MAX, TEXTS};
 use super::{Mapping, Primitive, Schema, Shape, ShapeId, UNIT};
 use crate::applier::catch;
-use crate::service::{Message, encode_behind};
+use crate::service::{Message, encode_behind, type_name};
 use crate::session::mix;
 
 /// Number of attempts at which the search ends.
@@ -90,6 +90,9 @@ impl<'a, T: Message> Search<'a, T> {
                     starts.extend(found.filter(|found| found.keys().filter(|path| reached.insert(**path)).count() > 0));
                 }
             }
+        }
+        if self.panics > 0 {
+            tracing::warn!("the type `{}` has refused made-up values by panics, which do no harm", type_name::<T>());
         }
         self.values
     }
@@ -208,7 +211,8 @@ impl Maker<'_> {
                 for end in [0, bytes.len().saturating_sub(1)].into_iter().take(bytes.len()) {
                     bytes[end] = [0, 1, b'A', b'B', b'a', 255][self.choose(mix(&[path, end.min(1) as u64]), 6, false)];
                 }
-                self.write(bytes);
+                encode_behind(&mut self.bytes, &bytes);
+                self.parts.push(bytes.iter().fold("0x".to_owned(), |text, byte| format!("{text}{byte:02x}")));
             }
         }
     }

@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use super::Message;
 use crate::table::TableType;
 pub(crate) use compare::{Mapping, NewVariants, Rules, compare};
-pub(crate) use defaults::find_defaults;
+pub(crate) use defaults::Defaults;
 pub(crate) use made_up::made_up;
 pub(crate) use read::{decode_older, is_older};
 pub(crate) use write::encode_older;

@@ -7,7 +7,7 @@ use r2p2::Instant;
 use serde::{Deserialize, Serialize};
 
 use crate::service::audit::{Mistake, audited};
-use crate::service::schema::{Rules, Schema, compare, find_defaults};
+use crate::service::schema::{Defaults, Rules, Schema, compare};
 use crate::service::{
     Class, ClientId, Context, Descriptor, Effects, IntoStateMachine, MIGRATION_TIMER, Machine, Message, Migration,
     Misfit, QueryContext, Reply, Service, StateMachine, Typed, encode,
@@ -201,8 +201,8 @@ fn a_default_is_found_behind_many_parts_that_validate_their_input() {
     }
     let schemas = [Schema::of::<Row<v1::Item>>().unwrap(), Schema::of::<Row<v2::Item>>().unwrap()];
     let mapping = compare(&schemas[0], &schemas[1], Rules::State).unwrap();
-    let mut change = mapping.clone();
-    find_defaults::<Row<v2::Item>>(&mut change, schemas.each_ref(), [&mapping, &Default::default()]);
+    let change = Defaults::of::<Row<v2::Item>>(mapping.clone(), schemas.each_ref(), [&mapping, &Default::default()])
+        .into_mapping();
     assert_eq!((mapping.field_without_default(), change.field_without_default()), (Some("currency"), None));
 }
 
@@ -214,6 +214,44 @@ fn a_new_variant_is_reported_also_in_a_table_of_the_initial_state() {
     let mut running = program::<x2::Entry>(&descriptor::<w1::Entry>());
     put(&mut running, 9);
     assert!(running.tables(true).unwrap().premature.is_some());
+}
+
+/// Accepts no made-up value.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "u32")]
+struct Code(u32);
+
+impl TryFrom<u32> for Code {
+    type Error = &'static str;
+
+    fn try_from(code: u32) -> Result<Self, &'static str> {
+        (code == 4711).then_some(Self(code)).ok_or("no such code")
+    }
+}
+
+fn ticket() -> u8 {
+    thread_local!(static NEXT: std::cell::Cell<u8> = const { std::cell::Cell::new(0) });
+    NEXT.replace(NEXT.get().wrapping_add(1))
+}
+
+version!(coded 1 { code: Code } {} { Any } |_number| Self { code: Code(4711) });
+version!(priced 2 { code: Code, #[serde(default = "euro")] by: String } {} { Any } |_number| Self { code: Code(4711), by: euro() });
+version!(changed 3 { code: Code, #[serde(default = "dollar")] by: String } {} { Any } |_number| Self { code: Code(4711), by: euro() });
+version!(lacking 2 { code: Code, by: u8 } {} { Any } |by| Self { code: Code(4711), by });
+version!(varying 2 { code: Code, #[serde(default = "ticket")] by: u8 } {} { Any } |by| Self { code: Code(4711), by });
+
+#[test]
+fn stored_rows_show_the_defaults_that_no_made_up_one_does() {
+    let (first, second) = (descriptor::<coded::Entry>(), descriptor::<priced::Entry>());
+    let old = program::<coded::Entry>(&first);
+    let refusal = |mut new: Program| copy_state(&*old, &mut *new).unwrap_err();
+    assert!(
+        refusal(program::<lacking::Entry>(&first)).contains("`Table<u8, Entry>` cannot be read: missing field `by`")
+    );
+    assert!(refusal(program::<varying::Entry>(&first)).contains("is another one at each read"));
+    let mut running = restarted::<priced::Entry>(&old, &first);
+    running.upgrade(&second).unwrap();
+    assert_eq!(table(&restarted::<changed::Entry>(&running, &second)).get(&1), Some(changed::Entry::of(1)));
 }
 
 /// Version `N` of a store, whose migration moves the table of the version `FROM`.
@@ -304,7 +342,8 @@ fn an_audit_finds_a_failed_transaction_that_has_changed_another_field() {
     assert_eq!(mistake(|state| state.count += 1, Ok(())), None);
     let mut table = crate::table::MigratingTable::<u8, u8, u16>::new(Table::from_iter([(1, 1)]));
     let step = |table: &mut crate::table::MigratingTable<_, _, _>, context: &mut Context<'_>| {
-        Err::<(), _>(table.migrate(context))
+        table.migrate(context);
+        Err::<(), _>(())
     };
     let found = audited(|| Context::new(QueryContext::at(1), &mut Effects::default()).transaction(&mut table, step)).1;
     assert_eq!((found, table.remaining()), (None, 1));

@@ -422,7 +422,7 @@ impl Tracer {
     fn path(&self, slot: SlotId) -> Option<String> {
         let (id, position) = self.owner(slot)?;
         match (self.compounds[id].layout, self.names(id).get(position)) {
-            (Layout::Newtype(name), _) => Some(name.to_owned()),
+            (Layout::Newtype(name), _) if name != crate::table::TYPE_NAME => Some(name.to_owned()),
             (_, Some(names)) => Some(format!("{}::{}", self.name(id), names.join("|"))),
             _ => self.path(self.compounds[id].found_in),
         }
