@@ -78,8 +78,10 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // A follower dropped an early repair, and waited for a timeout that such waits kept long.
+        395_920_622_154_u64,
         // A node without tables that had gone back began to install a snapshot of the next format.
-        18_442_242_228_540_639_082_u64,
+        18_442_242_228_540_639_082,
         // A follower behind a long queue of its link still gave a third of the answers.
         18_442_243_191_042_312_668,
         // Outdated wishes for entries of the journal crowded out a new one, and nothing was read.

@@ -43,6 +43,8 @@ pub(super) struct CatchUp {
     congested_at: Option<Instant>,
     /// When each gap was last repaired, by its last index.
     repairs: BTreeMap<LogIndex, Instant>,
+    /// When the latest repair that the follower has acknowledged was sent.
+    acknowledged_repair: Instant,
     /// When a gap has last made the leader send everything behind it again.
     restarted_at: Option<Instant>,
 }
@@ -73,6 +75,7 @@ impl CatchUp {
             round_trip: None,
             congested_at: None,
             repairs: BTreeMap::new(),
+            acknowledged_repair: Instant::ZERO,
             restarted_at: None,
         }
     }
@@ -126,8 +129,8 @@ impl CatchUp {
     /// Notes that the follower has persisted the entries up to `matched`, and has received an
     /// Append that ends at `arrived`. Returns whether the flight of an Append has ended.
     pub(super) fn acknowledged(&mut self, now: Instant, matched: LogIndex, arrived: LogIndex) -> bool {
-        while self.repairs.first_key_value().is_some_and(|(last, _)| *last <= matched) {
-            self.repairs.pop_first();
+        while let Some(repair) = self.repairs.first_entry().filter(|repair| *repair.key() <= matched) {
+            self.acknowledged_repair = self.acknowledged_repair.max(repair.remove());
         }
         while let Some(&(_, len)) = self.unacknowledged.front().filter(|(last, _)| *last <= matched) {
             self.unacknowledged.pop_front();
@@ -166,8 +169,10 @@ impl CatchUp {
 
     /// Returns whether to repair the gap that ends at `last`. The follower reports a gap again and
     /// again, so the last repair or [restart](Self::note_restart) gets the time `wait` to arrive.
+    /// A repair is lost at once if a later one was acknowledged, as in RACK (RFC 8985).
     pub(super) fn begin_repair(&mut self, now: Instant, last: LogIndex, wait: Duration) -> bool {
-        let is_due = self.repairs.get(&last).copied().max(self.restarted_at).is_none_or(|at| now.since(at) >= wait);
+        let repaired_at = self.repairs.get(&last).copied().filter(|at| *at >= self.acknowledged_repair);
+        let is_due = repaired_at.max(self.restarted_at).is_none_or(|at| now.since(at) >= wait);
         if is_due {
             self.repairs.insert(last, now);
         }
