@@ -20,7 +20,7 @@ use crate::storage::StorageError;
 /// Maximum distance in chunks from the first missing chunk to one that waits in memory for it.
 pub(crate) const EARLY_CHUNKS_MAX: u64 = 1024;
 
-/// See the [module](self).
+/// An archive that also offers the tables of a [`Store`] as snapshots, and receives such snapshots into it.
 pub struct DurableArchive {
     files: Box<dyn Archive>,
     store: Arc<Store>,

@@ -321,7 +321,7 @@ impl Layouts {
 }
 
 /// Decodes a row, which has the layout of this program unless there is a `mapping`.
-#[inline(always)]
+#[inline]
 pub(super) fn decode_row<V: Message>(bytes: &[u8], mapping: Option<&Mapping>) -> V {
     match mapping {
         None => decode(bytes).unwrap_or_else(|why| undecodable::<V>(&why)),
