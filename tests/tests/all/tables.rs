@@ -33,12 +33,12 @@ fn files(cluster: &Nodes, id: u16, extension: &str) -> Vec<PathBuf> {
     paths.filter(|path| path.extension().is_some_and(|end| end == extension)).collect()
 }
 
-/// Writes until the journal of node 1 no longer has its first entries.
+/// Writes so much that the journal of node 1 no longer has its first entries.
 fn outlast_journal(cluster: &Nodes) {
-    until("node 1 has removed its first segment", || {
-        cluster.write_bulk(1);
-        !cluster.directory().join("data/node-1/segment-0000000001").exists()
-    });
+    // 144 MB: more than a segment of 64 MiB, and the 64 MiB that a node keeps behind it.
+    cluster.write_bulk(24);
+    let first = cluster.directory().join("data/node-1/segment-0000000001");
+    until("node 1 has removed its first segment", || !first.exists());
 }
 
 #[test]
