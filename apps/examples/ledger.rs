@@ -149,7 +149,7 @@ mod tests {
             let account = Uuid::from_u128(rng.random_range(0..4));
             match (client.last_reply::<Result<Answer, Error>>(), rng.random_range(0..4)) {
                 (Some(Ok(Answer::Held(hold))), 0..3) => Request::Capture { hold, to: account },
-                // Nobody opens account 0, so that captures fail half-way.
+                // Account 0 is never opened, so that captures fail half-way.
                 (_, 0) => Request::Open(account.max(ADA), 100),
                 (_, 1) => Request::Statement { account, after: None },
                 _ => Request::Hold(account, rng.random_range(1..20)),

@@ -86,7 +86,7 @@ fn recent_seeds_are_clean() {
         18_442_243_191_042_312_668,
         // Outdated wishes for entries of the journal crowded out a new one, and nothing was read.
         473_946_404_372,
-        // A node that was paused said that no member has tables, although it had asked nobody.
+        // A node that was paused said that no member has tables, although it had asked no member.
         18_442_245_052_233_873_597,
         // False alarm: a repair dropped an entry that a later leader had committed without this node.
         579_186_870_790,

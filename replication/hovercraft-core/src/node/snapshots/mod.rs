@@ -425,7 +425,7 @@ impl Snapshots {
         cx.out.apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
     }
 
-    /// The minimum indexes of the snapshots that anybody wants.
+    /// The minimum indexes of the snapshots that this node or a member wants.
     fn wishes(&self) -> impl Iterator<Item = LogIndex> {
         self.wanted.into_iter().chain(self.fetched)
     }

@@ -315,7 +315,7 @@ impl Transfer {
     pub(crate) fn is_in_vain(&self, now: Instant) -> bool {
         let is_idle =
             |it: &Receiver| it.needed_room.is_none() && it.chunks.is_none() && now >= it.began + IN_VAIN_AFTER;
-        // A process that was paused has asked nobody.
+        // A process that was paused has asked no member.
         let has_asked = now.since(self.awake.1) < PAUSE_MIN && now >= self.awake.0 + IN_VAIN_AFTER;
         self.receiver.as_ref().is_some_and(is_idle) && now >= self.progress_at + IN_VAIN_AFTER && has_asked
     }
