@@ -5,7 +5,8 @@
 //! archive is writing. A chunk is asked for again when later ones overtake it, or after a timeout. A
 //! source that stays silent or does not have the snapshot is replaced. The transfer of the same
 //! snapshot goes on with the next source; another one begins only if no source has the snapshot any
-//! longer. The archive checks the contents when the snapshot is complete.
+//! longer, or if the one that has it stays silent for long. The archive checks the contents when the
+//! snapshot is complete.
 //!
 //! A snapshot is received only if the disk has room for it. While the transfer and the catching up after
 //! it make progress, all members keep the log behind it, so a change of the leader loses nothing.
@@ -57,6 +58,11 @@ const SOON_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// Pause after all sources were asked in vain.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
+
+/// Minimum time for which a transfer waits for the silent source of its snapshot, if the other sources
+/// lack that snapshot. An older transfer waits as long as it has taken, because a new one would cost as
+/// much. `keep_after_use` bounds both.
+const SILENCE_MIN: Duration = Duration::from_secs(2);
 
 /// Time without any progress after which a search for a snapshot counts as in vain.
 const IN_VAIN_AFTER: Duration = Duration::from_secs(5);
@@ -223,6 +229,7 @@ impl Transfer {
         }
         cx.counters().snapshot_chunks_received += 1;
         chunks.writing.insert(number);
+        chunks.last_received = Some((from, now));
         if !is_of_source {
             chunks.window.forget(number);
         }
@@ -481,7 +488,13 @@ impl Transfer {
     fn change_source(&mut self, now: Instant, is_missing: bool, out: &mut Outbox) {
         out.counters_mut().snapshot_sources_changed += 1;
         let Some(receiver) = &mut self.receiver else { return };
-        if receiver.next_source(now, is_missing) && receiver.chunks.take().is_some() {
+        let source = receiver.source();
+        if let Some(chunks) = &mut receiver.chunks {
+            chunks.last_received.take_if(|(from, _)| is_missing && Some(*from) == source);
+        }
+        let is_lost = receiver.next_source(now, is_missing)
+            && !receiver.waits_for_silent_source(now, self.config.limits.snapshots.keep_after_use);
+        if is_lost && receiver.chunks.take().is_some() {
             // Each source gets the first turn, because one may offer a damaged snapshot again and again.
             receiver.restarts += 1;
             receiver.at = receiver.restarts % receiver.sources.len().max(1);
@@ -630,6 +643,14 @@ impl Receiver {
         true
     }
 
+    /// Whether the source of the last chunk may still have the snapshot, and is worth waiting for.
+    fn waits_for_silent_source(&self, now: Instant, silence_max: Duration) -> bool {
+        let Some(chunks) = &self.chunks else { return false };
+        chunks.last_received.is_some_and(|(from, at)| {
+            self.sources.contains(&from) && now.since(at) < at.since(chunks.began).max(SILENCE_MIN).min(silence_max)
+        })
+    }
+
     /// Asks for nothing until the given time.
     fn rest(&mut self, until: Instant) {
         (self.is_resting, self.ask_at) = (true, until);
@@ -648,7 +669,7 @@ impl Receiver {
     /// snapshot.
     ///
     /// Returns whether all sources were asked in vain and at least one of them does not have the
-    /// snapshot. Then the transfer must begin anew with another snapshot.
+    /// snapshot.
     fn next_source(&mut self, now: Instant, is_missing: bool) -> bool {
         self.at = (self.at + 1) % self.sources.len().max(1);
         (self.vain, self.attempts, self.soons, self.written) = (self.vain + 1, 0, 0, 0);
@@ -693,6 +714,10 @@ struct Chunks {
     writing: BTreeSet<u64>,
     /// Whether the archive is checking the complete snapshot.
     is_sealing: bool,
+    /// When the first chunk was asked for.
+    began: Instant,
+    /// The source of the last chunk and its arrival, until that source says that it lacks the snapshot.
+    last_received: Option<(MemberId, Instant)>,
 }
 
 impl Chunks {
@@ -705,7 +730,8 @@ impl Chunks {
             window.note_asked_earlier(next);
         }
         (0..next).for_each(|number| window.ask(asked_at, number));
-        Self { info, next, max, window, again: BTreeSet::new(), writing: BTreeSet::new(), is_sealing: false }
+        let (again, writing) = Default::default();
+        Self { info, next, max, window, again, writing, is_sealing: false, began: asked_at, last_received: None }
     }
 
     fn in_flight(&self) -> usize {
@@ -845,6 +871,19 @@ mod tests {
         receive(&mut parts, &mut transfer, 3, 3);
         transfer.handle_not_sealed(Sealed::Another, &parts.execution, context!(parts, START));
         assert!(matches!(parts.sent()[..], [(To::Member(2), Message::SnapshotFetch(SnapshotFetch { id: 0, .. }))]));
+    }
+
+    #[test]
+    fn a_transfer_outlasts_a_short_silence_of_the_only_source_that_has_its_snapshot() {
+        for (silence, is_missing, abandoned) in
+            [(SILENCE_MIN / 2, false, 0), (SILENCE_MIN, false, 1), (Duration::ZERO, true, 1)]
+        {
+            let (mut parts, mut transfer) = asking();
+            receive(&mut parts, &mut transfer, 3, 3);
+            transfer.change_source(START + silence, is_missing, &mut parts.out);
+            transfer.change_source(START + silence, true, &mut parts.out);
+            assert_eq!(parts.out.counters_mut().snapshot_transfers_abandoned, abandoned, "{silence:?}, {is_missing}");
+        }
     }
 
     #[test]
