@@ -1,10 +1,10 @@
-// Smoke test of node-redis against the port in the first argument.
+// Smoke test of node-redis. The arguments are the name of its package, and the port.
 
 const assert = require("node:assert/strict");
-const { createClient } = require("@redis/client");
+const { createClient } = require(process.argv[2]);
 
 async function check(RESP) {
-  const connect = () => createClient({ url: `redis://127.0.0.1:${process.argv[2]}/2`, RESP }).connect();
+  const connect = () => createClient({ url: `redis://127.0.0.1:${process.argv[3]}/2`, RESP }).connect();
   const [client, other] = [await connect(), await connect()];
   await client.flushDb();
   assert.deepEqual(await Promise.all([client.incr("a"), client.incr("a"), client.get("a")]), [1, 2, "2"]);

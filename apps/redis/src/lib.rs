@@ -9,6 +9,7 @@
 mod counters;
 mod event;
 mod front_end;
+mod listing;
 pub mod moving;
 mod notice;
 mod request;

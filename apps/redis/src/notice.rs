@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::counters::Counts;
+use crate::listing::Listing;
 
 /// First bytes of every reply, which tell it from that of another service.
 pub(crate) const MAGIC: &[u8] = b"RN";
@@ -48,6 +49,8 @@ pub(crate) enum Notice {
     Counted(u64),
     /// The counters of the service after a report.
     Totals(Counts),
+    /// The other front ends after a report, and the value of [`Status::listings_changed_at`] then.
+    Peers(Vec<Listing>, u64),
 }
 
 /// The replicated state on which front ends act.
@@ -59,8 +62,10 @@ pub(crate) struct Status {
     pub(crate) memory_max: u64,
     /// The setting `busy-reply-threshold` in milliseconds; 0 for none.
     pub(crate) busy_millis: u64,
-    /// Number of front ends that have ended.
-    pub(crate) departures: u64,
+    /// Number of scripts that clients can call.
+    pub(crate) scripts: u64,
+    /// Log index at which a front end has last come, gone, or changed its [`Listing`].
+    pub(crate) listings_changed_at: u64,
 }
 
 impl Notice {

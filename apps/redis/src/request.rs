@@ -13,6 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::counters::Report;
+use crate::listing::Listing;
 use crate::resp::{Blob, Command, Pipeline, write};
 use crate::table::Kind;
 
@@ -112,8 +113,8 @@ pub(crate) enum Job {
     Leave,
     /// Answers `Notice::Summoned`: the front end is alive, and takes elements for its waiters.
     Collect,
-    /// Adds to the counters of `INFO`.
-    Report(Box<Report>),
+    /// Adds to the counters of `INFO`, and lists the front end for the others.
+    Report(Box<Report>, Box<Listing>),
 }
 
 /// A key, as `WATCH` found it at a log index.
@@ -164,7 +165,7 @@ impl Job {
 
     /// Whether a request with this job states its [`Origin`].
     pub(crate) fn needs_origin(&self) -> bool {
-        matches!(self, Self::Report(_)) || matches!(self.commands(), [only] if comes_alone(only))
+        matches!(self, Self::Report(..)) || matches!(self.commands(), [only] if comes_alone(only))
     }
 
     /// Replaces each command that only operators may use by one that returns an error.
@@ -181,7 +182,7 @@ impl Job {
 
     fn writes(&self) -> bool {
         match self {
-            Self::Unblock { .. } | Self::Leave | Self::Collect | Self::Report(_) => true,
+            Self::Unblock { .. } | Self::Leave | Self::Collect | Self::Report(..) => true,
             Self::Transaction(_, watched) if !watched.is_empty() => true,
             _ => self.commands().iter().any(Command::writes),
         }
@@ -192,7 +193,7 @@ impl Job {
         let keys = match self {
             Self::Transaction(_, watched) => watched.iter().map(|watched| watched.key.len() + 16).sum(),
             Self::Watch(keys) => keys.iter().map(|key| key.len() + 4).sum(),
-            Self::Report(report) => report.len(),
+            Self::Report(report, listing) => report.len() + listing.len(),
             _ => 0,
         };
         keys + self.commands().iter().map(|command| command.bytes.len() + 4).sum::<usize>()
@@ -207,6 +208,7 @@ impl Job {
             Self::Transaction(commands, watched) => {
                 commands.iter().all(Command::is_transactional) && watched.iter().all(|watched| watched.db < DATABASES)
             }
+            Self::Report(_, listing) => listing.is_valid(),
             _ => true,
         }
     }

@@ -5,23 +5,28 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use mio::event::Event;
 use r2p2::Instant;
 
+use super::listening::Listening;
 use super::probe::Probe;
 use super::scripts::Scripts;
-use super::sentinel::{Asked, Listening, Sentinel};
+use super::sentinel::{self, Changes, Cluster, SWITCH, Sentinel, Usage};
 use super::stream::{Stream, Transferred};
 use super::tally::{Answered, Tally};
 use super::transaction::Transaction;
 use super::users::Users;
+use crate::listing::Host;
 use crate::request::{BURST_MAX, DATABASES, Job, Mode, Part, Route, Watched, comes_alone};
 use crate::resp::{Command, Parser, Pipeline, read, write};
 use crate::table::{Kind, is_keyword};
 
 /// Bytes of unsent output at which commands wait, and at which a subscriber is closed.
 const OUTPUT_MAX: usize = 32 << 20;
+/// Time without progress after which a client with full output counts as one that does not read.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of commands that the first part of a connection may have.
 const WINDOW_START: usize = 16;
 /// Maximum number of commands in one part.
@@ -50,6 +55,12 @@ pub(super) struct Context<'a> {
     pub(super) scripts: &'a mut Scripts,
 }
 
+impl Context<'_> {
+    fn cluster(&self) -> Cluster {
+        Cluster { is_serving: self.probe.refusal().is_none(), nodes: self.nodes }
+    }
+}
+
 /// The reason why [`Connection::serve`] has returned.
 #[derive(Debug)]
 pub(super) enum Served {
@@ -57,6 +68,8 @@ pub(super) enum Served {
     Waiting,
     /// The connection has more to do, and lets the others go first.
     Yielded,
+    /// The output is full. The caller has to serve the connection again after [`STALL_TIMEOUT`].
+    Stalled,
     /// This part has to go to the cluster, through the link of this user.
     Send(usize, Part),
     /// `CLIENT INFO`, `LIST` or `KILL`. The caller has to [`answer`](Connection::answer) it.
@@ -93,6 +106,15 @@ enum Phase {
     Blocked,
 }
 
+/// The last progress of a connection whose output is full.
+#[derive(Clone, Copy, Debug)]
+struct Stall {
+    /// The value of [`Stream::progress`], and since when it has had it.
+    sent: (u64, Instant),
+    /// When the connection has last read ahead.
+    read_at: Instant,
+}
+
 /// The setting of `CLIENT REPLY`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Replying {
@@ -115,12 +137,16 @@ pub(super) struct Connection {
     id: u64,
     stream: Stream,
     peer: SocketAddr,
+    host: Host,
+    stall: Option<Stall>,
     parser: Parser,
     queue: VecDeque<Input>,
     /// Bytes that have entered the queue since it was empty.
     queued: usize,
     /// Number of commands that the next part may have.
     window: usize,
+    /// Whether reads and writes need parts of their own, because the user may only read.
+    separates_writes: bool,
     /// Bytes of the replies to the last part.
     output_len: usize,
     phase: Phase,
@@ -134,6 +160,10 @@ pub(super) struct Connection {
     initial_user: Option<usize>,
     /// Whether the client has given the password of the sentinel, or has asked an open one.
     is_sentinel_client: bool,
+    /// Whether the client has asked the sentinel for the address of the master.
+    has_asked: bool,
+    /// Whether the client has done something that it would not do with a sentinel.
+    uses_data: bool,
     listening: Listening,
     /// The commands that [`count`](Self::count) has yet to add.
     answered: Vec<Answered>,
@@ -150,15 +180,25 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Creates a connection that acts as `user` until `AUTH`. With `None` it needs `AUTH` first.
-    pub(super) fn new(id: u64, stream: Stream, peer: SocketAddr, user: Option<usize>, now: Instant) -> Self {
+    pub(super) fn new(
+        id: u64,
+        stream: Stream,
+        peer: SocketAddr,
+        host: Host,
+        user: Option<usize>,
+        now: Instant,
+    ) -> Self {
         Self {
             id,
             stream,
             peer,
+            host,
+            stall: None,
             parser: Parser::default(),
             queue: VecDeque::new(),
             queued: 0,
             window: WINDOW_START,
+            separates_writes: false,
             output_len: 0,
             phase: Phase::Idle,
             is_closing: false,
@@ -166,6 +206,8 @@ impl Connection {
             user,
             initial_user: user,
             is_sentinel_client: false,
+            has_asked: false,
+            uses_data: false,
             listening: Listening::default(),
             answered: Vec::new(),
             mode: Mode::default(),
@@ -211,6 +253,20 @@ impl Connection {
 
     pub(super) fn is_subscribed(&self) -> bool {
         self.subscriptions != [0; 3]
+    }
+
+    pub(super) fn usage(&self) -> Usage {
+        Usage { host: self.host, is_user: self.uses_data, is_listener: self.has_asked && !self.listening.is_empty() }
+    }
+
+    /// Whether the client takes this port for that of a sentinel. Master and sentinel share it.
+    fn expects_sentinel(&self) -> bool {
+        self.is_sentinel_client && !self.uses_data
+    }
+
+    fn as_client(&self) -> sentinel::Client {
+        let (at, resp3) = (self.stream.local_address(), self.mode.resp3);
+        sentinel::Client { at, host: self.host, resp3, has_asked: self.has_asked }
     }
 
     /// Whether only commands about subscriptions are allowed.
@@ -266,10 +322,10 @@ impl Connection {
         let yield_if = |has_more| if has_more { Served::Yielded } else { Served::Waiting };
         let mut has_read = false;
         while self.phase == Phase::Idle && !self.is_closing {
-            if self.stream.output().len() >= OUTPUT_MAX {
-                self.stream.flush();
-                // Otherwise the socket is full, and an event follows when it has room.
-                return yield_if(self.stream.output().len() < OUTPUT_MAX);
+            if self.stream.output().len() >= OUTPUT_MAX
+                && let Some(served) = self.await_reader(context.now, scratch)
+            {
+                return served;
             }
             self.parse(context.len_max);
             match self.queue.front().cloned() {
@@ -290,7 +346,38 @@ impl Connection {
                 None => (has_read, self.is_closing) = (true, !self.stream.fill(scratch)),
             }
         }
-        Served::Waiting
+        // The end of a blocked client arrives only behind its other input.
+        yield_if(self.is_blocked() && self.read_ahead(scratch))
+    }
+
+    /// Decides what to do while the output is full. Returns `None` if the next command has to run.
+    ///
+    /// Commands wait for a client that reads. One that does not read may be waiting for this server: to
+    /// send the rest of its pipeline, or for the effect of a command. Redis reads and executes without a
+    /// limit. Here the input comes first, because it is shorter than its replies. Both end at the limit on
+    /// the memory of all connections.
+    fn await_reader(&mut self, now: Instant, scratch: &mut [u8]) -> Option<Served> {
+        self.stream.flush();
+        if self.stream.output().len() < OUTPUT_MAX {
+            self.stall = None;
+            return Some(Served::Yielded);
+        }
+        let sent = self.stream.progress();
+        let stall = self.stall.filter(|stall| stall.sent.0 == sent);
+        let mut stall = stall.unwrap_or(Stall { sent: (sent, now), read_at: now });
+        let has_read = now >= stall.sent.1 + STALL_TIMEOUT && self.read_ahead(scratch);
+        if has_read {
+            stall.read_at = now;
+        }
+        self.stall = Some(stall);
+        (now < stall.read_at + STALL_TIMEOUT).then_some(if has_read { Served::Yielded } else { Served::Stalled })
+    }
+
+    /// Reads input that has to wait. Returns whether there was any.
+    fn read_ahead(&mut self, scratch: &mut [u8]) -> bool {
+        let len = self.stream.input().len();
+        // At the end of the input, later reads find it again.
+        self.stream.is_readable() && self.stream.fill(scratch) && self.stream.input().len() > len
     }
 
     /// Moves complete commands of at most `len_max` bytes from the input into the queue.
@@ -355,7 +442,15 @@ impl Connection {
             _ if command.kind == Kind::Subscription && !self.listening.is_empty() => {
                 Err("ERR this connection listens to the sentinel; subscribe to other channels on another one".into())
             }
-            "ping" if self.user.is_none() => Ok(Step::Reply(b"+PONG\r\n".into())),
+            "ping" | "info" | "role" if self.is_for_sentinel(command) => Ok(Step::Reply(match command.name {
+                "info" => {
+                    let version = context.probe.version().unwrap_or_default();
+                    context.sentinel.info(command, version, self.as_client(), context.cluster())
+                }
+                "role" => context.sentinel.role(),
+                _ if command.len() > 1 => write::bulk(command.argument(1)),
+                _ => b"+PONG\r\n".into(),
+            })),
             _ if command.kind == Kind::Connection => self.execute(command, context),
             _ => Ok(Step::Send(Job::Commands(self.gather(command, context)))),
         }
@@ -388,6 +483,11 @@ impl Connection {
     fn send(&mut self, job: Job, context: &mut Context<'_>) -> Served {
         context.scripts.begin(self.id, &job, context.now);
         self.phase = Phase::InFlight;
+        // Health checks use no data. StackExchange.Redis has a channel of its own at each sentinel.
+        let is_neutral = |it: &Command| {
+            matches!(it.name, "ping" | "info") || (self.is_sentinel_client && it.kind == Kind::Subscription)
+        };
+        self.uses_data = self.uses_data || !job.commands().iter().all(is_neutral);
         let user = self.user.expect("a connection needs `AUTH` before it sends anything");
         // Only its execution shows whether a script adds data.
         let is_out_of_memory =
@@ -400,8 +500,17 @@ impl Connection {
     fn is_for_sentinel(&self, command: &Command) -> bool {
         match command.name {
             "sentinel" | "client|setinfo" | "client|setname" => true,
-            "ping" => self.is_sentinel_client && (self.user.is_none() || self.only_listens()),
-            _ => !self.is_subscribed() && self.listening.takes(command),
+            "client|id" | "client|getname" => self.is_sentinel_client,
+            "ping" => self.expects_sentinel() || (self.is_sentinel_client && self.only_listens()),
+            "info" => self.expects_sentinel(),
+            "role" => self.expects_sentinel() && self.user.is_none(),
+            _ if command.kind != Kind::Subscription || self.is_subscribed() => false,
+            // Lettuce begins with `PSUBSCRIBE *`. For other names, a client that lacks its password must
+            // get an error, and not silence.
+            name => {
+                let is_lettuce = name == "psubscribe" && command.len() == 2 && command.argument(1) == b"*";
+                self.listening.takes(command, self.user.is_none() && (self.is_sentinel_client || is_lettuce))
+            }
         }
     }
 
@@ -463,7 +572,8 @@ impl Connection {
             writes |= command.writes();
             // Inside a write these would be sorted or refused.
             needs_read |= matches!(command.kind, Kind::Unordered | Kind::Process);
-            let fits = || !(is_alone(command) || len > context.len_max || (writes && needs_read));
+            let is_apart = || (writes && needs_read) || (self.separates_writes && command.writes() != first.writes());
+            let fits = || !(is_alone(command) || len > context.len_max || is_apart());
             if !(commands.is_empty() || (fits() && self.permit(command, context).is_ok())) {
                 break;
             }
@@ -522,9 +632,10 @@ impl Connection {
             }
             "hello" => self.hello(arguments, context)?,
             "sentinel" => {
+                let client = self.as_client();
                 self.is_sentinel_client = true;
-                let (at, is_serving) = (self.stream.local_address(), context.probe.refusal().is_none());
-                context.sentinel.execute(arguments, Asked { at, resp3, is_serving, nodes: context.nodes })?
+                self.has_asked |= sentinel::asks_for_address(arguments[0]);
+                context.sentinel.execute(arguments, client, context.cluster())?
             }
             "role" => {
                 [&b"*3\r\n$6\r\nmaster\r\n"[..], &write::integer(context.probe.status().index), b"*0\r\n"].concat()
@@ -545,7 +656,7 @@ impl Connection {
     fn reset(&mut self) {
         (self.user, self.mode, self.replying) = (self.initial_user, Mode::default(), Replying::On);
         (self.transaction, self.subscriptions, self.labels[0]) = Default::default();
-        (self.is_sentinel_client, self.listening) = Default::default();
+        (self.is_sentinel_client, self.has_asked, self.uses_data, self.listening) = Default::default();
     }
 
     fn authenticate(&mut self, name: &[u8], password: &[u8], users: &Users) -> Result<(), &'static str> {
@@ -555,7 +666,10 @@ impl Connection {
             user if user != self.user && self.is_subscribed() => {
                 return Err("ERR unsubscribe before you change the user");
             }
-            user => self.user = user,
+            user => {
+                self.user = user;
+                self.uses_data |= !users.is_sentinel_open() && !users.is_sentinel_password(password);
+            }
         }
         Ok(())
     }
@@ -584,13 +698,14 @@ impl Connection {
             return Err("NOAUTH HELLO must be called with the client already authenticated, or with AUTH".into());
         }
         self.mode.resp3 = resp3;
+        let is_sentinel = self.user.is_none();
         let fields = [
             ("server", write::bulk(b"redis")),
             ("version", write::bulk(context.probe.version().unwrap_or_default().as_bytes())),
             ("proto", write::integer(2 + u8::from(resp3))),
             ("id", write::integer(self.id)),
-            ("mode", write::bulk(b"standalone")),
-            ("role", write::bulk(b"master")),
+            ("mode", write::bulk(if is_sentinel { b"sentinel" } else { b"standalone" })),
+            ("role", write::bulk(if is_sentinel { b"sentinel" } else { b"master" })),
             ("modules", write::array(&[])),
         ];
         Ok(write::map(&fields, resp3))
@@ -632,10 +747,13 @@ impl Connection {
         tally.add_traffic(self.stream.take_traffic());
     }
 
-    /// Tells a client that listens to the sentinel to use this front end.
-    pub(super) fn announce(&mut self, sentinel: &Sentinel) {
-        if self.listening.wants_switch() {
-            self.publish(&sentinel.switch(self.stream.local_address()));
+    /// Tells a client that listens to the sentinel of the changes that concern it.
+    pub(super) fn announce(&mut self, sentinel: &Sentinel, changes: &Changes) {
+        if self.listening.is_empty() {
+            return;
+        }
+        for (channel, message) in sentinel.events(changes, self.as_client(), self.listening.has_pattern_for(SWITCH)) {
+            self.listening.messages(channel, &message).iter().for_each(|message| _ = self.publish(message));
         }
     }
 
@@ -671,6 +789,14 @@ impl Connection {
             _ => self.adapt(answered, output.len()),
         }
         self.answer(answered, output);
+    }
+
+    /// Notes that the nodes have refused the first `count` commands, because the user may only read.
+    /// Returns whether some of them are reads, so that all have to be sent again.
+    pub(super) fn separate_writes(&mut self, count: usize) -> bool {
+        let is_read = |input: &Input| matches!(input, Input::Command(command) if !command.writes());
+        let is_mixed = count > 1 && self.queue.iter().take(count).any(is_read);
+        is_mixed && !std::mem::replace(&mut self.separates_writes, true)
     }
 
     /// Adapts the window to the length of the last replies.
@@ -824,7 +950,7 @@ pub(super) mod tests {
     impl Client {
         fn new(users: Users) -> Self {
             let (socket, _socket, peer) = socket_pair();
-            let connection = Connection::new(1, Stream::new(socket, None), peer, users.initial(), Instant::ZERO);
+            let connection = Connection::new(1, Stream::new(socket, None), peer, 0, users.initial(), Instant::ZERO);
             Self { connection, users, probe: Probe::new(Some(10)), scripts: Scripts::default(), _socket }
         }
 
@@ -836,7 +962,7 @@ pub(super) mod tests {
         fn send(&mut self, input: &str) -> Option<Part> {
             self.connection.transferred(Transferred::Read { bytes: input.as_bytes(), is_short: true });
             let (users, probe, scripts) = (&self.users, &self.probe, &mut self.scripts);
-            let sentinel = &Sentinel::new("main".to_owned(), Some(("host".to_owned(), 7)));
+            let sentinel = &sentinel::tests::sentinel();
             let served = self.connection.serve(&mut context(users, sentinel, probe, scripts), &mut []);
             self.connection.check();
             if let Served::Send(_, part) = served { Some(part) } else { None }
@@ -904,12 +1030,29 @@ pub(super) mod tests {
     #[test]
     fn a_stranger_may_ask_the_sentinel_and_nothing_else() {
         let mut client = Client::new(users(&["shop"]));
-        let input = "PING\nSENTINEL get-master-addr-by-name main\nPING\nROLE\nSUBSCRIBE +switch-master news\nEXEC\n\
-                     SUBSCRIBE +switch-master\nPSUBSCRIBE *\nUNSUBSCRIBE\nUNSUBSCRIBE\n";
+        let input = "PING\nINFO\nSUBSCRIBE news\nSENTINEL get-master-addr-by-name main\nPING\nROLE\nGET a\nEXEC\n\
+                     SUBSCRIBE +switch-master\nSSUBSCRIBE a\nPUNSUBSCRIBE\nUNSUBSCRIBE\n";
         assert!(client.send(input).is_none());
         let output = client.take_output().replace("\r\n", " ").replace("NOAUTH Authentication required.", "NO");
-        assert!(output.starts_with("-NO *2 $4 host $1 7 +PONG -NO -NO -EXECABORT"), "{output}");
-        assert!(output.ends_with("+switch-master :1 -NO *3 $11 unsubscribe $14 +switch-master :0 -NO "), "{output}");
+        assert!(
+            output.starts_with("-NO -NO -NO *2 $4 host $1 7 +PONG *2 $8 sentinel *1 $4 main -NO -EXECABORT"),
+            "{output}"
+        );
+        let end = "+switch-master :1 -NO *3 $12 punsubscribe $-1 :1 *3 $11 unsubscribe $14 +switch-master :0 ";
+        assert!(output.ends_with(end), "{output}");
+    }
+
+    #[test]
+    fn commands_wait_for_a_client_that_reads_and_not_for_one_that_has_stopped() {
+        let mut client = Client::open();
+        client.connection.stream.write(&vec![0; 2 * OUTPUT_MAX]);
+        let waits_at = |now, client: &mut Client| client.connection.await_reader(now, &mut [0]).is_some();
+        let [first, second] = [1, 2].map(|count| Instant::ZERO + count * STALL_TIMEOUT);
+        assert!(waits_at(Instant::ZERO, &mut client));
+        client.connection.transferred(Transferred::Written(1));
+        assert!(waits_at(first, &mut client));
+        // The kernel may still take output while it enlarges its buffers.
+        assert!((0..1000).any(|count| !waits_at(second + count * STALL_TIMEOUT, &mut client)));
     }
 
     #[test]

@@ -9,13 +9,15 @@ use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 use r2p2::Instant;
 
-use super::connection::{Connection, Context, SYNTAX, Served};
+use super::connection::{Connection, Context, STALL_TIMEOUT, SYNTAX, Served};
 use super::info;
 use super::probe::Probe;
+use super::sentinel::Usage;
 use super::stream::Stream;
 use super::tally::Tally;
 use super::tls::Certificate;
 use super::transfers::Transfers;
+use crate::listing::Host;
 use crate::request::Part;
 use crate::resp::{Command, read, write};
 use crate::table::is_keyword;
@@ -40,6 +42,10 @@ pub(super) struct Connections {
     by_id: BTreeMap<u64, Box<Entry>>,
     /// Ids of the connections that may have work, and of some that were closed since.
     ready: VecDeque<u64>,
+    /// Ids of the connections whose output is full, and when they are served again.
+    stalled: (BTreeSet<u64>, Instant),
+    /// Whether a connection has a [`Usage`] that the sentinel's listing lacks.
+    has_unlisted: bool,
     /// Closed connections that [`take_closed`](Self::take_closed) has yet to return.
     closed: VecDeque<Connection>,
     /// The connections, with their users, that [`take_export`](Self::take_export) has yet to
@@ -66,6 +72,8 @@ impl Connections {
         Self {
             by_id: BTreeMap::new(),
             ready: VecDeque::new(),
+            stalled: Default::default(),
+            has_unlisted: false,
             closed: VecDeque::new(),
             exports: Vec::new(),
             count_max,
@@ -90,7 +98,7 @@ impl Connections {
     pub(super) fn admit(
         &mut self,
         mut socket: TcpStream,
-        peer: SocketAddr,
+        (peer, host): (SocketAddr, Host),
         refusal: Option<&str>,
         user: Option<usize>,
         registry: &Registry,
@@ -108,7 +116,7 @@ impl Connections {
         {
             self.accepted = id;
             self.tally.add("total_connections_received", 1);
-            let connection = Connection::new(id, Stream::new(socket, tls), peer, user, now);
+            let connection = Connection::new(id, Stream::new(socket, tls), peer, host, user, now);
             self.by_id.insert(id, Box::new(Entry { connection, is_ready: false, memory: 0 }));
         } else {
             self.tally.add("rejected_connections", 1);
@@ -139,6 +147,13 @@ impl Connections {
         while self.memory > MEMORY_MAX
             && let Some((&id, _)) = self.by_id.iter().max_by_key(|(_, it)| (it.connection.user().is_none(), it.memory))
         {
+            if let Some(entry) = self.by_id.get(&id).filter(|entry| entry.connection.user().is_some()) {
+                let (stream, client) = (entry.connection.stream(), entry.connection.peer());
+                tracing::warn!(
+                    %client, unread_replies = stream.output().len(), waiting_commands = stream.input().len(),
+                    "the buffers of all connections exceed {MEMORY_MAX} bytes; closing the largest"
+                );
+            }
             self.evict(id);
         }
         Some(result)
@@ -148,6 +163,29 @@ impl Connections {
     pub(super) fn change_all(&mut self, mut change: impl FnMut(&mut Connection)) {
         let ids: Vec<_> = self.by_id.keys().copied().collect();
         ids.into_iter().for_each(|id| _ = self.change(id, &mut change));
+    }
+
+    /// Queues the connections whose output is full, if that is due.
+    pub(super) fn wake_stalled(&mut self, now: Instant) {
+        if now >= self.stalled.1 {
+            let (ids, _) = std::mem::replace(&mut self.stalled, (BTreeSet::new(), now + STALL_TIMEOUT));
+            ids.into_iter().for_each(|id| _ = self.change(id, |_| {}));
+        }
+    }
+
+    /// When [`wake_stalled`](Self::wake_stalled) has something to do.
+    pub(super) fn due(&self) -> Instant {
+        if self.stalled.0.is_empty() { Instant::FAR_FUTURE } else { self.stalled.1 }
+    }
+
+    pub(super) fn has_unlisted(&self) -> bool {
+        self.has_unlisted
+    }
+
+    /// The usage of all connections, for the sentinel's listing.
+    pub(super) fn take_usage(&mut self) -> impl Iterator<Item = Usage> {
+        self.has_unlisted = false;
+        self.iter().map(Connection::usage)
     }
 
     /// The counts of all connections since the last report.
@@ -174,17 +212,21 @@ impl Connections {
     /// the position of its user.
     pub(super) fn serve_next(&mut self, context: &mut Context<'_>) -> Option<(usize, Part)> {
         let id = self.ready.pop_front()?;
-        let served = self.update(id, |entry, scratch| {
+        let (served, is_unlisted) = self.update(id, |entry, scratch| {
+            let before = entry.connection.usage();
             let served = entry.connection.serve(context, scratch);
+            let is_unlisted = entry.connection.usage() != before && !context.sentinel.covers(entry.connection.usage());
             entry.connection.flush();
             entry.is_ready = false;
             let has_work = matches!(served, Served::Yielded);
-            (served, has_work)
-        });
-        match served? {
+            ((served, is_unlisted), has_work)
+        })?;
+        self.has_unlisted |= is_unlisted;
+        match served {
             Served::Send(user, part) => return Some((user, part)),
             Served::AboutClients(command) => self.execute(id, &command, context),
             Served::Export(user) => self.exports.push((id, user)),
+            Served::Stalled => _ = self.stalled.0.insert(id),
             Served::Waiting | Served::Yielded => {}
         }
         None
@@ -326,6 +368,7 @@ impl Connections {
                 "maxclients" => self.count_max as u64,
                 "maxmemory" => memory_max,
                 "mem_clients_normal" => self.memory as u64,
+                "number_of_cached_scripts" => probe.status().scripts,
                 "tcp_port" => self.address.port().into(),
                 "instantaneous_ops_per_sec" => probe.rate(),
                 _ => return None,
@@ -366,7 +409,7 @@ mod tests {
     use crate::front_end::connection::tests::context;
     use crate::front_end::listener::tests::socket_pair;
     use crate::front_end::scripts::Scripts;
-    use crate::front_end::sentinel::Sentinel;
+    use crate::front_end::sentinel::tests::sentinel;
     use crate::front_end::stream::Transferred;
     use crate::front_end::users::tests::users;
 
@@ -376,7 +419,7 @@ mod tests {
             (Connections::new(count_max, ([127, 0, 0, 1], 6379).into(), None), mio::Poll::new().unwrap());
         let admit = |&user| {
             let (socket, client, peer) = socket_pair();
-            connections.admit(socket, peer, None, user, poll.registry(), Instant::ZERO);
+            connections.admit(socket, (peer, 0), None, user, poll.registry(), Instant::ZERO);
             client
         };
         let clients = users.iter().map(admit).collect();
@@ -389,7 +432,7 @@ mod tests {
 
     fn serve_all(connections: &mut Connections) {
         let (users, probe, scripts) = (&users(&["a", "b"]), &Probe::new(None), &mut Scripts::default());
-        let sentinel = &Sentinel::new(String::new(), None);
+        let sentinel = &sentinel();
         let mut context = context(users, sentinel, probe, scripts);
         while connections.ready() > 0 {
             connections.transfer();

@@ -12,7 +12,7 @@ use hovercraft_runtime::client::{ClientOptions, Event, Kind, NotExecuted, Obstac
 use hovercraft_runtime::keys::KeySource;
 use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token};
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 
 use super::group_commit::{GroupCommit, Hold, Load};
 use crate::notice::{FIRST, LAST, MAGIC};
@@ -144,6 +144,10 @@ impl Link {
     /// Number of nodes in the cluster.
     pub(super) fn nodes(&self) -> usize {
         self.client.nodes().len()
+    }
+
+    pub(super) fn node_addresses(&self) -> impl Iterator<Item = Address> {
+        self.client.nodes().iter().map(|(_, address)| *address)
     }
 
     /// Time after which [`receive`](Self::receive) is due even if no packet arrives.

@@ -1,15 +1,16 @@
 //! [`Listener`]: the TCP port of a front end.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 use std::{fs, io};
 
 use hovercraft_platform::network::is_own_connection;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};
-use r2p2::{DigestKey, digest_of};
+use r2p2::{Address, DigestKey, digest_of};
 use socket2::{SockRef, TcpKeepalive};
 
+use crate::listing::Reach;
 use crate::request::Origin;
 
 const DENIED: &str = "DENIED this front end acts with the key of its user; to serve others, start it with --user, --password or --any-user";
@@ -22,6 +23,8 @@ pub(super) struct Listener {
     is_private: bool,
     /// Whether a connection may be waiting. The kernel reports that only once.
     is_readable: bool,
+    /// Number of refused connections.
+    refused: u64,
 }
 
 impl Listener {
@@ -39,7 +42,7 @@ impl Listener {
             _ = options.set_tcp_congestion(b"reno");
         }
         options.listen(backlog as i32)?;
-        Ok(Self { address: socket.local_addr()?, socket, is_private, is_readable: false })
+        Ok(Self { address: socket.local_addr()?, socket, is_private, is_readable: false, refused: 0 })
     }
 
     pub(super) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
@@ -50,12 +53,36 @@ impl Listener {
         self.address
     }
 
-    /// Identifies this process to the service. Without `/proc`, no other process has its place.
-    pub(super) fn origin(&self) -> Origin {
+    /// Identifies this process to the service. Also returns a hash of its machine and its network
+    /// namespace. Without `/proc`, no other process has the same.
+    pub(super) fn origin(&self) -> (Origin, u64) {
         let started = r2p2_udp::wall_time();
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| started.to_string());
-        let place = format!("{boot} {:?} {}", fs::read_link("/proc/self/ns/net").ok(), self.address);
-        Origin { place: digest_of(&DigestKey::default(), [0; 3], place.as_bytes()).0 as u64, started }
+        let machine = format!("{boot} {:?}", fs::read_link("/proc/self/ns/net").ok());
+        let hash = |text: &str| digest_of(&DigestKey::default(), [0; 3], text.as_bytes()).0 as u64;
+        (Origin { place: hash(&format!("{machine} {}", self.address)), started }, hash(&machine))
+    }
+
+    /// Where clients find this port. If it is open on all addresses, that is the address from which
+    /// packets go to the `nodes`.
+    pub(super) fn reach(&self, nodes: impl Iterator<Item = Address>) -> Reach {
+        let ip = self.address.ip().to_canonical();
+        let source = |node: Address| {
+            let any: IpAddr =
+                if node.ipv4().is_some() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+            let socket = UdpSocket::bind((any, 0)).ok()?;
+            socket.connect((node.ip(), node.port())).and_then(|()| socket.local_addr()).ok().map(|local| local.ip())
+        };
+        let is_served = |source: &IpAddr| !source.is_loopback() && (source.is_ipv4() || ip.is_ipv6());
+        match ip {
+            _ if ip.is_unspecified() && self.is_private => Reach::Loopback(Ipv4Addr::LOCALHOST.to_string()),
+            _ if ip.is_loopback() || self.is_private => Reach::Loopback(ip.to_string()),
+            _ if ip.is_unspecified() => nodes
+                .filter_map(source)
+                .find(is_served)
+                .map_or(Reach::AnyAddress, |ip| Reach::Everywhere(ip.to_string())),
+            _ => Reach::Everywhere(ip.to_string()),
+        }
     }
 
     pub(super) fn note_readable(&mut self) {
@@ -76,8 +103,20 @@ impl Listener {
     }
 
     /// Returns the error for a client that a private front end must not serve.
-    pub(super) fn refusal(&self, socket: &TcpStream, peer: SocketAddr) -> Option<&'static str> {
-        (self.is_private && !socket.local_addr().is_ok_and(|local| is_own_connection(local, peer))).then_some(DENIED)
+    pub(super) fn refusal(&mut self, socket: &TcpStream, peer: SocketAddr) -> Option<&'static str> {
+        if !self.is_private || socket.local_addr().is_ok_and(|local| is_own_connection(local, peer)) {
+            return None;
+        }
+        self.refused += 1;
+        // A client that has closed its socket never sees the error. A stranger must not fill the log.
+        if self.refused.is_power_of_two() {
+            tracing::warn!(
+                client = %peer, refused = self.refused,
+                "a connection is refused, and its commands are not executed: it is of another user or machine, or its \
+                 client has closed it before its user was known. --user, --password and --any-user serve both"
+            );
+        }
+        Some(DENIED)
     }
 }
 

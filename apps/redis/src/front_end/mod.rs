@@ -1,7 +1,7 @@
 //! The front end: a Redis server on TCP that keeps no data.
 //!
-//! One thread serves all connections. A connection is read only while it has no command in flight
-//! or waiting, so overload becomes TCP backpressure. Its commands stay in its queue until they are
+//! One thread serves all connections. A connection is not read while a command of it waits
+//! for the cluster, so overload becomes TCP backpressure. Its commands stay in its queue until they are
 //! answered. The front end executes those that concern only the connection, and sends all others to
 //! the cluster through the link of the connection's user.
 //!
@@ -16,7 +16,7 @@
 //! | [`Exports`] | the RDB files that are on their way to clients |
 //! | [`Scripts`] | the scripts in flight |
 //! | [`Probe`] | the state of the service, which it reads through a link with the front end's own key |
-//! | [`Sentinel`] | the name and the address that clients of Redis Sentinel are told |
+//! | [`Sentinel`] | the addresses that clients of Redis Sentinel are told, also of the other front ends |
 
 mod connection;
 mod connections;
@@ -25,6 +25,7 @@ mod group_commit;
 mod info;
 mod link;
 mod listener;
+mod listening;
 mod probe;
 mod scripts;
 mod sentinel;
@@ -40,11 +41,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use hovercraft_core::applier::ONLY_READS;
 use hovercraft_runtime::client::ClientOptions;
 use mio::{Events, Poll, Token, Waker};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
+use crate::listing::NAME_LEN_MAX;
 use crate::notice::Notice;
 use crate::request::{OVERHEAD_MAX, OWN};
 use connection::{Connection, Context};
@@ -130,12 +133,21 @@ impl FrontEnd {
                 format!("`limits.request_max` is {limit}, which leaves no room for commands; set at least {least}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
+        let mut names = options.announce.iter().map(|(host, _)| host).chain(Some(&options.master_name));
+        if let Some(name) = names.find(|it| it.len() > NAME_LEN_MAX || !it.bytes().all(|byte| byte.is_ascii_graphic()))
+        {
+            let why = format!(
+                "clients of Sentinel cannot be told {name:?}; use one word of up to {NAME_LEN_MAX} ASCII characters"
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        }
         let users = Users::read(&options.users, &options.passwords, options.sentinel_password.as_deref())?;
         let certificate = options.tls.map(|(chain, key)| Certificate::load(&chain, &key)).transpose()?;
         let (poll, clock) = (Poll::new()?, Clock::new());
         let mut listener = Listener::bind(options.listen, options.is_private, CONNECTIONS_MAX)?;
         listener.register(poll.registry(), LISTENER)?;
-        let origin = listener.origin();
+        let (origin, machine) = listener.origin();
+        let sentinel = Sentinel::new(options.master_name, options.announce, machine, listener.address().port());
         let open = |(name, key_file)| Link::open(name, key_file, &options.client, origin);
         let links = users.key_files().chain([("the front end", None)]).map(open).collect::<io::Result<Vec<_>>>()?;
         links.iter().try_for_each(|link| link.register(poll.registry(), LINKS))?;
@@ -152,7 +164,7 @@ impl FrontEnd {
             links,
             scripts: Scripts::default(),
             probe: Probe::new(options.memory_max),
-            sentinel: Sentinel::new(options.master_name, options.announce),
+            sentinel,
             allows_debugging: options.allows_debugging,
         })
     }
@@ -182,7 +194,8 @@ impl FrontEnd {
         let mut events = Events::with_capacity(1024);
         loop {
             let links_due = self.links.iter().map(Link::poll_after).min().unwrap_or_default();
-            let due = self.links.iter().filter_map(Link::held_until).fold(self.probe.due(), Instant::min);
+            let due = self.probe.due().min(self.connections.due());
+            let due = self.links.iter().filter_map(Link::held_until).fold(due, Instant::min);
             let has_work = self.connections.ready() > 0 || self.has_to_accept();
             let mut patience = if has_work { Duration::ZERO } else { links_due.min(due.since(self.clock.now())) };
             if !patience.is_zero() && self.links.iter().any(|link| link.pause(patience)) {
@@ -229,6 +242,7 @@ impl FrontEnd {
             }
         }
         self.exports.pass_on(&mut self.connections, (self.poll.registry(), LINKS));
+        self.connections.wake_stalled(self.now);
         self.release_closed();
         for at in 0..self.connections.ready() {
             if at % SOCKETS_MAX == 0 {
@@ -236,7 +250,13 @@ impl FrontEnd {
             }
             self.serve_next();
         }
-        if let Some(question) = self.probe.ask(self.now, self.connections.tally()) {
+        if self.probe.may_report() {
+            let reach = self.listener.reach(self.links[self.links.len() - 1].node_addresses());
+            self.sentinel.refresh(reach, self.connections.take_usage());
+        } else if self.connections.has_unlisted() {
+            self.probe.hurry();
+        }
+        if let Some(question) = self.probe.ask(self.now, self.connections.tally(), &self.sentinel) {
             self.own_link().queue(question);
         }
         self.probe.take_released().into_iter().for_each(|(user, part)| self.links[user].queue(part));
@@ -254,6 +274,7 @@ impl FrontEnd {
     fn accept(&mut self) {
         let Some((socket, peer)) = self.listener.accept() else { return };
         let refusal = self.listener.refusal(&socket, peer);
+        let peer = (peer, self.sentinel.host(peer.ip()));
         self.connections.admit(socket, peer, refusal, self.users.initial(), self.poll.registry(), self.now);
         self.release_closed();
     }
@@ -296,7 +317,13 @@ impl FrontEnd {
                 Notice::parse_all(&notices).for_each(|(notice, payload)| self.handle_notice(link, notice, payload));
             }
             News::Refused { parts, reply } => {
-                parts.into_iter().for_each(|(id, replies)| self.complete(id, replies, &reply.repeat(replies)));
+                let is_of_reader = String::from_utf8_lossy(&reply).contains(ONLY_READS);
+                for (id, count) in parts {
+                    let is_mixed =
+                        is_of_reader && self.connections.change(id, |it| it.separate_writes(count)) == Some(true);
+                    let answered = if is_mixed { 0 } else { count };
+                    self.complete(id, answered, &reply.repeat(answered));
+                }
             }
             News::Repeat(parts) => parts.into_iter().for_each(|(id, _)| self.complete(id, 0, b"")),
             // A connection that still exists has sent RESET, and gets an error for it.
@@ -325,10 +352,14 @@ impl FrontEnd {
             Notice::Summoned => return self.links[link].leave(COLLECT),
             Notice::Replaced => return self.handle_news(link, News::MessagesLost { error: UNKNOWN.to_owned() }),
             Notice::Status(status) => {
-                if self.probe.note_status(status, link + 1 == self.links.len()) {
-                    self.connections.change_all(|connection| connection.announce(&self.sentinel));
+                self.probe.note_status(status, link + 1 == self.links.len());
+                return self.scripts.set_threshold(self.probe.status().busy_millis);
+            }
+            Notice::Peers(peers, changed_at) => {
+                let changes = self.sentinel.adopt(peers, changed_at);
+                if !changes.is_empty() {
+                    self.connections.change_all(|connection| connection.announce(&self.sentinel, &changes));
                 }
-                self.scripts.set_threshold(self.probe.status().busy_millis);
                 return self.release_closed();
             }
             Notice::Node(node) => return self.probe.note_node(node),

@@ -2,7 +2,7 @@
 //!
 //! The probe works in rounds. A round reads `INFO` from one server, which also brings the
 //! [`Status`] of the service, and shows whether a majority is within reach. If there is news, the
-//! round ends with a [`Report`], whose reply has the counters of the service.
+//! round ends with a [`Report`], whose reply has the counters of the service and the other front ends.
 //!
 //! A client's `INFO` waits for a whole round. So its counters include all that this front end has
 //! answered before, and are never lower than those that any front end has shown.
@@ -12,6 +12,7 @@ use std::time::Duration;
 use r2p2::Instant;
 
 use super::info;
+use super::sentinel::Sentinel;
 use super::tally::Tally;
 use crate::counters::{Counts, Report};
 use crate::notice::Status;
@@ -20,8 +21,8 @@ use crate::resp::{Command, Pipeline, read, write};
 
 /// Time between two rounds.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Time between two rounds if there is a memory limit.
-const INTERVAL_WITH_LIMIT: Duration = Duration::from_millis(50);
+/// Time between two rounds if there is a memory limit, or news for the other front ends.
+const INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Least time between two reports for which no client waits.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
@@ -41,6 +42,8 @@ pub(super) struct Probe {
     memory_max: Option<u64>,
     phase: Phase,
     due: Instant,
+    /// When the last round has ended.
+    ended: Instant,
     /// When the last report was sent; `None` before the first.
     reported: Option<Instant>,
     /// The `INFO` commands of clients, with their users: those for the next round, those for the
@@ -73,6 +76,16 @@ impl Probe {
         }
     }
 
+    /// Makes the next round begin soon.
+    pub(super) fn hurry(&mut self) {
+        self.due = self.due.min(self.ended + INTERVAL_MIN);
+    }
+
+    /// Whether the next [`ask`](Self::ask) may report the sentinel's listing.
+    pub(super) fn may_report(&self) -> bool {
+        matches!(self.phase, Phase::Read(_))
+    }
+
     /// Keeps the `INFO` of a client until a whole round has passed.
     pub(super) fn hold(&mut self, user: usize, part: Part) {
         self.askers[0].push((user, part));
@@ -84,7 +97,7 @@ impl Probe {
     }
 
     /// Returns the part to send, if one is due. No other is due until it is answered.
-    pub(super) fn ask(&mut self, now: Instant, tally: &mut Tally) -> Option<Part> {
+    pub(super) fn ask(&mut self, now: Instant, tally: &mut Tally, sentinel: &Sentinel) -> Option<Part> {
         let job = match std::mem::take(&mut self.phase) {
             Phase::Idle if now >= self.due || !self.askers[0].is_empty() => {
                 self.askers.swap(0, 1);
@@ -92,7 +105,7 @@ impl Probe {
                 Job::Commands(Pipeline::One(Command::of(&[b"info", b"server", b"memory", b"stats", b"cpu"])))
             }
             Phase::Read(mut report) => {
-                let is_needed = self.reported.is_none() || !self.askers[1].is_empty();
+                let is_needed = !sentinel.is_current(self.status.listings_changed_at) || !self.askers[1].is_empty();
                 if is_needed || self.reported.is_some_and(|at| now >= at + REPORT_EVERY) {
                     report.counts = tally.take();
                 }
@@ -101,7 +114,7 @@ impl Probe {
                     return None;
                 }
                 (self.phase, self.reported) = (Phase::Reporting, Some(now));
-                Job::Report(report)
+                Job::Report(report, sentinel.listing().clone().into())
             }
             phase => {
                 self.phase = phase;
@@ -132,7 +145,9 @@ impl Probe {
         if is_new {
             tracing::warn!("this front end does not reach its cluster, and refuses commands: {why}");
         } else if !self.has_result && !is_reading && reply != write::OK {
-            tracing::warn!("the counters of INFO will lack this front end, whose own key should permit writes: {why}");
+            tracing::warn!(
+                "the other front ends and the counters of INFO will lack this one, whose own key should permit writes: {why}"
+            );
         }
         if is_lost {
             self.refusal = Some(format!("LOADING this front end does not reach its cluster: {why}"));
@@ -144,24 +159,21 @@ impl Probe {
     fn end_round(&mut self, now: Instant) {
         let [_, present, ended] = &mut self.askers;
         ended.append(present);
-        (self.phase, self.has_result) = (Phase::Idle, true);
-        self.due =
-            now + if self.memory_max().is_some() && self.refusal.is_none() { INTERVAL_WITH_LIMIT } else { INTERVAL };
+        (self.phase, self.has_result, self.ended) = (Phase::Idle, true, now);
+        self.due = now + if self.memory_max().is_some() && self.refusal.is_none() { INTERVAL_MIN } else { INTERVAL };
     }
 
-    /// Adopts the state of the service. Returns whether another front end has ended meanwhile.
-    pub(super) fn note_status(&mut self, status: Status, is_own: bool) -> bool {
+    /// Adopts the state of the service.
+    pub(super) fn note_status(&mut self, status: Status, is_own: bool) {
         // The reply to a client's `CONFIG SET` can overtake a reading, and the reverse. A cluster
         // that has started again has lower indices, so the second such reading counts.
         let is_stale = status.index < self.status.index;
         if is_stale && is_own {
             self.status.index = 0;
         }
-        let has_departed = !is_stale && self.has_result && status.departures > self.status.departures;
         if !is_stale {
             self.status = status;
         }
-        has_departed
     }
 
     pub(super) fn note_node(&mut self, node: u64) {
@@ -225,22 +237,27 @@ impl Probe {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::front_end::sentinel::tests::sentinel;
 
     const START: Instant = Instant::ZERO;
     const ERROR: &[u8] = b"-ERR not executed: no node answers\r\n";
 
     /// Completes a round in which a server uses so many bytes. Returns whether it had a report.
     pub(in crate::front_end) fn round(probe: &mut Probe, now: Instant, used: u64) -> bool {
-        let tally = &mut Tally::default();
-        assert!(probe.ask(now, tally).is_some() && probe.ask(now, tally).is_none());
+        let (tally, mut sentinel) = (&mut Tally::default(), sentinel());
+        if probe.reported.is_some() {
+            sentinel.adopt(Vec::new(), 0);
+        }
+        assert!(probe.ask(now, tally, &sentinel).is_some() && probe.ask(now, tally, &sentinel).is_none());
         probe.answered(format!("redis_version:7\r\nused_memory:{used}\r\n").as_bytes(), false, now);
-        let has_report = probe.ask(now, tally).inspect(|_| _ = probe.answered(write::OK, false, now)).is_some();
+        let has_report =
+            probe.ask(now, tally, &sentinel).inspect(|_| _ = probe.answered(write::OK, false, now)).is_some();
         probe.check();
         has_report
     }
 
     fn fail(probe: &mut Probe, now: Instant, is_cut_off: bool) -> bool {
-        probe.ask(now, &mut Tally::default()).unwrap();
+        probe.ask(now, &mut Tally::default(), &sentinel()).unwrap();
         probe.answered(ERROR, is_cut_off, now)
     }
 
@@ -268,7 +285,7 @@ pub(super) mod tests {
     #[test]
     fn info_waits_for_a_round_that_begins_after_it() {
         let (mut probe, tally) = (Probe::new(None), &mut Tally::default());
-        let reading = probe.ask(START, tally).unwrap();
+        let reading = probe.ask(START, tally, &sentinel()).unwrap();
         probe.hold(0, reading);
         probe.answered(ERROR, false, START);
         assert!(probe.take_released().is_empty());

@@ -1,67 +1,221 @@
 //! [`Sentinel`]: the answers by which client libraries find a front end that works.
 //!
 //! Every front end accepts writes. So each one names itself as the master while it reaches the
-//! cluster, and nothing otherwise. A client then asks the next address in its list. No front end
-//! names another, because any writer could make that one an address of its own.
+//! cluster, and nothing otherwise. A client then asks the next address in its list, at once and without
+//! waiting for the cluster to notice a death.
+//!
+//! Front ends with the same key exchange their [`Listing`]s through the log, and list each other as
+//! sentinels. A listing also says which hosts use that front end, which decides two things:
+//!
+//! - A client that asks again on one connection is told the front end that its host already uses.
+//!   Redisson asks a random sentinel every second, and would otherwise move each time.
+//! - When a front end has gone, `+switch-master` goes only to the clients that may have used it.
 
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 
-use crate::resp::{Blob, Command, write};
+use r2p2::{DigestKey, digest_of};
 
-/// The channel on which clients learn that they should connect again.
-const SWITCH: &[u8] = b"+switch-master";
-/// Maximum number of channels that one connection listens to.
-const CHANNELS_MAX: usize = 64;
-/// First words of the channels of Redis Sentinel, behind their `+` or `-`.
-const EVENTS: [&str; 10] =
-    ["switch-master", "sdown", "odown", "slave", "replica", "sentinel", "failover", "reboot", "convert-to", "promoted"];
+use crate::listing::{HOSTS_MAX, Host, Listing, Reach};
+use crate::resp::{Command, write};
+
+/// The channel on which clients learn their new master.
+pub(super) const SWITCH: &str = "+switch-master";
+/// The channel on which clients learn of a new sentinel.
+const NEW_SENTINEL: &str = "+sentinel";
+
+/// A host and a port, as clients are told them.
+type Address = [String; 2];
 
 #[derive(Debug)]
 pub(super) struct Sentinel {
-    master: String,
+    own: Listing,
     /// The host and port that clients are told. By default, those to which they have connected.
     announced: Option<(String, u16)>,
+    peers: Vec<Listing>,
+    /// The log index of the last change that `peers` contain. `None` while the cluster lacks `own`.
+    listed_at: Option<u64>,
 }
 
-/// The circumstances of a question to the [`Sentinel`].
+/// A connection, as the [`Sentinel`] sees it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked {
+pub(super) struct Client {
     /// The address to which the client has connected.
     pub(super) at: SocketAddr,
+    pub(super) host: Host,
     pub(super) resp3: bool,
+    /// Whether it has asked for the address of the master before.
+    pub(super) has_asked: bool,
+}
+
+/// The state of the cluster, as far as the answers of the [`Sentinel`] show it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Cluster {
     /// Whether the front end reaches a majority of the nodes.
     pub(super) is_serving: bool,
     /// Number of nodes, which take the place of sentinels in a quorum.
     pub(super) nodes: usize,
 }
 
+/// The ways in which a connection depends on its front end.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Usage {
+    pub(super) host: Host,
+    /// Whether it belongs into [`Listing::users`].
+    pub(super) is_user: bool,
+    /// Whether it belongs into [`Listing::listeners`].
+    pub(super) is_listener: bool,
+}
+
+/// The other front ends that have come or gone.
+#[derive(Debug)]
+pub(super) struct Changes {
+    came: Vec<Listing>,
+    gone: Vec<Listing>,
+}
+
+impl Changes {
+    pub(super) fn is_empty(&self) -> bool {
+        self.came.is_empty() && self.gone.is_empty()
+    }
+}
+
 impl Sentinel {
-    pub(super) fn new(master: String, announced: Option<(String, u16)>) -> Self {
-        Self { master, announced }
+    /// Creates the sentinel of a front end that listens on `port` of a machine.
+    pub(super) fn new(master: String, announced: Option<(String, u16)>, machine: u64, port: u16) -> Self {
+        let port = announced.as_ref().map_or(port, |(_, port)| *port);
+        let own = Listing { master, machine, port, ..Listing::default() };
+        Self { own, announced, peers: Vec::new(), listed_at: None }
     }
 
-    fn address(&self, at: SocketAddr) -> [String; 2] {
+    /// The host of a client with this address. Each machine has a loopback network of its own.
+    pub(super) fn host(&self, ip: IpAddr) -> Host {
+        let name =
+            if ip.to_canonical().is_loopback() { self.own.machine.to_string() } else { ip.to_canonical().to_string() };
+        digest_of(&DigestKey::default(), [0; 3], name.as_bytes()).0 as Host
+    }
+
+    /// Renews the listing of this front end. `reach` counts unless it announces an address.
+    pub(super) fn refresh(&mut self, reach: Reach, connections: impl Iterator<Item = Usage>) {
+        let reach = self.announced.as_ref().map_or(reach, |(host, _)| Reach::Everywhere(host.clone()));
+        let mut own = Listing { reach, users: BTreeSet::new(), listeners: BTreeSet::new(), ..self.own.clone() };
+        for Usage { host, is_user, is_listener } in connections {
+            own.users.extend((is_user && own.users.len() < HOSTS_MAX).then_some(host));
+            own.listeners.extend((is_listener && own.listeners.len() < HOSTS_MAX).then_some(host));
+        }
+        if own != self.own {
+            (self.own, self.listed_at) = (own, None);
+        }
+    }
+
+    pub(super) fn listing(&self) -> &Listing {
+        &self.own
+    }
+
+    /// Whether the listing already covers a connection.
+    pub(super) fn covers(&self, Usage { host, is_user, is_listener }: Usage) -> bool {
+        (!is_user || may_contain(&self.own.users, host)) && (!is_listener || may_contain(&self.own.listeners, host))
+    }
+
+    /// Whether the cluster has this listing, and this sentinel those that changed last at that log index.
+    pub(super) fn is_current(&self, changed_at: u64) -> bool {
+        self.listed_at == Some(changed_at)
+    }
+
+    /// Takes the answer to a report with this listing. A front end that has started again at its
+    /// address has neither gone nor come.
+    pub(super) fn adopt(&mut self, peers: Vec<Listing>, changed_at: u64) -> Changes {
+        let lacking_in = |all: &[Listing], other: &[Listing]| {
+            let is_in_other = |one: &Listing| other.iter().any(|it| (&it.reach, it.port) == (&one.reach, one.port));
+            all.iter().filter(|one| !is_in_other(one)).cloned().collect()
+        };
+        let changes = Changes { came: lacking_in(&peers, &self.peers), gone: lacking_in(&self.peers, &peers) };
+        (self.peers, self.listed_at) = (peers, Some(changed_at));
+        changes
+    }
+
+    /// Returns the channels and messages for a client that listens. `by_pattern` says that it hears
+    /// [`SWITCH`] through a pattern.
+    ///
+    /// Libraries listen on other connections than those for data, so the host has to stand for them.
+    pub(super) fn events(&self, changes: &Changes, client: Client, by_pattern: bool) -> Vec<(&'static str, String)> {
+        let (name, master) = (&self.own.master, self.usual_master(client).join(" "));
+        let has_other = self.peers.iter().chain([&self.own]).any(|it| it.users.contains(&client.host));
+        let has_lost = |gone: &&Listing| match client.has_asked {
+            // Jedis asks and listens at each sentinel. Its pool may be empty, and it never asks again.
+            true => may_contain(&gone.listeners, client.host),
+            // Lettuce has a pattern, and waits for a message. ioredis drops a healthy connection for one,
+            // and does not need it.
+            false => may_contain(&gone.users, client.host) && (by_pattern || !has_other),
+        };
+        let switch = |gone| {
+            let old = self.address_of(gone, client).unwrap_or_else(|| self.address(client)).join(" ");
+            (SWITCH, format!("{name} {old} {master}"))
+        };
+        let introduce =
+            |new: Address| (NEW_SENTINEL, format!("sentinel {} {} @ {name} {master}", id(&new), new.join(" ")));
+        let came = changes.came.iter().filter_map(|peer| self.address_of(peer, client));
+        changes.gone.iter().filter(has_lost).map(switch).chain(came.map(introduce)).collect()
+    }
+
+    /// The address of this front end for a client.
+    fn address(&self, Client { at, .. }: Client) -> Address {
         let (host, port) = self.announced.clone().unwrap_or_else(|| (at.ip().to_canonical().to_string(), at.port()));
         [host, port.to_string()]
     }
 
+    /// The address of another front end for a client, if the client can reach it.
+    fn address_of(&self, peer: &Listing, client: Client) -> Option<Address> {
+        let at = client.at.ip().to_canonical();
+        let host = match &peer.reach {
+            Reach::Everywhere(host) => host.clone(),
+            Reach::Loopback(host) => at.is_loopback().then(|| host.clone())?,
+            Reach::AnyAddress => at.to_string(),
+        };
+        Some([host, peer.port.to_string()])
+    }
+
+    /// The other front ends that a client can reach. Several behind one announced address count once.
+    fn others(&self, client: Client) -> Vec<Address> {
+        let mut others = vec![self.address(client)];
+        for address in self.peers.iter().filter_map(|peer| self.address_of(peer, client)) {
+            others.extend((!others.contains(&address)).then_some(address));
+        }
+        others.split_off(1)
+    }
+
+    /// The front end that the host of a client uses, or else this one.
+    fn usual_master(&self, client: Client) -> Address {
+        let is_used = |it: &&Listing| it.users.contains(&client.host) && !self.own.users.contains(&client.host);
+        let used = self.peers.iter().filter(is_used).find_map(|peer| self.address_of(peer, client));
+        used.unwrap_or_else(|| self.address(client))
+    }
+
     /// Executes `SENTINEL` with these arguments. Returns the reply, or the error for the client.
-    pub(super) fn execute(&self, arguments: &[&[u8]], asked: Asked) -> Result<Vec<u8>, String> {
+    pub(super) fn execute(&self, arguments: &[&[u8]], client: Client, cluster: Cluster) -> Result<Vec<u8>, String> {
         let name = String::from_utf8_lossy(arguments[0]).to_lowercase();
-        let is_known = arguments.get(1) == Some(&self.master.as_bytes());
+        let is_known = arguments.get(1) == Some(&self.own.master.as_bytes());
         Ok(match (&*name, arguments.len()) {
-            ("get-master-addr-by-name" | "get-primary-addr-by-name", 2) if is_known && asked.is_serving => {
-                write::array(&self.address(asked.at).each_ref().map(String::as_bytes))
+            (_, 2) if asks_for_address(arguments[0]) && !(is_known && cluster.is_serving) => {
+                write::null_array(client.resp3)
             }
-            ("get-master-addr-by-name" | "get-primary-addr-by-name", 2) => write::null_array(asked.resp3),
-            ("masters" | "primaries", 1) => [b"*1\r\n", &self.describe(asked)[..]].concat(),
-            ("myid", 1) => write::bulk(self.id(asked.at).as_bytes()),
+            (_, 2) if asks_for_address(arguments[0]) => {
+                let master = if client.has_asked { self.usual_master(client) } else { self.address(client) };
+                write::array(&master.each_ref().map(String::as_bytes))
+            }
+            ("masters" | "primaries", 1) => [b"*1\r\n", &self.describe(client, cluster)[..]].concat(),
+            ("myid", 1) => write::bulk(id(&self.address(client)).as_bytes()),
             ("master" | "primary" | "replicas" | "slaves" | "sentinels" | "ckquorum", 2) if !is_known => {
                 return Err("ERR No such master with that name".into());
             }
-            ("master" | "primary", 2) => self.describe(asked),
-            ("replicas" | "slaves" | "sentinels", 2) => write::array(&[]),
-            ("ckquorum", 2) if asked.is_serving => b"+OK this front end reaches a majority of the nodes\r\n".into(),
+            ("master" | "primary", 2) => self.describe(client, cluster),
+            ("replicas" | "slaves", 2) => write::array(&[]),
+            ("sentinels", 2) => {
+                let others = self.others(client);
+                let entries = others.iter().flat_map(|other| entry(&id(other), other, "sentinel", &[], client.resp3));
+                format!("*{}\r\n", others.len()).bytes().chain(entries).collect()
+            }
+            ("ckquorum", 2) if cluster.is_serving => b"+OK this front end reaches a majority of the nodes\r\n".into(),
             ("ckquorum", 2) => return Err("NOQUORUM this front end reaches no majority of the nodes".into()),
             _ => {
                 return Err(format!(
@@ -72,74 +226,120 @@ impl Sentinel {
         })
     }
 
-    /// Forty hexadecimal digits that depend on the address.
-    fn id(&self, at: SocketAddr) -> String {
-        let id = r2p2::digest_of(&r2p2::DigestKey::default(), [0; 3], self.address(at).join(":").as_bytes()).0;
-        format!("{id:040x}")
+    /// Number of other sentinels. A sentinel also counts the dead, and clients may insist on that number.
+    fn other_count(&self, client: Client, cluster: Cluster) -> usize {
+        self.others(client).len().max(cluster.nodes.saturating_sub(1))
     }
 
-    fn describe(&self, asked: Asked) -> Vec<u8> {
-        let [ip, port] = self.address(asked.at);
+    fn describe(&self, client: Client, cluster: Cluster) -> Vec<u8> {
         let fields = [
-            ("name", self.master.clone()),
-            ("ip", ip),
-            ("port", port),
-            ("runid", self.id(asked.at)),
-            ("flags", if asked.is_serving { "master" } else { "s_down,o_down,master" }.to_owned()),
-            ("role-reported", "master".to_owned()),
-            ("config-epoch", "0".to_owned()),
-            ("num-slaves", "0".to_owned()),
-            ("num-other-sentinels", asked.nodes.saturating_sub(1).to_string()),
-            ("quorum", (asked.nodes / 2 + 1).to_string()),
+            ("role-reported", "master"),
+            ("config-epoch", "0"),
+            ("num-slaves", "0"),
+            ("num-other-sentinels", &self.other_count(client, cluster).to_string()),
+            ("quorum", &(cluster.nodes / 2 + 1).to_string()),
         ];
-        write::map(&fields.map(|(name, value)| (name, write::bulk(value.as_bytes()))), asked.resp3)
+        let flags = if cluster.is_serving { "master" } else { "s_down,o_down,master" };
+        entry(&self.own.master, &self.address(client), flags, &fields, client.resp3)
     }
 
-    /// The message that sends a client of a dead front end to this one. The old address is not
-    /// known, so the message has the new one twice.
-    pub(super) fn switch(&self, at: SocketAddr) -> Vec<u8> {
-        let address = self.address(at).join(" ");
-        write::array(&[b"message", SWITCH, format!("{} {address} {address}", self.master).as_bytes()])
+    /// The reply of a sentinel to `INFO`. `version` is that of the servers.
+    pub(super) fn info(&self, command: &Command, version: &str, client: Client, cluster: Cluster) -> Vec<u8> {
+        let (address, count) = (self.address(client), self.other_count(client, cluster) + 1);
+        let (id, name, [host, port]) = (id(&address), &self.own.master, address);
+        let status = if cluster.is_serving { "ok" } else { "odown" };
+        let sections = [
+            ("Server", format!("redis_version:{version}\r\nredis_mode:sentinel\r\nrun_id:{id}\r\ntcp_port:{port}")),
+            (
+                "Sentinel",
+                format!(
+                    "sentinel_masters:1\r\nsentinel_tilt:0\r\n\
+                     master0:name={name},status={status},address={host}:{port},slaves=0,sentinels={count}"
+                ),
+            ),
+        ];
+        let is_wanted =
+            |title| command.len() == 1 || [title, "all", "default", "everything"].iter().any(|it| command.has(1, it));
+        let wanted = sections.iter().filter(|(title, _)| is_wanted(title));
+        let text = Vec::from_iter(wanted.map(|(title, fields)| format!("# {title}\r\n{fields}\r\n"))).join("\r\n");
+        write::verbatim(&text, client.resp3)
+    }
+
+    /// The reply of a sentinel to `ROLE`.
+    pub(super) fn role(&self) -> Vec<u8> {
+        [b"*2\r\n$8\r\nsentinel\r\n", &write::array(&[self.own.master.as_bytes()])[..]].concat()
     }
 }
 
-/// The channels of the sentinel to which one connection listens. They are not those of the cluster,
-/// so they need no user and no majority.
-#[derive(Debug, Default)]
-pub(super) struct Listening(Vec<Blob>);
+/// Whether this subcommand of `SENTINEL` asks for the address of the master.
+pub(super) fn asks_for_address(name: &[u8]) -> bool {
+    [&b"get-master-addr-by-name"[..], b"get-primary-addr-by-name"].iter().any(|it| name.eq_ignore_ascii_case(it))
+}
 
-impl Listening {
-    /// Whether [`execute`](Self::execute) is responsible for the command.
-    pub(super) fn takes(&self, command: &Command) -> bool {
-        let is_event = |channel: &[u8]| {
-            let event = channel.strip_prefix(b"+").or(channel.strip_prefix(b"-"));
-            channel.len() <= 64 && event.is_some_and(|event| EVENTS.iter().any(|it| event.starts_with(it.as_bytes())))
+fn may_contain(hosts: &BTreeSet<Host>, host: Host) -> bool {
+    hosts.len() == HOSTS_MAX || hosts.contains(&host)
+}
+
+/// Forty hexadecimal digits that depend on an address.
+fn id(address: &Address) -> String {
+    let id = digest_of(&DigestKey::default(), [0; 3], address.join(":").as_bytes()).0;
+    format!("{id:040x}")
+}
+
+/// Describes a master or a sentinel.
+fn entry(name: &str, address: &Address, flags: &str, more: &[(&str, &str)], resp3: bool) -> Vec<u8> {
+    let fields =
+        [("name", name), ("ip", &address[0]), ("port", &address[1]), ("runid", &id(address)), ("flags", flags)];
+    let fields = fields.iter().chain(more).map(|(name, value)| (*name, write::bulk(value.as_bytes())));
+    write::map(&Vec::from_iter(fields), resp3)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    const HOST: Host = 9;
+
+    pub(in crate::front_end) fn sentinel() -> Sentinel {
+        Sentinel::new("main".to_owned(), Some(("host".to_owned(), 7)), 0, 0)
+    }
+
+    fn client(ip: [u8; 4], has_asked: bool) -> Client {
+        Client { at: (ip, 1).into(), host: HOST, resp3: false, has_asked }
+    }
+
+    fn peer(name: &str, users: &[Host], listeners: &[Host]) -> Listing {
+        let [users, listeners] = [users, listeners].map(|hosts| hosts.iter().copied().collect());
+        Listing { reach: Reach::Everywhere(name.into()), port: 1, users, listeners, ..Listing::default() }
+    }
+
+    #[test]
+    fn an_address_on_loopback_is_listed_only_for_clients_on_loopback() {
+        let mut sentinel = sentinel();
+        let reaches = [Reach::Loopback("::1".into()), Reach::AnyAddress, Reach::Everywhere("host".into())];
+        sentinel.adopt(reaches.map(|reach| Listing { reach, port: 7, ..Listing::default() }).into(), 1);
+        let others = |ip| sentinel.others(client(ip, false)).concat().join(" ");
+        assert_eq!([others([127, 0, 0, 1]), others([10, 0, 0, 1])], ["::1 7 127.0.0.1 7", "10.0.0.1 7"]);
+    }
+
+    #[test]
+    fn only_a_client_that_may_have_lost_its_master_hears_of_a_switch() {
+        // The clients are like those of Jedis, Lettuce and ioredis.
+        let told = |gone, stays: Listing| {
+            let mut sentinel = sentinel();
+            sentinel.adopt(vec![gone, stays.clone()], 1);
+            let changes = sentinel.adopt(vec![stays], 2);
+            [(true, false), (false, true), (false, false)].map(|(has_asked, by_pattern)| {
+                let mut events = sentinel.events(&changes, client([10, 0, 0, 1], has_asked), by_pattern);
+                events.pop().map(|(_, message)| message).unwrap_or_default()
+            })
         };
-        match command.name {
-            "subscribe" => self.0.len() + command.len() <= CHANNELS_MAX && command.arguments().skip(1).all(is_event),
-            name => name == "unsubscribe" && !self.is_empty(),
-        }
-    }
-
-    /// Executes `SUBSCRIBE` or `UNSUBSCRIBE`, and returns the confirmations.
-    pub(super) fn execute(&mut self, command: &Command, resp3: bool) -> Vec<u8> {
-        let named: Vec<Blob> = command.arguments().skip(1).map(Blob::from).collect();
-        let channels = if named.is_empty() { self.0.clone() } else { named };
-        let confirm = |channel: Blob| {
-            self.0.retain(|own| *own != channel);
-            let name = write::bulk(&channel);
-            self.0.extend((command.name == "subscribe").then_some(channel));
-            let kind = write::bulk(command.name.as_bytes());
-            [vec![write::push_tag(resp3)], b"3\r\n".into(), kind, name, write::integer(self.0.len())].concat()
-        };
-        channels.into_iter().flat_map(confirm).collect()
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub(super) fn wants_switch(&self) -> bool {
-        self.0.iter().any(|channel| **channel == *SWITCH)
+        let (to_self, to_other) = ("main old 1 host 7", "main old 1 other 1");
+        assert_eq!(told(peer("old", &[HOST + 1], &[]), peer("other", &[], &[])), ["", "", ""]);
+        assert_eq!(told(peer("old", &[HOST], &[]), peer("other", &[], &[])), ["", to_self, to_self]);
+        assert_eq!(told(peer("old", &[HOST], &[HOST]), peer("other", &[HOST], &[])), [to_other, to_other, ""]);
+        assert_eq!(told(peer("old", &[HOST], &[HOST]), peer("old", &[], &[])), ["", "", ""], "it has started again");
+        let crowd = Vec::from_iter(100..100 + HOSTS_MAX as Host);
+        assert_eq!(told(peer("old", &crowd, &crowd), peer("other", &[], &[])), [to_self; 3]);
     }
 }

@@ -34,6 +34,8 @@ pub(super) struct Stream {
     output: BytesMut,
     /// Bytes of input and of output since [`take_traffic`](Self::take_traffic).
     traffic: [usize; 2],
+    /// The value of [`progress`](Self::progress).
+    sent: u64,
     /// Whether `input` has exceeded [`KEPT_MAX`]. Its capacity cannot tell, because that omits the
     /// bytes that were consumed.
     is_input_large: bool,
@@ -52,6 +54,7 @@ impl Stream {
             tls,
             has_tls_ended: false,
             traffic: [0; 2],
+            sent: 0,
             input: BytesMut::new(),
             output: BytesMut::new(),
             is_input_large: false,
@@ -98,7 +101,10 @@ impl Stream {
                 // After a short read the socket is empty, and new input causes a new event.
                 self.is_readable = !is_short || self.has_hung_up;
             }
-            Transferred::Written(len) => self.output.advance(len),
+            Transferred::Written(len) => {
+                self.sent += len as u64;
+                self.output.advance(len);
+            }
         }
     }
 
@@ -129,6 +135,11 @@ impl Stream {
     /// The bytes that the socket has yet to take.
     pub(super) fn output(&self) -> &[u8] {
         &self.output
+    }
+
+    /// A number that grows whenever the socket takes a part of the output, and leaves a rest.
+    pub(super) fn progress(&self) -> u64 {
+        self.sent
     }
 
     /// Appends to the output. [`flush`](Self::flush) sends it.
@@ -172,7 +183,7 @@ impl Stream {
         while !self.output.is_empty() {
             match self.socket.write(&self.output) {
                 Ok(len) if len == self.output.len() => break,
-                Ok(len) => self.output.advance(len),
+                Ok(len) => self.transferred(Transferred::Written(len)),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 // The client is gone. The commands that it has sent are still executed.

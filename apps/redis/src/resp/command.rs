@@ -104,6 +104,15 @@ impl Command {
         matches!(self.name, "info" | "config|get")
     }
 
+    /// Whether the server may put a line break of the client into the error for this command. Commands
+    /// on data never do. Those about Lua code do, and those about the server are not worth the risk.
+    pub(crate) fn may_split_error(&self) -> bool {
+        match self.kind {
+            Kind::Script | Kind::Process => true,
+            _ => matches!(self.name, "evalsha_ro" | "fcall_ro" | "function|load" | "function|restore" | "script|load"),
+        }
+    }
+
     /// Whether only operators may use the command, because it can stall a server or expose its
     /// memory.
     pub(crate) fn is_for_debugging(&self) -> bool {

@@ -8,6 +8,10 @@ use super::{inline, read, write};
 /// Maximum length of a line in bytes.
 const LINE_MAX: usize = 64 << 10;
 
+/// Redis skips the two bytes of a line end unseen. Valkey checks them, and would close the
+/// connection that all clients of a node share.
+const BAD_LINE_END: &str = "invalid CRLF in request";
+
 /// Progress in an incomplete command. With it, input that arrives in pieces is examined only once.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub(crate) struct Parser {
@@ -58,6 +62,9 @@ impl Parser {
             if end > input.len() {
                 return Ok(None);
             }
+            if input[end - 2..end] != *b"\r\n" {
+                return Err(BAD_LINE_END.to_owned());
+            }
             *self = Self { examined: end, arguments_missing: self.arguments_missing - 1 };
         }
         Ok(Some(std::mem::take(self).examined))
@@ -68,11 +75,14 @@ impl Parser {
 #[inline]
 fn line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
     match input {
-        [b'$' | b'*', b'0'..=b'9', b'\r', _, ..] => return Ok(Some(4)),
-        [b'$' | b'*', b'0'..=b'9', b'0'..=b'9', b'\r', _, ..] => return Ok(Some(5)),
+        [b'$' | b'*', b'0'..=b'9', b'\r', b'\n', ..] => return Ok(Some(4)),
+        [b'$' | b'*', b'0'..=b'9', b'0'..=b'9', b'\r', b'\n', ..] => return Ok(Some(5)),
         _ => {}
     }
-    Ok(find(input, b'\r', name, LINE_MAX)?.map(|end| end + 2).filter(|len| *len <= input.len()))
+    match find(input, b'\r', name, LINE_MAX)?.map(|end| end + 2).filter(|len| *len <= input.len()) {
+        Some(len) if input[len - 1] != b'\n' => Err(BAD_LINE_END.to_owned()),
+        len => Ok(len),
+    }
 }
 
 fn find(input: &[u8], end: u8, name: &str, len_max: usize) -> Result<Option<usize>, String> {
@@ -171,9 +181,19 @@ mod tests {
             for bytes in parse(&stream, &[usize::MAX], 1 << 20).0 {
                 // The nodes check each command in this way, and would refuse the whole request.
                 prop_assert_eq!(Parser::default().array(&bytes, usize::MAX), Ok(Some(bytes.len())));
+                prop_assert_eq!(&write::array(&Vec::from_iter(read::strings(&bytes))), &bytes);
                 if let Ok(command) = Command::new(bytes) {
                     prop_assert_eq!(command.arguments().count(), command.len());
                 }
+            }
+        }
+
+        #[test]
+        fn a_damaged_command_passes_only_in_its_canonical_form(words in words(), at: prop::sample::Index, byte: u8) {
+            let mut stream = encode(&words);
+            *at.get_mut(&mut stream) = byte;
+            for bytes in parse(&stream, &[usize::MAX], 1 << 20).0 {
+                prop_assert_eq!(write::array(&Vec::from_iter(read::strings(&bytes))), bytes);
             }
         }
 

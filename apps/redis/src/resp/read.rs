@@ -57,16 +57,22 @@ pub(crate) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
 
 /// Appends one reply to a buffer. Discards it and returns false if it is longer than `len_max`
 /// bytes.
+///
+/// # Errors
+/// Those of `from`, and `InvalidData` if the reply is malformed or incomplete.
 pub(crate) fn reply(from: &mut impl BufRead, reply: &mut Vec<u8>, len_max: usize) -> io::Result<bool> {
+    let malformed = || Err(io::ErrorKind::InvalidData.into());
     let (before, mut fits, mut missing) = (reply.len(), true, 1_usize);
     let len_max = len_max.saturating_add(before);
     while missing > 0 {
         let start = reply.len();
         from.read_until(b'\n', reply)?;
-        let line @ &[tag, .., b'\n'] = &reply[start..] else { return Err(io::ErrorKind::UnexpectedEof.into()) };
+        let line @ [tag, text @ .., b'\r', b'\n'] = &reply[start..] else { return malformed() };
         missing -= 1;
-        let count = if matches!(tag, b'+' | b':') { None } else { header(line) };
-        match (tag, count.and_then(|(count, _)| usize::try_from(count).ok())) {
+        let count = || header(line).filter(|(_, rest)| rest.is_empty()).and_then(|(it, _)| u32::try_from(it).ok());
+        match (tag, if b"+-:_#,(".contains(tag) { None } else { count().map(|count| count as usize) }) {
+            (b'+' | b'-' | b':' | b'_' | b'#' | b',' | b'(', _) if !text.contains(&b'\r') => {}
+            (b'*' | b'$', None) if text == b"-1" => {}
             (b'*' | b'~' | b'>', Some(count)) => missing += count,
             (b'%', Some(count)) => missing += 2 * count,
             // Attributes precede the value that they describe.
@@ -75,18 +81,17 @@ pub(crate) fn reply(from: &mut impl BufRead, reply: &mut Vec<u8>, len_max: usize
                 fits &= reply.len() + len <= len_max;
                 let mut left = len + 2;
                 while left > 0 {
-                    let buffered = match from.fill_buf() {
-                        Ok([]) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                        Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                        buffered => buffered?,
-                    };
+                    let buffered @ [_, ..] = from.fill_buf()? else { return malformed() };
                     let taken = buffered.len().min(left);
                     reply.extend_from_slice(if fits { &buffered[..taken] } else { &[] });
                     from.consume(taken);
                     left -= taken;
                 }
+                if fits && !reply.ends_with(b"\r\n") {
+                    return malformed();
+                }
             }
-            _ => {}
+            _ => return malformed(),
         }
         fits &= reply.len() <= len_max;
         if !fits {

@@ -1,10 +1,11 @@
 //! Commands that the server executes at one time of day, and their replies.
 
-use std::io::Write as _;
+use std::io::{self, BufRead as _, Read, Write as _};
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 
+use super::marks::{INNER, OUT_OF_STEP, OUTER, Reader};
 use crate::event::Event;
 use crate::request::Mode;
 use crate::resp::{Command, Parser, read, write};
@@ -12,6 +13,18 @@ use crate::table::Kind;
 
 /// Bytes of earlier replies above which a write that lacked room gets another attempt.
 const CROWDED: usize = 1 << 20;
+
+/// A reply of at most so many bytes is always kept.
+const SHORT: usize = 1024;
+
+/// The commands before a [mark](super::marks), which has no position itself.
+#[derive(Clone, Copy, Debug)]
+struct Segment {
+    /// Position of the first command behind the mark.
+    end: usize,
+    /// Whether the last command is `EXEC`, and an inner mark follows each command of its transaction.
+    has_inner_marks: bool,
+}
 
 /// Commands with everything that their execution depends on. A batch begins and ends in database 0
 /// and RESP2, so a server can execute the writes again without the reads.
@@ -23,7 +36,8 @@ pub(crate) struct Batch {
     /// Number of commands, which is also the position of the next reply.
     pub(crate) len: usize,
     /// Position from which on commands are left for another entry.
-    pub(super) cut: usize,
+    cut: usize,
+    segments: Vec<Segment>,
     /// `None` if a transaction may have selected another database.
     db: Option<u8>,
     resp3: bool,
@@ -39,7 +53,8 @@ impl Batch {
             "*4\r\n$8\r\nhc.enter\r\n$20\r\n{micros:020}\r\n$20\r\n{seed:020}\r\n$1\r\n{}\r\n",
             u8::from(is_write)
         );
-        Self { bytes, is_write, micros, len: 1, cut: usize::MAX, db: Some(0), resp3: false, is_out_of_memory: false }
+        let (segments, resp3, is_out_of_memory) = Default::default();
+        Self { bytes, is_write, micros, len: 1, cut: usize::MAX, segments, db: Some(0), resp3, is_out_of_memory }
     }
 
     /// Adds a command, and returns the position of its reply.
@@ -51,6 +66,18 @@ impl Batch {
         self.bytes.extend_from_slice(command);
         self.len += 1;
         self.len - 1
+    }
+
+    /// Ends the commands of a connection, so that their replies cannot be mistaken for later ones.
+    pub(crate) fn mark(&mut self) {
+        self.end_segment(false);
+    }
+
+    fn end_segment(&mut self, has_inner_marks: bool) {
+        if self.segments.last().is_none_or(|last| last.end < self.len) {
+            self.bytes.extend_from_slice(OUTER.command());
+            self.segments.push(Segment { end: self.len, has_inner_marks });
+        }
     }
 
     pub(crate) fn select(&mut self, db: u8) {
@@ -76,25 +103,45 @@ impl Batch {
         }
     }
 
-    /// Adds commands of a client, and returns the positions of their replies.
-    pub(crate) fn commands(&mut self, mode: Mode, commands: &[Command]) -> Range<usize> {
+    fn enter(&mut self, mode: Mode) {
         self.select(mode.db);
         self.speak(mode.resp3);
         self.limit_memory(mode.is_out_of_memory);
-        commands.iter().for_each(|command| _ = self.push_encoded(&command.bytes));
+    }
+
+    /// Adds commands of a client, and returns the positions of their replies.
+    pub(crate) fn commands(&mut self, mode: Mode, commands: &[Command]) -> Range<usize> {
+        self.enter(mode);
+        for command in commands {
+            self.push_encoded(&command.bytes);
+            if command.may_split_error() {
+                self.mark();
+            }
+        }
+        self.mark();
         self.len - commands.len()..self.len
     }
 
     /// Adds a transaction, and returns the position of its reply. No command blocks in it.
     pub(crate) fn transaction(&mut self, mode: Mode, commands: &[Command]) -> usize {
-        self.commands(mode, &[]);
+        let has_inner_marks = commands.iter().any(Command::may_split_error);
+        self.enter(mode);
         self.push(&[b"multi"]);
-        self.commands(mode, commands);
+        for command in commands {
+            self.push_encoded(&command.bytes);
+            if has_inner_marks {
+                self.push_encoded(INNER.command());
+            }
+        }
         self.db = None;
-        self.push(&[b"exec"])
+        let at = self.push(&[b"exec"]);
+        self.end_segment(has_inner_marks);
+        at
     }
 
+    /// Completes the batch. The commands behind its last mark have no bytes of a client.
     pub(super) fn finish(mut self) -> Self {
+        self.mark();
         self.speak(false);
         self.limit_memory(false);
         self.push_encoded(b"*1\r\n$8\r\nhc.leave\r\n");
@@ -109,6 +156,7 @@ impl Batch {
         }
         let (mut input, mut parser) = (BytesMut::from(&self.bytes[..]), Parser::default());
         let mut all: Vec<_> = std::iter::from_fn(|| parser.next(&mut input, usize::MAX).ok()?).collect();
+        all.retain(|command| command != OUTER.command());
         let has_script_written = replies.events().any(|event| matches!(event, Event::ScriptWrote));
         let has_effect = |bytes: &Bytes| {
             Command::new(bytes.clone()).is_ok_and(|command| match command.kind {
@@ -133,8 +181,28 @@ impl Batch {
             .iter_mut()
             .filter(|it| resets.iter().all(|reset| **it != *reset))
             .for_each(|it| *it = refusal.clone().into());
+        for segment in self.segments.iter().rev() {
+            all.insert(segment.end, OUTER.command().into());
+        }
         self.bytes = all.concat();
         true
+    }
+
+    /// Reads the replies to a finished batch, as far as they fit into `room` bytes. `capacity` is an
+    /// estimate of their length.
+    pub(super) fn receive(&self, from: &mut Reader<impl Read>, room: usize, capacity: usize) -> io::Result<Replies> {
+        let (bytes, starts) = (Vec::with_capacity(capacity), Vec::with_capacity(self.len));
+        let mut replies = Replies { bytes, starts, dropped: Vec::new(), cut: self.cut, room };
+        for segment in &self.segments {
+            replies.read_segment(from, *segment)?;
+        }
+        while replies.starts.len() < self.len - 1 {
+            replies.add(|to, len_max| read::reply(from, to, len_max))?;
+        }
+        replies.starts.push(replies.bytes.len());
+        read::reply(from, &mut replies.bytes, usize::MAX)?;
+        replies.encoded_events().ok_or_else(|| io::Error::other("the server has reported no events"))?;
+        Ok(replies)
     }
 }
 
@@ -144,13 +212,60 @@ pub(crate) struct Replies {
     /// All replies, and then a string with the encoded events.
     pub(super) bytes: Vec<u8>,
     /// Offset of each of these.
-    pub(super) starts: Vec<usize>,
+    starts: Vec<usize>,
     /// Positions of the replies that did not fit, in ascending order.
-    pub(super) dropped: Vec<usize>,
-    pub(super) cut: usize,
+    dropped: Vec<usize>,
+    cut: usize,
+    /// Bytes that further replies may have.
+    room: usize,
 }
 
 impl Replies {
+    fn read_segment(&mut self, from: &mut Reader<impl Read>, segment: Segment) -> io::Result<()> {
+        let (first, len) = (self.starts.len(), self.bytes.len());
+        from.begin_segment();
+        let result = (first..segment.end).try_for_each(|at| {
+            self.add(|to, len_max| match from.fill_buf()? {
+                buffered if buffered.starts_with(write::OK) => {
+                    from.consume(write::OK.len());
+                    to.extend_from_slice(write::OK);
+                    Ok(true)
+                }
+                _ if at + 1 == segment.end => from.read_last(to, len_max, segment.has_inner_marks),
+                _ => read::reply(from, to, len_max),
+            })
+        });
+        let is_well_formed = match result {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => false,
+            result => result.map(|()| true)?,
+        };
+        if from.end_segment()? && is_well_formed {
+            return Ok(());
+        }
+        tracing::warn!("the Redis server has sent malformed replies to one connection, which gets errors instead");
+        self.bytes.truncate(len);
+        self.starts.truncate(first);
+        self.dropped.retain(|at| *at < first);
+        for _ in first..segment.end {
+            self.starts.push(self.bytes.len());
+            self.bytes.extend(write::error(OUT_OF_STEP));
+        }
+        Ok(())
+    }
+
+    /// Adds a reply. `read` gets the buffer and the limit in bytes, and returns whether the reply fits.
+    fn add(&mut self, read: impl FnOnce(&mut Vec<u8>, usize) -> io::Result<bool>) -> io::Result<()> {
+        let start = self.bytes.len();
+        self.starts.push(start);
+        if !read(&mut self.bytes, self.room.max(SHORT))? {
+            self.bytes.extend(write::error(write::TOO_LONG));
+            self.dropped.push(self.starts.len() - 1);
+        }
+        // Short replies are free. That of `HELLO` differs between replicas, and must decide nothing.
+        self.room = self.room.saturating_sub(Some(self.bytes.len() - start).filter(|len| *len > SHORT).unwrap_or(0));
+        Ok(())
+    }
+
     /// Whether a write of the batch was undone.
     pub(crate) fn is_cut(&self) -> bool {
         self.cut != usize::MAX
@@ -178,7 +293,78 @@ impl Replies {
         Event::parse_all(self.encoded_events().unwrap_or_default())
     }
 
-    pub(super) fn encoded_events(&self) -> Option<&[u8]> {
+    fn encoded_events(&self) -> Option<&[u8]> {
         Some(read::string(&self.bytes[*self.starts.last()?..])?.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::server::marks::tests::marked;
+
+    /// A source that returns at most so many bytes at a time.
+    struct Pieces<'a>(&'a [u8], usize);
+
+    impl Read for Pieces<'_> {
+        fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+            self.0.read(&mut to[..self.1])
+        }
+    }
+
+    /// Returns the replies at the positions that `fill` returns, if the server answers its commands with
+    /// `output`. Asserts that the next connection gets its own reply.
+    fn replies(fill: impl Fn(&mut Batch) -> Range<usize>, output: &[u8], piece_len: usize) -> String {
+        let mut batch = Batch::new(0, 0, true);
+        let positions = fill(&mut batch);
+        let victim = batch.commands(Mode::default(), &[Command::of(&[b"get", b"a"])]).start;
+        let selected = write::OK.repeat(victim - positions.end);
+        let output = marked(&[b"$-1\r\n", output, b"|", &selected, b":7\r\n|$0\r\n\r\n"].concat());
+        let replies = batch.finish().receive(&mut Reader::new(Pieces(&output, piece_len)), 0, 0).unwrap();
+        assert_eq!(replies.get(victim), b":7\r\n");
+        for mut reply in positions.clone().map(|at| replies.get(at)) {
+            assert!(read::reply(&mut reply, &mut Vec::new(), usize::MAX).unwrap() && reply.is_empty());
+        }
+        String::from_utf8_lossy(replies.join(positions)).replace(OUT_OF_STEP, "STEP").replace("\r\n", ";")
+    }
+
+    fn commands(names: &str) -> Vec<Command> {
+        let command =
+            |name| if name == "get" { Command::of(&[b"get", b"a"]) } else { Command::of(&[b"eval", b"", b"0"]) };
+        names.split(' ').map(command).collect()
+    }
+
+    fn pipeline(names: &str) -> impl Fn(&mut Batch) -> Range<usize> {
+        move |batch| batch.commands(Mode::default(), &commands(names))
+    }
+
+    fn transaction(names: &str) -> impl Fn(&mut Batch) -> Range<usize> {
+        move |batch| batch.transaction(Mode::default(), &commands(names))..batch.len
+    }
+
+    #[test]
+    fn an_error_with_line_breaks_becomes_one_line_and_other_damage_a_fixed_error() {
+        for len in [1, 7, 1000] {
+            assert_eq!(replies(pipeline("eval get"), b"-a\r\n$9\nb\r\n|:1\r\n", len), "-a  $9 b;:1;");
+            assert_eq!(replies(pipeline("get get"), b"-a\r\n:1\r\n:2\r\n", len), "-STEP;-STEP;");
+            assert_eq!(replies(pipeline("get"), b"$99\r\nshort\r\n", len), "-STEP;");
+            assert_eq!(replies(pipeline("get"), b"", len), "-STEP;");
+            let exec = |output: &str| replies(transaction("eval get"), ("+OK\r\n".repeat(5) + output).as_bytes(), len);
+            assert_eq!(exec("*4\r\n-a\r\n:1\r\n^:2\r\n^"), "*2;-a  :1;:2;");
+            assert_eq!(exec("*4\r\n+a\r\n:1\r\n^:2\r\n^"), "*2;-STEP;:2;");
+            assert_eq!(exec("-EXECABORT\r\n"), "-EXECABORT;");
+            assert_eq!(exec("-a\r\n^\r\n"), "-STEP;");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_output_for_one_connection_reaches_the_next(output in "([-+:$*%_]|-?[0-9]{1,20}|\r\n|\r\n|\r|\n|\\^){0,20}", len in 1..99_usize) {
+            let (whole, queued) = (|fill| replies(fill, output.as_bytes(), 1000), "+OK\r\n".repeat(5) + &output);
+            prop_assert_eq!(replies(pipeline("get get"), output.as_bytes(), len), whole(pipeline("get get")));
+            replies(transaction("eval get"), queued.as_bytes(), len);
+        }
     }
 }

@@ -18,6 +18,7 @@ mod dump;
 mod files;
 mod handover;
 mod journal;
+mod marks;
 mod output;
 mod process;
 mod sandbox;

@@ -1,6 +1,6 @@
 //! The connection to one process of `redis-server`.
 
-use std::io::{self, BufRead as _, BufReader, BufWriter, Write as _};
+use std::io::{self, BufWriter, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -9,10 +9,8 @@ use super::batch::{Batch, Replies};
 use super::child::{Child, Ending, Installation};
 use super::dump::Dump;
 use super::journal::Journal;
+use super::marks::Reader;
 use crate::resp::{read, write};
-
-/// A reply of at most so many bytes is always kept.
-const SHORT: usize = 1024;
 
 /// Time after which a silent server counts as dead. No budget limits the functions that Lua has in
 /// C.
@@ -36,7 +34,7 @@ pub(super) const CONFIGURATION: &str = "
 #[derive(Debug)]
 pub(super) struct Process {
     child: Child,
-    reader: BufReader<UnixStream>,
+    reader: Reader<UnixStream>,
     writer: BufWriter<UnixStream>,
     /// Length of the last replies in bytes, as an estimate for the next.
     last_len: usize,
@@ -47,7 +45,7 @@ impl Process {
     pub(super) fn start(installation: &Installation, data: Option<&Dump>) -> io::Result<Self> {
         let (child, socket) = Child::start(installation, data)?;
         let writer = BufWriter::with_capacity(64 << 10, socket.try_clone()?);
-        let mut process = Self { child, reader: BufReader::with_capacity(64 << 10, socket), writer, last_len: 0 };
+        let mut process = Self { child, reader: Reader::new(socket), writer, last_len: 0 };
         process.limit_silence(Some(SILENCE_MAX))?;
 
         let mut check = Batch::new(1_000_007, 0, false);
@@ -87,51 +85,31 @@ impl Process {
         self.send(setup.map(|batch| &batch.bytes))?;
         journal.copy(&mut self.writer)?;
         self.send([&b"CLIENT REPLY ON\r\n".to_vec()])?;
-        read::reply(&mut self.reader, &mut Vec::new(), SHORT)?;
+        read::reply(&mut self.reader, &mut Vec::new(), 0)?;
         self.limit_silence(Some(SILENCE_MAX))
     }
 
     fn limit_silence(&self, limit: Option<Duration>) -> io::Result<()> {
-        self.reader.get_ref().set_read_timeout(limit)?;
+        self.reader.source().set_read_timeout(limit)?;
         self.writer.get_ref().set_write_timeout(limit)
     }
 
     /// Waits for input. A thread that waits in `read` would also be woken when the server takes the
     /// commands.
     fn await_replies(&self) -> io::Result<()> {
-        let mut socket = libc::pollfd { fd: self.reader.get_ref().as_raw_fd(), events: libc::POLLIN, revents: 0 };
+        let mut socket = libc::pollfd { fd: self.reader.source().as_raw_fd(), events: libc::POLLIN, revents: 0 };
         let millis = SILENCE_MAX.as_millis() as libc::c_int;
         // SAFETY: the call accesses only this structure.
-        if self.reader.buffer().is_empty() && unsafe { libc::poll(&raw mut socket, 1, millis) } == 0 {
+        if !self.reader.has_buffered() && unsafe { libc::poll(&raw mut socket, 1, millis) } == 0 {
             return Err(io::ErrorKind::TimedOut.into());
         }
         Ok(())
     }
 
-    pub(super) fn receive(&mut self, batch: &Batch, mut room: usize) -> io::Result<Replies> {
-        let mut bytes = Vec::with_capacity((self.last_len + self.last_len / 2).min(1 << 20));
-        let (mut starts, mut dropped) = (Vec::with_capacity(batch.len), Vec::new());
+    pub(super) fn receive(&mut self, batch: &Batch, room: usize) -> io::Result<Replies> {
         self.await_replies()?;
-        for at in 0..batch.len - 1 {
-            starts.push(bytes.len());
-            if self.reader.buffer().starts_with(write::OK) {
-                self.reader.consume(write::OK.len());
-                bytes.extend_from_slice(write::OK);
-                continue;
-            }
-            if !read::reply(&mut self.reader, &mut bytes, room.max(SHORT))? {
-                bytes.extend(write::error(write::TOO_LONG));
-                dropped.push(at);
-            }
-            // Short replies are free. That of `HELLO` differs between replicas, and must decide
-            // nothing.
-            room -= Some(bytes.len() - starts[at]).filter(|len| *len > SHORT).unwrap_or(0);
-        }
-        starts.push(bytes.len());
-        read::reply(&mut self.reader, &mut bytes, usize::MAX)?;
-        self.last_len = bytes.len();
-        let replies = Replies { bytes, starts, dropped, cut: batch.cut };
-        replies.encoded_events().ok_or_else(|| io::Error::other("the replies are out of step"))?;
+        let replies = batch.receive(&mut self.reader, room, (self.last_len + self.last_len / 2).min(1 << 20))?;
+        self.last_len = replies.bytes.len();
         Ok(replies)
     }
 }

@@ -1,37 +1,87 @@
-//! The process behind each session, so that a restarted front end ends the waits and subscriptions
-//! of its predecessor at once.
+//! The process behind each session. So a restarted front end ends the waits and subscriptions of its
+//! predecessor at once, and front ends learn of each other.
+//!
+//! Both work only among sessions with the same key. Clients send their passwords to the addresses that
+//! a front end lists, so the holder of another key must not add or remove one.
 
 use std::collections::BTreeMap;
 
 use hovercraft_core::service::ClientId;
 use serde::{Deserialize, Serialize};
 
+use crate::listing::Listing;
 use crate::request::Origin;
+
+/// Maximum number of other front ends of which one learns. Their listings fit the smallest `reply_max`.
+const PEERS_MAX: usize = 24;
+
+#[derive(Serialize, Deserialize, Clone, Debug)]
+struct Session {
+    origin: Origin,
+    /// The number of its key; `None` in a cluster without keys.
+    key: Option<u32>,
+    /// Only the session for a front end's own work has one.
+    listing: Option<Listing>,
+}
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct FrontEnds {
-    by_session: BTreeMap<ClientId, Origin>,
-    /// Number of processes whose last session has ended.
-    departures: u64,
+    by_session: BTreeMap<ClientId, Session>,
+    /// Log index of the last change of any listing.
+    changed_at: u64,
 }
 
 impl FrontEnds {
-    /// Notes the process of a session. Returns the sessions of earlier processes at its place.
-    pub(super) fn note(&mut self, client: ClientId, origin: Origin) -> Vec<ClientId> {
-        if self.by_session.insert(client, origin).is_some() {
+    /// Notes the process of a session. Returns all sessions of the earlier processes at its place that
+    /// had a session with this key.
+    pub(super) fn note(&mut self, client: ClientId, origin: Origin, key: Option<u32>) -> Vec<ClientId> {
+        if self.by_session.contains_key(&client) {
             return Vec::new();
         }
-        let earlier = self.by_session.iter().filter(|(_, it)| it.place == origin.place && it.started < origin.started);
-        earlier.map(|(client, _)| *client).collect()
+        let is_earlier =
+            |it: &&Session| it.key == key && it.origin.place == origin.place && it.origin.started < origin.started;
+        let earlier: Vec<_> = self.by_session.values().filter(is_earlier).map(|it| it.origin).collect();
+        self.by_session.insert(client, Session { origin, key, listing: None });
+        self.by_session.iter().filter(|(_, it)| earlier.contains(&it.origin)).map(|(client, _)| *client).collect()
     }
 
-    pub(super) fn remove(&mut self, client: ClientId) {
-        if let Some(origin) = self.by_session.remove(&client) {
-            self.departures += u64::from(self.by_session.values().all(|other| *other != origin));
+    /// Takes the listing of a session at a log index. Returns those of the other front ends with its key.
+    pub(super) fn list(&mut self, client: ClientId, listing: &Listing, index: u64) -> Vec<Listing> {
+        let Some(own) = self.by_session.get_mut(&client) else { return Vec::new() };
+        if own.listing.as_ref() != Some(listing) {
+            (own.listing, self.changed_at) = (Some(listing.clone()), index);
+        }
+        let (origin, key) = (own.origin, own.key);
+        let others = self.by_session.values().filter(|it| it.key == key && it.origin != origin);
+        others.flat_map(|it| &it.listing).filter(|it| it.is_peer_of(listing)).take(PEERS_MAX).cloned().collect()
+    }
+
+    pub(super) fn remove(&mut self, client: ClientId, index: u64) {
+        if self.by_session.remove(&client).is_some_and(|session| session.listing.is_some()) {
+            self.changed_at = index;
         }
     }
 
-    pub(super) fn departures(&self) -> u64 {
-        self.departures
+    pub(super) fn changed_at(&self) -> u64 {
+        self.changed_at
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_key_neither_adds_nor_removes_a_front_end() {
+        let mut front_ends = FrontEnds::default();
+        let mut start = |id, place, key| {
+            let ended = front_ends.note(ClientId(id), Origin { place, started: id }, Some(key));
+            let peers = front_ends.list(ClientId(id), &Listing { port: id as u16, ..Listing::default() }, id);
+            (ended, Vec::from_iter(peers.iter().map(|peer| peer.port)))
+        };
+        assert_eq!(start(1, 100, 7), (vec![], vec![]));
+        assert_eq!(start(2, 100, 8), (vec![], vec![]));
+        assert_eq!(start(3, 200, 7), (vec![], vec![1]));
+        assert_eq!(start(4, 100, 7).0, [ClientId(1)]);
     }
 }

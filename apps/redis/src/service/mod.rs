@@ -14,6 +14,7 @@ mod import;
 mod lengths;
 mod plan;
 mod reply_size;
+mod scripts;
 mod settings;
 mod state;
 mod subscriptions;
@@ -38,12 +39,14 @@ use crate::moving::step::{CHECK, STEP};
 use crate::request::{BURST_MAX, OVERHEAD_MAX, PIECE, Request};
 use crate::server::{Batch, Dump, Server};
 use plan::Plan;
-use state::State;
+use state::{State, StateV2};
 use turn::Turn;
 
 /// First bytes of a snapshot. Two lengths follow: of the [`State`], and of the file that an import
 /// has uploaded so far. Then come these two, and an RDB file.
-const FORMAT: [u8; 8] = *b"redis/2\n";
+const FORMAT: [u8; 8] = *b"redis/3\n";
+/// First bytes of a snapshot with a [`StateV2`].
+const FORMAT_V2: [u8; 8] = *b"redis/2\n";
 
 const MALFORMED: &str = "this service takes requests only from `hovercraft redis` of the same version";
 const STARTED: &str = "`Redis::start` comes before any other call";
@@ -87,7 +90,7 @@ impl Redis {
 
     fn send(&self, context: &QueryContext, request: &Request) -> Plan {
         let mut batch = Batch::new(self.state.import.clock(turn::micros(context)), context.seed(), request.is_write);
-        let plan = Plan::new(&request.parts, &mut batch);
+        let plan = Plan::new(&request.parts, &self.state.scripts, &mut batch);
         self.server().borrow_mut().send(batch);
         plan
     }
@@ -121,6 +124,9 @@ impl StateMachine for Redis {
         };
         let plan = self.send(context, &request);
         self.in_flight.get_mut().push_back(plan);
+        if request.is_write {
+            self.state.note_scripts(&request.parts);
+        }
         true
     }
 
@@ -201,28 +207,28 @@ impl StateMachine for Redis {
     }
 
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), BoxError> {
-        let ([state_len, _], mut state) = (read_head(from)?, Vec::new());
+        let ((format, [state_len, _]), mut state) = (read_head(from)?, Vec::new());
         from.take(state_len).read_to_end(&mut state)?;
-        self.state = decode(&state)?;
+        self.state = if format == FORMAT { decode(&state)? } else { decode::<StateV2>(&state)?.into() };
         self.state.import.staged_mut().restore(from)?;
         self.in_flight.get_mut().clear();
         Ok(self.server().borrow_mut().restore(from, self.state.setup())?)
     }
 }
 
-/// Reads the beginning of a snapshot, and returns the two lengths behind [`FORMAT`].
-fn read_head(from: &mut dyn Read) -> io::Result<[u64; 2]> {
+/// Reads the beginning of a snapshot, and returns its format and the two lengths behind it.
+fn read_head(from: &mut dyn Read) -> io::Result<([u8; 8], [u64; 2])> {
     let mut head = [[0; 8]; 3];
     from.read_exact(head.as_flattened_mut())?;
-    let [FORMAT, lengths @ ..] = head else {
+    let [format @ (FORMAT | FORMAT_V2), lengths @ ..] = head else {
         return Err(io::Error::other("the snapshot is of another service, or of another version of this program"));
     };
-    Ok(lengths.map(u64::from_be_bytes))
+    Ok((format, lengths.map(u64::from_be_bytes)))
 }
 
 /// Reads a snapshot of this service up to its RDB file.
 pub(crate) fn skip_to_rdb(from: &mut dyn Read) -> io::Result<()> {
-    read_head(from)?.into_iter().try_for_each(|len| io::copy(&mut from.take(len), &mut io::sink()).map(drop))
+    read_head(from)?.1.into_iter().try_for_each(|len| io::copy(&mut from.take(len), &mut io::sink()).map(drop))
 }
 
 struct View {

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use hovercraft_core::service::Reply;
 
+use super::scripts::Scripts;
 use crate::event::Event;
 use crate::notice::{MAGIC, Notice, Status};
 use crate::request::{BURST_MAX, Job, OVERHEAD_MAX, OWN, Part, Route};
@@ -27,16 +28,18 @@ pub(super) struct Span {
 
 impl Plan {
     /// Adds plain parts to a batch.
-    pub(super) fn new(parts: &[Part], batch: &mut Batch) -> Self {
+    pub(super) fn new(parts: &[Part], scripts: &Scripts, batch: &mut Batch) -> Self {
         let span = |part: &Part| {
+            let commands = &scripts.hide_evicted(part.job.commands());
             let replies = match &part.job {
-                Job::Transaction(commands, _) => batch.transaction(part.mode, commands)..batch.len,
+                Job::Transaction(..) => batch.transaction(part.mode, commands)..batch.len,
                 Job::Watch(keys) => {
                     batch.select(part.mode.db);
                     keys.iter().for_each(|key| _ = batch.push(&[b"exists", key]));
+                    batch.mark();
                     batch.len - keys.len()..batch.len
                 }
-                job => batch.commands(part.mode, job.commands()),
+                _ => batch.commands(part.mode, commands),
             };
             // Inside a write, these would be refused or return all keys.
             let needs_read = part.job.commands().iter().any(|it| it.kind == Kind::Process || it.name.ends_with("scan"));

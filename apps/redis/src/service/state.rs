@@ -1,7 +1,8 @@
 //! The replicated state outside of the server's RDB file.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use hovercraft_core::service::ClientId;
 use serde::{Deserialize, Serialize};
 
 use super::changes::Changes;
@@ -10,6 +11,7 @@ use super::front_ends::FrontEnds;
 use super::import::Import;
 use super::lengths::Lengths;
 use super::reply_size;
+use super::scripts::Scripts;
 use super::settings::Settings;
 use super::subscriptions::Subscriptions;
 use super::summons::Summons;
@@ -17,13 +19,13 @@ use super::uploads::Uploads;
 use super::waiters::Waiters;
 use crate::counters::Totals;
 use crate::notice::Status;
-use crate::request::{Job, Part, Request, comes_alone};
+use crate::request::{Job, Origin, Part, Request, comes_alone};
 use crate::resp::{Blob, Command};
 use crate::server::Batch;
 use crate::table::Kind;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
-pub(super) struct State {
+pub(super) struct State<S = Scripts, F = FrontEnds> {
     /// Time of the last write in microseconds since 1970.
     pub(super) micros: u64,
     pub(super) import: Import,
@@ -33,14 +35,40 @@ pub(super) struct State {
     pub(super) settings: Settings,
     pub(super) uploads: Uploads,
     pub(super) expiries: Expiries,
-    /// The scripts in the server's cache.
-    pub(super) scripts: BTreeSet<Blob>,
+    pub(super) scripts: S,
     pub(super) lengths: Lengths,
     pub(super) summons: Summons,
-    pub(super) front_ends: FrontEnds,
+    pub(super) front_ends: F,
     pub(super) totals: Totals,
     /// Time of the first report of a front end in microseconds since 1970.
     pub(super) began: Option<u64>,
+}
+
+/// The state in backups of the format `redis/2`, which does not tell how a script has come.
+pub(super) type StateV2 = State<BTreeSet<Blob>, (BTreeMap<ClientId, Origin>, u64)>;
+
+impl From<StateV2> for State {
+    fn from(old: StateV2) -> Self {
+        let State { micros, import, changes, waiters, subscriptions, settings, uploads, expiries, .. } = old;
+        let State { scripts, lengths, summons, totals, began, .. } = old;
+        let (scripts, front_ends) = (scripts.into(), FrontEnds::default());
+        Self {
+            micros,
+            import,
+            changes,
+            waiters,
+            subscriptions,
+            settings,
+            uploads,
+            expiries,
+            scripts,
+            lengths,
+            summons,
+            front_ends,
+            totals,
+            began,
+        }
+    }
 }
 
 impl State {
@@ -49,7 +77,7 @@ impl State {
         let mut batch = Batch::new(self.micros, 0, true);
         self.settings.restore(&mut batch);
         self.subscriptions.restore(&mut batch);
-        self.scripts.iter().for_each(|script| _ = batch.push(&[b"script", b"load", script]));
+        self.scripts.restore(&mut batch);
         batch
     }
 
@@ -63,7 +91,8 @@ impl State {
     /// The part of this state on which front ends act.
     pub(super) fn status(&self, index: u64) -> Status {
         let [memory_max, busy_millis] = self.settings.limits();
-        Status { index, memory_max, busy_millis, departures: self.front_ends.departures() }
+        let (scripts, listings_changed_at) = (self.scripts.len() as u64, self.front_ends.changed_at());
+        Status { index, memory_max, busy_millis, scripts, listings_changed_at }
     }
 
     pub(super) fn is_plain_job(&self, job: &Job) -> bool {
@@ -77,7 +106,7 @@ impl State {
     }
 
     pub(super) fn is_plain_command(&self, command: &Command) -> bool {
-        let changes_scripts = command.name == "script|flush" || self.new_script(command).is_some();
+        let changes_scripts = command.name == "script|flush" || self.scripts.missing(command).is_some();
         !(comes_alone(command) || changes_scripts || self.lengths.is_exceeded_by(command) || self.may_wake(command))
             && reply_size::probes(command).is_empty()
     }
@@ -91,13 +120,8 @@ impl State {
             || command.arguments().any(|argument| self.waiters.awaits(argument))
     }
 
-    /// The script that the command may add to the cache.
-    pub(super) fn new_script<'a>(&self, command: &'a Command) -> Option<&'a [u8]> {
-        let script = match command.name {
-            "eval" | "eval_ro" => command.argument(1),
-            "script|load" => command.argument(2),
-            _ => return None,
-        };
-        (!self.scripts.contains(script)).then_some(script)
+    /// Notes the scripts that plain parts of a write use.
+    pub(super) fn note_scripts(&mut self, parts: &[Part]) {
+        parts.iter().flat_map(|part| part.job.commands()).for_each(|command| self.scripts.note_use(command));
     }
 }

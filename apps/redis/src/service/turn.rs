@@ -10,12 +10,14 @@ use hovercraft_core::service::{ClientId, Context, QueryContext, Reply, decode, e
 use super::expiries::{self, Expiries, Key};
 use super::import::{NOT_OPERATOR, REPLACED, Replicated, Staged};
 use super::plan::Plan;
+use super::scripts::Scripts;
 use super::settings::Settings;
 use super::state::State;
 use super::waiters::{BYTES_MAX, Owner, Waiter};
 use super::{MALFORMED, reply_size};
 use crate::counters::Report;
 use crate::event::{Event, PUBLISHED_MAX};
+use crate::listing::Listing;
 use crate::moving::step::{Position, Step};
 use crate::notice::{FIRST, LAST, MAGIC, Notice};
 use crate::request::{BURST_MAX, DATABASES, Job, LEN_MAX, Mode, Origin, Part, Request, Watched};
@@ -294,7 +296,8 @@ impl Turn<'_> {
                 self.wake();
             } else {
                 let mut batch = self.batch();
-                let plan = Plan::new(&parts[..plain], &mut batch);
+                let plan = Plan::new(&parts[..plain], &self.state.scripts, &mut batch);
+                self.state.note_scripts(&parts[..plain]);
                 self.send(batch);
                 self.complete(&plan);
             }
@@ -322,7 +325,7 @@ impl Turn<'_> {
                 self.revisit(keys);
                 Vec::new()
             }
-            (Job::Report(report), _) => return self.report(connection, report),
+            (Job::Report(report, listing), _) => return self.report(connection, report, listing),
             (_, [command]) if command.kind == Kind::Subscription => return self.subscribe(owner, mode, command),
             (_, [command]) if command.kind == Kind::Setting => self.configure(command),
             (_, [command]) if command.kind == Kind::Blocking => match self.block(owner, mode, command) {
@@ -343,7 +346,8 @@ impl Turn<'_> {
             let mut now = &commands[..plain.max(1)];
             self.load_scripts(now);
             output.extend(self.refuse_long_reply(mode, first).unwrap_or_else(|| {
-                let (positions, replies) = self.run(|batch| batch.commands(mode, now));
+                let visible = self.state.scripts.hide_evicted(now);
+                let (positions, replies) = self.run(|batch| batch.commands(mode, &visible));
                 let positions = replies.answered(positions);
                 now = &now[..positions.len()];
                 let output = replies.join(positions);
@@ -389,7 +393,8 @@ impl Turn<'_> {
             return error;
         }
         self.load_scripts(commands);
-        let (at, replies) = self.run(|batch| batch.transaction(mode, commands));
+        let visible = self.state.scripts.hide_evicted(commands);
+        let (at, replies) = self.run(|batch| batch.transaction(mode, &visible));
         self.count(&replies);
         if replies.get(at).starts_with(b"*") {
             self.track_scripts(commands);
@@ -397,14 +402,21 @@ impl Turn<'_> {
         replies.get(at).to_vec()
     }
 
-    /// Adds new scripts to the cache before they run. Newer servers would evict those that `EVAL`
-    /// adds, in an order that no snapshot contains.
+    /// Adds new scripts to the [cache](super::scripts) before they run.
     fn load_scripts(&mut self, commands: &[Command]) {
+        if self.state.scripts.purge() {
+            let mut batch = self.batch();
+            batch.push(&[b"script", b"flush"]);
+            self.state.scripts.restore(&mut batch);
+            self.send(batch);
+            self.receive();
+        }
         for command in commands {
-            if let Some(script) = self.state.new_script(command)
+            self.state.scripts.note_use(command);
+            if let Some(script) = self.state.scripts.missing(command)
                 && self.ask(0, &[b"script", b"load", script]).starts_with(b"$")
             {
-                self.state.scripts.insert(script.into());
+                self.state.scripts.add(command);
             }
         }
     }
@@ -413,7 +425,7 @@ impl Turn<'_> {
     fn track_scripts(&mut self, commands: &[Command]) {
         for (at, command) in commands.iter().enumerate().rev() {
             if command.name == "script|flush" && self.repeat(command) == write::OK {
-                self.state.scripts.clear();
+                self.state.scripts = Scripts::default();
                 return self.load_scripts(&commands[at..]);
             }
         }
@@ -431,19 +443,25 @@ impl Turn<'_> {
         Settings::requested(command).map_or_else(write::error, |changes| {
             let (mut positions, replies) = self.run(|batch| changes.restore(batch));
             let reply = positions.next().map_or(write::OK, |at| replies.get(at)).to_vec();
+            let has_notified = self.state.settings.notifies_expiry();
             if reply == write::OK {
                 self.state.settings.adopt(changes);
                 self.respond(&Notice::Status(self.state.status(self.context.index())), b"");
             }
             if !self.state.settings.notifies_expiry() {
                 (self.state.expiries, self.expiring) = Default::default();
+            } else if !has_notified {
+                (0..DATABASES).for_each(|db| self.find_expiries(db));
             }
             reply
         })
     }
 
-    /// Takes the report of a front end, and answers with the counters of the service.
-    fn report(&mut self, connection: u64, report: &Report) {
+    /// Takes the report of a front end, and answers with the counters of the service and with the other
+    /// front ends.
+    fn report(&mut self, connection: u64, report: &Report, listing: &Listing) {
+        let peers = self.state.front_ends.list(self.client(), listing, self.context.index());
+        self.respond(&Notice::Peers(peers, self.state.front_ends.changed_at()), b"");
         self.state.totals.take(report);
         let mut totals = self.state.totals.counts().clone();
         // The time of the servers is that of the source during an import.
@@ -458,8 +476,8 @@ impl Turn<'_> {
     /// Notes the process that has sent this request, and ends the sessions of its predecessors.
     fn introduce(&mut self, origin: Origin) {
         let Some(client) = self.context.client() else { return };
-        for earlier in self.state.front_ends.note(client, origin) {
-            // Any writer can name any place. If that process still runs, its clients have to notice.
+        for earlier in self.state.front_ends.note(client, origin, self.context.client_key()) {
+            // If that process still runs, its clients have to notice.
             self.post(earlier, &Notice::Replaced, b"");
             self.end_session(earlier);
         }
@@ -467,7 +485,7 @@ impl Turn<'_> {
 
     /// Forgets all connections of a session.
     pub(super) fn end_session(&mut self, client: ClientId) {
-        self.state.front_ends.remove(client);
+        self.state.front_ends.remove(client, self.context.index());
         self.state.import.session_closed(client);
         self.leave((client, 0)..=(client, u64::MAX));
         let keys = self.state.summons.take(client);

@@ -32,6 +32,15 @@ fn clients_of_two_front_ends_wait_for_each_other() {
     here.expect("CONFIG SET notify-keyspace-events Ex\nSET lease 1 PX 10", "OK");
     assert_eq!(there.read(), "[message __keyevent@0__:expired lease]");
     here.expect("GET lease", "nil");
+
+    // A key that is older than the setting. On a slow machine it may expire before that.
+    for millis in [200, 2000, 20_000] {
+        here.expect(&format!("CONFIG SET notify-keyspace-events ''\nSET older 1 PX {millis}"), "OK");
+        if here.call("CONFIG SET notify-keyspace-events Ex\nEXISTS older") == "1" {
+            break;
+        }
+    }
+    assert_eq!(there.read(), "[message __keyevent@0__:expired older]");
 }
 
 #[test]

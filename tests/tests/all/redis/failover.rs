@@ -1,12 +1,11 @@
 //! Front ends that die or lose their cluster, and the clients that look for another.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use system_tests::{Scratch, signal, until};
 
-use super::harness::{CLOSED, Cluster, connect};
+use super::harness::{CLOSED, Cluster, connect, write_secret};
 
 #[test]
 fn a_dead_front_end_takes_no_element_and_its_successor_ends_its_subscriptions() {
@@ -28,9 +27,8 @@ fn a_dead_front_end_takes_no_element_and_its_successor_ends_its_subscriptions() 
         until("the clients wait", || connect(address).info("blocked_clients") == 4);
         clients
     };
-    let (_doomed, mut listener, mut sentinel) = (wait_at(&address), connect(&address), cluster.connect());
+    let (_doomed, mut listener) = (wait_at(&address), connect(&address));
     listener.expect("SUBSCRIBE news", "[subscribe");
-    sentinel.expect("SUBSCRIBE +switch-master", "[subscribe +switch-master 1]");
     cluster.kill_newest();
     // These are younger, and at a third front end. So they get their turn only after the dead ones.
     let living = wait_at(&cluster.front_end(&[]));
@@ -39,7 +37,6 @@ fn a_dead_front_end_takes_no_element_and_its_successor_ends_its_subscriptions() 
         assert_eq!(client.read(), reply);
     }
     connect(&cluster.front_end_at(&address, &[])).expect("PUBLISH news 1", "0");
-    assert!(sentinel.read().starts_with("[message +switch-master mymaster 127.0.0.1 "));
 
     // Without a successor, the session expires.
     listener = connect(&address);
@@ -108,9 +105,4 @@ fn tls_carries_long_values_and_follows_a_replaced_certificate() {
     until("the new certificate counts", || works_with(&chain));
     assert!(!works_with(&old));
     assert_ne!(connect(&address).call("PING"), "PONG");
-}
-
-fn write_secret(path: &str, text: &str) -> String {
-    fs::write(path, text).and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o600))).unwrap();
-    path.to_owned()
 }

@@ -1,7 +1,9 @@
 //! A cluster with a front end, and a minimal client.
 
+use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 
@@ -22,8 +24,13 @@ impl Cluster {
         Some(Self { up: Up::start(&[&["--app", "redis"], options].concat()), others: Vec::new() })
     }
 
+    /// The address of the front end that `up` has started.
+    pub(super) fn address(&self) -> String {
+        self.up.ready["front_end"]["address"].as_str().expect("`up` names the front end").to_owned()
+    }
+
     pub(super) fn connect(&self) -> Client {
-        connect(self.up.ready["front_end"]["address"].as_str().expect("`up` names the front end"))
+        connect(&self.address())
     }
 
     /// Starts another front end, and returns its address.
@@ -54,6 +61,14 @@ impl Cluster {
         file
     }
 
+    /// Starts a front end with another key of its own, and returns its address.
+    pub(super) fn front_end_with_key(&mut self, key: &str) -> String {
+        let (mut config, path) = (self.up.config(), format!("{key}.toml"));
+        config.key_file = Some(key.into());
+        fs::write(&path, config.to_toml()).unwrap();
+        self.front_end(&["--config", &path])
+    }
+
     /// Starts a node again, and returns its process id.
     pub(super) fn restart(&mut self, id: u16) -> u32 {
         self.spawn(&["node", "--app", "redis", "--id", &id.to_string()]).pid()
@@ -61,7 +76,10 @@ impl Cluster {
 
     fn spawn(&mut self, arguments: &[&str]) -> &mut Process {
         let mut command = Command::new(program());
-        command.args(arguments).arg("--config").arg(self.up.config_path());
+        command.args(arguments);
+        if !arguments.contains(&"--config") {
+            command.arg("--config").arg(self.up.config_path());
+        }
         self.others.push(Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::null())).unwrap());
         self.others.last_mut().unwrap()
     }
@@ -71,6 +89,42 @@ impl Cluster {
         let status = self.up.status();
         self.up.ids().into_iter().map(|id| system_tests::counter(&status, id, name)).sum()
     }
+}
+
+/// The name of a program of Redis, or of the same one of Valkey.
+pub(super) fn installed(tool: &str) -> Command {
+    let is_redis = prerequisites::runs("redis-server --version").is_ok();
+    Command::new(format!("{}-{tool}", if is_redis { "redis" } else { "valkey" }))
+}
+
+/// A Redis of its own.
+pub(super) struct Plain {
+    _process: Process,
+    pub(super) address: String,
+}
+
+impl Plain {
+    /// Starts a server that loads and saves `file` in `scratch`.
+    pub(super) fn start(scratch: &Scratch, file: &str) -> Self {
+        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let mut command = installed("server");
+        command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string(), "--dir", &scratch.path("")]);
+        command.args(["--dbfilename", file, "--save", "", "--enable-debug-command", "yes"]);
+        let _process = Process::spawn(command.args(["--repl-diskless-sync-delay", "0"]).stdout(Stdio::null())).unwrap();
+        let address = address.to_string();
+        until("Redis answers", || TcpStream::connect(&address).is_ok() && connect(&address).call("PING") == "PONG");
+        Self { _process, address }
+    }
+
+    pub(super) fn connect(&self) -> Client {
+        connect(&self.address)
+    }
+}
+
+/// Writes a file that only its owner can read, and returns its path.
+pub(super) fn write_secret(path: &str, text: &str) -> String {
+    fs::write(path, text).and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o600))).unwrap();
+    path.to_owned()
 }
 
 pub(super) fn kill_server(node: u32) {
@@ -101,6 +155,10 @@ pub(super) fn connect(address: &str) -> Client {
 pub(super) struct Client<S = TcpStream>(BufReader<S>);
 
 impl<S: Read + Write> Client<S> {
+    pub(super) fn socket(&mut self) -> &mut S {
+        self.0.get_mut()
+    }
+
     pub(super) fn send(&mut self, line: &str) {
         // The reply shows whether the connection was closed.
         _ = self.0.get_mut().write_all(format!("{line}\r\n").as_bytes());

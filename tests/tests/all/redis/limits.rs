@@ -2,7 +2,7 @@
 
 use system_tests::until;
 
-use super::harness::{CLOSED, Cluster, connect, kill_server};
+use super::harness::{CLOSED, Cluster, ask_server, connect, kill_server};
 
 #[test]
 fn bad_input_gets_the_answers_of_redis() {
@@ -10,6 +10,8 @@ fn bad_input_gets_the_answers_of_redis() {
     for (input, error) in [
         ("*2\r\n$3\r\nGET\r\n$16777216", "invalid bulk length"),
         ("*2\r\n$3\r\nGET\r\n$01", "invalid bulk length"),
+        ("*2\r\n$3\r\nGET\r\n$1\r\nk12", "invalid CRLF"),
+        ("*2\r\n$3\r\nGET\r\n$1\r_k", "invalid CRLF"),
         ("*9999999999", "invalid multibulk length"),
         ("GET \"a", "unbalanced quotes"),
         ("POST / HTTP/1.1\r\nFLUSHALL", "does not speak HTTP"),
@@ -105,25 +107,6 @@ fn too_many_messages_close_their_subscribers_and_no_other_client() {
 }
 
 #[test]
-fn a_slow_reader_is_not_read_until_it_takes_its_replies() {
-    let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
-    let [mut slow, mut other] = [(); 2].map(|()| cluster.connect());
-    slow.expect("SETRANGE long 499999 x", "500000");
-    slow.send(&("GET long\n".repeat(110) + "SET done 1"));
-    // Each wait is short, so that it ends in time on a starved machine too.
-    for megabytes in 1..=32 {
-        until("the replies pile up", || {
-            let list = other.call("CLIENT LIST");
-            list.split(' ')
-                .any(|field| field.strip_prefix("omem=").and_then(|it| it.parse().ok()) >= Some(megabytes * 1_000_000))
-        });
-    }
-    (0..110).for_each(|_| other.expect("GET done", "nil"));
-    (0..110).for_each(|_| assert_eq!(slow.read().len(), 500_000));
-    assert_eq!(slow.read(), "OK");
-}
-
-#[test]
 fn pops_whose_replies_exceed_an_entry_lose_nothing() {
     const LEN: usize = 2_200_000;
     let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
@@ -144,4 +127,36 @@ fn pops_whose_replies_exceed_an_entry_lose_nothing() {
     until("the clients wait", || client.info("blocked_clients") == 5);
     client.expect("RENAME taken jobs", "OK");
     waiters.iter_mut().for_each(|waiter| assert_eq!(waiter.read().len(), LEN));
+}
+
+#[test]
+fn the_last_500_scripts_of_eval_are_kept_alike_by_old_and_new_servers() {
+    let Some(mut cluster) = Cluster::start(&[]) else { return };
+    let mut client = cluster.connect();
+    let mut sha = |text: &str| client.call(&format!(r#"EVAL "return redis.sha1hex(ARGV[1])" 0 "return {text}""#));
+    let [loaded, used, read, last_gone, first_kept] = ["'loaded'", "'used'", "'read'", "1101", "1102"].map(&mut sha);
+    client.expect("EVAL \"return 'loaded'\" 0\nSCRIPT LOAD \"return 'loaded'\"", &loaded);
+    client.expect("EVAL \"return 'used'\" 0\nEVAL \"return 'read'\" 0", "read");
+    for hundred in 0..16 {
+        client.expect(&format!("EVALSHA {used} 0"), "used");
+        client.call(&format!("EVALSHA_RO {read} 0"));
+        client.call(&(1..=100).map(|n| format!("EVAL \"return {}\" 0\n", 100 * hundred + n)).collect::<String>());
+    }
+    // The others still have evicted scripts when this server starts from a snapshot.
+    cluster.up.cluster(&["snapshot"]).good();
+    cluster.up.kill(1);
+    cluster.restart(1);
+    kill_server(cluster.up.pid(2));
+    let exists = format!("SCRIPT EXISTS {loaded} {used} {read} {last_gone} {}", first_kept.to_uppercase());
+    for _ in 0..20 {
+        client.expect(&exists, "[1 1 0 0 1]");
+        client.expect(&format!("EVALSHA {last_gone} 0"), "NOSCRIPT");
+        client.expect(&format!("MULTI\nEVALSHA_RO {last_gone} 0\nEXEC"), "[NOSCRIPT");
+    }
+    assert_eq!(client.info("number_of_cached_scripts"), 501);
+    let held = ask_server(cluster.up.pid(3), "hc.enter 1 0 0\nINFO memory");
+    let held = held.lines().find_map(|line| line.strip_prefix("number_of_cached_scripts:")?.parse::<u32>().ok());
+    assert!((502..=1003).contains(&held.unwrap()), "{held:?}");
+    client.expect(&format!("EVAL \"return 1101\" 0\n{exists}"), "[1 1 0 1 0]");
+    assert_eq!(cluster.count("node.states_diverged"), 0);
 }

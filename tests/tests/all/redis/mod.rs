@@ -2,9 +2,12 @@
 //! own test suite and client libraries.
 
 mod clients;
+mod connections;
 mod failover;
 mod faults;
 mod harness;
+mod isolation;
 mod limits;
 mod moving;
+mod sentinel;
 mod server;

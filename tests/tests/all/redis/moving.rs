@@ -1,7 +1,6 @@
 //! Import, export, and the upgrade of Redis by means of both.
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 use std::{env, fs};
@@ -11,7 +10,7 @@ use r2p2_udp::Clock;
 use serde_json::Value;
 use system_tests::{Finished, Process, Scratch, finish, program, run, until};
 
-use super::harness::{Client, Cluster, ask_server, connect};
+use super::harness::{Client, Cluster, Plain, ask_server, connect, installed};
 
 /// Data of every kind that an RDB file has. The list does not compress, and needs several pieces.
 const FILL: &str = r##"EVAL "for n = 1, 20000 do redis.call('rpush', 'long', redis.sha1hex(n)) end" 0
@@ -33,36 +32,6 @@ fn expect_filled(client: &mut Client) {
     client.expect("FCALL seven 0", "7");
     client.expect("SELECT 15\nHGET hash a", "b");
     client.expect("SELECT 0", "OK");
-}
-
-/// The name of a program of Redis, or of the same one of Valkey.
-fn installed(tool: &str) -> Command {
-    let is_redis = prerequisites::runs("redis-server --version").is_ok();
-    Command::new(format!("{}-{tool}", if is_redis { "redis" } else { "valkey" }))
-}
-
-/// A Redis of its own.
-struct Plain {
-    _process: Process,
-    address: String,
-}
-
-impl Plain {
-    /// Starts a server that loads and saves `file` in `scratch`.
-    fn start(scratch: &Scratch, file: &str) -> Self {
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let mut command = installed("server");
-        command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string(), "--dir", &scratch.path("")]);
-        command.args(["--dbfilename", file, "--save", "", "--enable-debug-command", "yes"]);
-        let _process = Process::spawn(command.args(["--repl-diskless-sync-delay", "0"]).stdout(Stdio::null())).unwrap();
-        let address = address.to_string();
-        until("Redis answers", || TcpStream::connect(&address).is_ok() && connect(&address).call("PING") == "PONG");
-        Self { _process, address }
-    }
-
-    fn connect(&self) -> Client {
-        connect(&self.address)
-    }
 }
 
 fn command(cluster: &Cluster, arguments: &[&str]) -> Command {
@@ -223,7 +192,7 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     catch_up(&mut source, &mut client);
     assert_eq!(client.info("blocked_clients"), 1);
     let was_imported = client.call("EXISTS soon") == "1";
-    source.expect("SET last 1", "OK");
+    source.expect("SET last 1\nCONFIG SET min-replicas-to-write 99\nINCR last", "NOREPLICAS");
     importer.signal(libc::SIGINT);
     assert!(importer.wait().unwrap().success());
     client.expect("INCR last", "2");
@@ -232,6 +201,7 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     // On a very slow machine the key has expired before the file has arrived.
     until("its expiry is notified", || !was_imported || listener.read().contains("soon"));
     assert!(redis(&cluster, &follow).bad(1).contains("the cluster has data"));
+    source.expect("CONFIG SET min-replicas-to-write 0", "OK");
 
     // An importer that was replaced during a failure does not take the copy back.
     client.expect("FLUSHALL\nFUNCTION FLUSH", "OK");

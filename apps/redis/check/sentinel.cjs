@@ -1,0 +1,56 @@
+// Lets node-redis learn its sentinels from one front end, and kills them one after the other.
+// The arguments are the name of the package, the program, its configuration, and a directory.
+
+const assert = require("node:assert/strict");
+const { spawn } = require("node:child_process");
+const { once } = require("node:events");
+const { writeFileSync } = require("node:fs");
+const { setTimeout: sleep } = require("node:timers/promises");
+
+const [library, program, config, directory] = process.argv.slice(2);
+const { createClient, createSentinel } = require(library);
+const started = [];
+process.on("exit", () => started.forEach((frontEnd) => frontEnd.kill()));
+setTimeout(() => assert.fail("the client hangs"), 120_000).unref();
+
+function secret(password) {
+  writeFileSync(`${directory}/${password}`, password, { mode: 0o600 });
+  return `${directory}/${password}`;
+}
+
+async function start(name) {
+  const passwords = ["--password", `default=${secret("data")}`, "--sentinel-password", secret("watch")];
+  const options = ["--config", config, "--listen", "127.0.0.1:0", "--master-name", name, ...passwords];
+  const frontEnd = spawn(program, ["redis", ...options], { stdio: ["ignore", "pipe", "inherit"] });
+  started.push(frontEnd);
+  const [line] = await once(frontEnd.stdout, "data");
+  return [Number(String(line).split(":").pop()), frontEnd];
+}
+
+async function check(RESP) {
+  const name = `node${process.pid}-${RESP}`;
+  const frontEnds = new Map(await Promise.all([start(name), start(name), start(name)]));
+  const first = { host: "127.0.0.1", port: frontEnds.keys().next().value };
+  const asker = await createClient({ socket: first, password: "watch", RESP }).connect();
+  while ((await asker.sendCommand(["SENTINEL", "sentinels", name])).length < 2) await sleep(50);
+  await asker.close();
+
+  const passwords = { nodeClientOptions: { password: "data" }, sentinelClientOptions: { password: "watch" } };
+  const client = createSentinel({ name, sentinelRootNodes: [first], RESP, ...passwords });
+  client.on("error", () => {});
+  await client.connect();
+  assert.equal(await client.incr(name), 1);
+  for (const count of [2, 3]) {
+    const master = frontEnds.get(client.getMasterNode().port);
+    master.kill("SIGKILL");
+    await once(master, "exit");
+    while (!(await client.get(name).catch(() => sleep(50))));
+    assert.equal(await client.incr(name), count);
+  }
+  await client.destroy();
+}
+
+check(2).then(() => check(3)).then(() => {
+  console.log(`node-redis ${require(`${library}/package.json`).version} failed over`);
+  process.exit();
+});
