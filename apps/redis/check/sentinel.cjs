@@ -13,13 +13,10 @@ const started = [];
 process.on("exit", () => started.forEach((frontEnd) => frontEnd.kill()));
 setTimeout(() => assert.fail("the client hangs"), 120_000).unref();
 
-function secret(password) {
-  writeFileSync(`${directory}/${password}`, password, { mode: 0o600 });
-  return `${directory}/${password}`;
-}
+for (const password of ["data", "watch"]) writeFileSync(`${directory}/${password}`, password, { mode: 0o600 });
 
 async function start(name) {
-  const passwords = ["--password", `default=${secret("data")}`, "--sentinel-password", secret("watch")];
+  const passwords = ["--password", `default=${directory}/data`, "--sentinel-password", `${directory}/watch`];
   const options = ["--config", config, "--listen", "127.0.0.1:0", "--master-name", name, ...passwords];
   const frontEnd = spawn(program, ["redis", ...options], { stdio: ["ignore", "pipe", "inherit"] });
   started.push(frontEnd);

@@ -10,6 +10,7 @@
 //! | `hc.listeners TOPIC NAME COUNT` | sets the number of subscribers |
 //! | `hc.expired KEY` | publishes the notification that a key has expired |
 //! | `hc.refuse` | returns the error for a write whose reply is too long |
+//! | `hc.crashed` | returns the error for a write that crashes the server |
 //! | `hc.deny` | returns the error for a command that scripts must not call |
 //! | `hc.forbid` | returns the error for a command that only operators may use |
 //! | `hc.save DIRECTORY` | forks a process that writes an RDB file |
@@ -46,6 +47,9 @@ use std::ffi::c_int;
 use api::{Context, Filter, Handle, Value, parse};
 use table::{Kind, Spec};
 
+const CRASHED: &str = "ERR the outcome is unknown: this command or one beside it crashes the Redis server; the log of \
+                       the nodes has details";
+
 /// Entry point that the server calls when it loads the module. Returns 0 for success.
 #[unsafe(export_name = "RedisModule_OnLoad")]
 extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
@@ -55,6 +59,7 @@ extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
         (c"hc.listeners", c"deny-script"),
         (c"hc.expired", c"deny-script"),
         (c"hc.refuse", c"deny-script"),
+        (c"hc.crashed", c"deny-script"),
         (c"hc.forbid", c"deny-script"),
         (c"hc.save", c"deny-script"),
         // These precede a command that the module executes. The server checks scripts by their
@@ -161,6 +166,7 @@ fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
         [b"hc.listeners", &[topic], name, count] => events::set_listeners(topic, name, parse(count)?),
         [b"hc.expired", key] => events::notify_expired(context, key),
         [b"hc.refuse"] => return Some(Value::error(write::TOO_LONG)),
+        [b"hc.crashed"] => return Some(Value::error(CRASHED)),
         [b"hc.forbid"] => return Some(Value::error(write::DEBUG_DENIED)),
         [b"hc.deny", ..] => return Some(Value::error("ERR This Redis command is not allowed from script")),
         [b"hc.save", directory] => {

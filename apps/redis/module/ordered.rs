@@ -142,9 +142,12 @@ fn step(context: Context, head: &[&[u8]], from: u64, count: usize) -> Reply<(Vec
 }
 
 fn random_members(context: Context, name: &str, command: &[&[u8]]) -> Reply {
+    let count = command.get(2).and_then(|count| parse(count));
+    if count.is_some_and(|count| count < -crate::table::DRAWS_MAX) {
+        return Err(format!("ERR {}", crate::table::TOO_MANY_DRAWS).into());
+    }
     // The server checks the arguments.
     context.call(command)?;
-    let count = command.get(2).and_then(|count| parse(count));
     let all = match name {
         "srandmember" => {
             return draw(context, command[1], count.unwrap_or(1)).map(if count.is_some() {

@@ -5,6 +5,11 @@ use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::LazyLock;
 
+/// Maximum number of random members in one reply. More fit into no reply, and would only exhaust
+/// the memory of a server.
+pub(crate) const DRAWS_MAX: i64 = 3_000_000;
+pub(crate) const TOO_MANY_DRAWS: &str = "value is out of range: the reply would be too long; request less at a time";
+
 /// How a command is executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {

@@ -316,12 +316,15 @@ impl Connection {
         self.stream.flush();
     }
 
-    /// Executes commands until the connection has to wait. It reads its socket only once, into
-    /// `scratch`, to be fair to the other connections.
+    /// Executes commands until the connection has to wait. To be fair to the other connections, it
+    /// reads its socket only once, into `scratch`, and answers a limited number of commands.
     pub(super) fn serve(&mut self, context: &mut Context<'_>, scratch: &mut [u8]) -> Served {
         let yield_if = |has_more| if has_more { Served::Yielded } else { Served::Waiting };
         let mut has_read = false;
         while self.phase == Phase::Idle && !self.is_closing {
+            if self.answered.len() > 2 * WINDOW_MAX {
+                return Served::Yielded;
+            }
             if self.stream.output().len() >= OUTPUT_MAX
                 && let Some(served) = self.await_reader(context.now, scratch)
             {
@@ -346,8 +349,13 @@ impl Connection {
                 None => (has_read, self.is_closing) = (true, !self.stream.fill(scratch)),
             }
         }
-        // The end of a blocked client arrives only behind its other input.
-        yield_if(self.is_blocked() && self.read_ahead(scratch))
+        // The end of a blocked client arrives only behind its other input. A client that has sent `QUIT` or
+        // a bad command may read its replies only when it has sent the rest.
+        let has_read = (self.is_blocked() || self.is_closing) && self.read_ahead(scratch);
+        if self.is_closing {
+            self.stream.input_mut().clear();
+        }
+        yield_if(has_read)
     }
 
     /// Decides what to do while the output is full. Returns `None` if the next command has to run.
@@ -1053,6 +1061,13 @@ pub(super) mod tests {
         assert!(waits_at(first, &mut client));
         // The kernel may still take output while it enlarges its buffers.
         assert!((0..1000).any(|count| !waits_at(second + count * STALL_TIMEOUT, &mut client)));
+    }
+
+    #[test]
+    fn much_waiting_input_is_answered_a_little_at_a_time() {
+        let mut client = Client::new(users(&["shop"]));
+        client.send(&"unknown\n".repeat(100_000));
+        assert_eq!(client.take_output().lines().count(), 2 * WINDOW_MAX + 1);
     }
 
     #[test]

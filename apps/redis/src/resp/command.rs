@@ -9,11 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::parser::Parser;
 use super::{read, write};
-use crate::table::{Kind, Spec, is_keyword};
-
-/// Maximum number of random members in one reply. More fit into no reply, and would only exhaust
-/// the memory of a server.
-const DRAWS_MAX: i64 = 3_000_000;
+use crate::table::{DRAWS_MAX, Kind, Spec, TOO_MANY_DRAWS, is_keyword};
 
 /// An encoded command whose name and number of arguments are in the table.
 #[derive(Clone, Debug)]
@@ -52,10 +48,9 @@ impl Command {
                 Kind::Refused("a second or more would stop a replica")
             }
             (_, "srandmember" | "hrandfield" | "zrandmember")
-                if read::number(command.argument(2))
-                    .is_some_and(|count| (-i64::MAX / 2..-DRAWS_MAX).contains(&count)) =>
+                if read::number(command.argument(2)).is_some_and(|count| count < -DRAWS_MAX) =>
             {
-                Kind::Refused("the reply would be too long; request less at a time")
+                Kind::Refused(TOO_MANY_DRAWS)
             }
             _ => kind,
         };

@@ -20,6 +20,8 @@ const SHORT: usize = 1024;
 /// The commands before a [mark](super::marks), which has no position itself.
 #[derive(Clone, Copy, Debug)]
 struct Segment {
+    /// Position from which on the commands are those of a client; `end` if none is.
+    client_start: usize,
     /// Position of the first command behind the mark.
     end: usize,
     /// Whether the last command is `EXEC`, and an inner mark follows each command of its transaction.
@@ -70,13 +72,13 @@ impl Batch {
 
     /// Ends the commands of a connection, so that their replies cannot be mistaken for later ones.
     pub(crate) fn mark(&mut self) {
-        self.end_segment(false);
+        self.end_segment(self.len, false);
     }
 
-    fn end_segment(&mut self, has_inner_marks: bool) {
+    fn end_segment(&mut self, client_start: usize, has_inner_marks: bool) {
         if self.segments.last().is_none_or(|last| last.end < self.len) {
             self.bytes.extend_from_slice(OUTER.command());
-            self.segments.push(Segment { end: self.len, has_inner_marks });
+            self.segments.push(Segment { client_start, end: self.len, has_inner_marks });
         }
     }
 
@@ -112,13 +114,11 @@ impl Batch {
     /// Adds commands of a client, and returns the positions of their replies.
     pub(crate) fn commands(&mut self, mode: Mode, commands: &[Command]) -> Range<usize> {
         self.enter(mode);
-        for command in commands {
-            self.push_encoded(&command.bytes);
-            if command.may_split_error() {
-                self.mark();
-            }
+        // A script also begins its segment, so one that crashes the server takes no other command with it.
+        for segment in commands.chunk_by(|one, next| !one.may_split_error() && !next.may_split_error()) {
+            segment.iter().for_each(|command| _ = self.push_encoded(&command.bytes));
+            self.end_segment(self.len - segment.len(), false);
         }
-        self.mark();
         self.len - commands.len()..self.len
     }
 
@@ -126,7 +126,7 @@ impl Batch {
     pub(crate) fn transaction(&mut self, mode: Mode, commands: &[Command]) -> usize {
         let has_inner_marks = commands.iter().any(Command::may_split_error);
         self.enter(mode);
-        self.push(&[b"multi"]);
+        let start = self.push(&[b"multi"]);
         for command in commands {
             self.push_encoded(&command.bytes);
             if has_inner_marks {
@@ -135,7 +135,7 @@ impl Batch {
         }
         self.db = None;
         let at = self.push(&[b"exec"]);
-        self.end_segment(has_inner_marks);
+        self.end_segment(start, has_inner_marks);
         at
     }
 
@@ -148,15 +148,45 @@ impl Batch {
         self
     }
 
+    /// The encoded commands by their positions.
+    fn split(&self) -> Vec<Bytes> {
+        let (mut input, mut parser) = (BytesMut::from(&self.bytes[..]), Parser::default());
+        let all = std::iter::from_fn(|| parser.next(&mut input, usize::MAX).ok()?);
+        all.filter(|command| command != OUTER.command()).collect()
+    }
+
+    /// Replaces `all` commands from a position on by the command `refusal`.
+    fn refuse_from(&mut self, from: usize, mut all: Vec<Bytes>, refusal: &[u8]) {
+        // The batch still has to end in RESP2, without a memory limit, and with `hc.leave`.
+        let resets = [write::array(&[b"hello", b"2"]), write::array(&[b"config", b"set", b"maxmemory", b"0"])];
+        let refusal = Bytes::from(write::array(&[refusal]));
+        all[from..self.len - 1]
+            .iter_mut()
+            .filter(|it| resets.iter().all(|reset| **it != *reset))
+            .for_each(|it| *it = refusal.clone());
+        for segment in self.segments.iter().rev() {
+            all.insert(segment.end, OUTER.command().into());
+        }
+        self.bytes = all.concat();
+    }
+
+    /// Removes the client's commands from a segment that crashes the server, and leaves all behind them
+    /// for another entry. Returns false if the segment has only commands of the service.
+    pub(super) fn refuse_crashing(&mut self, segment: usize) -> bool {
+        let crashing = self.segments.get(segment).filter(|it| it.client_start < it.end && it.end < self.cut);
+        let Some(&Segment { client_start, end, .. }) = crashing else { return false };
+        self.refuse_from(client_start, self.split(), b"hc.crashed");
+        self.cut = end;
+        true
+    }
+
     /// Removes the first write or transaction whose reply did not fit, and all commands behind it.
     /// So no batch is undone twice. Returns whether there was such a write.
     pub(super) fn refuse_unanswered(&mut self, replies: &Replies) -> bool {
         if !self.is_write || replies.dropped.is_empty() {
             return false;
         }
-        let (mut input, mut parser) = (BytesMut::from(&self.bytes[..]), Parser::default());
-        let mut all: Vec<_> = std::iter::from_fn(|| parser.next(&mut input, usize::MAX).ok()?).collect();
-        all.retain(|command| command != OUTER.command());
+        let all = self.split();
         let has_script_written = replies.events().any(|event| matches!(event, Event::ScriptWrote));
         let has_effect = |bytes: &Bytes| {
             Command::new(bytes.clone()).is_ok_and(|command| match command.kind {
@@ -164,7 +194,7 @@ impl Batch {
                 kind => matches!(kind, Kind::Write | Kind::Grow | Kind::Blocking) && command.name != "xread",
             })
         };
-        let [multi, exec, refusal] = ["multi", "exec", "hc.refuse"].map(|name| write::array(&[name.as_bytes()]));
+        let [multi, exec] = ["multi", "exec"].map(|name| write::array(&[name.as_bytes()]));
         let with_transaction = |&last: &usize| {
             let first = if all[last] == exec { all[..last].iter().rposition(|it| *it == multi) } else { None };
             first.unwrap_or(last)..last + 1
@@ -175,16 +205,7 @@ impl Batch {
             return false;
         };
         self.cut = if replies.join(0..unanswered.start).len() > CROWDED { unanswered.start } else { unanswered.end };
-        // The batch still has to end in RESP2, without a memory limit, and with `hc.leave`.
-        let resets = [write::array(&[b"hello", b"2"]), write::array(&[b"config", b"set", b"maxmemory", b"0"])];
-        all[unanswered.start..self.len - 1]
-            .iter_mut()
-            .filter(|it| resets.iter().all(|reset| **it != *reset))
-            .for_each(|it| *it = refusal.clone().into());
-        for segment in self.segments.iter().rev() {
-            all.insert(segment.end, OUTER.command().into());
-        }
-        self.bytes = all.concat();
+        self.refuse_from(unanswered.start, all, b"hc.refuse");
         true
     }
 

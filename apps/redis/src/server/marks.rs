@@ -18,7 +18,7 @@ use std::io::{self, BufRead, ErrorKind, Read};
 use std::sync::LazyLock;
 
 use hovercraft_platform::machine::random_bytes;
-use memchr::memmem::Finder;
+use memchr::memmem::{self, Finder};
 
 use crate::resp::{read, write};
 
@@ -44,6 +44,11 @@ impl Mark {
     /// The encoded command whose reply is this mark.
     pub(super) fn command(&self) -> &[u8] {
         &self.command
+    }
+
+    /// Splits encoded commands behind each mark.
+    pub(super) fn split<'a>(&self, mut commands: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+        std::iter::from_fn(move || commands.split_off(..memmem::find(commands, &self.command)? + self.command.len()))
     }
 
     fn len(&self) -> usize {

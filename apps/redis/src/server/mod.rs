@@ -8,8 +8,11 @@
 //! The same recovery undoes a write whose reply turns out to be too long. Replies to writes are
 //! equal on all replicas, so they all undo it.
 //!
-//! A batch is blamed only if it crashes new processes that had recovered without a fault. Every
-//! other failure is local, such as a `SIGKILL` or a full disk. After a few attempts it ends the
+//! It also undoes a write that crashes the server, as some scripts do. A write is blamed only if it
+//! crashes two new processes that had recovered without a fault. The second one shows which commands do
+//! it. A replica on which they do not crash gets other replies, so the comparison of replicas finds it.
+//!
+//! Every other failure is local, such as a `SIGKILL` or a full disk. After a few attempts it ends the
 //! node, because the other nodes can execute the batch, and an operator must not skip it.
 
 mod batch;
@@ -45,10 +48,6 @@ const JOURNAL_LEN: u64 = 64 << 20;
 /// The pauses before the attempts that follow local failures, in milliseconds. One more failure
 /// ends the node.
 const PAUSES_MS: [u64; 5] = [0, 50, 250, 1000, 2000];
-
-/// Number of new processes that a write must crash before it is blamed. A read changes nothing, so
-/// it fails with the first.
-const CRASHES_MAX: usize = 2;
 
 /// Reason why a batch got no replies.
 #[derive(Debug)]
@@ -107,12 +106,13 @@ impl Server {
     }
 
     /// Returns the replies to the oldest batch in flight, as far as they fit into `room` bytes. A
-    /// write whose reply does not fit has no effect.
+    /// write whose reply does not fit has no effect, and neither has one that crashes the server.
     ///
     /// If local failures persist, this call ends the node.
     ///
     /// # Errors
-    /// The batch has ended new processes, and has no effect.
+    /// The batch has no effect: it is a read that has ended a new process, it hangs, or the service's own
+    /// commands crash.
     pub(crate) fn receive(&mut self, room: usize) -> io::Result<Replies> {
         let replies = loop {
             let replies = self.supervise(room);
@@ -133,19 +133,28 @@ impl Server {
     /// Receives the replies to the oldest batch, from as many processes as that takes.
     fn supervise(&mut self, room: usize) -> io::Result<Replies> {
         let is_write = self.in_flight[0].is_write;
-        let (mut count, mut crashes, mut pauses) = (self.in_flight.len(), 0, PAUSES_MS.iter());
+        let (mut count, mut pauses) = (self.in_flight.len(), PAUSES_MS.iter());
         loop {
             // An old process may have been damaged before, and a later batch may be the cause.
             let is_trial = self.process.is_none() && count == 1;
             let cause = match self.exchange(count, room) {
                 Ok(replies) => return Ok(replies),
                 // A read that exhausts the memory must not end one node after the other.
-                Err(Failure::Batch(ending)) if is_trial && !(is_write && ending.is_local()) => {
-                    crashes += 1;
-                    if crashes == CRASHES_MAX || !is_write {
-                        return Err(io::Error::other(format!("it {ending}")));
+                Err(Failure::Batch(ending)) if is_trial && !is_write => {
+                    return Err(io::Error::other(format!("it {ending}")));
+                }
+                Err(Failure::Batch(first)) if is_trial && !first.is_local() => {
+                    match self.recover().map(|process| process.find_crash(&self.in_flight[0])) {
+                        Ok(Some((segment, ending))) if !ending.is_local() => {
+                            // Replicas would not agree on whether a command takes too long.
+                            if matches!(ending, Ending::Silent) || !self.in_flight[0].refuse_crashing(segment) {
+                                return Err(io::Error::other(format!("it {ending}")));
+                            }
+                            tracing::warn!(%ending, "a write has crashed two new Redis servers; its client gets an error");
+                            continue;
+                        }
+                        _ => format!("it {first}"),
                     }
-                    format!("it {ending}")
                 }
                 Err(Failure::Batch(ending)) => format!("it {ending}"),
                 Err(Failure::Recovery(error)) => error.to_string(),

@@ -9,7 +9,7 @@ use super::batch::{Batch, Replies};
 use super::child::{Child, Ending, Installation};
 use super::dump::Dump;
 use super::journal::Journal;
-use super::marks::Reader;
+use super::marks::{OUTER, Reader};
 use crate::resp::{read, write};
 
 /// Time after which a silent server counts as dead. No budget limits the functions that Lua has in
@@ -104,6 +104,17 @@ impl Process {
             return Err(io::ErrorKind::TimedOut.into());
         }
         Ok(())
+    }
+
+    /// Executes a batch up to its last mark, one segment at a time and without the replies. Returns the
+    /// number of the segment during which the server has stopped serving, and how.
+    pub(super) fn find_crash(mut self, batch: &Batch) -> Option<(usize, Ending)> {
+        OUTER.split(&batch.bytes).enumerate().find_map(|(number, segment)| {
+            self.reader.begin_segment();
+            let sent = self.writer.write_all(segment).and_then(|()| self.writer.flush());
+            let error = sent.and_then(|()| self.reader.end_segment()).err()?;
+            Some((number, self.ending(&error)))
+        })
     }
 
     pub(super) fn receive(&mut self, batch: &Batch, room: usize) -> io::Result<Replies> {

@@ -32,17 +32,17 @@ pub(super) struct FrontEnds {
 }
 
 impl FrontEnds {
-    /// Notes the process of a session. Returns all sessions of the earlier processes at its place that
-    /// had a session with this key.
+    /// Notes the process of a session. Returns the sessions of the earlier processes at its place that
+    /// are listed with this key. That includes the sessions of their users.
     pub(super) fn note(&mut self, client: ClientId, origin: Origin, key: Option<u32>) -> Vec<ClientId> {
         if self.by_session.contains_key(&client) {
             return Vec::new();
         }
-        let is_earlier =
-            |it: &&Session| it.key == key && it.origin.place == origin.place && it.origin.started < origin.started;
-        let earlier: Vec<_> = self.by_session.values().filter(is_earlier).map(|it| it.origin).collect();
+        let listed = self.by_session.values().filter(|it| it.key == key && it.listing.is_some()).map(|it| it.origin);
+        let earlier: Vec<_> = listed.filter(|it| it.place == origin.place && it.started < origin.started).collect();
+        let has_ended = |it: &Session| earlier.contains(&it.origin) && (it.key == key || it.listing.is_none());
         self.by_session.insert(client, Session { origin, key, listing: None });
-        self.by_session.iter().filter(|(_, it)| earlier.contains(&it.origin)).map(|(client, _)| *client).collect()
+        self.by_session.iter().filter(|(_, it)| has_ended(it)).map(|(client, _)| *client).collect()
     }
 
     /// Takes the listing of a session at a log index. Returns those of the other front ends with its key.
@@ -74,6 +74,8 @@ mod tests {
     #[test]
     fn another_key_neither_adds_nor_removes_a_front_end() {
         let mut front_ends = FrontEnds::default();
+        // The session of a user of the first front end.
+        front_ends.note(ClientId(9), Origin { place: 100, started: 1 }, Some(8));
         let mut start = |id, place, key| {
             let ended = front_ends.note(ClientId(id), Origin { place, started: id }, Some(key));
             let peers = front_ends.list(ClientId(id), &Listing { port: id as u16, ..Listing::default() }, id);
@@ -82,6 +84,6 @@ mod tests {
         assert_eq!(start(1, 100, 7), (vec![], vec![]));
         assert_eq!(start(2, 100, 8), (vec![], vec![]));
         assert_eq!(start(3, 200, 7), (vec![], vec![1]));
-        assert_eq!(start(4, 100, 7).0, [ClientId(1)]);
+        assert_eq!(start(4, 100, 7).0, [ClientId(1), ClientId(9)]);
     }
 }

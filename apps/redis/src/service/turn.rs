@@ -413,10 +413,13 @@ impl Turn<'_> {
         }
         for command in commands {
             self.state.scripts.note_use(command);
-            if let Some(script) = self.state.scripts.missing(command)
-                && self.ask(0, &[b"script", b"load", script]).starts_with(b"$")
-            {
-                self.state.scripts.add(command);
+            if let Some(script) = self.state.scripts.missing(command) {
+                // The text is a client's, and can crash the compiler.
+                let load = [Command::of(&[b"script", b"load", script])];
+                let (at, replies) = self.run(|batch| batch.commands(Mode::default(), &load).start);
+                if replies.get(at).starts_with(b"$") {
+                    self.state.scripts.add(command);
+                }
             }
         }
     }

@@ -28,6 +28,9 @@ fn a_pipeline_that_is_sent_before_any_reply_is_read_ends() {
         (0..450).for_each(|_| assert_eq!(client.read().len(), 100_000));
         (0..400).for_each(|_| assert_eq!(client.read(), "OK"));
         assert_eq!(client.read(), "PONG");
+
+        client.send(&("GET long\n".repeat(120) + "QUIT\n" + &format!("SET a {value}\n").repeat(400)));
+        assert_eq!(client.read().len(), 100_000);
     });
 }
 

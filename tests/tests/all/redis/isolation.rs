@@ -102,3 +102,16 @@ fn hostile_arguments_and_scripts_change_no_reply_of_another_user() {
     victim.expect("SLOWLOG GET", "[]");
     assert_eq!(cluster.count("node.states_diverged"), 0);
 }
+
+#[test]
+fn a_script_that_crashes_the_servers_gets_an_error_and_has_no_effect() {
+    let Some(cluster) = Cluster::start(&[]) else { return };
+    let mut client = cluster.connect();
+    // The pattern overflows the stack in every known version.
+    let script = r#"EVAL "redis.call('incr', 'n') string.find(string.rep('a', 1e6), string.rep('a?', 1e6))" 0"#;
+    client.send(&format!("HELLO 3\nINCR n\n{script}\nINCR n\nMULTI\nINCR n\n{script}\nEXEC\nINCR n"));
+    let replies = [(); 9].map(|()| client.read().chars().take(3).collect::<String>());
+    assert_eq!(replies[1..], ["1", "ERR", "2", "OK", "QUE", "QUE", "ERR", "3"]);
+    (0..20).for_each(|_| cluster.connect().expect("GET n", "3"));
+    assert_eq!(cluster.count("node.states_diverged"), 0);
+}

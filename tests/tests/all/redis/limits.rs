@@ -30,6 +30,8 @@ fn bad_input_gets_the_answers_of_redis() {
         client.expect(&format!("CONFIG SET {setting}"), "ERR 'config|set' is not supported for");
     }
     client.expect("SRANDMEMBER a -4000000000", "ERR 'srandmember' is not supported");
+    client.expect("HRANDFIELD a -9223372036854775807", "ERR 'hrandfield' is not supported");
+    client.expect(r#"EVAL "return redis.call('srandmember', 'a', '-4000000000')" 0"#, "ERR value is out of range");
     client.expect("CONFIG GET appendonly", "[appendonly no]");
     client.expect("DEBUG SET-DISABLE-DENY-SCRIPTS 1", "OK");
     for denied in

@@ -203,9 +203,8 @@ fn a_local_failure_ends_the_node_and_only_a_crash_blames_the_entry() {
     cluster.start(1);
     cluster.nodes.init(&["--timeout", "55"]).good();
     let mut client = cluster.connect();
-    client.send("INCRBYFLOAT number 6.6");
-    until("the node blames the entry", || cluster.nodes.log(1).contains("cluster skip"));
-    assert!(cluster.nodes.is_running(1));
+    client.expect("INCRBYFLOAT number 6.6", "ERR the outcome is unknown");
+    client.expect("INCR number", "1");
 }
 
 #[test]
