@@ -78,8 +78,10 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     for seed in [
+        // A new node caught up so fast that its journal took the room of its first snapshot.
+        1_048_004_969_690_u64,
         // A follower dropped an early repair, and waited for a timeout that such waits kept long.
-        395_920_622_154_u64,
+        395_920_622_154,
         // A node without tables that had gone back began to install a snapshot of the next format.
         18_442_242_228_540_639_082,
         // A follower behind a long queue of its link still gave a third of the answers.

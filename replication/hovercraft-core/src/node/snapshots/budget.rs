@@ -36,6 +36,8 @@ pub(crate) struct Budget {
     room: Option<Room>,
     /// The bytes that a node without tables keeps free for new ones. Its journal cannot shrink until then.
     promised: u64,
+    /// The bytes that the node keeps free above its reserve for a snapshot that will free its journal.
+    for_snapshot: Option<u64>,
     /// The last report of each member, and when it has come.
     reports: BTreeMap<MemberId, (DiskReport, Instant)>,
     /// The lowest index behind which a member needs the log.
@@ -51,7 +53,17 @@ pub(crate) struct Budget {
 impl Budget {
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         let (config, reports, sent) = (Arc::clone(config), BTreeMap::new(), Default::default());
-        Self { config, room: None, promised: 0, reports, held: None, lends_from: None, refusal: None, sent }
+        Self {
+            config,
+            room: None,
+            promised: 0,
+            for_snapshot: None,
+            reports,
+            held: None,
+            lends_from: None,
+            refusal: None,
+            sent,
+        }
     }
 
     /// Takes a measurement. Returns whether the node was full or short, and no longer is.
@@ -73,8 +85,14 @@ impl Budget {
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         self.room.is_some_and(|room| {
-            room.available < room.floor() || self.promised > 0 && self.missing_for(self.promised) > 0
+            let kept = self.for_snapshot.max((self.promised > 0).then_some(self.promised));
+            room.available < room.floor() || kept.is_some_and(|bytes| self.missing_for(bytes) > 0)
         })
+    }
+
+    /// Keeps the reserve and so many bytes free for a snapshot of this node, or ends that.
+    pub(super) fn keep_for_snapshot(&mut self, bytes: Option<u64>) {
+        self.for_snapshot = bytes;
     }
 
     /// Keeps so many bytes free for tables that this node has yet to receive.

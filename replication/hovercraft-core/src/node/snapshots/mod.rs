@@ -33,6 +33,7 @@ mod transfer;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::Instant;
@@ -85,6 +86,8 @@ pub(super) struct Snapshots {
     journal_bytes: u64,
     /// The least room that was missing since the journal has last started afresh.
     missing_min: u64,
+    /// The last tick at which no entries had to wait for a snapshot to begin.
+    unpaused_at: Instant,
     /// Whether a checkpoint was saved since the last batch.
     has_new_checkpoint: bool,
     /// Whether the start has found the tables lost.
@@ -183,6 +186,7 @@ impl Snapshots {
             has_new_checkpoint: false,
             has_lost_tables: kept.is_none() && compacted > 0,
             lost_bytes: 0,
+            unpaused_at: Instant::ZERO,
             budget: Budget::new(config),
             taking: None,
             wanted: None,
@@ -687,10 +691,11 @@ impl Snapshots {
         self.budget.tick(now, is_read && lends_snapshot);
         let missing_bytes = self.budget.missing_for(0);
         self.missing_min = self.missing_min.min(missing_bytes);
-        if missing_bytes == 0 {
+        let lacks_room_for_snapshot = self.keep_room_for_snapshot(now);
+        if missing_bytes == 0 && !lacks_room_for_snapshot {
             return false;
         }
-        if (self.budget.held().is_some() || lends_snapshot) && !self.budget.has_refused() {
+        if missing_bytes > 0 && (self.budget.held().is_some() || lends_snapshot) && !self.budget.has_refused() {
             tracing::warn!(
                 node = %self.config.me.node(), missing_bytes, lent_bytes = self.budget.lent(),
                 "there is no room to keep the journal or a view of the state for a transfer or a backup, so this node gives \
@@ -708,6 +713,23 @@ impl Snapshots {
             (self.journal_obsolete, self.journal_bytes, self.missing_min) = (last, 0, missing_bytes);
         }
         starts_afresh
+    }
+
+    /// Makes entries wait if they would take the room of the snapshot that frees the journal. The node would
+    /// then stay full for ever. Returns whether that point is reached.
+    fn keep_room_for_snapshot(&mut self, now: Instant) -> bool {
+        /// Time after which entries no longer wait, because the snapshot may need some of them to begin.
+        const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
+        let frees = self.journal_bytes >= self.budget.worth_freeing() || self.journal_obsolete > self.newest();
+        let helps = frees && !self.checkpoints.are_used() && self.retry_at.is_none();
+        // The measurements of the room include a snapshot that is being written.
+        let len = self.kept.last().filter(|_| self.taking.is_none()).map_or(0, |kept| kept.info.len);
+        let is_reached = helps && self.budget.missing_for(len) > 0;
+        if !is_reached || self.taking.is_some() {
+            self.unpaused_at = now;
+        }
+        self.budget.keep_for_snapshot((helps && now.since(self.unpaused_at) < BEGIN_TIMEOUT).then_some(len));
+        is_reached
     }
 }
 
