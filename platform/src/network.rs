@@ -66,6 +66,21 @@ pub fn limit_write_stalls(socket: BorrowedFd<'_>, limit: Duration) -> io::Result
     }
 }
 
+/// Makes the system take no further bytes for a TCP connection while it has this many that it
+/// cannot send yet. Other systems than Linux keep their own limit, the size of the send buffer.
+///
+/// # Errors
+/// If the system refuses.
+pub fn limit_unsent_bytes(socket: BorrowedFd<'_>, limit: u32) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    return socket2::SockRef::from(&socket).set_tcp_notsent_lowat(limit);
+    #[cfg(not(target_os = "linux"))]
+    {
+        _ = (socket, limit);
+        Ok(())
+    }
+}
+
 /// The control message for `sendmsg` that sets the address from which a datagram is sent (RFC 3542
 /// §6.1, and its counterpart for IPv4). Linux and macOS both know it.
 ///

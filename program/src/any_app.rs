@@ -1,16 +1,18 @@
 //! The type-erased interface through which the commands use a service.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use history::subject::Subject;
-use hovercraft_core::service::{Descriptor, Introduction};
+use hovercraft_core::service::schema::Schema;
+use hovercraft_core::service::{Descriptor, Introduction, Message};
 use hovercraft_core::{Class, NodeId, StateMachine};
 use hovercraft_runtime::client::{ClientOptions, Kind};
 use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::node::{self, RunningNode, StartError, StoredState, TrialService};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use serde::de::DeserializeOwned;
 
 use crate::checked::CheckedLoad;
 use crate::checked::recorded::Recorded;
@@ -18,7 +20,7 @@ use crate::checked::replay::Replay;
 use crate::health::Finding;
 use crate::output::Failure;
 use crate::replica::Replica;
-use crate::runnable::Runnable;
+use crate::runnable::{Runnable, from_text, to_json};
 use crate::versions::Candidate;
 
 /// Draws a random request for the client with the given number.
@@ -71,8 +73,29 @@ pub struct Codec {
     pub show_reply: fn(&Bytes) -> Result<Bytes, String>,
     /// Returns a message of the service as text.
     pub show_event: fn(&Bytes) -> Result<Bytes, String>,
-    /// Returns the JSON schemas of requests, replies and messages.
-    pub schemas: fn() -> [serde_json::Value; 3],
+    /// The schemas of requests, replies and messages, if the text is JSON.
+    pub schemas: LazyLock<Option<[Schema; 3]>>,
+}
+
+/// JSON for a service that exchanges bytes. An error is a sentence that says what is wrong with
+/// the input.
+///
+/// The service's own encoding stays usable beside it. So no encoded request may
+/// [look like text](AnyApp::codec_for).
+pub trait JsonForm {
+    /// A request as JSON has it.
+    type Request: DeserializeOwned;
+    /// A reply as JSON has it.
+    type Reply: Message;
+    /// A message of the service as JSON has it.
+    type Event: Message;
+
+    /// Encodes a request for the nodes.
+    fn encode(request: Self::Request) -> Result<Bytes, String>;
+    /// Decodes a reply of the nodes.
+    fn decode_reply(reply: &Bytes) -> Result<Self::Reply, String>;
+    /// Decodes a message of the service.
+    fn decode_event(event: &Bytes) -> Result<Self::Event, String>;
 }
 
 /// A service that a program runs, without its type.
@@ -93,8 +116,10 @@ pub struct AnyApp {
     pub examine: fn() -> Vec<Finding>,
     /// The front end that `up` starts beside the nodes.
     pub front_end: Option<FrontEnd>,
-    /// The text form of requests and replies.
-    pub codec: Codec,
+    /// The form of requests and replies that follows from the service's trait.
+    codec: Codec,
+    /// The [`JsonForm`] of a service that exchanges bytes.
+    json: Option<Codec>,
     /// Draws random requests. `up` suggests one if there is no `suggestion`.
     pub requests: Option<Draw>,
     /// The service as `record` executes it, without a node and without resources.
@@ -131,9 +156,10 @@ impl AnyApp {
                 show_reply: S::show_reply,
                 show_event: S::show_event,
                 with_key: S::with_key,
-                schemas: S::schemas,
+                schemas: LazyLock::new(S::schemas),
                 media_type: S::MEDIA_TYPE,
             },
+            json: None,
             requests: None,
             candidate: None,
             show_request: S::show_request,
@@ -172,6 +198,33 @@ impl AnyApp {
             let replica = move || Replica::new(new().into_state_machine());
             Box::new(Replay::new(Arc::clone(&draw), replica, S::request_text))
         }));
+    }
+
+    /// Lets callers use JSON with a service that exchanges bytes.
+    pub fn set_json<F: JsonForm>(&mut self) {
+        self.json = Some(Codec {
+            media_type: "application/json",
+            parse: |text| F::encode(from_text(text)?),
+            kind: self.codec.kind,
+            with_key: self.codec.with_key,
+            show_reply: |reply| to_json(&F::decode_reply(reply)?).map(Bytes::from),
+            show_event: |event| to_json(&F::decode_event(event)?).map(Bytes::from),
+            schemas: LazyLock::new(|| {
+                Some([Schema::of_text::<F::Request>(), Schema::of_text::<F::Reply>(), Schema::of_text::<F::Event>()])
+            }),
+        });
+    }
+
+    /// Returns the form of requests and replies, which is JSON if the service has that form.
+    pub fn codec(&self) -> &Codec {
+        self.json.as_ref().unwrap_or(&self.codec)
+    }
+
+    /// Returns the form of this request. With a [`JsonForm`], a request is JSON if it is empty, or
+    /// if its first byte after any white space is printable. Otherwise it is already encoded.
+    pub fn codec_for(&self, request: &[u8]) -> &Codec {
+        let is_text = request.trim_ascii_start().first().map_or(request.is_empty(), u8::is_ascii_graphic);
+        if is_text { self.codec() } else { &self.codec }
     }
 
     /// Makes a client state the name and the types of this service, so that a cluster of another

@@ -8,7 +8,7 @@ use crate::output::{Failure, read_stdin, say_value};
 
 /// Send one request to the cluster, and print the reply.
 ///
-/// Requests and replies are JSON if the service exchanges values, and otherwise bytes. An enum
+/// Requests and replies are JSON if the service has that form, and otherwise bytes. An enum
 /// variant without fields and a string may be written without quotes.
 ///
 /// The request is executed at most once, even if it has to be retransmitted. If there is no reply
@@ -31,11 +31,12 @@ pub(crate) struct Args {
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let app = args.service.app()?;
     let request = if args.request == "-" { read_stdin()? } else { args.request.into_bytes() };
-    let request = (app.codec.parse)(&request).map_err(|why| {
+    let codec = app.codec_for(&request);
+    let request = (codec.parse)(&request).map_err(|why| {
         Failure::usage(format!("this is no request of {}: {why}", app.name)).means("Nothing was sent.")
     })?;
-    let reply = args.client.connect_as(app)?.send((app.codec.kind)(&request), request)?;
-    let reply = (app.codec.show_reply)(&reply).map_err(|why| {
+    let reply = args.client.connect_as(app)?.send((codec.kind)(&request), request)?;
+    let reply = (codec.show_reply)(&reply).map_err(|why| {
         Failure::new(format!("this program cannot decode the reply of {}: {why}", app.name))
             .means("The request was executed.")
             .todo("Use a program with the version of the service that `hovercraft status` shows.")

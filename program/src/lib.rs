@@ -37,7 +37,6 @@ pub mod processes;
 mod replica;
 mod roles;
 mod runnable;
-mod schema;
 pub mod signals;
 pub mod status;
 pub mod up;

@@ -3,11 +3,10 @@
 use bytes::Bytes;
 use history::subject::Subject;
 use hovercraft_core::Service;
+use hovercraft_core::service::schema::Schema;
 use hovercraft_core::service::{Bytewise, Introduction, StateMachine, Valuewise, decode_message, encode, with_key};
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
-
-use crate::schema;
+use serde_json::Value;
 
 /// A [`Service`] or a [`StateMachine`], with its requests and replies as text.
 ///
@@ -54,9 +53,9 @@ pub trait Runnable<Kind>: Subject<Kind> {
     #[doc(hidden)]
     fn introduction() -> Result<Introduction, String>;
 
-    /// JSON schemas of requests, replies and events.
+    /// Returns the schemas of requests, replies and events in JSON; `None` for bytes.
     #[doc(hidden)]
-    fn schemas() -> [Value; 3];
+    fn schemas() -> Option<[Schema; 3]>;
 }
 
 impl<S: Service> Runnable<Valuewise> for S {
@@ -92,8 +91,8 @@ impl<S: Service> Runnable<Valuewise> for S {
         Introduction::of::<S>()
     }
 
-    fn schemas() -> [Value; 3] {
-        [schema::of::<S::Request>(), schema::of::<S::Reply>(), schema::of::<S::Event>()]
+    fn schemas() -> Option<[Schema; 3]> {
+        Some([Schema::of_text::<S::Request>(), Schema::of_text::<S::Reply>(), Schema::of_text::<S::Event>()])
     }
 }
 
@@ -124,18 +123,18 @@ impl<M: StateMachine> Runnable<Bytewise> for M {
         Ok(Introduction::default())
     }
 
-    fn schemas() -> [Value; 3] {
-        [(); 3].map(|()| json!({}))
+    fn schemas() -> Option<[Schema; 3]> {
+        None
     }
 }
 
-fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> {
+pub(crate) fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> {
     serde_json::to_string(value).map_err(|error| format!("this value has no JSON form: {error}"))
 }
 
 /// Parses a value from JSON. Text that is no JSON stands for itself, so that the variant `Show` of
 /// an enum and the string `hello` need no quotes.
-fn from_text<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
+pub(crate) fn from_text<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
     let error = match serde_json::from_slice(text) {
         Ok(value) => return Ok(value),
         Err(error) => error,

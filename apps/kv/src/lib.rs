@@ -6,6 +6,7 @@
 pub mod checked;
 mod codec;
 mod expiries;
+pub mod json;
 mod scan;
 mod watches;
 

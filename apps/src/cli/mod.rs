@@ -38,6 +38,7 @@ pub fn main() -> ExitCode {
         .about("An ordered key-value store: get, set, del, cas, incr, scan, watch")
         .suggest("kv set greeting hello")
         .checked(hovercraft_kv::checked::Load::new)
+        .json::<hovercraft_kv::json::Json>()
         .counter(counter);
     let synthetic = App::new("synthetic", Synthetic::default)
         .about("No function; each request defines its own computing time. For benchmarks");

@@ -8,7 +8,7 @@ use history::subject::Subject;
 #[cfg(feature = "bench")]
 use hovercraft_bench::workload::{Drawn, Workload};
 use hovercraft_core::service::BoxError;
-use hovercraft_program::any_app::{CounterRequests, FrontEnd};
+use hovercraft_program::any_app::{CounterRequests, FrontEnd, JsonForm};
 use hovercraft_program::checked::CheckedLoad;
 use hovercraft_program::health::Finding;
 use hovercraft_program::versions::Candidate;
@@ -140,6 +140,14 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     #[doc(hidden)]
     pub fn checked<L: CheckedLoad + 'static>(mut self, new: impl Fn(usize) -> L + Send + Sync + 'static) -> Self {
         self.app.set_checked(Box::new(move |in_flight| Box::new(new(in_flight))));
+        self
+    }
+
+    /// Gives a service that exchanges bytes a form in JSON, for `http` and `call`.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn json<F: JsonForm>(mut self) -> Self {
+        self.app.set_json::<F>();
         self
     }
 

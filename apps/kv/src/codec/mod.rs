@@ -1,9 +1,11 @@
 //! Encoding of requests and responses: one byte for the kind, then length-prefixed fields in
 //! network byte order. Decoding never panics, and never allocates more than the input justifies.
 
+use std::ops::Deref;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, TryGetError};
+use serde::Deserialize;
 
 /// Maximum length of a key in bytes.
 pub const KEY_MAX: usize = 1024;
@@ -14,7 +16,7 @@ pub const VALUE_MAX: usize = 60 << 10;
 pub const PAGE_MAX: u64 = 10_000;
 
 /// A request of a client. Keys and values are arbitrary bytes.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 pub enum Request<B = Bytes> {
     /// Returns the value of a key.
     Get {
@@ -230,7 +232,21 @@ impl Request {
         collect(|to| self.write(to))
     }
 
-    fn write(&self, to: impl FnMut(&[u8])) {
+    /// Decodes a request. Its fields share the memory of `bytes`.
+    ///
+    /// # Errors
+    /// The first invalid field, or a key or value that exceeds its limit.
+    pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
+        Self::read(bytes.clone())
+    }
+}
+
+impl<B> Request<B> {
+    /// Passes the encoded request to `to`, in pieces.
+    pub(super) fn write(&self, to: impl FnMut(&[u8]))
+    where
+        B: Deref<Target = [u8]>,
+    {
         let to = Encoder(to);
         match self {
             Self::Get { key } => to.u8(GET).part(key),
@@ -248,16 +264,6 @@ impl Request {
         };
     }
 
-    /// Decodes a request. Its fields share the memory of `bytes`.
-    ///
-    /// # Errors
-    /// The first invalid field, or a key or value that exceeds its limit.
-    pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        Self::read(bytes.clone())
-    }
-}
-
-impl<B> Request<B> {
     /// Decodes a request whose fields are parts of `from`.
     #[inline(always)]
     pub(super) fn read(mut from: B) -> Result<Self, CodecError>
@@ -404,7 +410,7 @@ impl Page {
 }
 
 /// Returns the pieces that `write` gives, in one allocation of their exact length.
-fn collect(write: impl Fn(&mut dyn FnMut(&[u8]))) -> Bytes {
+pub(super) fn collect(write: impl Fn(&mut dyn FnMut(&[u8]))) -> Bytes {
     let mut len = 0;
     write(&mut |piece| len += piece.len());
     let mut bytes = Vec::with_capacity(len);

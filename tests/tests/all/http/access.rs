@@ -13,7 +13,7 @@ use super::server::{Server, parse};
 const TOKENS: [&str; 3] = ["token-of-alice-0123", "token-of-bob-012345", "token-of-a-reader-0"];
 
 /// Replaces a secret file in one step.
-fn replace(path: &str, text: &str, mode: u32) {
+pub(super) fn replace(path: &str, text: &str, mode: u32) {
     let new = format!("{path}.new");
     fs::write(&new, text).expect("the file can be written");
     fs::set_permissions(&new, Permissions::from_mode(mode)).expect("the file is ours");

@@ -1,5 +1,6 @@
 //! Calls outside sessions.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 use std::thread;
 
@@ -32,9 +33,58 @@ fn requests_are_json_and_errors_say_what_to_do() {
 
     let (status, description) = server.send("GET /openapi.json HTTP/1.1", "");
     let description: Value = serde_json::from_str(&description).expect("the description is JSON");
-    let request = &description["components"]["schemas"]["Request"]["oneOf"];
-    assert_eq!((status, &request[0]["const"]), (200, &json!("Get")));
-    assert_eq!(request[1]["properties"]["Add"]["type"], "integer");
+    let schemas = &description["components"]["schemas"];
+    let variants = ["RequestGet", "RequestAdd"].map(|name| json!({ "$ref": format!("#/components/schemas/{name}") }));
+    assert_eq!((status, &schemas["Request"]["oneOf"]), (200, &json!(variants)));
+    assert_eq!(schemas["RequestGet"]["enum"], json!(["Get"]));
+    assert_eq!(
+        schemas["RequestAdd"]["properties"]["Add"],
+        json!({ "type": "integer", "format": "uint64", "minimum": 0 })
+    );
+    let paths = description["paths"].as_object().expect("there are paths").values();
+    let operations: Vec<_> =
+        paths.flat_map(|path| ["get", "post", "delete"].map(|of| path.get(of))).flatten().collect();
+    let ids: BTreeSet<_> = operations.iter().filter_map(|operation| operation["operationId"].as_str()).collect();
+    assert_eq!(ids.len(), operations.len(), "each operation has an id of its own");
+
+    assert_eq!(server.call(&json!({ "Add": u64::MAX - 6 })).1, (u64::MAX - 1).to_string(), "no digit is lost");
+    assert_eq!(problem(server.send("POST /call HTTP/1.1", r#"{"Add": 1e3}"#)).0, 400);
+}
+
+#[test]
+fn the_store_speaks_json_beside_its_own_encoding() {
+    let up = Up::start(&["--nodes", "1"]);
+    let server = Server::start(&up, "kv");
+    let (_, mut watch) = server.begin("POST /events HTTP/1.1", r#"{"Watch": {"prefix": "a"}}"#);
+    let page = json!({ "Page": { "pairs": [["a", "grün"], ["b", [255, 0]]], "next": "c" } });
+    let ttl = json!({ "secs": 3600, "nanos": 0 });
+    for (request, reply) in [
+        (json!({ "Get": { "key": "a" } }), json!({ "Value": null })),
+        (json!({ "Set": { "key": "a", "value": "grün" } }), json!("Stored")),
+        (json!({ "SetFor": { "key": [98], "value": [255, 0], "ttl": ttl } }), json!("Stored")),
+        (json!({ "Incr": { "key": "c", "delta": i64::MIN } }), json!({ "Number": i64::MIN })),
+        (json!({ "Scan": { "start": "", "limit": 2 } }), page),
+        (json!({ "Cas": { "key": "a", "new": "x" } }), json!({ "Mismatch": "grün" })),
+        (json!({ "Cas": { "key": "b", "expect": [255, 0], "new": "x" } }), json!("Swapped")),
+        (json!({ "Del": { "key": "a" } }), json!({ "Deleted": true })),
+        (json!({ "Scan": { "start": "", "limit": 0 } }), json!({ "Error": "the limit of a scan must be at least 1" })),
+    ] {
+        assert_eq!(server.reply("", &request), reply, "{request}");
+    }
+    assert_eq!(server.reply("", &json!({ "Quota": {} }))["Usage"]["quota"], 8_u64 << 30);
+    let changes = [json!("Watching"), json!({ "Set": { "key": "a", "value": "grün" } }), json!({ "Deleted": "a" })];
+    assert_eq!([(); 3].map(|()| watch.next().2), changes);
+
+    assert_eq!(up.kv(&["get", "b"]).good(), "x");
+    assert_eq!(server.send("POST /call HTTP/1.1", "\x01\0\0\0\x01b"), (200, "\x01\x01\0\0\0\x01x".to_owned()));
+    for (request, why) in [
+        (json!({ "Cas": { "key": "a", "expected": "x", "new": "y" } }), "unknown field `expected`"),
+        (json!({ "Get": { "key": "k".repeat(1025) } }), "the limit is 1024"),
+        (json!("Flush"), "unknown variant `Flush`"),
+    ] {
+        let (status, problem) = server.call(&request);
+        assert!(status == 400 && problem.contains(why), "{problem}");
+    }
 }
 
 #[test]

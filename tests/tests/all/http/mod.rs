@@ -4,5 +4,6 @@ mod access;
 mod browser;
 mod calls;
 mod limits;
+mod memory;
 mod server;
 mod sessions;

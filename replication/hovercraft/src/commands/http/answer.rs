@@ -6,47 +6,136 @@ use std::time::Duration;
 use crate::client::AsyncClient;
 use bytes::Bytes;
 use hovercraft_core::service::KEY_LEN_MAX;
-use hovercraft_program::AnyApp;
+use hovercraft_program::any_app::Codec;
 use hovercraft_runtime::client::Kind;
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Response, StatusCode};
 
+use super::caller::KeyFile;
+use super::inspect::inspect;
+use super::limits::Slot;
 use super::problem::{Executed, Problem};
+use super::state::State;
 
 /// Maximum length of a request's body in bytes. JSON is longer than the encoding that nodes
 /// receive.
 const BODY_MAX: usize = 1 << 20;
+/// Length up to which a body belongs to the fixed memory of its connection, in bytes. So short
+/// calls and keep-alives work when the budget for bodies is used up.
+const SHORT_BODY_MAX: usize = 8 << 10;
 /// Time in which a client must send the body of a request.
-const BODY_PATIENCE: Duration = Duration::from_secs(10);
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which the server discards the rest of a refused body. Many clients read the response
+/// only after they have sent their body, and would see a broken connection instead.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
+/// The budget for bodies, as the callers with one key file use it.
+#[derive(Clone, Copy)]
+pub(super) struct Budget<'a> {
+    state: &'a State,
+    key: &'a KeyFile,
+}
+
+impl<'a> Budget<'a> {
+    pub(super) const fn new(state: &'a State, key: &'a KeyFile) -> Self {
+        Self { state, key }
+    }
+
+    /// Takes the memory for a body of this length.
+    fn take(self, len: usize) -> Result<Option<Slot>, Problem> {
+        (len > SHORT_BODY_MAX).then(|| self.state.room().bodies.take(self.key, len)).transpose()
+    }
+
+    /// Counts a body towards the budget until it is dropped, which a slow reader can delay.
+    pub(super) fn hold(self, body: Vec<u8>) -> Result<Bytes, Problem> {
+        Ok(match self.take(body.len())? {
+            Some(slot) => slot.attach(body),
+            None => body.into(),
+        })
+    }
+
+    /// Reads the body of a request.
+    pub(super) async fn read(self, mut body: Incoming) -> Result<Bytes, Problem> {
+        match tokio::time::timeout(BODY_TIMEOUT, self.collect(&mut body)).await {
+            Ok(Ok(whole)) => Ok(whole),
+            Ok(Err(problem)) => {
+                let discard = async { while let Some(Ok(_)) = body.frame().await {} };
+                _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
+                Err(problem)
+            }
+            Err(_) => Err(Problem::invalid(format!("the body was not complete after {BODY_TIMEOUT:?}"))),
+        }
+    }
+
+    /// Copies the pieces of a body into one buffer, because each piece keeps a whole read buffer of
+    /// the connection alive. The buffer grows only with the bytes that have arrived, so a stated
+    /// length reserves nothing.
+    async fn collect(self, body: &mut Incoming) -> Result<Bytes, Problem> {
+        let stated = body.size_hint().exact().map(|len| usize::try_from(len).unwrap_or(usize::MAX));
+        let (mut whole, mut slot) = (Vec::new(), None);
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| Problem::invalid(format!("the body cannot be read: {error}")))?;
+            let Some(piece) = frame.data_ref() else { continue };
+            let len = whole.len() + piece.len();
+            if stated.unwrap_or(len) > BODY_MAX {
+                let detail = format!("the body is longer than {BODY_MAX} bytes; split the request");
+                return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too long", detail));
+            }
+            if len > whole.capacity() {
+                let capacity = len.next_power_of_two().min(stated.unwrap_or(BODY_MAX));
+                drop(slot);
+                slot = self.take(capacity)?;
+                whole.reserve_exact(capacity - whole.len());
+            }
+            whole.extend_from_slice(piece);
+        }
+        drop(slot);
+        self.hold(whole)
+    }
+}
+
 /// An encoded request to the service.
 pub(super) struct Call {
-    app: &'static AnyApp,
+    codec: &'static Codec,
     request: Bytes,
     kind: Kind,
 }
 
 impl Call {
     /// Encodes the text of a request, with its idempotency key if it has one.
-    pub(super) fn parse(app: &'static AnyApp, text: &[u8], key: Option<&str>) -> Result<Self, Problem> {
-        let mut request = (app.codec.parse)(text)
+    pub(super) fn parse(budget: Budget<'_>, text: Bytes, key: Option<&str>) -> Result<Self, Problem> {
+        let (app, request_max) = (budget.state.app(), budget.state.request_max());
+        let codec = app.codec_for(&text);
+        if let Some([schema, ..]) = &*codec.schemas {
+            inspect(&text, schema, request_max)?;
+        }
+        let mut request = (codec.parse)(&text)
             .map_err(|why| Problem::invalid(format!("this is no request of {}: {why}", app.name)))?;
-        let kind = (app.codec.kind)(&request);
+        drop(text);
+        let kind = (codec.kind)(&request);
         if let Some(key) = key {
-            request = (app.codec.with_key)(&request, key).ok_or_else(|| {
-                Problem::invalid(format!("{} exchanges bytes, and such a service has no idempotency keys", app.name))
+            request = (codec.with_key)(&request, key).ok_or_else(|| {
+                Problem::invalid(format!("{} has no idempotency keys; leave the header Idempotency-Key out", app.name))
             })?;
         }
-        Ok(Self { app, request, kind })
+        if request.len() > request_max {
+            return Err(Problem::too_long(request_max));
+        }
+        Ok(Self { codec, request: budget.hold(request.into())?, kind })
     }
 
     pub(super) const fn kind(&self) -> Kind {
         self.kind
+    }
+
+    /// The form in which the caller has written the request, and expects the reply.
+    pub(super) const fn codec(&self) -> &'static Codec {
+        self.codec
     }
 
     /// Sends the request, and returns the reply in the form for callers.
@@ -56,22 +145,10 @@ impl Call {
             Kind::Write => client.write(&self.request).await,
         };
         let reply = Problem::of(outcome, self.kind, || client.obstacle())?;
-        (self.app.codec.show_reply)(&reply).map_err(|why| {
+        (self.codec.show_reply)(&reply).map_err(|why| {
             let detail = format!("{why}; run this server with the version of the service that is in force");
             Problem::new(StatusCode::BAD_GATEWAY, "this server cannot decode the reply", detail).executed(Executed::Yes)
         })
-    }
-}
-
-/// Reads the body of a request.
-pub(super) async fn read_body(body: Incoming) -> Result<Bytes, Problem> {
-    match tokio::time::timeout(BODY_PATIENCE, Limited::new(body, BODY_MAX).collect()).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => {
-            Err(Problem::too_long(format!("the body is longer than {BODY_MAX} bytes")))
-        }
-        Ok(Err(error)) => Err(Problem::invalid(format!("the body cannot be read: {error}"))),
-        Err(_) => Err(Problem::invalid(format!("the body was not complete after {BODY_PATIENCE:?}"))),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The limit on open connections. At the limit, a new connection displaces an idle one. So
 //! connections that send nothing, or send slowly, keep no caller out.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
+use super::caller::KeyFile;
 use super::limits::Slot;
 use super::lock;
 
@@ -25,11 +27,19 @@ pub(super) struct Connections {
 /// The connections that wait for their caller, by the order in which they began to wait.
 #[derive(Debug, Default)]
 struct Idle {
-    /// Connections on which the server has admitted no request yet.
-    unproved: BTreeMap<u64, Arc<Notify>>,
-    proved: BTreeMap<u64, Arc<Notify>>,
+    /// The connections of each owner that has any.
+    by_owner: BTreeMap<Owner, BTreeMap<u64, Arc<Notify>>>,
     newest: u64,
     displaced: u64,
+}
+
+/// The party for which an idle connection counts.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Owner {
+    /// The server has admitted no request on the connection yet.
+    Stranger,
+    /// The key file of the last admitted request.
+    Key(KeyFile),
 }
 
 /// An open connection's share of the limit. Dropping it makes room for another connection.
@@ -43,9 +53,10 @@ pub(super) struct Connection {
 #[derive(Debug)]
 enum Place {
     /// The connection counts towards the limit of connections, not towards that of streams. It
-    /// remembers the last number that it had in [`Idle`].
+    /// remembers the last owner and number that it had in [`Idle`].
     Ordinary {
         _room: OwnedSemaphorePermit,
+        owner: Owner,
         number: u64,
     },
     Stream {
@@ -55,7 +66,7 @@ enum Place {
 
 /// Protects a connection from being displaced, until it is dropped.
 #[derive(Debug)]
-pub(super) struct Busy<'a>(&'a Connection);
+pub(super) struct Busy<'a>(&'a Connection, KeyFile);
 
 impl Connections {
     pub(super) fn new(max: usize) -> Arc<Self> {
@@ -73,20 +84,27 @@ impl Connections {
                 break room;
             }
         };
-        let place = Mutex::new(Place::Ordinary { _room: room, number: 0 });
+        let place = Mutex::new(Place::Ordinary { _room: room, owner: Owner::Stranger, number: 0 });
         let connection = Connection { of: Arc::clone(self), displaced: Arc::default(), place };
-        connection.set_idle(Some(false));
+        connection.set_idle(Some(Owner::Stranger));
         connection
     }
 
-    /// Tells the connection that has been idle longest to close. Connections without an admitted
-    /// request ("unproved") go first, but may keep a quarter of the limit. Otherwise new
+    /// Tells a connection to close: the longest idle one of the key that has the most. Connections
+    /// without an admitted request go first, but may keep a quarter of the limit. Otherwise new
     /// connections would displace each other before their first requests.
     fn displace_one(&self) {
         let mut idle = lock(&self.idle);
-        let is_crowded = idle.unproved.len() > self.max / 4;
-        let oldest = if is_crowded { idle.unproved.pop_first() } else { idle.proved.pop_first() };
-        if let Some((_, displaced)) = oldest.or_else(|| idle.unproved.pop_first()) {
+        let oldest = idle.by_owner.iter().filter_map(|(owner, own)| {
+            let weight = match owner {
+                Owner::Stranger if own.len() > self.max / 4 => usize::MAX,
+                Owner::Stranger => 0,
+                Owner::Key(_) => own.len(),
+            };
+            Some((weight, Reverse(*own.first_key_value()?.0), owner))
+        });
+        let oldest = oldest.max().map(|(_, Reverse(number), owner)| (owner.clone(), number));
+        if let Some(displaced) = oldest.and_then(|(owner, number)| idle.remove(&owner, number)) {
             displaced.notify_one();
             idle.displaced += 1;
         }
@@ -98,6 +116,18 @@ impl Connections {
     }
 }
 
+impl Idle {
+    /// Removes a connection, and returns the means to close it.
+    fn remove(&mut self, owner: &Owner, number: u64) -> Option<Arc<Notify>> {
+        let own = self.by_owner.get_mut(owner)?;
+        let removed = own.remove(&number);
+        if own.is_empty() {
+            self.by_owner.remove(owner);
+        }
+        removed
+    }
+}
+
 impl Connection {
     /// Completes when the connection has to close.
     pub(super) async fn displaced(&self) {
@@ -105,14 +135,14 @@ impl Connection {
     }
 
     /// Notes that the server has admitted a request, whose body may still be missing.
-    pub(super) fn prove(&self) {
-        self.set_idle(Some(true));
+    pub(super) fn prove(&self, key: &KeyFile) {
+        self.set_idle(Some(Owner::Key(key.clone())));
     }
 
     /// Notes that a request is complete, and that the server works on it.
-    pub(super) fn busy(&self) -> Busy<'_> {
+    pub(super) fn busy(&self, key: &KeyFile) -> Busy<'_> {
         self.set_idle(None);
-        Busy(self)
+        Busy(self, key.clone())
     }
 
     /// Counts the connection as a stream until it closes.
@@ -121,17 +151,15 @@ impl Connection {
         *lock(&self.place) = Place::Stream { _slot: slot };
     }
 
-    /// Makes the connection the newest idle one. `is_proved` says whether the server has admitted
-    /// one of its requests. With `None`, the connection stops being idle.
-    fn set_idle(&self, is_proved: Option<bool>) {
-        let Place::Ordinary { number, .. } = &mut *lock(&self.place) else { return };
-        let Idle { unproved, proved, newest, .. } = &mut *lock(&self.of.idle);
-        unproved.remove(number);
-        proved.remove(number);
-        if let Some(is_proved) = is_proved {
-            *newest += 1;
-            *number = *newest;
-            if is_proved { proved } else { unproved }.insert(*number, Arc::clone(&self.displaced));
+    /// Makes the connection the newest idle one of an owner. With `None`, it stops being idle.
+    fn set_idle(&self, new: Option<Owner>) {
+        let Place::Ordinary { owner, number, .. } = &mut *lock(&self.place) else { return };
+        let mut idle = lock(&self.of.idle);
+        idle.remove(owner, *number);
+        if let Some(new) = new {
+            idle.newest += 1;
+            (*owner, *number) = (new.clone(), idle.newest);
+            idle.by_owner.entry(new).or_default().insert(*number, Arc::clone(&self.displaced));
         }
     }
 }
@@ -144,12 +172,13 @@ impl Drop for Connection {
 
 impl Drop for Busy<'_> {
     fn drop(&mut self) {
-        self.0.prove();
+        self.0.prove(&self.1);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
     use std::pin::pin;
     use std::task::{Context, Waker};
 
@@ -157,16 +186,27 @@ mod tests {
 
     #[tokio::test]
     async fn strangers_are_displaced_first_and_calls_in_flight_never() {
-        let (room, mut all) = (Connections::new(4), Vec::new());
-        for _ in 0..4 {
-            all.push(room.admit().await);
-        }
-        let _call = all[0].busy();
-        all[1].prove();
-        let next = || {
-            room.displace_one();
-            all.iter().position(|one| pin!(one.displaced()).poll(&mut Context::from_waker(Waker::noop())).is_ready())
-        };
-        assert_eq!([next(), next(), next(), next()], [Some(2), Some(1), Some(3), None]);
+        let all = full().await;
+        let _call = all[0].busy(&None);
+        all[1].prove(&None);
+        assert_eq!([(); 4].map(|()| displace(&all)), [Some(2), Some(1), Some(3), None]);
+    }
+
+    #[tokio::test]
+    async fn the_key_with_the_most_idle_connections_loses_one() {
+        let all = full().await;
+        all.iter().zip(["a", "b", "b", "b"]).for_each(|(one, name)| one.prove(&Some(Path::new(name).into())));
+        assert_eq!([(); 4].map(|()| displace(&all)), [1, 2, 0, 3].map(Some));
+    }
+
+    async fn full() -> [Connection; 4] {
+        let room = Connections::new(4);
+        [room.admit().await, room.admit().await, room.admit().await, room.admit().await]
+    }
+
+    /// Displaces a connection, and returns its position.
+    fn displace(all: &[Connection]) -> Option<usize> {
+        all[0].of.displace_one();
+        all.iter().position(|one| pin!(one.displaced()).poll(&mut Context::from_waker(Waker::noop())).is_ready())
     }
 }

@@ -1,15 +1,15 @@
 //! Messages of the service as server-sent events.
 
 use std::convert::Infallible;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::BodyExt;
-use http_body_util::channel::{Channel, Sender};
 use hyper::Response;
+use hyper::body::Frame;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
-use tokio::task::JoinSet;
 
 use super::answer::Body;
 use super::caller::Caller;
@@ -30,46 +30,59 @@ pub(super) fn stream(
     reader: Reader,
     held: Option<Held>,
 ) -> Response<Body> {
-    let (to, body) = Channel::new(1);
-    let mut task = JoinSet::new();
-    task.spawn(async move {
-        _ = send_all(&state, &caller, first, reader, to).await;
-        drop(held);
-    });
-    // The body owns the task, so that a closed connection ends it at once.
-    let body = body.map_frame(move |frame| {
-        let _owned = &task;
-        frame
-    });
-    let mut response = Response::new(body.boxed_unsync());
+    let source = Source { state, caller, reader, _held: held };
+    let mut response = Response::new(Body::new(Events(Some(Box::pin(async { (first, Some(source)) })))));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     // The connection has the slot of a stream until it closes.
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }
 
-/// Sends events until the stream ends. Returns `None` if the HTTP client is gone.
-async fn send_all(
-    state: &State,
-    caller: &Caller,
-    mut next: Bytes,
-    mut reader: Reader,
-    mut to: Sender<Bytes, Infallible>,
-) -> Option<()> {
-    let end = loop {
-        to.send_data(next).await.ok()?;
-        next = match tokio::time::timeout(COMMENT_EVERY, reader.next()).await.unwrap_or(Ok(COMMENT)) {
-            _ if !state.admits(caller) => break End::Unauthorized,
-            Ok(event) => event,
-            Err(end) => break end,
-        };
-    };
-    to.send_data(end.event()).await.ok()
+/// The origin of a stream's events.
+struct Source {
+    state: Arc<State>,
+    caller: Caller,
+    reader: Reader,
+    _held: Option<Held>,
+}
+
+/// An event, and the source of further ones unless it is the last.
+type Step = (Bytes, Option<Source>);
+
+/// The body of a stream. It takes an event only when the connection can write it, so all other
+/// events stay in the backlog, which can drop them.
+struct Events(Option<Pin<Box<dyn Future<Output = Step> + Send>>>);
+
+impl Source {
+    async fn next(mut self) -> Step {
+        match tokio::time::timeout(COMMENT_EVERY, self.reader.next()).await.unwrap_or(Ok(COMMENT)) {
+            _ if !self.state.admits(&self.caller) => (End::Unauthorized.event(), None),
+            Ok(event) => (event, Some(self)),
+            Err(end) => (end.event(), None),
+        }
+    }
+}
+
+impl hyper::body::Body for Events {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let Some(step) = &mut self.0 else { return Poll::Ready(None) };
+        let (event, source) = ready!(step.as_mut().poll(context));
+        self.0 = source.map(|source| Box::pin(source.next()) as _);
+        Poll::Ready(Some(Ok(Frame::data(event))))
+    }
 }
 
 /// Encodes an event. Its data has one field for each line.
-pub(super) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Bytes {
+pub(super) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
     let mut text = format!("event: {name}\n").into_bytes();
+    // Room for the id and one line, so that a long event is allocated once.
+    text.reserve(data.len() + 40);
     if let Some(id) = id {
         text.extend_from_slice(format!("id: {id}\n").as_bytes());
     }
@@ -79,7 +92,7 @@ pub(super) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Bytes {
         text.push(b'\n');
     }
     text.push(b'\n');
-    text.into()
+    text
 }
 
 /// Value of a parameter in the query of a URL, without its escapes.
@@ -106,8 +119,8 @@ mod tests {
 
     #[test]
     fn events_have_one_field_for_each_line() {
-        assert_eq!(event("reply", None, b"3"), "event: reply\ndata: 3\n\n");
-        assert_eq!(event("message", Some(7), b"a\nb"), "event: message\nid: 7\ndata: a\ndata: b\n\n");
+        assert_eq!(event("reply", None, b"3"), b"event: reply\ndata: 3\n\n");
+        assert_eq!(event("message", Some(7), b"a\nb"), b"event: message\nid: 7\ndata: a\ndata: b\n\n");
     }
 
     #[test]

@@ -1,9 +1,11 @@
 //! The limits of the server. Connections, streams and sessions each have their own part of the open
-//! files, so that none of them can crowd out another.
+//! files, so that none of them can crowd out another. Bodies and messages each have a budget of
+//! memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use bytes::Bytes;
 use serde_json::{Value, json};
 
 use super::caller::KeyFile;
@@ -18,8 +20,12 @@ const FILES_MIN: usize = 128;
 /// eventfd, and a socket for the name server.
 const FILES_OF_CLIENT: usize = 6;
 /// Maximum number of streams, of sessions, of calls and of key files, however many files may be
-/// open. It bounds the memory.
+/// open. It bounds the memory outside the two budgets.
 const EACH_MAX: usize = 1024;
+/// Budget for the bodies of all requests and responses, in bytes.
+pub(super) const BODY_BYTES_MAX: usize = 64 << 20;
+/// Budget for the messages of all sessions, in bytes.
+pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The limits that fit into a limit of open files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,7 +56,7 @@ impl Limits {
     }
 }
 
-/// Room for a limited number of streams, sessions or calls.
+/// Room for a limited number of streams, sessions, calls or bytes.
 #[derive(Debug)]
 pub(super) struct Slots {
     /// Name of the things that take slots, in the plural.
@@ -66,11 +72,18 @@ struct Taken {
     refused: u64,
 }
 
-/// One of the [`Slots`]. Dropping it gives it back.
+/// Some of the [`Slots`]. Dropping it gives them back.
 #[derive(Debug)]
 pub(super) struct Slot {
     of: Arc<Slots>,
     key: KeyFile,
+    count: usize,
+}
+
+/// Bytes together with the slots that pay for them.
+struct Counted {
+    bytes: Box<[u8]>,
+    _slot: Slot,
 }
 
 impl Slots {
@@ -78,28 +91,38 @@ impl Slots {
         Arc::new(Self { name, max, taken: Mutex::default() })
     }
 
-    /// Takes a slot for a caller with this key file. The key of a token gets at most half of the
-    /// slots that other keys leave free, so that one caller cannot exclude the others.
-    pub(super) fn take(self: &Arc<Self>, key: &KeyFile) -> Result<Slot, Problem> {
+    /// Takes `count` slots for a caller with this key file. The key of a token gets at most half of
+    /// the slots that other keys leave free, so that one caller cannot exclude the others.
+    pub(super) fn try_take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Option<Slot> {
         let (Self { name, max, .. }, mut taken) = (&**self, lock(&self.taken));
         let (own, free) = (taken.by_key.get(key).copied().unwrap_or(0), max - taken.total);
-        if free == 0 || key.is_some() && own >= free {
+        if count > free || key.is_some() && own + count > (own + free).div_ceil(2) {
             taken.refused += 1;
             if taken.refused.is_power_of_two() {
-                tracing::warn!(max, refused = taken.refused, "the server refuses further {name}");
+                tracing::warn!(max, refused = taken.refused, "the server has no room for further {name}");
             }
-            let detail = match free {
-                0 => format!("this server has {max} {name}, which is its limit"),
-                _ => format!("this client key has {own} {name}, which is its share of {max}"),
-            };
-            return Err(Problem::unavailable(
-                "the server is full",
-                format!("{detail}; try later, or at another server"),
-            ));
+            return None;
         }
-        taken.total += 1;
-        taken.by_key.insert(key.clone(), own + 1);
-        Ok(Slot { of: Arc::clone(self), key: key.clone() })
+        taken.total += count;
+        taken.by_key.insert(key.clone(), own + count);
+        Some(Slot { of: Arc::clone(self), key: key.clone(), count })
+    }
+
+    /// Like [`try_take`](Self::try_take), and explains a refusal to the caller.
+    pub(super) fn take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Result<Slot, Problem> {
+        self.try_take(key, count).ok_or_else(|| {
+            let (Self { name, max, .. }, own) = (&**self, self.used_by(key));
+            let detail = match key {
+                None => format!("this server has {own} {name}, and its limit is {max}"),
+                Some(_) => format!("this client key has {own} {name}, which is its share of {max}"),
+            };
+            Problem::unavailable("the server is full", format!("{detail}; try later, or at another server"))
+        })
+    }
+
+    /// Number of the slots that callers with this key file have.
+    pub(super) fn used_by(&self, key: &KeyFile) -> usize {
+        lock(&self.taken).by_key.get(key).copied().unwrap_or(0)
     }
 
     pub(super) fn report(&self) -> Value {
@@ -108,13 +131,26 @@ impl Slots {
     }
 }
 
+impl Slot {
+    /// Returns bytes that keep this slot until their last clone is dropped, wherever that is.
+    pub(super) fn attach(self, bytes: Vec<u8>) -> Bytes {
+        Bytes::from_owner(Counted { bytes: bytes.into(), _slot: self })
+    }
+}
+
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut taken = lock(&self.of.taken);
-        taken.total -= 1;
-        if let Some(own) = taken.by_key.remove(&self.key).filter(|own| *own > 1) {
-            taken.by_key.insert(self.key.clone(), own - 1);
+        taken.total -= self.count;
+        if let Some(own) = taken.by_key.remove(&self.key).filter(|own| *own > self.count) {
+            taken.by_key.insert(self.key.clone(), own - self.count);
         }
+    }
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
@@ -139,11 +175,21 @@ mod tests {
     #[test]
     fn a_key_leaves_slots_for_others() {
         let slots = Slots::new("streams", 8);
-        let all_of = |key: KeyFile| (0..9).filter_map(|_| slots.take(&key).ok()).collect::<Vec<_>>();
+        let all_of = |key: KeyFile| (0..9).filter_map(|_| slots.take(&key, 1).ok()).collect::<Vec<_>>();
         let [first, second] = ["a", "b"].map(|name| all_of(Some(Path::new(name).into())));
         assert_eq!((first.len(), second.len()), (4, 2));
         drop((first, second));
         assert_eq!(all_of(None).len(), 8);
         assert_eq!(slots.report(), json!({ "used": 0, "max": 8, "refused": 13 }));
+    }
+
+    #[test]
+    fn bytes_count_until_their_last_clone_is_dropped() {
+        let (slots, key) = (Slots::new("bytes", 100), Some(Path::new("a").into()));
+        assert!(slots.try_take(&key, 51).is_none() && slots.try_take(&None, 101).is_none());
+        let rest = slots.try_take(&key, 50).unwrap().attach(vec![0; 50]).slice(49..);
+        assert_eq!(slots.used_by(&key), 50);
+        drop(rest);
+        assert!(slots.try_take(&None, 100).is_some());
     }
 }

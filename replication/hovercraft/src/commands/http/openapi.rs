@@ -1,28 +1,25 @@
 //! The description of the server for tools, in the format of OpenAPI 3.1.
 
 use hovercraft_program::AnyApp;
-use hyper::{Response, StatusCode};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-use super::answer::{Body, response};
+use super::components::{self, ROOTS, reference};
 
-/// Answers `GET /openapi.json`.
-pub(super) fn answer(app: &'static AnyApp, has_tokens: bool) -> Response<Body> {
-    let mut text = serde_json::to_string_pretty(&describe(app, has_tokens)).unwrap_or_default();
-    text.push('\n');
-    response(StatusCode::OK, "application/json", text)
-}
-
-fn describe(app: &'static AnyApp, has_tokens: bool) -> Value {
-    let [request, reply, event] = (app.codec.schemas)();
-    let content = |schema: &str| json!({ app.codec.media_type: { "schema": { "$ref": format!("#/components/schemas/{schema}") } } });
+/// Returns the body of `GET /openapi.json`.
+///
+/// Generated clients name their functions after the ids of the operations, and their classes after
+/// the components. So a changed name breaks the programs of callers.
+pub(super) fn describe(app: &AnyApp, has_tokens: bool) -> Value {
+    let codec = app.codec();
+    let content = |schema: &str| json!({ codec.media_type: { "schema": reference(schema) } });
+    let object = |schema: &str| json!({ "application/json": { "schema": reference(schema) } });
     let problem = json!({
         "description": "There is no reply. `executed` says whether the service has executed the request. The status \
             409 means that the version of the service in force refuses the request.",
-        "content": { "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } } },
+        "content": { "application/problem+json": { "schema": reference("Problem") } },
     });
     let body = json!({ "required": true, "content": content("Request") });
-    let call = |summary: &str, of_key: &str| {
+    let call = |id: &str, summary: &str, of_key: &str| {
         let key = json!({
             "name": "Idempotency-Key",
             "in": "header",
@@ -32,7 +29,8 @@ fn describe(app: &'static AnyApp, has_tokens: bool) -> Value {
         });
         let responses =
             json!({ "200": { "description": "The reply", "content": content("Reply") }, "default": problem });
-        json!({ "summary": summary, "parameters": [key], "requestBody": body, "responses": responses })
+        let key = Vec::from_iter((codec.with_key)(&[], "key").map(|_| key));
+        json!({ "operationId": id, "summary": summary, "parameters": key, "requestBody": body, "responses": responses })
     };
     let stream = |first: &str| {
         let description = format!(
@@ -45,60 +43,69 @@ fn describe(app: &'static AnyApp, has_tokens: bool) -> Value {
     let with_reply = stream("`reply` comes first and has the reply. ");
     let done = |description: &str| json!({ "204": { "description": description }, "default": problem });
     let secret = json!([{ "name": "session", "in": "path", "required": true, "schema": { "type": "string" } }]);
-    let object =
-        |properties: Value| json!({ "application/json": { "schema": { "type": "object", "properties": properties } } });
-    let expiry = json!({ "type": "number", "minimum": 1, "maximum": 120, "default": 10, "description": "In seconds" });
     let open = json!({
+        "operationId": "openSession",
         "summary": "Open a session at this server. It ends when it gets no request for its expiry time",
-        "requestBody": { "content": object(json!({ "expiry": expiry })) },
+        "requestBody": { "content": object("HttpSessionOptions") },
         "responses": {
-            "201": {
-                "description": "The secret that names the session",
-                "content": object(json!({ "session": { "type": "string" }, "expiry": expiry })),
-            },
+            "201": { "description": "The secret that names the session", "content": object("HttpSession") },
             "default": problem,
         },
     });
     let paths = json!({
-        "/call": { "post": call("Send a request without a session, and receive the reply", "Any server can repeat it.") },
+        "/call": {
+            "post": call("postCall", "Send a request without a session", "Any server can repeat it."),
+        },
         "/sessions": { "post": open },
         "/sessions/{session}": { "parameters": secret, "delete": {
+            "operationId": "closeSession",
             "summary": "Close the session",
             "responses": done("The service knows that the session is closed"),
         } },
         "/sessions/{session}/call": {
             "parameters": secret,
-            "post": call("Send a request in the session, and receive the reply", "Only this session can repeat it."),
+            "post": call("postSessionCall", "Send a request in the session", "Only this session can repeat it."),
         },
         "/sessions/{session}/keep-alive": { "parameters": secret, "post": {
+            "operationId": "keepAlive",
             "summary": "Keep the session alive",
             "responses": done("The session exists for its expiry time, counted from the sending of this request"),
         } },
         "/sessions/{session}/events": { "parameters": secret, "get": {
+            "operationId": "getSessionEvents",
             "summary": "Receive what the service sends to the session",
             "parameters": [{
                 "name": "Last-Event-ID",
                 "in": "header",
                 "description": "The stream resumes after the event with this id",
-                "schema": { "type": "integer", "minimum": 0 },
+                "schema": { "type": "integer", "format": "int64", "minimum": 0 },
             }],
             "responses": stream(""),
         } },
         "/events": {
             "post": {
+                "operationId": "postEvents",
                 "summary": "Send a request in a session that ends with the connection, and receive its messages",
                 "requestBody": body,
                 "responses": with_reply,
             },
             "get": {
+                "operationId": "getEvents",
                 "summary": "The same for a request that only reads",
-                "parameters": [{ "name": "request", "in": "query", "required": true, "content": content("Request") }],
+                "parameters": [{
+                    "name": "request",
+                    "in": "query",
+                    "required": true,
+                    "description": "A Request, written as in the body of POST /call",
+                    "schema": { "type": "string" },
+                }],
                 "responses": with_reply,
             },
         },
         "/limits": { "get": {
-            "summary": "The limits of this server for connections, calls, streams and sessions, and their use",
-            "responses": { "200": { "description": "The limits", "content": object(json!({})) }, "default": problem },
+            "operationId": "getLimits",
+            "summary": "The limits of this server, and their use",
+            "responses": { "200": { "description": "By name", "content": object("HttpLimits") }, "default": problem },
         } },
     });
     json!({
@@ -110,28 +117,37 @@ fn describe(app: &'static AnyApp, has_tokens: bool) -> Value {
         },
         "security": if has_tokens { json!([{ "token": [] }]) } else { json!([]) },
         "paths": paths,
-        "components": { "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } }, "schemas": {
-            "Request": request,
-            "Reply": reply,
-            "Event": event,
-            "End": {
-                "type": "object",
-                "properties": {
-                    "reason": { "enum": ["closed", "expired", "lost", "refused", "replaced", "stopping"] },
-                    "detail": { "type": "string" },
-                },
-                "required": ["reason", "detail"],
-            },
-            "Problem": {
-                "type": "object",
-                "properties": {
-                    "title": { "type": "string" },
-                    "status": { "type": "integer" },
-                    "detail": { "type": "string" },
-                    "executed": { "enum": ["yes", "no", "perhaps"] },
-                },
-                "required": ["title", "status", "detail", "executed"],
-            },
-        } },
+        "components": {
+            "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } },
+            "schemas": schemas(app),
+        },
     })
+}
+
+/// Returns the types of the server itself, and those of the service.
+fn schemas(app: &AnyApp) -> Map<String, Value> {
+    let (text, count) = (json!({ "type": "string" }), json!({ "type": "integer", "format": "int64" }));
+    let one_of = |words: &[&str]| json!({ "type": "string", "enum": words });
+    let object = |required: &[&str], all: Value| json!({ "type": "object", "properties": all, "required": required });
+    let expiry = json!({
+        "type": "number", "format": "double", "minimum": 1, "maximum": 120, "description": "In seconds; 10 by default"
+    });
+    let problem = json!({ "title": text, "status": count, "detail": text, "executed": reference("ProblemExecuted") });
+    let limit = json!({ "used": count, "max": count, "refused": count, "displaced": count, "dropped": count });
+    let own = [
+        ("End", object(&["reason", "detail"], json!({ "reason": reference("EndReason"), "detail": text }))),
+        ("EndReason", one_of(&["closed", "expired", "lost", "refused", "replaced", "stopping"])),
+        ("Problem", object(&["title", "status", "detail", "executed"], problem)),
+        ("ProblemExecuted", one_of(&["yes", "no", "perhaps"])),
+        ("HttpSessionOptions", object(&[], json!({ "expiry": expiry }))),
+        ("HttpSession", object(&["session", "expiry"], json!({ "session": text, "expiry": expiry }))),
+        ("HttpLimits", json!({ "type": "object", "additionalProperties": reference("HttpLimit") })),
+        ("HttpLimit", object(&["used", "max"], limit)),
+    ];
+    let mut all = Map::from_iter(own.map(|(name, schema)| (name.to_owned(), schema)));
+    match &*app.codec().schemas {
+        Some(schemas) => components::add(&mut all, schemas),
+        None => all.extend(ROOTS.map(|name| (name.to_owned(), json!({ "type": "string", "format": "binary" })))),
+    }
+    all
 }

@@ -10,6 +10,10 @@ use serde_json::json;
 
 use super::answer::{Body, response};
 
+/// Maximum length of a problem's `detail` in bytes. It may quote the request, and no budget counts
+/// it.
+const DETAIL_MAX: usize = 2048;
+
 /// Whether the service has executed a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Executed {
@@ -38,7 +42,14 @@ pub(super) struct Problem {
 
 impl Problem {
     pub(super) fn new(status: StatusCode, title: &'static str, detail: impl Into<String>) -> Self {
-        Self { status, title, detail: detail.into(), executed: Executed::No, allow: None }
+        let mut detail = detail.into();
+        if detail.len() > DETAIL_MAX {
+            // The cause is at the start, and the remedy at the end.
+            let (start, end) =
+                (&detail.as_bytes()[..DETAIL_MAX / 2], &detail.as_bytes()[detail.len() - DETAIL_MAX / 4..]);
+            detail = [start, end].map(String::from_utf8_lossy).join(" … ");
+        }
+        Self { status, title, detail, executed: Executed::No, allow: None }
     }
 
     pub(super) fn executed(self, executed: Executed) -> Self {
@@ -49,8 +60,20 @@ impl Problem {
         Self::new(StatusCode::BAD_REQUEST, "invalid request", detail)
     }
 
-    pub(super) fn too_long(detail: String) -> Self {
+    /// Explains that the encoding of a request exceeds the cluster's limit.
+    pub(super) fn too_long(limit: usize) -> Self {
+        let detail = format!("the cluster accepts {limit} bytes; split the request, or raise `limits.request_max`");
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too long", detail)
+    }
+
+    /// Turns the refusal of memory for a reply into the answer to its request. A write has been
+    /// executed by then, so its caller must not simply repeat it.
+    pub(super) fn for_reply(self, kind: Kind) -> Self {
+        if kind == Kind::Read {
+            return self;
+        }
+        let detail = format!("the request was executed; repeat it only with its Idempotency-Key: {}", self.detail);
+        Self::new(StatusCode::BAD_GATEWAY, "the reply is lost", detail).executed(Executed::Yes)
     }
 
     pub(super) fn forbidden(title: &'static str, detail: impl Into<String>) -> Self {
@@ -111,7 +134,7 @@ impl Problem {
                 Self::new(StatusCode::CONFLICT, "the cluster refuses the request", reason)
             }
             Outcome::NotExecuted(other) => Self::unavailable("the request was not executed", format!("{other:?}")),
-            Outcome::TooLarge { limit } => Self::too_long(format!("the cluster accepts {limit} bytes")),
+            Outcome::TooLarge { limit } => Self::too_long(limit),
             Outcome::ServiceError(message) if message == KEY_REUSED => {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, "idempotency key reused", KEY_REUSED)
             }
@@ -179,5 +202,18 @@ mod tests {
         let response = problem.response();
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(response.headers()[RETRY_AFTER], "1");
+    }
+
+    #[test]
+    fn a_write_whose_reply_has_no_room_counts_as_executed() {
+        let lost = [Kind::Read, Kind::Write].map(|kind| Problem::unavailable("full", "").for_reply(kind));
+        assert_eq!(lost.map(|of| (of.status.as_u16(), of.executed)), [(503, Executed::No), (502, Executed::Yes)]);
+    }
+
+    #[test]
+    fn a_long_detail_keeps_its_start_and_its_end() {
+        assert_eq!(Problem::invalid("a".repeat(DETAIL_MAX)).detail.len(), DETAIL_MAX);
+        let detail = Problem::invalid(format!("a{}z", "ä".repeat(DETAIL_MAX / 2))).detail;
+        assert!(detail.len() < DETAIL_MAX && detail.starts_with("aä") && detail.ends_with("äz"), "{detail}");
     }
 }

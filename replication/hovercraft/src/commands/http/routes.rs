@@ -12,13 +12,13 @@ use hyper::body::Incoming;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
-use serde_json::{Map, Value, json};
+use serde::Deserialize;
+use serde_json::{Value, json};
 
-use super::answer::{Body, Call, idempotency_key, no_content, read_body, response};
+use super::answer::{Body, Budget, Call, idempotency_key, no_content, response};
 use super::caller::Caller;
 use super::connections::Connection;
 use super::events::{self, COMMENT, event, query_parameter};
-use super::openapi;
 use super::problem::Problem;
 use super::session::{Lifetime, Session};
 use super::state::State;
@@ -85,11 +85,11 @@ async fn admit(state: &Arc<State>, peer: &Peer, head: Parts, body: Incoming) -> 
         return Err(Problem::forbidden("not the user of this server", detail));
     }
     let caller = state.authenticate(&head.headers)?;
-    peer.connection.prove();
-    let body = read_body(body).await?;
+    peer.connection.prove(caller.key());
+    let body = Budget::new(state, caller.key()).read(body).await?;
     // Keep-alives have no limit, so they must not protect connections from being displaced.
-    let _busy = (!head.uri.path().ends_with("/keep-alive")).then(|| peer.connection.busy());
-    Exchange { state, connection: &peer.connection, caller, head, body }.route().await
+    let _busy = (!head.uri.path().ends_with("/keep-alive")).then(|| peer.connection.busy(caller.key()));
+    Exchange { state, connection: &peer.connection, caller, head }.route(body).await
 }
 
 /// A complete request of an admitted caller.
@@ -98,32 +98,37 @@ struct Exchange<'a> {
     connection: &'a Connection,
     caller: Caller,
     head: Parts,
-    body: Bytes,
 }
 
 impl Exchange<'_> {
-    async fn route(&self) -> Answer {
+    fn budget(&self) -> Budget<'_> {
+        Budget::new(self.state, self.caller.key())
+    }
+
+    async fn route(&self, body: Bytes) -> Answer {
         let session = |secret| self.state.sessions().find(secret, &self.caller);
         let only = |allowed| Err(Problem::wrong_method(allowed, format!("this path accepts only {allowed}")));
         let path: Vec<&str> = self.head.uri.path().split('/').skip(1).collect();
         match (&self.head.method, &path[..]) {
-            (&Method::POST, ["call"]) => self.call(None).await,
-            (&Method::POST, ["sessions"]) => self.open_session().await,
-            (&Method::POST, ["sessions", secret, "call"]) => self.call(Some(session(secret)?)).await,
+            (&Method::POST, ["call"]) => self.call(body, None).await,
+            (&Method::POST, ["sessions"]) => self.open_session(expiry(&body)?).await,
+            (&Method::POST, ["sessions", secret, "call"]) => self.call(body, Some(session(secret)?)).await,
             // These two take no slot, so that a flood of calls cannot make sessions expire.
             (&Method::POST, ["sessions", secret, "keep-alive"]) => {
                 session(secret)?.keep_alive().await.map(|()| no_content())
             }
             (&Method::DELETE, ["sessions", secret]) => session(secret)?.close().await.map(|()| no_content()),
             (&Method::GET, ["sessions", secret, "events"]) => self.read_events(&*session(secret)?),
-            (&Method::POST, ["events"]) => self.begin_stream(&self.body).await,
+            (&Method::POST, ["events"]) => self.begin_stream(body).await,
             (&Method::GET, ["events"]) => {
                 let text = query_parameter(self.head.uri.query().unwrap_or_default(), "request")
                     .ok_or_else(|| Problem::invalid("name the request that begins the stream: /events?request=…"))?;
-                self.begin_stream(&text).await
+                self.begin_stream(text.into()).await
             }
             (&Method::GET, ["limits"]) => Ok(json_response(StatusCode::OK, &self.state.report())),
-            (&Method::GET, ["openapi.json"]) => Ok(openapi::answer(self.state.app(), self.state.has_tokens())),
+            (&Method::GET, ["openapi.json"]) => {
+                Ok(response(StatusCode::OK, "application/json", self.state.description()))
+            }
             (_, ["call" | "sessions"] | ["sessions", _, "call" | "keep-alive"]) => only("POST"),
             (_, ["sessions", _]) => only("DELETE"),
             (_, ["limits" | "openapi.json"] | ["sessions", _, "events"]) => only("GET"),
@@ -135,27 +140,27 @@ impl Exchange<'_> {
         }
     }
 
-    async fn call(&self, session: Option<Arc<Session>>) -> Answer {
-        let (app, mut key) = (self.state.app(), idempotency_key(&self.head.headers)?);
+    async fn call(&self, text: Bytes, session: Option<Arc<Session>>) -> Answer {
+        let mut key = idempotency_key(&self.head.headers)?;
         // A reply such as "you hold the lock" is true only in its own session.
         if let Some(key) = key.as_mut().filter(|_| session.is_some()) {
             key.insert(0, KEY_OF_SESSION);
         }
-        let call = Call::parse(app, &self.body, key.as_deref())?;
-        let _slot = self.state.room().calls.take(self.caller.key())?;
+        let call = Call::parse(self.budget(), text, key.as_deref())?;
+        let _slot = self.state.room().calls.take(self.caller.key(), 1)?;
         let reply = match session {
             Some(session) => session.call(&call).await?,
             None => {
                 call.send(&self.state.shared_client(&self.caller).map_err(|error| Problem::no_client(&error))?).await?
             }
         };
-        Ok(response(StatusCode::OK, app.codec.media_type, reply))
+        let reply = self.budget().hold(reply.into()).map_err(|full| full.for_reply(call.kind()))?;
+        Ok(response(StatusCode::OK, call.codec().media_type, reply))
     }
 
-    async fn open_session(&self) -> Answer {
-        let expiry = expiry(&self.body)?;
+    async fn open_session(&self, expiry: Duration) -> Answer {
         let (room, key) = (self.state.room(), self.caller.key());
-        let (slot, _call) = (room.sessions.take(key)?, room.calls.take(key)?);
+        let (slot, _call) = (room.sessions.take(key, 1)?, room.calls.take(key, 1)?);
         let held = Session::open(self.state, &self.caller, (Lifetime::Requests, expiry), Arc::new(slot)).await?;
         let secret = self.state.sessions().insert(held);
         Ok(json_response(StatusCode::CREATED, &json!({ "session": secret, "expiry": expiry.as_secs_f64() })))
@@ -163,15 +168,15 @@ impl Exchange<'_> {
 
     fn read_events(&self, session: &Session) -> Answer {
         let last = self.last_event_id()?.unwrap_or(0);
-        let slot = self.state.room().streams.take(self.caller.key())?;
+        let slot = self.state.room().streams.take(self.caller.key(), 1)?;
         let reader = session.read_after(last)?;
         self.connection.become_stream(Arc::new(slot));
         Ok(events::stream(Arc::clone(self.state), self.caller.clone(), COMMENT, reader, None))
     }
 
     /// Sends a request in a session that ends with this connection, and streams its messages.
-    async fn begin_stream(&self, text: &[u8]) -> Answer {
-        let call = Call::parse(self.state.app(), text, None)?;
+    async fn begin_stream(&self, text: Bytes) -> Answer {
+        let call = Call::parse(self.budget(), text, None)?;
         if call.kind() == Kind::Write && self.head.method == Method::GET {
             return Err(Problem::wrong_method("POST", "this request writes; send it as the body of POST /events"));
         }
@@ -184,12 +189,13 @@ impl Exchange<'_> {
             let detail = "it has ended with its connection; to resume streams, open a session with POST /sessions";
             return Err(Problem::new(StatusCode::GONE, "the session has ended", detail));
         }
-        let slot = Arc::new(self.state.room().streams.take(self.caller.key())?);
+        let slot = Arc::new(self.state.room().streams.take(self.caller.key(), 1)?);
         // From here on the slot pays for the connection, so streams that open slowly delay no call.
         self.connection.become_stream(Arc::clone(&slot));
         let begin = async {
             let held = Session::open(self.state, &self.caller, (Lifetime::Connection, EXPIRY_DEFAULT), slot).await?;
             let first = event("reply", None, &held.session().call(&call).await?);
+            let first = self.budget().hold(first).map_err(|full| full.for_reply(call.kind()))?;
             let reader = held.session().read_after(0)?;
             Ok(events::stream(Arc::clone(self.state), self.caller.clone(), first, reader, Some(held)))
         };
@@ -209,15 +215,19 @@ impl Exchange<'_> {
 
 /// The expiry time in the body of `POST /sessions`.
 fn expiry(body: &[u8]) -> Result<Duration, Problem> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Options {
+        expiry: Option<f64>,
+    }
     let invalid = || {
         let (least, most) = EXPIRY_RANGE.into_inner();
         Problem::invalid(format!("the body is empty, or {{\"expiry\": SECONDS}} with {least} to {most} seconds"))
     };
     let body = if body.trim_ascii().is_empty() { b"{}" } else { body };
-    let mut fields: Map<String, Value> = serde_json::from_slice(body).map_err(|_| invalid())?;
-    let seconds = fields.remove("expiry").map_or(Some(EXPIRY_DEFAULT.as_secs_f64()), |seconds| seconds.as_f64());
-    let seconds = seconds.filter(|seconds| fields.is_empty() && EXPIRY_RANGE.contains(seconds));
-    seconds.map(Duration::from_secs_f64).ok_or_else(invalid)
+    let options: Options = serde_json::from_slice(body).map_err(|_| invalid())?;
+    let seconds = options.expiry.unwrap_or(EXPIRY_DEFAULT.as_secs_f64());
+    EXPIRY_RANGE.contains(&seconds).then(|| Duration::from_secs_f64(seconds)).ok_or_else(invalid)
 }
 
 fn json_response(status: StatusCode, value: &Value) -> Response<Body> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::tls::Tls;
-use hovercraft_platform::network::{is_own_connection, limit_write_stalls};
+use hovercraft_platform::network::{is_own_connection, limit_unsent_bytes, limit_write_stalls};
 use hovercraft_platform::process::raise_open_files;
 use hovercraft_program::AnyApp;
 use hovercraft_runtime::client::ClientOptions;
@@ -32,8 +32,11 @@ use super::tokens::Tokens;
 
 /// Time in which a client must send the header of its next request. Then the connection is closed.
 const HEADER_PATIENCE: Duration = Duration::from_secs(30);
-/// Maximum size of a request's header in bytes.
+/// Maximum size of a request's header in bytes, and of the buffers of a connection.
 const HEADER_MAX: usize = 16 << 10;
+/// Maximum number of unsent bytes that the kernel keeps for a connection. By default it keeps
+/// megabytes for each slow reader, which no budget counts.
+const UNSENT_MAX: u32 = 64 << 10;
 /// Time in which a client must complete the handshake of TLS.
 const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
 /// Time for which a client may take none of the bytes that wait for it. Then the kernel closes the
@@ -149,6 +152,7 @@ async fn serve(
     // Replies are short, and their clients wait for them.
     stream.set_nodelay(true)?;
     limit_write_stalls(stream.as_fd(), WRITE_PATIENCE)?;
+    limit_unsent_bytes(stream.as_fd(), UNSENT_MAX)?;
     let transport: Box<dyn Transport> = match &peer.tls {
         Some(tls) => {
             Box::new(tokio::time::timeout(HANDSHAKE_PATIENCE, TlsAcceptor::from(tls.config()).accept(stream)).await??)
@@ -158,6 +162,8 @@ async fn serve(
     let service = service_fn(|request| async { Ok::<_, Infallible>(answer(state, peer, request).await) });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_PATIENCE).max_header_size(HEADER_MAX);
+    // Without vectored writes hyper copies a body, and the copy would be outside the budget.
+    http.max_buf_size(HEADER_MAX).writev(true);
     let mut connection = pin!(http.serve_connection(TokioIo::new(transport), service));
     tokio::select! {
         served = connection.as_mut() => return served.map_err(io::Error::other),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::client::{AsyncClient, Subscription};
 use bytes::Bytes;
-use hovercraft_program::AnyApp;
+use hovercraft_program::any_app::Codec;
 use hovercraft_runtime::client::{ActsFor, ClientOptions, Event, Frontend, Obstacle};
 use hyper::StatusCode;
 use serde_json::json;
@@ -24,6 +24,10 @@ use super::limits::Slot;
 use super::lock;
 use super::problem::{Executed, Problem};
 use super::state::State;
+
+/// Size of the messages after which a session lets its stream write, in bytes. A burst of messages
+/// would otherwise exceed the backlog before even a prompt stream has its turn.
+const BURST_BYTES: usize = 4 << 20;
 
 /// The sign of life that a session needs from its caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -71,7 +75,7 @@ impl End {
     /// Returns the event `end`, which tells the caller why its stream ends.
     pub(super) fn event(self) -> Bytes {
         let (reason, detail) = self.explain();
-        event("end", None, json!({ "reason": reason, "detail": detail }).to_string().as_bytes())
+        event("end", None, json!({ "reason": reason, "detail": detail }).to_string().as_bytes()).into()
     }
 
     fn problem(self) -> Problem {
@@ -80,7 +84,7 @@ impl End {
 }
 
 /// The part of a session that streams and calls wait for.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Progress {
     backlog: Backlog,
     /// Number of streams that the session has had. Only the newest stream continues.
@@ -101,6 +105,8 @@ pub(super) struct Session {
     lifetime: Lifetime,
     /// Time of the caller's last request.
     heard: Mutex<Instant>,
+    /// The form of the session's last request, which its messages get too.
+    codec: Mutex<&'static Codec>,
     progress: watch::Sender<Progress>,
     /// The session's share of the open files. It is held for as long as the session's client
     /// exists.
@@ -135,9 +141,12 @@ impl Session {
         }
         let options = ClientOptions { session_expiry: Some(expiry), acts_for: ActsFor::OneCaller, ..options };
         let client = AsyncClient::connect(&options).map_err(|error| Problem::no_client(&error))?;
-        let (heard, progress) = (Mutex::new(Instant::now()), watch::Sender::default());
-        let session = Arc::new(Self { client, caller: caller.clone(), expiry, lifetime, heard, progress, _slot: slot });
-        let (app, stopping, (opened, is_open)) = (state.app(), state.stopping(), oneshot::channel());
+        let backlog = state.room().backlogs.open(caller.key());
+        let progress = Progress { backlog, streams: 0, delivered: None, end: None, is_end_confirmed: None };
+        let (heard, progress) = (Mutex::new(Instant::now()), watch::Sender::new(progress));
+        let (caller, codec) = (caller.clone(), Mutex::new(state.app().codec()));
+        let session = Arc::new(Self { client, caller, expiry, lifetime, heard, codec, progress, _slot: slot });
+        let (stopping, (opened, is_open)) = (state.stopping(), oneshot::channel());
         let held = Held(Arc::clone(&session));
         // A task of its own completes the opening even if the caller leaves. Only then it knows the
         // session, and can end it.
@@ -146,7 +155,7 @@ impl Session {
             if session.client.renew().await {
                 session.hear();
                 _ = opened.send(());
-                session.run(app, messages, stopping, options.give_up).await;
+                session.run(messages, stopping, options.give_up).await;
             }
         });
         match is_open.await {
@@ -156,18 +165,19 @@ impl Session {
     }
 
     /// Collects messages until the session ends, and then tells the cluster.
-    async fn run(
-        &self,
-        app: &'static AnyApp,
-        mut messages: Subscription,
-        mut stopping: watch::Receiver<bool>,
-        patience: Duration,
-    ) {
+    async fn run(&self, mut messages: Subscription, mut stopping: watch::Receiver<bool>, patience: Duration) {
+        let mut burst = 0;
         let end = loop {
+            if burst > BURST_BYTES {
+                burst = 0;
+                tokio::task::yield_now().await;
+            }
             let deadline = *lock(&self.heard) + self.expiry;
             tokio::select! {
-                message = self.next_message(&mut messages) => if let Err(end) = self.take(app, message) {
-                    break end;
+                // Messages leave the client at once, because no budget counts them there.
+                message = messages.next() => match self.take(message) {
+                    Ok(len) => burst += len,
+                    Err(end) => break end,
                 },
                 () = tokio::time::sleep_until(deadline), if self.lifetime == Lifetime::Requests => {
                     if *lock(&self.heard) + self.expiry <= Instant::now() {
@@ -189,33 +199,12 @@ impl Session {
         self.progress.send_modify(|progress| progress.is_end_confirmed = Some(is_confirmed));
     }
 
-    /// Returns the next event, as soon as it displaces no message that the stream has yet to deliver.
-    /// One repaired message can release many times the backlog at once, which even a prompt caller
-    /// would miss. A dropped future loses no event.
-    async fn next_message(&self, messages: &mut Subscription) -> Option<Event> {
-        let mut changes = self.progress.subscribe();
-        loop {
-            let awaited = {
-                let progress = changes.borrow_and_update();
-                progress.backlog.displaced_next().zip(progress.delivered.clone())
-            };
-            let Some((displaced, mut delivered)) = awaited else { break };
-            tokio::select! {
-                _ = delivered.wait_for(|last| *last >= displaced) => break,
-                // Another stream may have replaced this one.
-                _ = changes.changed() => {}
-            }
-        }
-        messages.next().await
-    }
-
-    fn take(&self, app: &'static AnyApp, event: Option<Event>) -> Result<(), End> {
+    /// Handles an event of the session's client. Returns the bytes that it adds to the backlog.
+    fn take(&self, event: Option<Event>) -> Result<usize, End> {
+        let codec = *lock(&self.codec);
         match event.ok_or(End::Stopping)? {
-            Event::Message { number, body } => match (app.codec.show_event)(&body) {
-                Ok(text) => self.progress.send_modify(|progress| progress.backlog.push(number, &text)),
-                Err(reason) => self.pass_unreadable(number, &reason),
-            },
-            Event::Unreadable { number, reason } => self.pass_unreadable(number, &reason),
+            Event::Message { number, body } => return Ok(self.keep(number, (codec.show_event)(&body))),
+            Event::Unreadable { number, reason } => return Ok(self.keep(number, Err(reason))),
             Event::Missed { count } => self.progress.send_modify(|progress| progress.backlog.miss(count)),
             Event::ContactLost { .. } => return Err(End::Lost(self.client.obstacle())),
             Event::SessionEnded => {
@@ -224,12 +213,25 @@ impl Session {
             }
             _ => {}
         }
-        Ok(())
+        Ok(0)
     }
 
-    fn pass_unreadable(&self, number: u64, reason: &str) {
-        tracing::warn!(number, reason, "this program cannot decode a message of the service; upgrade it");
-        self.progress.send_modify(|progress| progress.backlog.push_unreadable(number, reason));
+    /// Adds a message to the backlog, or the reason why it has no text. Returns the length of its
+    /// event.
+    fn keep(&self, number: u64, text: Result<Bytes, String>) -> usize {
+        let event = match text {
+            Ok(text) => event("message", Some(number), &text),
+            Err(reason) => {
+                tracing::warn!(number, reason, "this program cannot decode a message of the service; upgrade it");
+                event("unreadable", Some(number), reason.as_bytes())
+            }
+        };
+        let len = event.len();
+        self.progress.send_modify(|progress| {
+            let open = progress.delivered.as_ref().filter(|delivered| delivered.has_changed().is_ok());
+            progress.backlog.push(number, event, open.map(|delivered| *delivered.borrow()));
+        });
+        len
     }
 
     /// Notes a sign of life of the caller.
@@ -245,6 +247,7 @@ impl Session {
     /// Sends a request in this session.
     pub(super) async fn call(&self, call: &Call) -> Result<Bytes, Problem> {
         self.check_open()?;
+        *lock(&self.codec) = call.codec();
         tokio::select! {
             biased;
             reply = call.send(&self.client) => reply,

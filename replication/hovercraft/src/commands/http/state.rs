@@ -1,7 +1,7 @@
 //! State that all connections share.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use crate::client::AsyncClient;
 use bytes::Bytes;
@@ -12,10 +12,12 @@ use hyper::HeaderMap;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
+use super::backlog::Backlogs;
 use super::caller::{Caller, KeyFile};
 use super::connections::Connections;
-use super::limits::{Limits, Slots};
+use super::limits::{BODY_BYTES_MAX, Limits, MESSAGE_BYTES_MAX, Slots};
 use super::lock;
+use super::openapi;
 use super::problem::Problem;
 use super::sessions::Sessions;
 use super::sites::Sites;
@@ -28,6 +30,8 @@ pub(super) struct Room {
     pub(super) calls: Arc<Slots>,
     pub(super) streams: Arc<Slots>,
     pub(super) sessions: Arc<Slots>,
+    pub(super) bodies: Arc<Slots>,
+    pub(super) backlogs: Arc<Backlogs>,
 }
 
 pub(super) struct State {
@@ -39,6 +43,8 @@ pub(super) struct State {
     clients: Mutex<BTreeMap<KeyFile, AsyncClient<Bytes>>>,
     sessions: Sessions,
     room: Room,
+    /// The body of `GET /openapi.json`, which all responses share.
+    description: OnceLock<Bytes>,
     /// Changes when the server stops. Each connection and each session has a receiver until it has
     /// ended.
     stopping: watch::Sender<bool>,
@@ -57,9 +63,12 @@ impl State {
             calls: Slots::new("calls in flight", limits.calls),
             streams: Slots::new("streams", limits.streams),
             sessions: Slots::new("sessions", limits.sessions),
+            bodies: Slots::new("bytes of bodies", BODY_BYTES_MAX),
+            backlogs: Backlogs::new(MESSAGE_BYTES_MAX),
         };
         let (tokens, clients, sessions) = (tokens.map(Mutex::new), Mutex::default(), Sessions::default());
-        Self { app, options, sites, tokens, clients, sessions, room, stopping: watch::Sender::new(false) }
+        let (description, stopping) = (OnceLock::new(), watch::Sender::new(false));
+        Self { app, options, sites, tokens, clients, sessions, room, description, stopping }
     }
 
     pub(super) const fn app(&self) -> &'static AnyApp {
@@ -80,6 +89,18 @@ impl State {
 
     pub(super) const fn has_tokens(&self) -> bool {
         self.tokens.is_some()
+    }
+
+    /// Maximum length of an encoded request in bytes.
+    pub(super) const fn request_max(&self) -> usize {
+        self.options.request_max
+    }
+
+    /// Returns the body of `GET /openapi.json`.
+    pub(super) fn description(&self) -> Bytes {
+        self.description
+            .get_or_init(|| format!("{:#}\n", openapi::describe(self.app, self.has_tokens())).into())
+            .clone()
     }
 
     /// Returns the sender of a request with these headers.
@@ -117,12 +138,14 @@ impl State {
 
     /// Returns the body of `GET /limits`: each limit of the server, and how much of it is in use.
     pub(super) fn report(&self) -> Value {
-        let Room { connections, calls, streams, sessions } = &self.room;
+        let Room { connections, calls, streams, sessions, bodies, backlogs } = &self.room;
         json!({
             "connections": connections.report(),
             "calls": calls.report(),
             "streams": streams.report(),
             "sessions": sessions.report(),
+            "body_bytes": bodies.report(),
+            "message_bytes": backlogs.report(),
         })
     }
 
