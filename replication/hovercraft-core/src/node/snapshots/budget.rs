@@ -36,7 +36,7 @@ pub(crate) struct Budget {
     room: Option<Room>,
     /// The bytes that a node without tables keeps free for new ones. Its journal cannot shrink until then.
     promised: u64,
-    /// The bytes that the node keeps free above its reserve for a snapshot that will free its journal.
+    /// The bytes that the node keeps free above two floors for a snapshot that will free its journal.
     for_snapshot: Option<u64>,
     /// The last report of each member, and when it has come.
     reports: BTreeMap<MemberId, (DiskReport, Instant)>,
@@ -85,12 +85,12 @@ impl Budget {
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         self.room.is_some_and(|room| {
-            let kept = self.for_snapshot.max((self.promised > 0).then_some(self.promised));
-            room.available < room.floor() || kept.is_some_and(|bytes| self.missing_for(bytes) > 0)
+            room.available < self.for_snapshot.map_or(room.floor(), |bytes| 2 * room.floor() + bytes)
+                || self.promised > 0 && self.missing_for(self.promised) > 0
         })
     }
 
-    /// Keeps the reserve and so many bytes free for a snapshot of this node, or ends that.
+    /// Keeps two floors and so many bytes free for a snapshot of this node, or ends that.
     pub(super) fn keep_for_snapshot(&mut self, bytes: Option<u64>) {
         self.for_snapshot = bytes;
     }
@@ -102,9 +102,14 @@ impl Budget {
 
     /// Number of bytes that are missing to write `bytes` and still have the reserve.
     pub(crate) fn missing_for(&self, bytes: u64) -> u64 {
-        let unsaved = self.config.limits.snapshots.for_checkpoints().after_bytes as u64 * UNSAVED_MAX;
-        let needed = |room: Room| (2 * room.floor() + unsaved.min(room.size / 16)).saturating_add(bytes);
+        let needed = |room: Room| (2 * room.floor() + self.headroom()).saturating_add(bytes);
         self.room.map_or(0, |room| needed(room).saturating_sub(room.available))
+    }
+
+    /// The bytes of the reserve above two floors: the changes that may wait for a checkpoint.
+    pub(super) fn headroom(&self) -> u64 {
+        let unsaved = self.config.limits.snapshots.for_checkpoints().after_bytes as u64 * UNSAVED_MAX;
+        self.room.map_or(0, |room| unsaved.min(room.size / 16))
     }
 
     /// Number of bytes that are missing to receive a snapshot of `bytes`. That may use a part of the

@@ -715,21 +715,23 @@ impl Snapshots {
         starts_afresh
     }
 
-    /// Makes entries wait if they would take the room of the snapshot that frees the journal. The node would
-    /// then stay full for ever. Returns whether that point is reached.
+    /// Makes entries wait before they take the room of the snapshot that frees the journal. The node would
+    /// then stay full for ever. Returns whether that snapshot is due, which is a little earlier.
     fn keep_room_for_snapshot(&mut self, now: Instant) -> bool {
         /// Time after which entries no longer wait, because the snapshot may need some of them to begin.
         const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
-        let frees = self.journal_bytes >= self.budget.worth_freeing() || self.journal_obsolete > self.newest();
-        let helps = frees && !self.checkpoints.are_used() && self.retry_at.is_none();
+        let can_take = !self.checkpoints.are_used() && self.retry_at.is_none();
         // The measurements of the room include a snapshot that is being written.
-        let len = self.kept.last().filter(|_| self.taking.is_none()).map_or(0, |kept| kept.info.len);
-        let is_reached = helps && self.budget.missing_for(len) > 0;
-        if !is_reached || self.taking.is_some() {
+        let len = if self.taking.is_some() { Some(0) } else { self.kept.last().map(|kept| kept.info.len) };
+        let is_short = self.budget.missing_for(len.unwrap_or(0)) > 0;
+        let frees = self.journal_bytes >= self.budget.worth_freeing() || self.journal_obsolete > self.newest();
+        if !(is_short && frees) || self.taking.is_some() {
             self.unpaused_at = now;
         }
-        self.budget.keep_for_snapshot((helps && now.since(self.unpaused_at) < BEGIN_TIMEOUT).then_some(len));
-        is_reached
+        // A node that catches up can fill its disk before the next tick, so the limit is set in advance.
+        let keeps = can_take && (frees || !is_short) && now.since(self.unpaused_at) < BEGIN_TIMEOUT;
+        self.budget.keep_for_snapshot(keeps.then(|| len.unwrap_or(self.budget.headroom())));
+        can_take && is_short && frees
     }
 }
 
