@@ -83,6 +83,19 @@ impl<'a, S> Writer<'a, S> {
     }
 }
 
+/// Passes the items of a sequence or a map on to `to`. They all have the same places.
+struct Collection<'a, S> {
+    to: S,
+    /// The place of an item, or those of a key and a value.
+    parts: [Place<'a>; 2],
+}
+
+impl<'a, S> Collection<'a, S> {
+    fn new(to: S, at: Place<'a>) -> Self {
+        Self { to, parts: [at.kept(0), at.kept(1)] }
+    }
+}
+
 macro_rules! forward {
     ($($method:ident($($value:ident: $type:ty)?))*) => {
         $(fn $method(self $(, $value: $type)?) -> Result<S::Ok, S::Error> {
@@ -94,11 +107,11 @@ macro_rules! forward {
 impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     type Ok = S::Ok;
     type Error = S::Error;
-    type SerializeSeq = Writer<'a, S::SerializeSeq>;
+    type SerializeSeq = Collection<'a, S::SerializeSeq>;
     type SerializeTuple = Writer<'a, S::SerializeTuple>;
     type SerializeTupleStruct = Writer<'a, S::SerializeTupleStruct>;
     type SerializeTupleVariant = Writer<'a, S::SerializeTupleVariant>;
-    type SerializeMap = Writer<'a, S::SerializeMap>;
+    type SerializeMap = Collection<'a, S::SerializeMap>;
     type SerializeStruct = Writer<'a, S::SerializeStruct>;
     type SerializeStructVariant = Writer<'a, S::SerializeStructVariant>;
 
@@ -161,11 +174,11 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     }
 
     fn serialize_seq(self, len: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {
-        Ok(Writer::new(self.to.serialize_seq(len)?, self.at))
+        Ok(Collection::new(self.to.serialize_seq(len)?, self.at))
     }
 
     fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
-        Ok(Writer::new(self.to.serialize_map(len)?, self.at))
+        Ok(Collection::new(self.to.serialize_map(len)?, self.at))
     }
 
     fn serialize_tuple(self, len: usize) -> Result<Self::SerializeTuple, S::Error> {
@@ -184,8 +197,8 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
 /// Implements the trait for the parts of one kind of value. Each method names the place of its
 /// part.
 macro_rules! parts {
-    ($writer:ident; $($kind:ident { $($method:ident($($key:ident)?) => $place:expr;)* })*) => {
-        $(impl<S: ser::$kind> ser::$kind for Writer<'_, S> {
+    ($writer:ident: $type:ident; $($kind:ident { $($method:ident($($key:ident)?) => $place:expr;)* })*) => {
+        $(impl<S: ser::$kind> ser::$kind for $type<'_, S> {
             type Ok = S::Ok;
             type Error = S::Error;
 
@@ -201,9 +214,12 @@ macro_rules! parts {
     };
 }
 
-parts! { writer;
-    SerializeSeq { serialize_element() => writer.at.part(0); }
-    SerializeMap { serialize_key() => writer.at.part(0); serialize_value() => writer.at.part(1); }
+parts! { writer: Collection;
+    SerializeSeq { serialize_element() => Some(writer.parts[0]); }
+    SerializeMap { serialize_key() => Some(writer.parts[0]); serialize_value() => Some(writer.parts[1]); }
+}
+
+parts! { writer: Writer;
     SerializeTuple { serialize_element() => writer.advance(); }
     SerializeTupleStruct { serialize_field() => writer.advance(); }
     SerializeTupleVariant { serialize_field() => writer.advance(); }
