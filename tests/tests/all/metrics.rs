@@ -13,7 +13,7 @@ use system_tests::nodes::Nodes;
 use system_tests::{HANG, until};
 
 /// Number of gauges of a node that are not in the list of counters of its report.
-const NODE_GAUGES: usize = 27;
+const NODE_GAUGES: usize = 24;
 /// Number of samples of a histogram: its buckets, sum and count.
 const HISTOGRAM_SAMPLES: usize = 26;
 
@@ -37,18 +37,33 @@ fn metrics_are_complete_and_pass_promtool() {
     let status = cluster.status();
     let len = |value: &Value| value.as_object().map_or(0, serde_json::Map::len);
     let histograms = len(&status["nodes"][0]["latency"]) * HISTOGRAM_SAMPLES;
-    let mut expected = vec![("node", node, len(&status["nodes"][0]["counters"]) + NODE_GAUGES + histograms)];
+    let counters = &status["nodes"][0]["counters"];
+    assert!(exported(counters) < len(counters), "the status also has the internal counters: {counters}");
+    let mut expected = vec![("node", node, exported(counters) + NODE_GAUGES + histograms)];
     for role in status["roles"].as_array().expect("`roles` is a list") {
         let (name, at) = if role["role"] == "gateway" { ("gateway", gateway) } else { ("aggregator", aggregator) };
-        expected.push((name, at, len(&role["counters"]) + len(&role["gauges"])));
+        expected.push((name, at, exported(&role["counters"]) + exported(&role["gauges"])));
     }
     assert_eq!(expected.len(), 3, "{status}");
     for (name, at, values) in expected {
         let text = try_metrics(at).expect("the process serves its metrics");
         let samples = text.lines().filter(|line| !line.starts_with('#')).count();
-        assert_eq!(samples, values, "the {name} reports values that metrics/reference.rs does not know:\n{text}");
+        assert_eq!(samples, values, "the {name} does not serve the values of its status that docs/metrics.md lists:\n{text}");
         check(name, &text);
     }
+}
+
+/// Returns the number of those `values` of a status that have a row in the page of metrics.
+fn exported(values: &Value) -> usize {
+    let page = include_str!("../../../docs/metrics.md");
+    let is_exported = |name: &&String| {
+        let name = name.split('.').take(2).collect::<Vec<_>>().join("_");
+        page.lines().filter_map(|row| row.strip_prefix("| `hovercraft_")?.split_once('`')).any(|(metric, cells)| {
+            let rest = name.strip_prefix(metric.trim_end_matches("_total").trim_end_matches("_seconds"));
+            rest.is_some_and(|rest| matches!(rest, "" | "_us") || (rest.starts_with('_') && cells.contains("reason |")))
+        })
+    };
+    values.as_object().map_or(0, |values| values.keys().filter(is_exported).count())
 }
 
 /// Addresses of ports that were free a moment ago.

@@ -174,8 +174,6 @@ r2p2::counters! {
     log_commit_index,
     /// Index of the last executed entry.
     log_applied_index,
-    /// Last index at which a majority had the same state as this replica.
-    log_confirmed_index,
     /// 1 while this replica differs from a majority, or replicas differ and no majority agrees.
     diverged,
     /// Room that the disk lacks, so that the node cannot catch up, take entries, or serve a backup.
@@ -192,10 +190,6 @@ r2p2::counters! {
     upgrade_waiting,
     /// Requests that were received but are not in the log yet.
     unordered_requests,
-    /// Requests that the leader has not ordered yet.
-    pending_requests,
-    /// Request bodies that the node has to fetch from other nodes.
-    missing_bodies,
     /// Epoch of the last committed membership.
     membership_epoch,
 }
@@ -217,10 +211,4 @@ r2p2::counters! {
     matched_index,
     /// Index of the last entry that the peer has executed.
     applied_index,
-    /// Replies that the peer has to send.
-    pending_replies,
-    /// 1 if the peer receives new entries together with the other followers, 0 if it lags behind.
-    in_step,
-    /// 1 if the peer needs a snapshot, otherwise 0.
-    needs_snapshot,
 }

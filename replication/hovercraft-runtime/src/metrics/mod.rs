@@ -2,7 +2,7 @@
 //!
 //! | path | answer |
 //! |---|---|
-//! | `/metrics` | all counters, gauges and histograms in the text format of Prometheus |
+//! | `/metrics` | the exported counters, gauges and histograms, in the text format of Prometheus |
 //! | `/livez` | status 200 if the process responds |
 //! | `/readyz` | status 200 if the process also takes its full part in the group, else 503 with the reason |
 //!
@@ -17,7 +17,7 @@
 //!
 //! Counters are named `hovercraft_<part>_<name>_total`, and gauges `hovercraft_<part>_<name>`. Each
 //! has the labels `group` and `node` or `role`. If the process does not answer, the server responds
-//! with status 503. `docs/metrics.md` lists all metrics.
+//! with status 503. `docs/metrics.md` lists the exported metrics. The status has further counters.
 
 mod connections;
 mod counters;

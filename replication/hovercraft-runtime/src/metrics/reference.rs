@@ -2,7 +2,7 @@
 //!
 //! Status reports contain only names and values. Everything else about a metric is derived here
 //! from the declarations of the counters, so that it cannot contradict them. `docs/metrics.md` is
-//! generated from the same table.
+//! generated from the same table. Only the metrics in [`EXPORTED`] are served.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -65,7 +65,7 @@ pub(super) struct Series {
     pub(super) reason: &'static str,
 }
 
-/// Table of all metrics.
+/// Table of metrics.
 #[derive(Debug, Default)]
 pub(super) struct Reference {
     /// Metrics by name.
@@ -74,8 +74,98 @@ pub(super) struct Reference {
     pub(super) series: BTreeMap<String, Series>,
 }
 
-/// All metrics of this version of the program.
+/// Names of the metrics that `/metrics` serves. Prometheus stores every series for every node, so
+/// the counters that only contributors read stay in `status --counters`.
+const EXPORTED: &[&str] = &[
+    // The stable metrics (docs/compatibility.md). The alerts and the dashboard use only these.
+    "hovercraft_aggregator_armed_groups",
+    "hovercraft_applier_queue_length",
+    "hovercraft_applier_reads_executed_total",
+    "hovercraft_applier_replies_sent_total",
+    "hovercraft_applier_sessions_ended_total",
+    "hovercraft_applier_sessions_opened_total",
+    "hovercraft_applier_writes_applied_total",
+    "hovercraft_disk_available_bytes",
+    "hovercraft_disk_batches_waiting",
+    "hovercraft_disk_batches_written_total",
+    "hovercraft_disk_size_bytes",
+    "hovercraft_disk_sync_duration_seconds",
+    "hovercraft_gateway_in_flight_requests",
+    "hovercraft_gateway_requests_admitted_total",
+    "hovercraft_gateway_requests_refused_total",
+    "hovercraft_guard_packets_refused_total",
+    "hovercraft_node_bodies_fetched_total",
+    "hovercraft_node_clock_refused",
+    "hovercraft_node_diverged",
+    "hovercraft_node_elections_started_total",
+    "hovercraft_node_elections_won_total",
+    "hovercraft_node_halted_index",
+    "hovercraft_node_has_leader",
+    "hovercraft_node_is_leader",
+    "hovercraft_node_is_ready",
+    "hovercraft_node_is_voter",
+    "hovercraft_node_journal_damaged_total",
+    "hovercraft_node_log_applied_index",
+    "hovercraft_node_log_commit_index",
+    "hovercraft_node_log_first_index",
+    "hovercraft_node_log_last_index",
+    "hovercraft_node_membership_epoch",
+    "hovercraft_node_missing_room_bytes",
+    "hovercraft_node_overloaded",
+    "hovercraft_node_peer_messages_ignored_total",
+    "hovercraft_node_program_version",
+    "hovercraft_node_requests_received_total",
+    "hovercraft_node_requests_refused_total",
+    "hovercraft_node_snapshots_damaged_total",
+    "hovercraft_node_snapshots_failed_total",
+    "hovercraft_node_snapshots_installed_total",
+    "hovercraft_node_snapshots_taken_total",
+    "hovercraft_node_states_diverged_total",
+    "hovercraft_node_term",
+    "hovercraft_node_unordered_requests",
+    "hovercraft_node_upgrade_held",
+    "hovercraft_node_upgrade_waiting",
+    "hovercraft_node_version_in_force",
+    "hovercraft_node_voters",
+    "hovercraft_operation_duration_seconds",
+    "hovercraft_operation_slow_total",
+    "hovercraft_operation_stage_duration_seconds",
+    "hovercraft_peer_applied_index",
+    "hovercraft_peer_matched_index",
+    "hovercraft_process_cpu_seconds_total",
+    "hovercraft_process_resident_memory_bytes",
+    "hovercraft_process_time_seconds",
+    "hovercraft_process_uptime_seconds",
+    "hovercraft_router_requests_refused_total",
+    "hovercraft_server_packets_refused_total",
+    "hovercraft_socket_datagrams_dropped_total",
+    "hovercraft_socket_received_datagrams_total",
+    // Not stable, but named on a page for users.
+    "hovercraft_applier_requests_on_workers_total",
+    "hovercraft_archive_snapshot_chunks_received_total",
+    "hovercraft_log_lines_dropped_total",
+    "hovercraft_node_bundles_received_total",
+    "hovercraft_node_checkpoints_failed_total",
+    "hovercraft_node_checkpoints_saved_total",
+    "hovercraft_node_waits_for_checkpoints_total",
+    "hovercraft_tables_bytes_written_total",
+    "hovercraft_tables_prefetches_dropped_total",
+    "hovercraft_tables_prefetches_total",
+    "hovercraft_tables_reads_total",
+    "hovercraft_tables_slow_reads_total",
+    "hovercraft_tables_waits_for_room_total",
+];
+
+/// The metrics that this version of the program serves.
 pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
+    let mut exported = declared();
+    exported.metrics.retain(|name, _| EXPORTED.contains(&name.as_str()));
+    exported.series.retain(|_, series| exported.metrics.contains_key(&series.metric));
+    exported
+});
+
+/// Returns a metric for every counter of the program, whether it is exported or not.
+fn declared() -> Reference {
     let mut all = Reference::default();
     all.add("node", Kind::Gauge, None, NodeGauges::describe());
     all.add("node", Kind::Gauge, Some("bottleneck"), OverloadGauges::describe());
@@ -111,7 +201,7 @@ pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     all.add("aggregator", Kind::Counter, None, aggregator::Counters::describe());
     all.add("aggregator", Kind::Gauge, None, aggregator::Gauges::describe());
     all
-});
+}
 
 /// Part, name, label and help text of each histogram.
 const HISTOGRAMS: [(&str, &str, Option<&str>, &str); 3] = [
@@ -190,10 +280,11 @@ mod tests {
 
 Every metric of nodes, gateways, routers and aggregators. How to read them:
 [operating](operating.md#metrics). All have the label `group`, and `node` or `role`. Only those that
-[compatibility.md](compatibility.md#metrics) lists are stable; all others are internal.
+[compatibility.md](compatibility.md#metrics) lists are stable.
 
-`hovercraft status --counters` prints the same values as `part.name`. There, the value of another
-label is the end of the name: `node.requests_refused_full` is
+`hovercraft status --counters` prints the counters as `part.name`, and many internal ones that are
+not exported. There, the value of another label is the end of the name:
+`node.requests_refused_full` is
 `hovercraft_node_requests_refused_total{reason=\"full\"}`.
 
 This page is generated from the source code. To update it, run
@@ -215,11 +306,38 @@ This page is generated from the source code. To update it, run
         page
     }
 
+    fn repository() -> &'static Path {
+        let mut directories = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
+        directories.find(|directory| directory.join("docs").is_dir()).expect("the repository has docs")
+    }
+
+    #[test]
+    fn every_metric_that_a_page_or_a_deployment_names_is_exported() {
+        let declared = declared();
+        for name in EXPORTED {
+            assert!(declared.metrics.contains_key(*name), "no counter declares {name}");
+        }
+        let mut paths = Vec::from(["README.md", "docs", "deploy"].map(|path| repository().join(path)));
+        while let Some(path) = paths.pop() {
+            if path.is_dir() {
+                paths.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+            } else if !path.ends_with("metrics.md") {
+                let bytes = fs::read(&path).unwrap();
+                for word in String::from_utf8_lossy(&bytes).split(|c: char| !c.is_ascii_alphanumeric() && c != '_') {
+                    let of_histogram = ["_bucket", "_count", "_sum"].iter().find_map(|end| word.strip_suffix(end));
+                    for name in of_histogram.into_iter().chain([word]) {
+                        let is_missing = declared.metrics.contains_key(name) && !EXPORTED.contains(&name);
+                        assert!(!is_missing, "{} names {name}; add it to EXPORTED", path.display());
+                    }
+                }
+            }
+        }
+    }
+
     #[test]
     fn the_page_of_metrics_is_current() {
-        let docs = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|directory| directory.join("docs"));
-        let docs = docs.into_iter().find(|docs| docs.join("configuration.md").is_file());
-        let file = docs.expect("the repository has docs/configuration.md").join("metrics.md");
+        assert!(page().len() < 24_000, "the page is too long to read; export fewer metrics");
+        let file = repository().join("docs/metrics.md");
         if env::var_os(UPDATE).is_some() {
             fs::write(&file, page()).expect("the page can be written");
         }
@@ -232,7 +350,7 @@ This page is generated from the source code. To update it, run
 
     #[test]
     fn names_are_consistent() {
-        for (name, metric) in &REFERENCE.metrics {
+        for (name, metric) in &declared().metrics {
             let is_total = name.ends_with("_total");
             assert_eq!(metric.kind == Kind::Counter, is_total, "{name}");
             let has_plain = metric.reasons.contains_key("");

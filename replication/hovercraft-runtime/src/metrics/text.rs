@@ -24,7 +24,6 @@ pub(super) fn of_node(report: &StatusReport) -> String {
         log_last_index: report.last,
         log_commit_index: report.commit,
         log_applied_index: report.applied,
-        log_confirmed_index: report.confirmed,
         missing_room_bytes: report.missing_room.as_ref().map_or(0, |missing| missing.bytes),
         diverged: report.diverged_at.or(report.disputed_at).is_some().into(),
         clock_refused: report.refuses_clock().into(),
@@ -33,8 +32,6 @@ pub(super) fn of_node(report: &StatusReport) -> String {
         upgrade_held: report.is_upgrade_held.into(),
         upgrade_waiting: report.upgrade_waits.is_some().into(),
         unordered_requests: report.unordered,
-        pending_requests: report.pending,
-        missing_bodies: report.missing,
         membership_epoch: report.epoch,
     };
     for (name, value) in own.iter() {
@@ -50,9 +47,6 @@ pub(super) fn of_node(report: &StatusReport) -> String {
         let gauges = PeerGauges {
             matched_index: peer.matched,
             applied_index: peer.applied,
-            pending_replies: peer.owed,
-            in_step: peer.in_step.into(),
-            needs_snapshot: peer.needs_snapshot.into(),
         };
         for (name, value) in gauges.iter() {
             families.add(&format!("peer.{name}.{}", peer.node), value);
@@ -91,7 +85,7 @@ impl Families {
     }
 
     /// Adds a value whose name in the report is `part.name` or `part.name.label`. Values that this
-    /// version does not know are left out.
+    /// version does not export are left out.
     fn add(&mut self, name: &str, value: u64) {
         let Some((labels, samples)) = self.series(name) else { return };
         let value = if name.ends_with(MICROSECONDS) { (value as f64 / 1e6).to_string() } else { value.to_string() };
@@ -158,11 +152,12 @@ mod tests {
             role: "leader".to_owned(),
             peers: vec![PeerStatus { node: 3, matched: 9, ..PeerStatus::default() }],
             counters: vec![
-                counter("socket.received_bytes.requests", 4),
+                counter("socket.received_datagrams.requests", 4),
                 counter("node.requests_refused_full", 3),
-                counter("socket.received_bytes.peers", 6),
+                counter("socket.received_datagrams.peers", 6),
                 counter("disk.batches_waiting", 1),
                 counter("node.of_another_version", 1),
+                counter("socket.received_bytes.requests", 1),
             ],
             ..StatusReport::default()
         };
@@ -172,29 +167,29 @@ mod tests {
              # TYPE hovercraft_node_term gauge\n\
              hovercraft_node_term{group=\"7\",node=\"2\"} 5\n",
             "hovercraft_peer_matched_index{group=\"7\",node=\"2\",peer=\"3\"} 9\n",
-            "# TYPE hovercraft_socket_received_bytes_total counter\n\
-             hovercraft_socket_received_bytes_total{group=\"7\",node=\"2\",socket=\"requests\"} 4\n\
-             hovercraft_socket_received_bytes_total{group=\"7\",node=\"2\",socket=\"peers\"} 6\n",
+            "# TYPE hovercraft_socket_received_datagrams_total counter\n\
+             hovercraft_socket_received_datagrams_total{group=\"7\",node=\"2\",socket=\"requests\"} 4\n\
+             hovercraft_socket_received_datagrams_total{group=\"7\",node=\"2\",socket=\"peers\"} 6\n",
             "hovercraft_node_requests_refused_total{group=\"7\",node=\"2\",reason=\"full\"} 3\n",
             "# TYPE hovercraft_disk_batches_waiting gauge\n",
             "hovercraft_node_is_leader{group=\"7\",node=\"2\"} 1\n",
         ] {
             assert!(text.contains(part), "{part} in\n{text}");
         }
-        assert!(!text.contains("another_version"), "{text}");
+        assert!(!text.contains("another_version") && !text.contains("received_bytes"), "{text}");
     }
 
     #[test]
-    fn a_worker_becomes_a_label_and_label_values_are_escaped() {
+    fn the_end_of_a_name_becomes_a_label_and_label_values_are_escaped() {
         let value = |name: &str| CounterValue { name: name.to_owned(), value: 1 };
         let status = RoleStatus {
             role: "a\"b\\c\nd".to_owned(),
-            gauges: vec![value("router.worker_in_flight_requests.127.0.0.1:7400")],
+            counters: vec![value("socket.received_datagrams.127.0.0.1:7400")],
             ..RoleStatus::default()
         };
         let text = of_role(&status);
-        let sample = "hovercraft_router_worker_in_flight_requests\
-             {group=\"0\",role=\"a\\\"b\\\\c\\nd\",worker=\"127.0.0.1:7400\"} 1";
+        let sample = "hovercraft_socket_received_datagrams_total\
+             {group=\"0\",role=\"a\\\"b\\\\c\\nd\",socket=\"127.0.0.1:7400\"} 1";
         assert_eq!(text.lines().last(), Some(sample));
     }
 }
