@@ -28,7 +28,8 @@ use super::trial::{Bench, Trial};
 /// Compare modes and cluster sizes under the same load: throughput, latency, cost per operation.
 ///
 /// The systems take turns for several rounds, so that a disturbance of the machine affects all of
-/// them. Each cell is the median of the rounds.
+/// them. Each cell is the median of the rounds. A latency begins with ~ if it is uncertain, because
+/// every round failed a check.
 ///
 /// Each system also serves one client with one operation in flight, with everything on a single
 /// core. With more cores, wake-ups across cores would take longer than everything else and hide it.
@@ -166,6 +167,9 @@ pub fn report(args: &Args, machine: &Machine, rows: &[Row], extras: Extras) -> R
     ));
     for table in extras.before.into_iter().chain(rows::tables(rows, &extras.baselines)).chain(extras.after) {
         say(format_args!("\n{table}"));
+    }
+    if let Some(doubts) = rows::doubts(rows) {
+        say(format_args!("\n{doubts}"));
     }
     Ok(ExitCode::SUCCESS)
 }

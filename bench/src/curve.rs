@@ -17,7 +17,7 @@ use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 use super::progress;
 use super::system::{GroupArgs, System};
-use super::trial::{Bench, Trial, class_table};
+use super::trial::{Bench, Trial, UNCERTAIN, class_table, marked};
 
 /// The search ends when the remaining interval is smaller than this share of the rate.
 const PRECISION: f64 = 0.05;
@@ -27,7 +27,7 @@ const PRECISION: f64 = 0.05;
 ///
 /// The load is an open loop. The rate grows in steps until the percentile exceeds the objective or
 /// the system cannot keep up. Then the search halves the remaining interval. Points that fail a
-/// check are listed as unusable and are not drawn.
+/// check are listed with their uncertain latencies, which begin with ~. They are not drawn.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 1 if no rate meets the objective.\n\nExamples:\n  \
         hovercraft bench curve                             objective: p99 of at most 500 µs\n  \
@@ -141,6 +141,9 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         if let Some(table) = class_table("offered/s", rates) {
             say(format_args!("\n{table}"));
         }
+        if points.iter().any(|(_, trial, _)| !trial.usable) {
+            say(UNCERTAIN);
+        }
         let objective = format!("p{} of at most {} µs", args.percentile, args.slo_us);
         say(match knee {
             Some(knee) => format!("knee: {} operations/s with a {objective}", grouped(knee as u64)),
@@ -177,11 +180,11 @@ impl Args {
 
     fn cells(&self, rate: f64, trial: &Trial, finding: Finding) -> Vec<String> {
         let mut cells = vec![grouped(rate as u64), grouped(trial.rate as u64)];
-        if trial.usable {
+        if trial.latency.count > 0 {
             let latency = &trial.latency;
-            let interval = trial.verdict.interval(self.percentile / 100.0);
-            cells.extend([latency.p50_us, latency.p99_us, latency.p999_us].map(|us| format!("{us:.0}")));
-            cells.push(interval.map_or_else(String::new, |it| format!("{:.0} to {:.0}", it.low_us, it.high_us)));
+            let interval = trial.verdict.interval(self.percentile / 100.0).filter(|_| trial.usable);
+            cells.extend([latency.p50_us, latency.p99_us, latency.p999_us].map(|us| marked(us, 0, !trial.usable)));
+            cells.push(interval.map_or_else(|| "-".to_owned(), |it| format!("{:.0} to {:.0}", it.low_us, it.high_us)));
         } else {
             cells.extend(["-", "-", "-", "-"].map(str::to_owned));
         }
@@ -195,6 +198,8 @@ impl Args {
     fn line(&self, rate: f64, trial: &Trial, finding: Finding) -> String {
         let latency = if trial.usable {
             format!("p{} {:.0} µs, objective ", self.percentile, self.value(trial))
+        } else if trial.latency.count > 0 && self.value(trial).is_finite() {
+            format!("p{} {} µs, ", self.percentile, marked(self.value(trial), 0, true))
         } else {
             String::new()
         };

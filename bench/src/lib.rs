@@ -36,9 +36,9 @@ use self::workload::{WorkloadOptions, Workloads, workloads};
 
 /// Measure latency, throughput and the cost per operation.
 ///
-/// Percentiles are printed only if the run passes statistical checks: the system kept up with the
-/// offered load, was in a steady state, and the samples are independent. A run that fails a check
-/// is repeated; if it keeps failing, it is reported as unusable, with the reasons.
+/// Each run undergoes statistical checks: the system kept up with the offered load, was in a steady
+/// state, and the samples are independent. A run that fails a check is repeated. If it keeps
+/// failing, its percentiles are marked as uncertain with ~, and the report gives the reasons.
 /// docs/measuring.md explains every figure.
 #[derive(clap::Args, Debug)]
 struct Args<S: Subcommands> {

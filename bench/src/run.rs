@@ -14,7 +14,7 @@ use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 use super::progress;
 use super::system::{GroupArgs, System, Traffic};
-use super::trial::{Bench, Trial};
+use super::trial::{Bench, Trial, UNCERTAIN, marked};
 
 /// Measure one system under one load: latency, throughput and cost per operation.
 ///
@@ -96,11 +96,11 @@ fn tell_trial(trial: &Trial) {
     say(format_args!("{}: {}, attempt {}", trial.system, trial.pace, trial.attempts));
     say("");
     say(format_args!("throughput   {} operations/s", grouped(trial.rate as u64)));
-    if trial.usable {
+    if trial.latency.count > 0 {
         let mut table = Table::new(&["latency, µs", "p50", "p90", "p99", "p99.9", "longest"]);
         for (name, latency) in [("from due time", &trial.latency), ("from sending", &trial.latency_from_sent)] {
             let values = [latency.p50_us, latency.p90_us, latency.p99_us, latency.p999_us, latency.max_us];
-            table.row([name.to_owned()].into_iter().chain(values.map(|us| format!("{us:.1}"))));
+            table.row([name.to_owned()].into_iter().chain(values.map(|us| marked(us, 1, !trial.usable))));
         }
         let interval = |quantile| {
             trial
@@ -109,10 +109,16 @@ fn tell_trial(trial: &Trial) {
                 .map_or_else(|| "-".to_owned(), |interval| format!("{:.1} to {:.1}", interval.low_us, interval.high_us))
         };
         let intervals = [interval(0.5), String::new(), interval(0.99), interval(0.999)];
-        table.row(["95 % CI".to_owned()].into_iter().chain(intervals));
+        // The intervals presume what the checks test.
+        if trial.usable {
+            table.row(["95 % CI".to_owned()].into_iter().chain(intervals));
+        }
         say(table);
+        if !trial.usable {
+            say(UNCERTAIN);
+        }
     } else {
-        say("latency      not usable, see the failed checks below");
+        say("latency      unknown: no operation was answered");
     }
     say(format_args!(
         "outcomes     {} answered, {} timed out, {} refused, {} failed, {} not sent",

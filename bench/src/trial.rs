@@ -23,6 +23,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 /// Upper bound on the duration of a load that ends for another reason than time.
 pub const ENDLESS: Duration = Duration::from_secs(86_400);
 
+/// Explains the mark of [`marked`], below a table that has one.
+pub(crate) const UNCERTAIN: &str = "~ uncertain: measured in a run that failed a check";
+
 /// Parameters of all runs on one system.
 pub struct Bench<'a> {
     /// Operations and clients.
@@ -35,7 +38,7 @@ pub struct Bench<'a> {
     pub demands: Demands,
 }
 
-/// Result of a run. Its percentiles are valid only if `usable` is set.
+/// Result of a run. Its percentiles are uncertain unless `usable` is set.
 #[derive(Clone, Debug, Serialize)]
 pub struct Trial {
     pub(crate) system: String,
@@ -187,22 +190,35 @@ impl Bench<'_> {
     }
 }
 
-/// Table of the percentiles of each class, as medians over the usable trials of each named group.
+/// Formats a latency with so many `digits` after the point. An uncertain one begins with `~`.
+pub fn marked(latency: f64, digits: usize, is_uncertain: bool) -> String {
+    format!("{}{latency:.digits$}", if is_uncertain { "~" } else { "" })
+}
+
+/// Returns the trials whose latencies a report shows, and whether those are uncertain. They are the
+/// usable trials or, if there is none, all that have measured an operation.
+pub(super) fn shown(trials: &[Trial]) -> (Vec<&Trial>, bool) {
+    let is_uncertain = !trials.iter().any(|trial| trial.usable);
+    (trials.iter().filter(|trial| trial.usable || (is_uncertain && trial.latency.count > 0)).collect(), is_uncertain)
+}
+
+/// Table of the percentiles of each class, as medians over the [`shown`] trials of each named group.
 /// `None` if the workload has no classes.
 pub(super) fn class_table<'a>(title: &str, groups: impl Iterator<Item = (String, &'a [Trial])>) -> Option<Table> {
     let mut table = None;
     for (name, trials) in groups {
         let mut classes: BTreeMap<&str, Vec<Summary>> = BTreeMap::new();
+        let (trials, is_uncertain) = shown(trials);
         for trial in trials {
             for (class, summary) in &trial.classes {
-                classes.entry(class).or_default().extend(trial.usable.then_some(summary));
+                classes.entry(class).or_default().push(*summary);
             }
         }
         for (class, rounds) in classes {
             // A percentile needs at least one operation above it.
             let cell = |count_min, value: fn(&Summary) -> f64| {
                 let values: Vec<f64> = rounds.iter().filter(|round| round.count >= count_min).map(value).collect();
-                if values.is_empty() { "-".to_owned() } else { format!("{:.1}", median(&values)) }
+                if values.is_empty() { "-".to_owned() } else { marked(median(&values), 1, is_uncertain) }
             };
             let head = [title, "class", "operations", "p50 µs", "p99 µs", "p99.9 µs"];
             table.get_or_insert_with(|| Table::new(&head)).row([
@@ -226,5 +242,36 @@ pub fn failure(error: GeneratorError) -> Failure {
         }
         GeneratorError::Silent { .. } => Failure::new(error).means("The run was stopped; there is no result."),
         error => Failure::new(format!("the load generator failed: {error}")),
+    }
+}
+
+#[cfg(test)]
+impl Trial {
+    /// A run in which all percentiles are `us`, or without any reply.
+    pub(crate) fn with_latency(us: Option<f64>, usable: bool) -> Self {
+        let summary = |us| Summary { count: 1000, p50_us: us, p99_us: us, p999_us: us, ..Summary::default() };
+        let latency = us.map(summary).unwrap_or_default();
+        Self {
+            system: "raft".to_owned(),
+            pace: Pace::Closed { window: 1 },
+            usable,
+            reasons: Vec::from_iter((!usable).then(|| "interval: too wide".to_owned())),
+            attempts: 1,
+            rate: 1000.0,
+            latency,
+            classes: BTreeMap::from([("read", latency)]),
+            latency_from_sent: latency,
+            verdict: Verdict { checks: Vec::new(), thinned_by: 1, independent: 0, intervals: Vec::new() },
+            offered: latency.count,
+            answered: latency.count,
+            timed_out: 0,
+            refused: 0,
+            failed: 0,
+            overrun: 0,
+            client: generator::Counts::default(),
+            load_us: 0.0,
+            replies: Vec::new(),
+            costs: None,
+        }
     }
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::spread::Spread;
 use crate::system::Traffic;
-use crate::trial::{Trial, class_table};
+use crate::trial::{Trial, UNCERTAIN, class_table, marked, shown};
 
 /// Results of all rounds of one system.
 #[derive(Clone, Debug, Serialize)]
@@ -17,8 +17,10 @@ pub struct Row {
     /// Number of rounds with usable percentiles.
     pub(super) usable: usize,
     pub(super) rounds: usize,
-    /// Median of the p50 latencies of the usable rounds, in µs. The other percentiles follow the
-    /// same rule.
+    /// Whether no round was usable, so that the percentiles are those of rounds that failed a check.
+    pub(super) uncertain: bool,
+    /// Median of the p50 latencies of the usable rounds, or else of all rounds, in µs. The other
+    /// percentiles follow the same rule.
     pub(super) p50_us: Option<f64>,
     pub(super) p99_us: Option<f64>,
     pub(super) p999_us: Option<f64>,
@@ -57,9 +59,15 @@ pub(super) fn tables(rows: &[Row], baselines: &[(&str, Option<f64>)]) -> Vec<Tab
     tables
 }
 
+/// Says why the latencies of some rows are uncertain. `None` if all rows have a usable round.
+pub(super) fn doubts(rows: &[Row]) -> Option<String> {
+    let of_row = |row: &Row| Some(format!("\n  {}, last round: {}", row.name, row.trials.last()?.reasons.join("; ")));
+    let lines: String = rows.iter().filter(|row| row.uncertain).filter_map(of_row).collect();
+    (!lines.is_empty()).then(|| format!("{UNCERTAIN}{lines}"))
+}
+
 /// Table of what clients observe.
 fn service(rows: &[Row]) -> Table {
-    let us = |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| format!("{us:.1}"));
     let mut table = Table::new(&[
         "system",
         "replies/s",
@@ -72,6 +80,7 @@ fn service(rows: &[Row]) -> Table {
         "retransmitted",
     ]);
     for row in rows {
+        let us = |us: Option<f64>| us.map_or_else(|| "-".to_owned(), |us| marked(us, 1, row.uncertain));
         let range = format!("{} to {}", grouped(row.rate.least as u64), grouped(row.rate.most as u64));
         table.row([
             row.name.clone(),
@@ -186,8 +195,9 @@ impl Row {
             Spread::of(&trials.iter().filter_map(value).collect::<Vec<_>>())
         };
         let all = |value| spread(&trials, value);
-        let good = |value: fn(&Trial) -> f64| {
-            Spread::of(&trials.iter().filter(|trial| trial.usable).map(value).collect::<Vec<_>>()).map(|it| it.median)
+        let (shown, uncertain) = shown(&trials);
+        let percentile = |value: fn(&Trial) -> f64| {
+            Spread::of(&shown.iter().copied().map(value).collect::<Vec<_>>()).map(|it| it.median)
         };
         let traffic = |of_leader: bool| {
             let of = |trial: &Trial| {
@@ -204,9 +214,10 @@ impl Row {
             rate: all(|trial| Some(trial.rate)).unwrap_or(Spread { median: 0.0, least: 0.0, most: 0.0 }),
             usable: trials.iter().filter(|trial| trial.usable).count(),
             rounds: trials.len(),
-            p50_us: good(|trial| trial.latency.p50_us),
-            p99_us: good(|trial| trial.latency.p99_us),
-            p999_us: good(|trial| trial.latency.p999_us),
+            uncertain,
+            p50_us: percentile(|trial| trial.latency.p50_us),
+            p99_us: percentile(|trial| trial.latency.p99_us),
+            p999_us: percentile(|trial| trial.latency.p999_us),
             leader_us: all(|trial| trial.costs.as_ref()?.leader_us),
             busiest_us: all(|trial| trial.costs.as_ref()?.busiest_us),
             all_us: all(|trial| trial.costs.as_ref()?.all_us),
@@ -225,5 +236,37 @@ impl Row {
             trials,
             single_core_trials,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rows(rounds: &[(Option<f64>, bool)]) -> [Row; 1] {
+        [Row::new(rounds.iter().map(|&(us, usable)| Trial::with_latency(us, usable)).collect(), Vec::new())]
+    }
+
+    #[test]
+    fn without_a_usable_round_the_latency_is_printed_as_uncertain() {
+        let rows = rows(&[(Some(70.0), false), (None, false), (Some(90.0), false), (Some(80.0), false)]);
+        for table in &tables(&rows, &[])[..2] {
+            assert_eq!(table.to_string().matches("~80.0").count(), 3, "{table}");
+        }
+        assert_eq!(doubts(&rows), Some(format!("{UNCERTAIN}\n  raft, last round: interval: too wide")));
+    }
+
+    #[test]
+    fn a_usable_round_replaces_all_that_failed_a_check() {
+        let rows = rows(&[(Some(900.0), false), (Some(70.0), true), (Some(800.0), false)]);
+        for table in &tables(&rows, &[])[..2] {
+            assert_eq!(table.to_string().matches(" 70.0").count(), 3, "{table}");
+        }
+        assert_eq!(doubts(&rows), None);
+    }
+
+    #[test]
+    fn rounds_without_replies_have_no_latency() {
+        assert_eq!(rows(&[(None, false)])[0].p50_us, None);
     }
 }

@@ -1,8 +1,8 @@
 //! Decides whether the percentiles of a run are valid.
 //!
 //! [`judge`] applies these checks to the measurements. If a run fails one of them, the caller
-//! repeats the run or marks it as unusable with the reasons. It never prints the percentiles of
-//! such a run as valid.
+//! repeats the run or marks it as unusable with the reasons. It prints the percentiles of
+//! such a run only with the mark for uncertain values.
 //!
 //! - `rate` (open loop): replies per second match the offered rate, within 2 % plus three standard
 //!   deviations.

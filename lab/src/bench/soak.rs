@@ -11,6 +11,7 @@ use hovercraft_bench::measure::load::Pace;
 use hovercraft_bench::measure::machine::{self, Machine};
 use hovercraft_bench::measure::verdict::{self, Check, Demands};
 use hovercraft_bench::system::GroupArgs;
+use hovercraft_bench::trial::marked;
 use hovercraft_bench::workload::{Part, Workload, WorkloadOptions, workloads};
 use hovercraft_bench::{document, parse_rate, save};
 use hovercraft_core::NodeId;
@@ -235,7 +236,8 @@ impl Soak<'_> {
             let all: Vec<_> = last.nodes.iter().map(|node| (of(node) >> 20).to_string()).collect();
             all.join("/")
         };
-        let latency = if last.usable { format!("p99 {:.0} µs, ", last.p99_us) } else { String::new() };
+        let p99 = marked(last.p99_us, 0, !last.usable);
+        let latency = if last.rate > 0.0 { format!("p99 {p99} µs, ") } else { String::new() };
         say(format_args!(
             "{:>7.1} min  {} writes/s, {latency}memory {} MiB, disk {} MiB, {} snapshots, {} leader changes, {} lost",
             last.at_s / 60.0,
