@@ -374,6 +374,7 @@ fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {
         "last": report.last,
         "commit": report.commit,
         "applied": report.applied,
+        "confirmed": report.confirmed,
         "unordered": report.unordered,
         "pending": report.pending,
         "missing": report.missing,
