@@ -12,9 +12,10 @@ use std::error::Error;
 use std::time::Duration;
 
 use hovercraft::NodeId;
+use hovercraft::client::{Client, Outcome};
+use hovercraft::config::{ClusterConfig, FanOut, LocalPorts};
 use hovercraft_cli::counter::{Counter, Request};
-use hovercraft_runtime::client::{Client, Outcome, status};
-use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_runtime::client::status;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);

@@ -4,9 +4,8 @@
 use std::hint::black_box;
 use std::time::Duration;
 
-use hovercraft::service::{Bytes, Bytewise, Needs, Parallel, ParallelMachine, Reply, StateMachine};
+use hovercraft::service::{BoxError, Bytes, Bytewise, Needs, Parallel, ParallelMachine, Reply, StateMachine};
 use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
-use hovercraft_core::service::BoxError;
 
 /// A request. Padding after it makes requests of any size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

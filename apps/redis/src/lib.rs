@@ -18,7 +18,7 @@ mod server;
 mod service;
 mod table;
 
-use hovercraft_runtime::config::{ClusterConfig, LimitsSection, Threads};
+use hovercraft::config::{ClusterConfig, LimitsSection, Threads};
 
 pub use front_end::{FrontEnd, Options, password, read_password};
 pub use server::sandbox;

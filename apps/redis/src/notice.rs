@@ -73,7 +73,7 @@ impl Notice {
         let head = (self, payload.len());
         match postcard::to_slice(&head, &mut [0; 32]) {
             Ok(short) => to(short),
-            Err(_) => to(&hovercraft_core::service::encode(&head)),
+            Err(_) => to(&hovercraft::service::encode(&head)),
         }
         to(payload);
     }

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Subcommand;
+use hovercraft::client::{Event, Kind, Obstacle};
+use hovercraft::command::{ClientArgs, Connection, Failure, from_hex, read_stdin, say, tell, to_hex};
 use hovercraft_core::applier::MESSAGE_BYTES_MAX;
-use hovercraft_program::command::{
-    ClientArgs, Connection, EXIT_FAILED, Failure, from_hex, has_stdout_failed, read_stdin, say, say_value, tell, to_hex,
-};
-use hovercraft_runtime::client::{Event, Kind, Obstacle};
+use hovercraft_program::command::{EXIT_FAILED, has_stdout_failed, say_value};
 use serde_json::{Value, json};
 
 use crate::kv::{Change, CodecError, Request, Response};

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use hovercraft_program::command::{Failure, say};
+use hovercraft::command::{Failure, say};
 use hovercraft_runtime::trusted;
 
 /// The files of a new project. They belong to a project with the name `book`, which the system

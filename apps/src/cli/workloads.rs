@@ -5,11 +5,11 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use hovercraft::client::Kind;
+use hovercraft::service::BoxError;
 use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
 use hovercraft_bench::measure::service_time::ServiceTime;
-use hovercraft_core::service::BoxError;
 use hovercraft_platform::thread;
-use hovercraft_runtime::client::Kind;
 use lab::bench::operations::{Mix, Operation, Operations, Ycsb};
 use lab::bench::popularity::{Popularity, THETA_DEFAULT};
 use rand::rngs::SmallRng;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use hovercraft::Instant;
+use hovercraft::client::{Event, Kind, Outcome, Ticket};
 use hovercraft::service::{IntoStateMachine, decode, encode};
-use hovercraft_runtime::client::{Event, Kind, Outcome, Ticket};
-use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::world::ClockConfig;

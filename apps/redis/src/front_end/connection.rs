@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use hovercraft::Instant;
 use mio::event::Event;
-use r2p2::Instant;
 
 use super::listening::Listening;
 use super::probe::Probe;

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::Write as _;
 use std::net::SocketAddr;
 
+use hovercraft::Instant;
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
-use r2p2::Instant;
 
 use super::connection::{Connection, Context, STALL_TIMEOUT, SYNTAX, Served};
 use super::info;

@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::thread::{self, JoinHandle};
 
-use hovercraft_runtime::client::ClientOptions;
+use hovercraft::client::ClientOptions;
 use mio::unix::pipe::Receiver;
 use mio::{Interest, Registry, Token};
 

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use r2p2::Instant;
+use hovercraft::Instant;
 
 /// Longest wait for the request in flight, for each active connection.
 const INTERVAL_PER_PART: Duration = Duration::from_micros(80);

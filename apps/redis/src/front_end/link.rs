@@ -7,12 +7,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::service::encode;
-use hovercraft_runtime::client::{ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient, Ticket};
+use hovercraft::Instant;
+use hovercraft::client::{ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient, Ticket};
+use hovercraft::config::Address;
+use hovercraft::service::encode;
 use hovercraft_runtime::keys::KeySource;
 use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token};
-use r2p2::{Address, Instant};
 
 use super::group_commit::{GroupCommit, Hold, Load};
 use crate::notice::{FIRST, LAST, MAGIC};
@@ -426,9 +427,9 @@ fn load(part: &Part) -> Load {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::service::BoxError;
-    use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
-    use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
+    use hovercraft::config::{ClusterConfig, FanOut, LocalPorts};
+    use hovercraft::service::{BoxError, Reply, StateMachine};
+    use hovercraft::{Class, Context, QueryContext};
 
     use super::*;
     use crate::resp::{Command, Pipeline};

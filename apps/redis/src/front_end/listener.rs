@@ -4,10 +4,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 use std::{fs, io};
 
+use hovercraft::config::Address;
 use hovercraft_platform::network::is_own_connection;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};
-use r2p2::{Address, DigestKey, digest_of};
+use r2p2::{DigestKey, digest_of};
 use socket2::{SockRef, TcpKeepalive};
 
 use crate::listing::Reach;

@@ -41,10 +41,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use hovercraft::Instant;
+use hovercraft::client::ClientOptions;
 use hovercraft_core::applier::ONLY_READS;
-use hovercraft_runtime::client::ClientOptions;
 use mio::{Events, Poll, Token, Waker};
-use r2p2::Instant;
 use r2p2_udp::Clock;
 
 use crate::listing::NAME_LEN_MAX;

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use r2p2::Instant;
+use hovercraft::Instant;
 
 use super::info;
 use super::sentinel::Sentinel;

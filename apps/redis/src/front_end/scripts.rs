@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use r2p2::Instant;
+use hovercraft::Instant;
 
 use crate::request::Job;
 use crate::resp::{Command, write};

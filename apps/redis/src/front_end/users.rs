@@ -4,10 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hovercraft::Instant;
 use hovercraft_runtime::file_watch::FileWatch;
 use hovercraft_runtime::keys::{KeySource, KeyWatch};
 use hovercraft_runtime::trusted;
-use r2p2::Instant;
 use r2p2_seal::{Secret, is_equal};
 
 /// Least time between two looks at the file of a password.

@@ -7,8 +7,9 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
+use hovercraft::client::ClientOptions;
 use hovercraft_core::snapshot::{Archive as _, CHUNK_LEN};
-use hovercraft_runtime::client::{BackupError, ClientOptions, Operator};
+use hovercraft_runtime::client::{BackupError, Operator};
 use hovercraft_runtime::storage::archive::FileArchive;
 use hovercraft_runtime::storage::{Safety, files};
 

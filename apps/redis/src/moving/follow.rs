@@ -14,7 +14,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use r2p2::Instant;
+use hovercraft::Instant;
 
 use super::importer::{Error, Importer, Observer, Progress};
 use super::source::{Connection, Source, TICK};

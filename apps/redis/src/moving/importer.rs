@@ -7,9 +7,9 @@ use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::service::{decode, encode};
-use hovercraft_runtime::client::{ClientOptions, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient};
-use r2p2::Instant;
+use hovercraft::Instant;
+use hovercraft::client::{ClientOptions, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient};
+use hovercraft::service::{decode, encode};
 
 use super::follow::Follower;
 use super::source::Source;

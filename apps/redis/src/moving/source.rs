@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
-use r2p2::Instant;
+use hovercraft::Instant;
 use r2p2_udp::Clock;
 
 use super::importer::Error;

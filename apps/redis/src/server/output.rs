@@ -10,8 +10,8 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
+use hovercraft::Instant;
 use hovercraft_runtime::log_output;
-use r2p2::Instant;
 use r2p2_udp::Clock;
 
 /// Bytes of a line that are kept.

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use hovercraft_core::service::ClientId;
+use hovercraft::ClientId;
 use serde::{Deserialize, Serialize};
 
 use crate::listing::Listing;

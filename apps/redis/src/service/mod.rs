@@ -30,10 +30,9 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hovercraft_core::service::{
-    BoxError, Class, ClientId, Context, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine, decode, encode,
-};
-use hovercraft_runtime::config::ClusterConfig;
+use hovercraft::config::ClusterConfig;
+use hovercraft::service::{BoxError, Reply, SnapshotView, StateMachine, decode, encode};
+use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
 
 use crate::moving::step::{CHECK, STEP};
 use crate::request::{BURST_MAX, OVERHEAD_MAX, PIECE, Request};

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use hovercraft_core::service::Reply;
+use hovercraft::service::Reply;
 
 use super::scripts::Scripts;
 use crate::event::Event;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hovercraft_core::service::ClientId;
+use hovercraft::ClientId;
 use serde::{Deserialize, Serialize};
 
 use super::changes::Changes;

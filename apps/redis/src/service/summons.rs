@@ -10,8 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use hovercraft_core::service::ClientId;
-use r2p2::Instant;
+use hovercraft::{ClientId, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::expiries::Key;

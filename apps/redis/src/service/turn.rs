@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use hovercraft_core::service::{ClientId, Context, QueryContext, Reply, decode, encode, stop_node};
+use hovercraft::service::{Reply, decode, encode};
+use hovercraft::{ClientId, Context, QueryContext};
+use hovercraft_core::service::stop_node;
 
 use super::expiries::{self, Expiries, Key};
 use super::import::{NOT_OPERATOR, REPLACED, Replicated, Staged};

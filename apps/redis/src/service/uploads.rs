@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use hovercraft_core::service::{ClientId, decode};
+use hovercraft::ClientId;
+use hovercraft::service::decode;
 use serde::{Deserialize, Serialize};
 
 use super::waiters::Owner;

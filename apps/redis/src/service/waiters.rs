@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
-use hovercraft_core::service::ClientId;
+use hovercraft::ClientId;
 use serde::{Deserialize, Serialize};
 
 use crate::request::Mode;

@@ -9,11 +9,12 @@ use std::process::{ExitCode, ExitStatus};
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
+use hovercraft::Instant;
+use hovercraft::client::{Client, ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient};
+use hovercraft::command::{ClusterArgs, Failure, say, tell};
 use hovercraft::service::{decode, encode};
-use hovercraft_program::command::{ClusterArgs, Failure, Table, is_ignored, overloaded, say, tell};
-use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient};
+use hovercraft_program::command::{Table, is_ignored, overloaded};
 use libc::c_int;
-use r2p2::Instant;
 use r2p2_udp::{Clock, Waker};
 use signal_hook::consts::{FORBIDDEN, SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP};
 use signal_hook::iterator::Signals;

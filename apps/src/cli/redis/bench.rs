@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Stdio};
 use std::time::Duration;
 
+use hovercraft::command::say;
 use hovercraft_bench::measure::chart::{self, Labels, Line};
 use hovercraft_bench::measure::generator::Observer;
 use hovercraft_platform::process::{children, processor_time};
-use hovercraft_program::command::say;
 use hovercraft_program::processes::Process;
 use lab::bench::operations::Ycsb;
 use lab::bench::tcp::closed_loop;

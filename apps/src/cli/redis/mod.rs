@@ -10,11 +10,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use hovercraft::client::ClientOptions;
+use hovercraft::command::{ClusterArgs, Failure, StopSignals, say};
 use hovercraft::{App, Program};
-use hovercraft_program::command::{ClusterArgs, Failure, StopSignals, say, start_logging};
+use hovercraft_program::command::start_logging;
 use hovercraft_program::health::{Finding, Severity};
 use hovercraft_redis::{FrontEnd, Options, Redis, configure, password};
-use hovercraft_runtime::client::ClientOptions;
 
 /// Adds the service and its command to a program.
 pub(super) fn add(program: Program) -> Program {

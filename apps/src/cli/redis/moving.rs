@@ -7,11 +7,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hovercraft_program::command::{ClusterArgs, EXIT_FAILED, Failure, StopSignals, say, tell, tell_progress};
+use hovercraft::Instant;
+use hovercraft::client::ClientOptions;
+use hovercraft::command::{ClusterArgs, Failure, StopSignals, say, tell};
+use hovercraft_program::command::{EXIT_FAILED, tell_progress};
 use hovercraft_redis::moving::{Directory, Error, Export, Importer, Observer, Progress, Source};
 use hovercraft_redis::read_password;
-use hovercraft_runtime::client::ClientOptions;
-use r2p2::Instant;
 use r2p2_udp::Clock;
 
 /// Bring an RDB file, or the data of a running Redis, into an empty cluster.

@@ -18,7 +18,8 @@
 mod staged;
 mod stream;
 
-use hovercraft_core::service::{ClientId, QueryContext, Reply, decode, encode};
+use hovercraft::service::{Reply, decode, encode};
+use hovercraft::{ClientId, QueryContext};
 use serde::{Deserialize, Serialize};
 
 use crate::moving::step::{CHECK, Position};

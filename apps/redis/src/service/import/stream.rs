@@ -175,7 +175,7 @@ fn delivered_at(name: &str, arguments: &[&[u8]]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::service::{decode, encode};
+    use hovercraft::service::{decode, encode};
 
     use super::*;
 
