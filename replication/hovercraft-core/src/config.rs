@@ -1,6 +1,5 @@
 //! Configuration of a node core: [`NodeConfig`] with its timings and limits.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,11 +7,12 @@ use r2p2::reassembly::ReassemblyLimits;
 use r2p2::{Address, DigestKey};
 use serde::{Deserialize, Serialize};
 
+pub use crate::id::Program;
 use crate::id::{GroupId, LogIndex, MemberId, NodeId};
 use crate::log::Retention;
-use crate::log::pending_appends::PendingAppendLimits;
 use crate::log::settings::Settings;
 use crate::membership::{Addresses, Membership};
+use crate::message::pending_appends::PendingAppendLimits;
 use crate::requests::fetcher::FetchLimits;
 use crate::requests::repliers::ReplierChoice;
 use crate::requests::sessionless_dedup::SessionlessDedupLimits;
@@ -26,21 +26,6 @@ pub struct OldCopy {
     pub by: NodeId,
     /// Number of the last batch that the node had stored.
     pub stored: u64,
-}
-
-/// The program that a node runs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Program {
-    /// Version of its service.
-    pub version: u32,
-    /// See [`NodeConfig::build`].
-    pub build: u64,
-}
-
-impl fmt::Display for Program {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "version {} (build {:016x})", self.version, self.build)
-    }
 }
 
 /// How requests are replicated (protocol.md §2).

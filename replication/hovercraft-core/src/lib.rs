@@ -8,6 +8,8 @@
 //! must do. [`operator::Operator`] runs the commands of operators over an endpoint. There are two
 //! drivers: the crate `hovercraft-runtime`, and the simulator. Services use the crate `hovercraft`
 //! instead of this one.
+//!
+//! The modules have an order, and each imports only earlier ones. `.ci/layers` lists and checks it.
 
 #![forbid(unsafe_code)]
 
@@ -41,11 +43,14 @@ pub mod id;
 pub mod log;
 pub mod membership;
 pub mod message;
+mod mixing;
 #[cfg(feature = "mutations")]
 pub mod mutation;
 pub mod node;
 pub mod operator;
+mod panics;
 pub mod requests;
+mod restore;
 pub mod service;
 pub mod session;
 mod small_bytes;

@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use hovercraft_core::applier::Frozen;
 use hovercraft_core::snapshot::{
-    self, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, SnapshotInfo, SnapshotWanted, carry_out, keep,
+    self, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, SnapshotInfo, SnapshotWanted, keep,
 };
 use hovercraft_core::storage::{Journal, StorageError};
 use hovercraft_core::table::Store;
+use hovercraft_core::table::carry_out;
 use hovercraft_core::{LogIndex, Term};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -115,7 +116,7 @@ impl Archive {
             }
             Some(Job::Save(wanted, frozen)) => {
                 assert_eq!(frozen.applied(), wanted.index, "a checkpoint is taken at its index");
-                self.store.as_ref().expect("only a durable node has checkpoints").save(&wanted, *frozen).map(Some)
+                frozen.save(self.store.as_ref().expect("only a durable node has checkpoints"), &wanted).map(Some)
             }
             Some(Job::Work(work)) => carry_out(&mut *self.kept, (journal, self.store.as_deref()), work),
             None => Ok(None),

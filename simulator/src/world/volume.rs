@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use crate::file_system::Trap;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
-use hovercraft_core::snapshot::{ArchiveEvent, MemoryArchive, Opened, load_newest};
+use hovercraft_core::snapshot::{ArchiveEvent, MemoryArchive, Opened};
 use hovercraft_core::start::{Data, Identity};
 use hovercraft_core::storage::{Journal, MemoryJournal, Persist, Room, StorageError, Stored, Terms};
 use hovercraft_core::table::DurableArchive;
+use hovercraft_core::table::load_newest;
 use hovercraft_core::{Destination, LogIndex, Membership, Node, NodeId, Term};
 use hovercraft_storage::file_system::Access;
 use r2p2::Instant;

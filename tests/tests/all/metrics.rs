@@ -48,7 +48,10 @@ fn metrics_are_complete_and_pass_promtool() {
     for (name, at, values) in expected {
         let text = try_metrics(at).expect("the process serves its metrics");
         let samples = text.lines().filter(|line| !line.starts_with('#')).count();
-        assert_eq!(samples, values, "the {name} does not serve the values of its status that docs/metrics.md lists:\n{text}");
+        assert_eq!(
+            samples, values,
+            "the {name} does not serve the values of its status that docs/metrics.md lists:\n{text}"
+        );
         check(name, &text);
     }
 }

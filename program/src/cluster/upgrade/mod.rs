@@ -6,8 +6,9 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use hovercraft_core::NodeId;
-use hovercraft_core::admin::{AdminCommand, Overview};
+use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::StatusReport;
+use hovercraft_core::operator::Overview;
 use serde_json::{Value, json};
 
 use super::contact::{Contact, Options, no_leader, parse_node};

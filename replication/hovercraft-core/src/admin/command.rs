@@ -9,7 +9,7 @@ use r2p2::Address;
 use super::RefusalReason;
 use crate::id::{ClusterId, Incarnation, LogIndex, NodeId};
 use crate::membership::{Addresses, HostName, UNCLAIMED};
-use crate::session::mix;
+use crate::mixing::mix;
 
 /// Version of the commands and replies of this program. A node refuses commands of newer versions.
 pub const VERSION: u32 = 1;

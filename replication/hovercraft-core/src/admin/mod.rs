@@ -25,14 +25,12 @@
 
 mod command;
 mod members;
-mod overview;
 mod reply;
 mod service;
 mod snapshots;
 
 pub use command::{AdminCommand, Applicant, COMMAND_LEN_MAX, InvalidCommand, VERSION, cluster_of};
 pub use members::MembersReport;
-pub use overview::{Overview, StopVerdict};
 pub use reply::{AdminReply, LeaderHint, Refusal, RefusalReason};
 pub use service::ServiceReport;
 pub use snapshots::{ChunkReport, SnapshotsReport};

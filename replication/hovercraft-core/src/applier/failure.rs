@@ -1,8 +1,6 @@
 //! Errors of the applier.
 
-use std::any::Any;
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use r2p2::{Address, Digest};
 use thiserror::Error;
@@ -10,9 +8,7 @@ use thiserror::Error;
 use super::Committed;
 use crate::id::LogIndex;
 use crate::log::settings::Skip;
-use crate::service::{LOCAL_FAILURE, Misfit};
-use crate::session::SnapshotError;
-use crate::storage::StorageError;
+use crate::service::LOCAL_FAILURE;
 use crate::table::UNREADABLE;
 
 /// The service panicked while it applied an entry. It would do so on every replica.
@@ -133,79 +129,4 @@ pub(super) enum Cause {
     SessionStart,
     SessionEnd,
     Upgrade,
-}
-
-/// Reason why a snapshot cannot be restored.
-///
-/// [`Stale`](Self::Stale) leaves the state unchanged. So do the other errors if they occur before
-/// the service's part of the snapshot. Otherwise the state is unspecified.
-#[derive(Clone, PartialEq, Eq, Debug, Error)]
-pub enum RestoreError {
-    /// The bytes are damaged, or were written under another configuration.
-    #[error(transparent)]
-    Snapshot(#[from] SnapshotError),
-    /// Reading the snapshot failed.
-    #[error("the snapshot cannot be read: {0}")]
-    Read(String),
-    /// The file of the tables cannot be read or written.
-    #[error(transparent)]
-    Tables(#[from] StorageError),
-    /// The snapshot is older than the present state.
-    #[error("the snapshot ends at entry {found}, this node has applied entry {applied}")]
-    Stale {
-        /// Index of the last entry in the snapshot.
-        found: LogIndex,
-        /// Index of the last entry applied by this node.
-        applied: LogIndex,
-    },
-    /// The snapshot has a version of the service that this program cannot execute.
-    #[error(transparent)]
-    Misfit(#[from] Misfit),
-    /// The service returned an error or panicked.
-    #[error("the service cannot restore its part of the snapshot: {0}")]
-    Service(String),
-    /// The service restored another state than the one that was saved.
-    #[error(
-        "the service restored another state than it had saved: its state hash is {found:016x} instead of \
-         {expected:016x}"
-    )]
-    StateHash {
-        /// Hash of the restored state.
-        found: u64,
-        /// Hash of the state when the snapshot was taken.
-        expected: u64,
-    },
-}
-
-impl RestoreError {
-    /// Whether the snapshot has a version or a format that only another program can read.
-    pub fn is_misfit(&self) -> bool {
-        match self {
-            Self::Misfit(_) | Self::Snapshot(SnapshotError::Version { .. }) => true,
-            Self::Tables(error) => error.is_misfit(),
-            _ => false,
-        }
-    }
-
-    /// Whether the file of the snapshot is damaged or truncated. The next start of the node
-    /// replaces it.
-    pub fn is_damage(&self) -> bool {
-        matches!(
-            self,
-            Self::Read(_) | Self::Snapshot(SnapshotError::Truncated) | Self::Tables(StorageError::Damaged(_))
-        )
-    }
-}
-
-/// Runs code of the service. Returns the message of a panic as an error.
-pub(crate) fn catch<R>(run: impl FnOnce() -> R) -> Result<R, String> {
-    // A panic can leave data half changed. A reply is then discarded, and a service is not used
-    // again after a panic in `apply`.
-    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| message(&*panic))
-}
-
-fn message(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().copied();
-    let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("(no message)").to_owned()
 }

@@ -24,18 +24,22 @@ use std::io::{self, Read, Write};
 use bytes::{Buf, BufMut};
 use r2p2::Instant;
 
-use super::failure::{RestoreError, catch};
 use super::numbering::Numbering;
 use super::replicated::Replicated;
 use super::unacknowledged::Unacknowledged;
 use crate::id::LogIndex;
 use crate::log::settings::Settings;
 use crate::message::NUMBER_MAX;
+use crate::panics::catch;
+use crate::restore::{RestoreError, array, read_error, read_exactly};
+use crate::service::table::scope;
 use crate::service::{AgreedClock, Machine, SnapshotView, Timers, UnixTime};
 use crate::session::{SessionTable, SnapshotError};
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
+use crate::snapshot::{ArchiveEvent, SnapshotWanted};
+use crate::storage::StorageError;
 use crate::table::stream::{self, Destination, Image};
-use crate::table::{ByteTable, scope};
+use crate::table::{ByteTable, Store};
 
 /// Version of the snapshot format.
 pub(crate) const VERSION: u16 = 7;
@@ -93,6 +97,23 @@ impl Frozen {
     /// state in its store.
     pub(crate) fn origin(&self) -> (u64, u64) {
         self.origin
+    }
+
+    /// Writes a checkpoint of this state, and then frees the memory of its changes. It blocks
+    /// until the checkpoint is synced. Returns the event for the node core.
+    ///
+    /// # Errors
+    /// The node must stop after any error. A full disk and a service that cannot write its fields
+    /// are no errors, but events.
+    pub fn save(self, store: &Store, wanted: &SnapshotWanted) -> Result<ArchiveEvent, StorageError> {
+        let (growth, generation) = self.origin();
+        let saved = self.into_parts().map_err(|error| StorageError::State(error.to_string()));
+        match saved.and_then(|(images, state)| store.commit(wanted, generation, &images, &state.into())) {
+            Ok(Some(info)) => Ok(ArchiveEvent::Saved { info, growth }),
+            Ok(None) => Ok(ArchiveEvent::NotSaved(None)),
+            Err(error @ (StorageError::Full(_) | StorageError::State(_))) => Ok(ArchiveEvent::NotSaved(Some(error))),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the tables, and the snapshot without them.
@@ -286,25 +307,4 @@ fn read_section(from: &mut dyn Read, kind: u16) -> Result<Vec<u8>, RestoreError>
     }
     let len = u64::from_be_bytes(array(from)?);
     read_exactly(from, len)
-}
-
-/// Reads `len` bytes. A damaged length reserves little memory.
-pub(crate) fn read_exactly(from: &mut dyn Read, len: u64) -> Result<Vec<u8>, RestoreError> {
-    let mut bytes = Vec::with_capacity(len.min(64 << 10) as usize);
-    from.take(len).read_to_end(&mut bytes).map_err(|error| read_error(&error))?;
-    if bytes.len() as u64 == len { Ok(bytes) } else { Err(SnapshotError::Truncated.into()) }
-}
-
-pub(crate) fn array<const LEN: usize>(from: &mut dyn Read) -> Result<[u8; LEN], RestoreError> {
-    let mut bytes = [0; LEN];
-    from.read_exact(&mut bytes).map_err(|error| read_error(&error))?;
-    Ok(bytes)
-}
-
-fn read_error(error: &io::Error) -> RestoreError {
-    if error.kind() == io::ErrorKind::UnexpectedEof {
-        SnapshotError::Truncated.into()
-    } else {
-        RestoreError::Read(error.to_string())
-    }
 }

@@ -18,7 +18,7 @@ mod answering;
 mod config;
 pub(crate) mod digests;
 mod effect;
-pub(crate) mod failure;
+mod failure;
 pub(crate) mod frozen;
 mod health;
 mod numbering;
@@ -46,16 +46,18 @@ use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::log::upkeep::Upkeep;
 use crate::membership::Membership;
+use crate::panics::catch;
+pub use crate::restore::RestoreError;
+use crate::service::table::scope;
 use crate::service::{Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers};
 use crate::session::{Admission, Lookup, SessionTable, Standing};
 use crate::snapshot::SnapshotInfo;
 use crate::table::stream::{self, Destination};
-use crate::table::{ByteTable, Store, scope};
+use crate::table::{ByteTable, Store};
 use answering::{Answer, Answering};
 pub use config::ApplierConfig;
 pub use effect::{ApplierCounters, Effect};
-pub(crate) use failure::catch;
-pub use failure::{ApplyPanic, Halt, RestoreError};
+pub use failure::{ApplyPanic, Halt};
 use failure::{Cause, Panic};
 pub use frozen::Frozen;
 use frozen::Head;
@@ -795,7 +797,7 @@ impl Applier {
     pub fn resume(&mut self, info: &SnapshotInfo) -> Result<(), RestoreError> {
         let (tables, rest) = self.store().expect("only a durable node has checkpoints").resume(info.id)?;
         let from = &mut &rest[..];
-        self.restore_with(tables, (u16::from_be_bytes(frozen::array(from)?), from))
+        self.restore_with(tables, (u16::from_be_bytes(crate::restore::array(from)?), from))
     }
 
     fn restore_with(

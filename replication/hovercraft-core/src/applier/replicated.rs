@@ -8,7 +8,7 @@ use r2p2::{Address, Handle, Instant};
 
 use super::answering::status_of;
 use super::digests::StateDigest;
-use super::failure::{Cause, Panic, RestoreError, catch};
+use super::failure::{Cause, Panic};
 use super::frozen::{self, Frozen, Head, Sections};
 use super::numbering::Numbering;
 use super::unacknowledged::{Outgoing, Unacknowledged};
@@ -18,11 +18,14 @@ use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
 use crate::log::settings::Settings;
 use crate::log::upkeep::SessionUpdate;
+use crate::mixing::{mix, mix_bytes};
+use crate::panics::catch;
+use crate::restore::RestoreError;
 use crate::service::{
     AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions, QueryContext, Reply, Seed,
     Timers, UnixTime,
 };
-use crate::session::{Admission, SessionTable, Standing, mix, mix_bytes};
+use crate::session::{Admission, SessionTable, Standing};
 use crate::table::{ByteTable, Summary};
 
 /// Maximum number of probes for one [`Work::Probe`](super::Work::Probe).

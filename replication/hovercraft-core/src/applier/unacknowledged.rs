@@ -13,7 +13,8 @@ use r2p2::{Handle, Instant, OrderedSlab};
 
 use super::repair::{Repair, Round};
 use crate::id::LogIndex;
-use crate::session::{SnapshotError, mix, mix_bytes};
+use crate::mixing::{mix, mix_bytes};
+use crate::session::SnapshotError;
 
 /// Maximum size of all unacknowledged messages, in bytes. Each counts with its body and
 /// [`MESSAGE_COST`]. Beyond it, the oldest messages of all sessions are dropped, also of those

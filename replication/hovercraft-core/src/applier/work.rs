@@ -188,7 +188,7 @@ pub enum Work {
     /// the result with [`crate::snapshot::keep`] while the applier continues.
     Snapshot(SnapshotWanted),
     /// Take a checkpoint at this point: call [`Applier::freeze`](super::Applier::freeze), and write
-    /// the result with [`Store::save`](crate::table::Store::save) while the applier continues.
+    /// the result with [`Frozen::save`](super::Frozen::save) while the applier continues.
     Checkpoint(SnapshotWanted),
     /// Replace the state by a snapshot from the archive, with
     /// [`Applier::restore`](super::Applier::restore), or by the checkpoint, with

@@ -9,10 +9,7 @@ use crate::id::NodeId;
 use crate::log::settings::Settings;
 use crate::log::upkeep::Upkeep;
 use crate::membership::Membership;
-
-/// Length of an entry in bytes, in the log and in an Append. If a body travels with the entry, it
-/// follows.
-pub const ENTRY_LEN: usize = 80;
+pub use crate::storage::ENTRY_LEN;
 
 /// Purpose of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

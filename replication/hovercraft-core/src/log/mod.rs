@@ -12,7 +12,6 @@
 
 mod config_history;
 pub mod entry;
-pub mod pending_appends;
 pub(crate) mod recalled;
 pub(crate) mod request_index;
 pub mod settings;
@@ -73,6 +72,12 @@ pub struct LogRecord {
     /// Time at which the first packet of the request arrived here. If another leader replaces the
     /// entry, the request returns to the unordered set with this age.
     pub at: Instant,
+}
+
+impl From<&LogRecord> for StoredRecord {
+    fn from(record: &LogRecord) -> Self {
+        Self { term: record.term, entry: record.entry.to_bytes(), body: record.body.clone() }
+    }
 }
 
 /// The log. See the [module](self).

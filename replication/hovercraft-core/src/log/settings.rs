@@ -11,7 +11,7 @@ use r2p2::wire::{BUNDLE_MAX, ClientKey};
 
 use crate::id::{ClusterId, LogIndex};
 use crate::service::{DESCRIPTOR_LEN_MAX, Descriptor, History};
-use crate::session::{REPLY_COST, SessionLimits};
+pub use crate::storage::MESSAGE_LEN_MAX;
 
 /// Maximum number of skipped entries.
 pub const SKIPPED_MAX: usize = 1024;
@@ -23,11 +23,38 @@ pub const REVOKED_MAX: usize = 512;
 /// skipped entries, the revoked keys and the other values.
 pub const SETTINGS_LEN_MAX: usize = DESCRIPTOR_LEN_MAX + (32 << 10);
 
-/// Upper bound on the lengths of requests and replies, in bytes.
-pub const MESSAGE_LEN_MAX: usize = 16 << 20;
-
 /// Upper bound on the setting `timing.lease_wait_s`: 30 days.
 pub const LEASE_WAIT_S_MAX: u64 = 30 * 24 * 3600;
+
+/// Memory that a cached reply takes beside its body, in bytes.
+pub const REPLY_COST: usize = 128;
+
+/// Limits of a [`SessionTable`](crate::session::SessionTable). They determine replicated state, so
+/// the log sets them ([`Settings`]).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SessionLimits {
+    /// Maximum number of sessions, at least 1. One more ends the least recently used session. A
+    /// session takes `seq_window / 8` bytes and about 200 more.
+    pub sessions_max: usize,
+    /// Log time after which an unused session expires.
+    pub session_expiry: Duration,
+    /// Number of seqs, from the first unacknowledged one on, that a session accepts. At least 1.
+    pub seq_window: u64,
+    /// Memory for the cached replies of all sessions in bytes. Each reply counts with its body and
+    /// [`REPLY_COST`].
+    pub cache_bytes_max: usize,
+}
+
+impl Default for SessionLimits {
+    fn default() -> Self {
+        Self {
+            sessions_max: 65_536,
+            session_expiry: Duration::from_secs(600),
+            seq_window: 1024,
+            cache_bytes_max: 64 << 20,
+        }
+    }
+}
 
 /// Settings of a cluster.
 ///

@@ -9,7 +9,7 @@ use r2p2::Digest;
 use super::MessageError;
 use crate::id::LogIndex;
 use crate::log::entry::{HEAD_LEN, RequestHead, head_bytes, parse_head};
-use crate::session::mix_bytes;
+use crate::mixing::mix_bytes;
 
 /// Maximum number of items in one Fetch or Hint: 48 items of 28 bytes fit a datagram.
 pub const ITEMS_MAX: usize = 48;

@@ -12,6 +12,7 @@ mod append;
 mod bodies;
 mod kind;
 mod located;
+pub mod pending_appends;
 mod repair;
 mod snapshot;
 
@@ -32,9 +33,9 @@ pub use located::Located;
 pub use repair::{Holding, RepairFetch, RepairReply};
 pub use snapshot::{Behind, CHUNKS_MAX, DiskReport, Installed, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 
-use crate::config::Program;
-use crate::id::{LogIndex, Term};
+use crate::id::{LogIndex, Program, Term};
 use crate::membership::Membership;
+pub use crate::storage::hashes::StateHash;
 use crate::storage::starts::{STARTS_MAX, Start, Starts};
 
 /// Room for most messages after their envelope, in bytes.
@@ -183,35 +184,6 @@ pub struct Welcome {
     pub boot_id: u64,
     /// Random number of the accepted process.
     pub process: u32,
-}
-
-/// Hashes of the replicated state after an entry (§7.13). The sender has no hash yet if the index
-/// is 0. Its envelope then still tells the others how much the sender has stored.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct StateHash {
-    /// Index of the entry.
-    pub index: LogIndex,
-    /// See [`StateDigest::replies`](crate::applier::StateDigest::replies).
-    pub replies: u64,
-    /// The hash of the service's state. `None` if it has none. While another version than that of
-    /// `program` is in force, there is only that of the tables.
-    pub state: Option<u64>,
-    /// Whether `state` is the hash of the tables, and not one that the service computes.
-    pub is_of_tables: bool,
-    /// The program that has computed the hashes.
-    pub program: Program,
-}
-
-impl StateHash {
-    /// Whether two replicas differ that have computed these hashes at the same index.
-    pub(crate) fn contradicts(&self, other: &Self) -> bool {
-        self.replies != other.replies || self.state.zip(other.state_like(self)).is_some_and(|(one, two)| one != two)
-    }
-
-    /// The hash of the state, if it is of the same kind as that of `other`.
-    pub(crate) fn state_like(&self, other: &Self) -> Option<u64> {
-        self.state.filter(|_| self.is_of_tables == other.is_of_tables)
-    }
 }
 
 /// Refusal of a process's messages.

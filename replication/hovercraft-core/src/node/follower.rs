@@ -26,8 +26,8 @@ use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::log::Log;
 use crate::log::entry::EntryKind;
-use crate::log::pending_appends::PendingAppends;
 use crate::membership::Membership;
+use crate::message::pending_appends::PendingAppends;
 use crate::message::{
     AggCommit, Append, AppendAck, AppendEntries, AppendEntry, Heartbeat, Hint, Installed, Message, Reject,
 };

@@ -124,7 +124,7 @@ pub struct StatusReport {
     #[prost(message, optional, tag = "161")]
     pub missing_room: Option<MissingRoom>,
     /// Whether this replica keeps its diverged state, because the majority runs another program. No
-    /// node [can stop](crate::admin::Overview::without) meanwhile.
+    /// node [can stop](crate::operator::Overview::without) meanwhile.
     #[prost(bool, tag = "75")]
     pub is_repair_held: bool,
     /// Whether a majority has confirmed the state of this replica since the process started.

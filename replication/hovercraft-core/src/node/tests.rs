@@ -21,9 +21,10 @@ use crate::message::{
 };
 use crate::node::output::{Destination, Output};
 use crate::service::Class;
-use crate::snapshot::{Archive, ArchiveEvent, ArchiveWork, MemoryArchive, SnapshotInfo, carry_out};
+use crate::snapshot::{Archive, ArchiveEvent, ArchiveWork, MemoryArchive, SnapshotInfo};
 use crate::storage::MemoryJournal;
 use crate::storage::{HardState, Persist, StorageError, Stored, StoredRecord};
+use crate::table::carry_out;
 
 /// Address of a sessionless client.
 const SESSIONLESS: Address = Address::v4(Ipv4Addr::LOCALHOST, 999);

@@ -31,6 +31,7 @@
 //! in the endpoint, which repeats them until it gives up.
 
 mod error;
+mod overview;
 mod pace;
 
 use std::collections::BTreeMap;
@@ -44,10 +45,11 @@ use r2p2::client::{Completion, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 
 pub use error::{BackupError, InitError, OperatorError, TransferError};
+pub use overview::{Overview, StopVerdict};
 
 use crate::admin::{
-    AdminCommand, AdminReply, Applicant, ChunkReport, MembersReport, Overview, RefusalReason, ServiceReport,
-    SnapshotsReport, StopVerdict, cluster_of,
+    AdminCommand, AdminReply, Applicant, ChunkReport, MembersReport, RefusalReason, ServiceReport, SnapshotsReport,
+    cluster_of,
 };
 use crate::client::{Endpoint, Obstacle};
 use crate::id::{LogIndex, MemberId, NodeId, Term};

@@ -26,7 +26,7 @@ use super::{
     Class, ClientId, Context, Descriptor, Machine, Partitions, QueryContext, Reply, Service, SessionEnd, SnapshotView,
     StateMachine, Versions,
 };
-use crate::table::{self, Entered, Summary, scope};
+use crate::service::table::{self, Entered, Summary, scope};
 
 /// The state machine of a [`Service`]: decodes requests and encodes replies.
 ///

@@ -14,8 +14,8 @@ use super::codec::encode_event;
 use super::history::History;
 use super::timers::{MIGRATION_TIMER, SavedTimer, Timers, TooManyTimers};
 use super::wall_clock::{AgreedClock, UnixTime};
-use crate::session::mix;
-use crate::table::{ByteTable, UndoLog, scope};
+use crate::mixing::mix;
+use crate::service::table::{ByteTable, UndoLog, scope};
 
 /// A client, as a service sees it: one session of one client process.
 ///

@@ -10,7 +10,7 @@ use super::{
     Class, ClientId, Context, Descriptor, Partitions, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine,
     Versions,
 };
-use crate::table::Summary;
+use crate::service::table::Summary;
 
 /// A [`StateMachine`] as a trait object, so that the applier, the runtime and the simulator are
 /// compiled once for all services.

@@ -24,16 +24,18 @@ mod nesting;
 mod parallel;
 mod reply;
 pub mod schema;
+pub(crate) mod table;
 mod timers;
 mod typed;
 mod version;
 mod wall_clock;
 
-use std::io::{self, Read, Write};
+use std::io::Read;
 
 use bytes::Bytes;
 
-use crate::table::Summary;
+pub use crate::snapshot::SnapshotView;
+use table::Summary;
 
 pub use adapter::Typed;
 pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode};
@@ -328,25 +330,6 @@ pub(crate) const LOCAL_FAILURE: &str = "the service cannot continue on this node
 /// the operator to skip the entry.
 pub fn stop_node(reason: &str) -> ! {
     std::panic::resume_unwind(Box::new(format!("{LOCAL_FAILURE}: {reason}")))
-}
-
-/// The state of a service at one moment, returned by [`StateMachine::view`].
-pub trait SnapshotView: Send {
-    /// Writes the whole state, from which [`StateMachine::restore_from`] makes an equal state.
-    ///
-    /// Equal states must give equal bytes: a node that receives a snapshot can then continue the
-    /// transfer from another node.
-    ///
-    /// # Errors
-    /// Returns the errors of `to`.
-    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()>;
-}
-
-/// A state that already consists of bytes.
-impl SnapshotView for Vec<u8> {
-    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
-        to.write_all(&self)
-    }
 }
 
 /// Whether a request can change the state.

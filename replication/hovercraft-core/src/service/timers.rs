@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use r2p2::Instant;
 use thiserror::Error;
 
-use crate::session::mix;
+use crate::mixing::mix;
 
 /// Maximum number of pending timers of a service. Each takes about 100 bytes.
 pub const TIMERS_MAX: usize = 1 << 20;

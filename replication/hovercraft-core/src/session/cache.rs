@@ -8,12 +8,11 @@ use bytes::{Buf, BufMut, Bytes};
 use r2p2::wire::ReplyStatus;
 use r2p2::{Handle, OrderedSlab, Shares};
 
-use super::{CachedReply, LOOKED_AT_MAX, SnapshotError, mix, mix_bytes};
+use super::{CachedReply, LOOKED_AT_MAX, SnapshotError};
 use crate::id::LogIndex;
+use crate::log::settings::REPLY_COST;
+use crate::mixing::{mix, mix_bytes};
 use crate::small_bytes::SmallBytes;
-
-/// Memory that a cached reply takes beside its body, in bytes.
-pub const REPLY_COST: usize = 128;
 
 const _: () = assert!(size_of::<Run>() + size_of::<(u64, Handle)>() + 3 * size_of::<u32>() <= REPLY_COST);
 

@@ -7,7 +7,6 @@
 
 mod admission;
 mod cache;
-mod mixing;
 mod own_expiries;
 mod owners;
 mod snapshot_error;
@@ -25,44 +24,17 @@ use r2p2::{Address, Handle, Instant, OrderedSlab};
 
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
+pub use crate::log::settings::{REPLY_COST, SessionLimits};
+use crate::mixing::mix;
 use crate::service::{Caller, ClientId, Descriptor, SessionEnd};
 pub use admission::{Admission, CachedReply, Lookup, Remembered};
-pub use cache::REPLY_COST;
 use cache::{ReplyCache, Written, cost};
-pub(crate) use mixing::{mix, mix_bytes};
 use own_expiries::OwnExpiries;
 use owners::Owners;
 pub use snapshot_error::SnapshotError;
 use standing::Change;
 pub(crate) use standing::Standing;
 use window::{Place, Window};
-
-/// Limits of a [`SessionTable`]. They determine replicated state, so the log sets them
-/// ([`crate::Settings`]).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SessionLimits {
-    /// Maximum number of sessions, at least 1. One more ends the least recently used session. A
-    /// session takes `seq_window / 8` bytes and about 200 more.
-    pub sessions_max: usize,
-    /// Log time after which an unused session expires.
-    pub session_expiry: Duration,
-    /// Number of seqs, from the first unacknowledged one on, that a session accepts. At least 1.
-    pub seq_window: u64,
-    /// Memory for the cached replies of all sessions in bytes. Each reply counts with its body and
-    /// [`REPLY_COST`].
-    pub cache_bytes_max: usize,
-}
-
-impl Default for SessionLimits {
-    fn default() -> Self {
-        Self {
-            sessions_max: 65_536,
-            session_expiry: Duration::from_secs(600),
-            seq_window: 1024,
-            cache_bytes_max: 64 << 20,
-        }
-    }
-}
 
 /// Minimum expiry time that a client can choose for its session.
 const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);

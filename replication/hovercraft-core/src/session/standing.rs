@@ -6,7 +6,8 @@
 
 use bytes::{Buf, BufMut};
 
-use super::{SnapshotError, mix};
+use super::SnapshotError;
+use crate::mixing::mix;
 use crate::service::{Descriptor, Fit, Introduction};
 
 /// The verdict on the client of a session. The default is that of a client that states nothing.

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use super::SnapshotView;
 use super::reception::Reception;
 use super::stream::{Joined, SnapshotHasher, cut};
 use super::{Archive, Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo};
 use crate::id::{LogIndex, Term};
-use crate::service::SnapshotView;
 use crate::storage::error::StorageError;
 
 /// Keeps all snapshots in memory. To simulate a crash, clone it and call [`Archive::abandon`].

@@ -37,72 +37,18 @@ pub mod stream;
 mod window;
 mod work;
 
-use std::io::Read;
+use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 
 use crate::id::{LogIndex, Term};
-use crate::service::SnapshotView;
 use crate::storage::error::StorageError;
 
+pub use crate::storage::snapshot_info::{CHUNK_LEN, SnapshotInfo, chunks_of};
 pub use memory::MemoryArchive;
-pub use stream::{chunk_checksum, chunks_of};
+pub use stream::chunk_checksum;
 pub use window::ChunkWindow;
-pub use work::{ArchiveEvent, ArchiveWork, Reader, SCRUB_STEP_CHUNKS, SnapshotWanted, carry_out, keep, load_newest};
-
-/// Length of every chunk but the last, in bytes.
-pub const CHUNK_LEN: usize = 8 << 10;
-
-/// Identifies a snapshot.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SnapshotInfo {
-    /// Hash over the whole snapshot. It is 0 only for a [checkpoint](crate::table).
-    pub id: u64,
-    /// Index of the last entry in the snapshot.
-    pub index: LogIndex,
-    /// Term of that entry.
-    pub term: Term,
-    /// Length of the stream in bytes, including the metadata.
-    pub len: u64,
-}
-
-impl SnapshotInfo {
-    /// Length of an encoded [`SnapshotInfo`] in bytes.
-    pub const LEN: usize = 32;
-
-    /// Encodes the fields in network byte order.
-    pub fn emit(&self) -> [u8; Self::LEN] {
-        let mut bytes = [0; Self::LEN];
-        for (to, value) in bytes.chunks_exact_mut(8).zip([self.id, self.index, self.term, self.len]) {
-            to.copy_from_slice(&value.to_be_bytes());
-        }
-        bytes
-    }
-
-    /// Decodes the fields. Any bytes are valid, whether or not such a snapshot exists.
-    pub fn parse(bytes: &[u8; Self::LEN]) -> Self {
-        let (words, _) = bytes.as_chunks();
-        let word = |at: usize| u64::from_be_bytes(words[at]);
-        Self { id: word(0), index: word(1), term: word(2), len: word(3) }
-    }
-
-    /// Whether this is the checkpoint in a node's [`Store`](crate::table::Store). No archive has
-    /// it, and no other node can fetch it.
-    pub fn is_checkpoint(&self) -> bool {
-        self.id == 0
-    }
-
-    /// Number of chunks. They are numbered from 0.
-    pub fn chunks(&self) -> u64 {
-        chunks_of(self.len)
-    }
-
-    /// Length of chunk `number` in bytes; 0 if there is no such chunk.
-    pub fn chunk_len(&self, number: u64) -> usize {
-        let before = number.saturating_mul(CHUNK_LEN as u64);
-        self.len.saturating_sub(before).min(CHUNK_LEN as u64) as usize
-    }
-}
+pub use work::{ArchiveEvent, ArchiveWork, Reader, SCRUB_STEP_CHUNKS, SnapshotWanted, keep};
 
 /// A part of a snapshot's stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -115,13 +61,34 @@ pub struct Chunk {
     pub bytes: Bytes,
 }
 
+/// The state of a service at one moment, returned by
+/// [`StateMachine::view`](crate::StateMachine::view).
+pub trait SnapshotView: Send {
+    /// Writes the whole state, from which
+    /// [`StateMachine::restore_from`](crate::StateMachine::restore_from) makes an equal state.
+    ///
+    /// Equal states must give equal bytes: a node that receives a snapshot can then continue the
+    /// transfer from another node.
+    ///
+    /// # Errors
+    /// Returns the errors of `to`.
+    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()>;
+}
+
+/// A state that already consists of bytes.
+impl SnapshotView for Vec<u8> {
+    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(&self)
+    }
+}
+
 /// A snapshot opened for reading.
 pub struct Opened {
     /// The snapshot's identification.
     pub info: SnapshotInfo,
     /// The node core's metadata.
     pub meta: Bytes,
-    /// The state. An error of the kind [`std::io::ErrorKind::InvalidData`] means that it is
+    /// The state. An error of the kind [`io::ErrorKind::InvalidData`] means that it is
     /// damaged.
     pub state: Box<dyn Read + Send>,
 }

@@ -6,9 +6,9 @@ use std::io::{self, Read, Write};
 use bytes::{Buf, Bytes};
 use siphasher::sip::SipHasher13;
 
+use super::SnapshotView;
 use super::{CHUNK_LEN, Chunk, SnapshotInfo};
 use crate::id::{LogIndex, Term};
-use crate::service::SnapshotView;
 use crate::storage::error::StorageError;
 
 /// Maximum length of the metadata in bytes.
@@ -20,11 +20,6 @@ pub fn chunk_checksum(number: u64, bytes: &[u8]) -> u64 {
     hasher.write(&number.to_be_bytes());
     hasher.write(bytes);
     hasher.finish()
-}
-
-/// Number of chunks of a stream of `len` bytes.
-pub fn chunks_of(len: u64) -> u64 {
-    len.div_ceil(CHUNK_LEN as u64)
 }
 
 /// Computes the id of a snapshot.

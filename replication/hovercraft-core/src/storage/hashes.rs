@@ -1,10 +1,38 @@
 //! The hashes with which a restarted node compares the replay of its log (protocol.md §7.13).
 
-use crate::id::LogIndex;
-use crate::message::StateHash;
+use crate::id::{LogIndex, Program};
 
 /// Maximum number of hashes that are kept. Each costs a restart one hash of the state.
 pub const HASHES_MAX: usize = 256;
+
+/// Hashes of the replicated state after an entry (§7.13). The sender has no hash yet if the index
+/// is 0. Its envelope then still tells the others how much the sender has stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct StateHash {
+    /// Index of the entry.
+    pub index: LogIndex,
+    /// See [`StateDigest::replies`](crate::applier::StateDigest::replies).
+    pub replies: u64,
+    /// The hash of the service's state. `None` if it has none. While another version than that of
+    /// `program` is in force, there is only that of the tables.
+    pub state: Option<u64>,
+    /// Whether `state` is the hash of the tables, and not one that the service computes.
+    pub is_of_tables: bool,
+    /// The program that has computed the hashes.
+    pub program: Program,
+}
+
+impl StateHash {
+    /// Whether two replicas differ that have computed these hashes at the same index.
+    pub(crate) fn contradicts(&self, other: &Self) -> bool {
+        self.replies != other.replies || self.state.zip(other.state_like(self)).is_some_and(|(one, two)| one != two)
+    }
+
+    /// The hash of the state, if it is of the same kind as that of `other`.
+    pub(crate) fn state_like(&self, other: &Self) -> Option<u64> {
+        self.state.filter(|_| self.is_of_tables == other.is_of_tables)
+    }
+}
 
 /// Hashes that a quorum has confirmed, in the order of the log.
 ///

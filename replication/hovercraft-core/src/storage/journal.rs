@@ -14,9 +14,8 @@
 
 use std::collections::VecDeque;
 
-use super::{StorageError, StoredRecord, Terms};
+use super::{ENTRY_LEN, StorageError, StoredRecord, Terms};
 use crate::id::{LogIndex, Term};
-use crate::log::entry::ENTRY_LEN;
 
 /// Number of bytes that one step of a scrub reads, approximately.
 pub const SCRUB_STEP_BYTES: usize = 256 << 10;

@@ -34,18 +34,19 @@ pub mod hashes;
 pub mod journal;
 mod record;
 mod room;
+pub(crate) mod snapshot_info;
 pub mod starts;
 mod terms;
 
 use bytes::Bytes;
 
 use crate::id::{LogIndex, MemberId, Term};
-use crate::snapshot::SnapshotInfo;
 pub use crate::storage::error::{StorageError, io_error, io_error_at};
 use crate::storage::hashes::ConfirmedHashes;
 pub use crate::storage::journal::{Journal, MemoryJournal};
-pub use crate::storage::record::StoredRecord;
+pub use crate::storage::record::{ENTRY_LEN, MESSAGE_LEN_MAX, StoredRecord};
 pub use crate::storage::room::Room;
+use crate::storage::snapshot_info::SnapshotInfo;
 use crate::storage::starts::Starts;
 pub use crate::storage::terms::Terms;
 
@@ -142,7 +143,7 @@ pub struct Stored {
     /// The terms of the records. A snapshot contains the state up to their base.
     pub log: Terms,
     /// The newest intact snapshot and its metadata. The storage leaves this empty, and the driver fills
-    /// it in ([`crate::snapshot::load_newest`]).
+    /// it in ([`crate::table::load_newest`]).
     pub snapshot: Option<(SnapshotInfo, Bytes)>,
     /// Whether `snapshot` is a checkpoint of which only the metadata is left, because its tables are lost.
     pub are_tables_lost: bool,

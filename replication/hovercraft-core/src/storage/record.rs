@@ -3,9 +3,13 @@
 use bytes::{Buf, Bytes};
 
 use crate::id::Term;
-use crate::log::LogRecord;
-use crate::log::entry::ENTRY_LEN;
-use crate::log::settings::MESSAGE_LEN_MAX;
+
+/// Length of an entry in bytes, in the log and in an Append. If a body travels with the entry, it
+/// follows.
+pub const ENTRY_LEN: usize = 80;
+
+/// Upper bound on the lengths of requests and replies, in bytes.
+pub const MESSAGE_LEN_MAX: usize = 16 << 20;
 
 /// A log entry with its body.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,11 +50,5 @@ impl StoredRecord {
         }
         from.advance(Self::HEAD_LEN);
         Some(Self { term, entry, body: from.copy_to_bytes(len) })
-    }
-}
-
-impl From<&LogRecord> for StoredRecord {
-    fn from(record: &LogRecord) -> Self {
-        Self { term: record.term, entry: record.entry.to_bytes(), body: record.body.clone() }
     }
 }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::file::TableFile;
-use super::layers::Totals;
 use super::record::Record;
 use super::saved::Saved;
 use super::{TableId, stream};
+use crate::service::table::file::TableFile;
+use crate::service::table::layers::Totals;
 use crate::snapshot::SnapshotWanted;
 use crate::storage::StorageError;
 

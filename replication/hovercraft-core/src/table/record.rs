@@ -11,9 +11,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher13;
 
-use super::layers::Totals;
 use super::{Batch, TableId, TableSize, Version};
 use crate::id::{LogIndex, Term};
+use crate::service::table::layers::Totals;
 use crate::service::{decode, encode};
 use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 use crate::storage::StorageError;

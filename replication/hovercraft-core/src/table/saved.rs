@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::ByteTable;
-use super::file::{Base, TableFile};
-use super::layers::Layers;
 use super::record::Record;
+use crate::service::table::file::{Base, TableFile};
+use crate::service::table::layers::Layers;
 use crate::storage::StorageError;
 
 /// A checkpoint and its file. It has no version of that file, which would keep the room of all that a

@@ -7,17 +7,16 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 
-use super::bytewise::WeakTable;
-use super::file::{Base, Directory, TableFile};
 use super::import::Import;
 use super::record::{Label, Record};
 use super::saved::Saved;
 use super::stream::Image;
 use super::view::{Export, Step, View};
 use super::{Batch, ByteTable, EngineFiles, TableId};
-use crate::applier::Frozen;
-use crate::applier::failure::catch;
 use crate::id::LogIndex;
+use crate::panics::catch;
+use crate::service::table::bytewise::WeakTable;
+use crate::service::table::file::{Base, Directory, TableFile};
 use crate::snapshot::{ArchiveEvent, SnapshotInfo, SnapshotWanted};
 use crate::storage::StorageError;
 
@@ -124,25 +123,9 @@ impl Store {
 
 /// Checkpoints.
 impl Store {
-    /// Writes a checkpoint of a frozen state, and then frees the memory of its changes. It blocks
-    /// until the checkpoint is synced. Returns the event for the node core.
-    ///
-    /// # Errors
-    /// The node must stop after any error. A full disk and a service that cannot write its fields
-    /// are no errors, but events.
-    pub fn save(&self, wanted: &SnapshotWanted, frozen: Frozen) -> Result<ArchiveEvent, StorageError> {
-        let (growth, generation) = frozen.origin();
-        let saved = frozen.into_parts().map_err(|error| StorageError::State(error.to_string()));
-        match saved.and_then(|(images, state)| self.commit(wanted, generation, &images, &state.into())) {
-            Ok(Some(info)) => Ok(ArchiveEvent::Saved { info, growth }),
-            Ok(None) => Ok(ArchiveEvent::NotSaved(None)),
-            Err(error @ (StorageError::Full(_) | StorageError::State(_))) => Ok(ArchiveEvent::NotSaved(Some(error))),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Returns `None` if the applier has another state by now.
-    fn commit(
+    /// Writes a checkpoint, and blocks until it is synced. Returns `None` if the applier has
+    /// another state by now.
+    pub(crate) fn commit(
         &self,
         wanted: &SnapshotWanted,
         generation: u64,
@@ -247,7 +230,7 @@ impl Store {
         file.engine().scrub().map_err(|error| file.fail(&error))
     }
 
-    /// The number of the applier's present state, which a frozen state carries to [`Self::save`].
+    /// The number of the applier's present state, which a frozen state carries to `Self::commit`.
     pub(crate) fn generation(&self) -> u64 {
         self.state().generation
     }

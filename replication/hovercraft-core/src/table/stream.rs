@@ -10,11 +10,10 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
-use super::layers::Totals;
-use super::layout::ROWS_CHECKED;
 use super::{ByteTable, Store};
-use crate::applier::RestoreError;
-use crate::applier::frozen::{array, read_exactly};
+use crate::restore::{RestoreError, array, read_exactly};
+use crate::service::table::layers::Totals;
+use crate::service::table::layout::ROWS_CHECKED;
 use crate::session::SnapshotError;
 
 /// The format version of a snapshot that announces tables. A snapshot without tables follows behind them.

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::layers::Totals;
 use super::saved::Saved;
 use super::{Scan, Version, stream};
+use crate::service::table::layers::Totals;
 use crate::snapshot::stream::SnapshotHasher;
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo, chunk_checksum};
 use crate::storage::StorageError;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use hovercraft_core::admin::{AdminCommand, MembersReport, Overview, StopVerdict};
+use hovercraft_core::admin::{AdminCommand, MembersReport};
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::membership::Addresses;
@@ -14,6 +14,7 @@ use hovercraft_core::node::StatusReport;
 use hovercraft_core::operator::{
     self, Accepted, BackupError, ConfiguredNode, Copied, InitError, OperatorError, TransferError,
 };
+use hovercraft_core::operator::{Overview, StopVerdict};
 use hovercraft_core::service::Descriptor;
 use hovercraft_core::snapshot::Archive;
 use r2p2::Address;

@@ -44,10 +44,7 @@ pub(super) fn of_node(report: &StatusReport) -> String {
         }
     }
     for peer in &report.peers {
-        let gauges = PeerGauges {
-            matched_index: peer.matched,
-            applied_index: peer.applied,
-        };
+        let gauges = PeerGauges { matched_index: peer.matched, applied_index: peer.applied };
         for (name, value) in gauges.iter() {
             families.add(&format!("peer.{name}.{}", peer.node), value);
         }

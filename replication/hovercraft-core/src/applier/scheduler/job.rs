@@ -6,13 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::applier::answering::{self, Answer, Answering, Origin};
-use crate::applier::failure::{Cause, Panic, catch};
+use crate::applier::failure::{Cause, Panic};
 use crate::applier::replicated::Replicated;
 use crate::applier::{ApplierCounters, Transmit};
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
+use crate::panics::catch;
+use crate::service::table::scope;
 use crate::service::{Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply};
-use crate::table::scope;
 
 /// Maximum size in bytes of a buffer for replies that is kept for another job.
 const SPARE_REPLY_MAX: usize = 4096;

@@ -27,12 +27,12 @@ use r2p2::wire::{Items, Session, SessionTerms};
 use r2p2::{Address, Instant};
 
 use super::answering::Origin;
-use super::failure::catch;
 use super::health::Health;
 use super::{ApplierCounters, Committed, Work};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, EntryKind};
 use crate::log::upkeep::Upkeep;
+use crate::panics::catch;
 use crate::service::{Access, Class, ClientId, Partitions, QueryContext};
 use crate::session::SessionTable;
 use fences::Fences;

@@ -21,8 +21,8 @@ use crate::id::ClusterId;
 use crate::log::entry::identity;
 use crate::log::settings::Skip;
 use crate::log::upkeep::SessionUpdate;
+use crate::mixing::mix_bytes;
 use crate::service::{BoxError, Class, ClientId, Context, StateMachine};
-use crate::session::mix_bytes;
 
 /// A service that appends to a text, and panics or fails on demand.
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
+use crate::mixing::mix;
 use crate::service::{BoxError, SessionEnd};
-use crate::session::mix;
 
 #[test]
 fn requests_in_flight_change_neither_state_nor_answers() {

@@ -22,13 +22,14 @@ use super::execution::Execution;
 use super::output::{AdminRequest, Outbox, Output};
 use super::status::Queue;
 use crate::admin::{AdminCommand, AdminReply, RefusalReason};
-use crate::applier::{Work, catch};
+use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::log::entry::{BUNDLE_DISTANCE_MAX, Bundling, Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::message::NUMBER_MAX;
+use crate::panics::catch;
 use crate::requests::unordered::Arrival;
 use crate::service::{Class, DESCRIPTOR_LEN_MAX};
 

@@ -13,9 +13,9 @@ use r2p2::server::Misdirected;
 use crate::config::NodeConfig;
 use crate::id::{ClusterId, GroupId, MemberId};
 use crate::message::Envelope;
+use crate::mixing::mix;
 use crate::node::output::Outbox;
 use crate::node::replica::Replica;
-use crate::session::mix;
 use crate::storage::Stored;
 
 /// Maximum number of other clusters that a node reports.

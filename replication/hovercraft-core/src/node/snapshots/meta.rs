@@ -24,9 +24,9 @@ use crate::id::{ClusterId, LogIndex, Term};
 use crate::log::Log;
 use crate::log::settings::Settings;
 use crate::membership::Membership;
+use crate::mixing::{mix, mix_bytes};
 use crate::requests::sessionless_dedup::{SessionlessDedup, SessionlessDedupLimits};
 use crate::service::Descriptor;
-use crate::session::{mix, mix_bytes};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::StorageError;
 

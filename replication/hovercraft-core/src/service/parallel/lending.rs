@@ -9,8 +9,8 @@ use r2p2::Instant;
 use r2p2::wire::Items;
 
 use super::{Needs, Parallel, PartitionSet};
+use crate::service::table::InForce;
 use crate::service::{Class, ClientId, Context, Reply, SessionEnd, Timers};
-use crate::table::InForce;
 
 /// The partitions of a service, which the node lends to its workers. Only [`Parallel`] implements
 /// it.

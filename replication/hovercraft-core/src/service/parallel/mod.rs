@@ -25,7 +25,7 @@ use std::sync::Arc;
 use r2p2::Instant;
 
 use super::{ClientId, Context, SessionEnd, Timers, Valuewise};
-use crate::session::mix;
+use crate::mixing::mix;
 pub use bytewise::ParallelMachine;
 pub(super) use lending::Filter;
 use lending::Layer;

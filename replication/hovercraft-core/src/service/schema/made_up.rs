@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::read::try_older;
 use super::trace::{PANICS_MAX, TEXTS};
 use super::{Mapping, Primitive, Schema, Shape, ShapeId, UNIT};
-use crate::applier::catch;
+use crate::mixing::mix;
+use crate::panics::catch;
 use crate::service::{Message, encode_behind, type_name};
-use crate::session::mix;
 
 /// Number of attempts at which the search ends.
 const ATTEMPTS_MAX: u64 = 20_000;

@@ -30,7 +30,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Message;
-use crate::table::TableType;
+use crate::service::table::TableType;
 pub(crate) use compare::{Mapping, NewVariants, Rules, compare};
 pub(crate) use defaults::Defaults;
 pub(crate) use made_up::made_up;
@@ -308,7 +308,7 @@ impl fmt::Display for Schema {
 
 impl Shape {
     fn is_table(&self) -> bool {
-        matches!(self, Self::Newtype(name, _) if name == crate::table::TYPE_NAME)
+        matches!(self, Self::Newtype(name, _) if name == crate::service::table::TYPE_NAME)
     }
 
     fn parts_mut(&mut self) -> Vec<&mut ShapeId> {

@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::Introduction;
 use crate::Format;
+use crate::mixing::mix_bytes;
 use crate::service::schema::{Rules, Schema, Shape, ShapeId, Variant, compare};
+use crate::service::table::TableType;
 use crate::service::{Service, encode};
-use crate::session::mix_bytes;
-use crate::table::TableType;
 
 /// Maximum length of an encoded [`Descriptor`] or [`Introduction`] in bytes. A field or a variant
 /// takes about 4 bytes beside its name.

@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use super::descriptor::MESSAGES;
 use super::{DESCRIPTOR_LEN_MAX, Descriptor, Schemas};
+use crate::mixing::mix_bytes;
 use crate::service::schema::{Schema, compare};
 use crate::service::{Service, decode, encode};
-use crate::session::mix_bytes;
 
 /// Maximum number of characters in the text of [`Fit::Foreign`]. The text repeats names that a
 /// client has chosen.

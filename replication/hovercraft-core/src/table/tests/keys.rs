@@ -216,7 +216,7 @@ fn an_audit_finds_real_keys_that_no_made_up_one_resembles() {
 
 #[test]
 fn keys_keep_their_stored_form() {
-    let stored = crate::table::key_codec::encode_key(&(-1_i16, "ab", Some(vec![7_u8]), Either::One('a')));
+    let stored = crate::service::table::key_codec::encode_key(&(-1_i16, "ab", Some(vec![7_u8]), Either::One('a')));
     assert_eq!(stored, b"\x7f\xff\x01ab\0\0\0\0\0\0\x02\x01\x01\x07\0\x01\0\0\0a");
 }
 

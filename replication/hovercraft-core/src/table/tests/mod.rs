@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::NodeId;
-use crate::applier::failure::catch;
 use crate::applier::{Applier, ApplierConfig, Frozen};
+use crate::panics::catch;
 use crate::service::schema::{Rules, Schema, compare};
 use crate::service::{BoxError, Class, Context, Effects, IntoStateMachine, QueryContext, Service, SnapshotView, Typed};
 use crate::snapshot::{Archive, ArchiveEvent, MemoryArchive, Sealed, SnapshotInfo, SnapshotWanted, chunk_checksum};
@@ -162,7 +162,7 @@ impl Replica {
     }
 
     fn save(&self, frozen: Frozen) -> ArchiveEvent {
-        self.store.save(&SnapshotWanted { index: 1, term: 1, meta: Bytes::new() }, frozen).unwrap()
+        frozen.save(&self.store, &SnapshotWanted { index: 1, term: 1, meta: Bytes::new() }).unwrap()
     }
 
     /// Returns an archive with a view of the newest checkpoint.
@@ -358,7 +358,7 @@ fn a_failed_read_reaches_no_service_and_ends_all_checkpoints() {
     assert_eq!(catch(|| replica.table().iter().count()), Err(UNREADABLE.to_owned()));
     let error = replica.store.check().unwrap_err();
     assert!(matches!(&error, StorageError::Damaged(what) if what.ends_with("a sector is bad; it is now elsewhere")));
-    assert_eq!(replica.store.save(&SnapshotWanted { index: 1, term: 1, meta: Bytes::new() }, frozen), Err(error));
+    assert_eq!(frozen.save(&replica.store, &SnapshotWanted { index: 1, term: 1, meta: Bytes::new() }), Err(error));
     assert_eq!(Replica::start(&disk, Holder::default()).store.checkpoint(), None);
 }
 

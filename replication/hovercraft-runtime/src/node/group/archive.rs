@@ -23,9 +23,10 @@ use hovercraft_core::applier::{Applier, Frozen, RestoreError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{
-    Archive, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, Received, SnapshotInfo, SnapshotWanted, carry_out, keep,
+    Archive, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, Received, SnapshotInfo, SnapshotWanted, keep,
 };
 use hovercraft_core::storage::{Journal, MemoryJournal, StorageError};
+use hovercraft_core::table::carry_out;
 use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::Waker;
 
@@ -283,7 +284,7 @@ fn run_jobs(
                 with_low_priority(|| keep(&mut *archive, &wanted, Box::new(view))).map(Some)
             }
             Job::Work(work) => carry_out(&mut *archive, (journal, store), work),
-            Job::Save(wanted, frozen) => durable().save(&wanted, *frozen).map(Some),
+            Job::Save(wanted, frozen) => frozen.save(durable(), &wanted).map(Some),
             Job::Open(info, give) if handle.is_in_store(&info) => {
                 give(Opened { info, meta: Bytes::new(), state: Box::new(io::empty()) });
                 Ok(None)

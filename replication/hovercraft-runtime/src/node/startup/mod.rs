@@ -8,9 +8,10 @@ mod rehearsal;
 mod restore;
 
 use hovercraft_core::id::NodeId;
-use hovercraft_core::snapshot::{Archive, MemoryArchive, load_newest};
+use hovercraft_core::snapshot::{Archive, MemoryArchive};
 use hovercraft_core::storage::Stored;
 use hovercraft_core::table::DurableArchive;
+use hovercraft_core::table::load_newest;
 
 pub use fit::DataMisfit;
 pub(super) use fit::{Stamp, check_data, versions_of};

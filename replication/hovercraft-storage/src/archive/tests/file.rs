@@ -1,5 +1,6 @@
-use hovercraft_core::snapshot::{ArchiveEvent, ArchiveWork, CHUNK_LEN, MemoryArchive, carry_out};
+use hovercraft_core::snapshot::{ArchiveEvent, ArchiveWork, CHUNK_LEN, MemoryArchive};
 use hovercraft_core::storage::MemoryJournal;
+use hovercraft_core::table::carry_out;
 
 use super::super::format::VERSION;
 use super::super::*;

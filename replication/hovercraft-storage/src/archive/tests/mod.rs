@@ -7,8 +7,9 @@ use std::io::Read;
 
 use bytes::Bytes;
 use hovercraft_core::id::NodeId;
-use hovercraft_core::snapshot::{ArchiveEvent, ArchiveWork, CHUNK_LEN, MemoryArchive, Reader, carry_out};
+use hovercraft_core::snapshot::{ArchiveEvent, ArchiveWork, CHUNK_LEN, MemoryArchive, Reader};
 use hovercraft_core::storage::MemoryJournal;
+use hovercraft_core::table::carry_out;
 use proptest::prelude::*;
 
 use super::*;

@@ -9,7 +9,7 @@ use serde::de::{DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess,
 
 use super::tracer::{CompoundId, Content, Goal, Layout, Tracer, Way};
 use crate::service::schema::Primitive;
-use crate::table::{TYPE_NAME, scope};
+use crate::service::table::{TYPE_NAME, scope};
 
 /// The error of a pass. It keeps only the name of a missing field.
 #[derive(Debug, thiserror::Error)]

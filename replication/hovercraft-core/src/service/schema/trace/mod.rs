@@ -17,10 +17,10 @@ mod tracer;
 use serde::de::DeserializeOwned;
 
 use super::{Schema, ShapeId};
-use crate::applier::catch;
+use crate::panics::catch;
 use crate::service::Message;
 use crate::service::codec::without_paths;
-use crate::table::TableType;
+use crate::service::table::TableType;
 use tracer::{Goal, Tracer};
 
 pub(super) use samples::TEXTS;

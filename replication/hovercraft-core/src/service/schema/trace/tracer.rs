@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use super::deserializer::{At, Refused};
 use super::samples::{Sample, VARIATIONS_MAX};
 use crate::service::schema::{Field, NAMES_MAX, Names, Primitive, Schema, Shape, ShapeId, Variant};
-use crate::table::TableType;
+use crate::service::table::TableType;
 
 /// Maximum nesting of a pass. A type without a finite value exceeds it.
 const DEPTH_MAX: u32 = 200;
@@ -422,7 +422,7 @@ impl Tracer {
     fn path(&self, slot: SlotId) -> Option<String> {
         let (id, position) = self.owner(slot)?;
         match (self.compounds[id].layout, self.names(id).get(position)) {
-            (Layout::Newtype(name), _) if name != crate::table::TYPE_NAME => Some(name.to_owned()),
+            (Layout::Newtype(name), _) if name != crate::service::table::TYPE_NAME => Some(name.to_owned()),
             (_, Some(names)) => Some(format!("{}::{}", self.name(id), names.join("|"))),
             _ => self.path(self.compounds[id].found_in),
         }

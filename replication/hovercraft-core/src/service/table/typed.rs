@@ -180,7 +180,7 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
     /// Hash of all pairs, for a service that overrides [`state_hash`](crate::Service::state_hash).
     pub fn state_hash(&self) -> u64 {
         let others = self.layouts.iter().flat_map(|layouts| layouts.hashed());
-        others.fold(self.pairs.state_hash(), |hash, other| crate::session::mix(&[hash, other.state_hash()]))
+        others.fold(self.pairs.state_hash(), |hash, other| crate::mixing::mix(&[hash, other.state_hash()]))
     }
 
     /// Asks another thread to read a key from the disk, so that a later call finds it in memory. It

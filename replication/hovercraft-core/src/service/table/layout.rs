@@ -26,7 +26,7 @@ use crate::service::schema::{
 use crate::service::{Message, decode, encode, without_paths};
 
 /// Number of the first rows of each layout that are read when a table is restored or changes its layout.
-pub(super) const ROWS_CHECKED: usize = 64;
+pub(crate) const ROWS_CHECKED: usize = 64;
 
 const FITS: &str = "the state of this program extends that of the version in force";
 

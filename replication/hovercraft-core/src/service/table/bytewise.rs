@@ -43,7 +43,7 @@ struct Shared {
 type End = Bound<Vec<u8>>;
 
 /// Refers to a table without keeping it in memory.
-pub(super) struct WeakTable(Weak<Shared>);
+pub(crate) struct WeakTable(Weak<Shared>);
 
 impl ByteTable {
     /// Creates an empty table.
@@ -162,7 +162,7 @@ impl ByteTable {
         is_cheap.then(|| self.clone())
     }
 
-    pub(super) fn between(&self, start: End, end: End) -> Pairs<'_> {
+    pub(crate) fn between(&self, start: End, end: End) -> Pairs<'_> {
         Pairs {
             table: self,
             unread: Some((start, end)),
@@ -172,13 +172,13 @@ impl ByteTable {
         }
     }
 
-    pub(super) fn of(layers: Layers) -> Self {
+    pub(crate) fn of(layers: Layers) -> Self {
         let totals = layers.totals();
         Self(Arc::new(Shared { layers: RwLock::new(layers), len: totals.len.into(), size: totals.bytes.into() }))
     }
 
     /// Returns another handle of this same table.
-    pub(super) fn alias(&self) -> Self {
+    pub(crate) fn alias(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 
@@ -187,23 +187,23 @@ impl ByteTable {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    pub(super) fn downgrade(&self) -> WeakTable {
+    pub(crate) fn downgrade(&self) -> WeakTable {
         WeakTable(Arc::downgrade(&self.0))
     }
 
     /// Only a failed read unwinds with the lock, and the node then stops. So poison means nothing.
-    pub(super) fn read(&self) -> RwLockReadGuard<'_, Layers> {
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Layers> {
         self.0.layers.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[inline]
-    pub(super) fn write(&self) -> RwLockWriteGuard<'_, Layers> {
+    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Layers> {
         self.0.layers.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl WeakTable {
-    pub(super) fn upgrade(&self) -> Option<ByteTable> {
+    pub(crate) fn upgrade(&self) -> Option<ByteTable> {
         self.0.upgrade().map(ByteTable)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::MembersReport;
+use crate::admin::MembersReport;
 use crate::id::{MemberId, NodeId};
 use crate::membership::MemberRole;
 use crate::node::{LAG_MAX, StatusReport};

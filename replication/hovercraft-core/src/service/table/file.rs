@@ -17,16 +17,16 @@ pub const GIVEN_UP: &str = "this node has given up the file of its tables, becau
 
 /// The files of a node's tables, and the first failure to read one.
 #[derive(Debug)]
-pub(super) struct Directory {
-    pub(super) files: Box<dyn EngineFiles>,
-    pub(super) failure: OnceLock<StorageError>,
+pub(crate) struct Directory {
+    pub(crate) files: Box<dyn EngineFiles>,
+    pub(crate) failure: OnceLock<StorageError>,
     /// Held while a file is set aside, until `failure` says so.
-    pub(super) setting_aside: Mutex<()>,
+    pub(crate) setting_aside: Mutex<()>,
 }
 
 /// An open file of the engine.
 #[derive(Debug)]
-pub(super) struct TableFile {
+pub(crate) struct TableFile {
     engine: Arc<dyn Engine>,
     last_id: AtomicU64,
     /// The last field, so that the engine closes before its file is removed.
@@ -52,44 +52,44 @@ impl Drop for Name {
 
 impl TableFile {
     /// Opens or creates the file with this number.
-    pub(super) fn open(directory: &Arc<Directory>, number: u64) -> Result<Arc<Self>, StorageError> {
+    pub(crate) fn open(directory: &Arc<Directory>, number: u64) -> Result<Arc<Self>, StorageError> {
         let engine = directory.files.open(number)?;
         let name = Name { directory: Arc::clone(directory), number, is_obsolete: AtomicBool::new(false) };
         Ok(Arc::new(Self { engine, last_id: AtomicU64::new(0), name }))
     }
 
-    pub(super) fn number(&self) -> u64 {
+    pub(crate) fn number(&self) -> u64 {
         self.name.number
     }
 
     /// Sets whether the file is removed when the last table or view that reads it is gone.
-    pub(super) fn set_obsolete(&self, is_obsolete: bool) {
+    pub(crate) fn set_obsolete(&self, is_obsolete: bool) {
         self.name.is_obsolete.store(is_obsolete, Ordering::Relaxed);
     }
 
-    pub(super) fn engine(&self) -> &dyn Engine {
+    pub(crate) fn engine(&self) -> &dyn Engine {
         &*self.engine
     }
 
     /// Returns an id above 0 that no table of this file has.
-    pub(super) fn new_id(&self) -> TableId {
+    pub(crate) fn new_id(&self) -> TableId {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// The highest id so far.
-    pub(super) fn last_id(&self) -> TableId {
+    pub(crate) fn last_id(&self) -> TableId {
         self.last_id.load(Ordering::Relaxed)
     }
 
     /// Notes that the ids up to this one were used.
-    pub(super) fn reserve(&self, id: TableId) {
+    pub(crate) fn reserve(&self, id: TableId) {
         self.last_id.fetch_max(id, Ordering::Relaxed);
     }
 
     /// Records a failed read, and returns the error with which the node stops. A damaged file
     /// is set aside, because the next start would otherwise open it and fail in the same way.
     #[cold]
-    pub(super) fn fail(&self, error: &StorageError) -> StorageError {
+    pub(crate) fn fail(&self, error: &StorageError) -> StorageError {
         match error {
             StorageError::Damaged(what) => self.set_aside(format!("{UNREADABLE}: {what}")),
             // An engine may refuse reads after a failed write, although its last commit is intact.
@@ -98,7 +98,7 @@ impl TableFile {
     }
 
     /// Sets intact tables aside, and returns the error with which the node stops.
-    pub(super) fn give_up(&self) -> StorageError {
+    pub(crate) fn give_up(&self) -> StorageError {
         self.set_aside(GIVEN_UP.to_owned())
     }
 
@@ -117,7 +117,7 @@ impl TableFile {
 
 /// The part of a table that is in a file.
 #[derive(Clone)]
-pub(super) struct Base {
+pub(crate) struct Base {
     id: TableId,
     /// The contents that a copy of a table reads. The table itself reads the newest ones, because
     /// an old version keeps the room of its pairs.
@@ -127,7 +127,7 @@ pub(super) struct Base {
 
 impl Base {
     /// The table `id` in the newest contents of `file`.
-    pub(super) fn new(file: &Arc<TableFile>, id: TableId) -> Self {
+    pub(crate) fn new(file: &Arc<TableFile>, id: TableId) -> Self {
         Self { file: Arc::clone(file), id, pinned: None }
     }
 
@@ -137,7 +137,7 @@ impl Base {
     }
 
     /// The id of the table, if the checkpoints in `file` keep it up to date.
-    pub(super) fn id_in(&self, file: &Arc<TableFile>) -> Option<TableId> {
+    pub(crate) fn id_in(&self, file: &Arc<TableFile>) -> Option<TableId> {
         (Arc::ptr_eq(&self.file, file) && self.pinned.is_none()).then_some(self.id)
     }
 

@@ -43,16 +43,16 @@ struct Value {
 
 /// Sums over all pairs of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Totals {
-    pub(super) len: u64,
+pub(crate) struct Totals {
+    pub(crate) len: u64,
     /// Length of all keys and values.
-    pub(super) bytes: u64,
-    pub(super) hash: u64,
+    pub(crate) bytes: u64,
+    pub(crate) hash: u64,
 }
 
 impl Totals {
     /// Adds a pair, and returns its hash.
-    pub(super) fn add(&mut self, key: &[u8], value: &[u8]) -> u64 {
+    pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> u64 {
         let hash = pair_hash(key, value);
         self.len += 1;
         self.bytes += (key.len() + value.len()) as u64;
@@ -77,7 +77,7 @@ pub(super) struct Page {
 
 /// See the [module](self).
 #[derive(Default)]
-pub(super) struct Layers {
+pub(crate) struct Layers {
     /// The newest one comes last.
     layers: Vec<Arc<Layer>>,
     base: Option<Base>,
@@ -86,15 +86,15 @@ pub(super) struct Layers {
 
 impl Layers {
     /// A table that is completely in a file.
-    pub(super) fn stored(base: Base, totals: Totals) -> Self {
+    pub(crate) fn stored(base: Base, totals: Totals) -> Self {
         Self { layers: Vec::new(), base: Some(base), totals }
     }
 
-    pub(super) fn totals(&self) -> Totals {
+    pub(crate) fn totals(&self) -> Totals {
         self.totals
     }
 
-    pub(super) fn base(&self) -> Option<&Base> {
+    pub(crate) fn base(&self) -> Option<&Base> {
         self.base.as_ref()
     }
 
@@ -218,7 +218,7 @@ impl Layers {
     }
 
     /// Returns a copy that later changes and checkpoints do not affect.
-    pub(super) fn copy(&self) -> Self {
+    pub(crate) fn copy(&self) -> Self {
         let mut copy = self.share();
         if let Some(top) = copy.layers.last_mut().filter(|top| top.len() <= COPIED_CHANGES_MAX) {
             *top = Arc::new(Layer::clone(top));
@@ -228,22 +228,22 @@ impl Layers {
 
     /// Like [`copy`](Self::copy), but shares all layers, so that [`settle`](Self::settle) finds
     /// them.
-    pub(super) fn share(&self) -> Self {
+    pub(crate) fn share(&self) -> Self {
         Self { layers: self.layers.clone(), base: self.base.as_ref().map(Base::pin), totals: self.totals }
     }
 
     /// Sets the sums of a table that a trial has loaded in part.
-    pub(super) fn set_totals(&mut self, totals: Totals) {
+    pub(crate) fn set_totals(&mut self, totals: Totals) {
         self.totals = totals;
     }
 
     /// Keeps the present contents of the file, because a checkpoint is about to remove them.
-    pub(super) fn pin(&mut self) {
+    pub(crate) fn pin(&mut self) {
         self.base = self.base.as_ref().map(Base::pin);
     }
 
     /// The newest change of each key, in the order of the keys.
-    pub(super) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
+    pub(crate) fn changes(&self) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
         let mut layers: Vec<_> = self.layers.iter().map(|layer| layer.iter().peekable()).collect();
         std::iter::from_fn(move || {
             let key = layers.iter_mut().filter_map(|layer| Some(layer.peek()?.0)).min()?;
@@ -254,7 +254,7 @@ impl Layers {
     }
 
     /// Drops the layers that `saved` shares, because `base` now has the contents of `saved`.
-    pub(super) fn settle(&mut self, saved: &Self, base: Base) {
+    pub(crate) fn settle(&mut self, saved: &Self, base: Base) {
         let is_saved = |layer: &Arc<Layer>| saved.layers.iter().any(|shared| Arc::ptr_eq(shared, layer));
         self.layers.retain(|layer| !is_saved(layer) && !mutated!(LaterChangesDropped));
         self.base = Some(base);

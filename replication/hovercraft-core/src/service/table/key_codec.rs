@@ -10,7 +10,7 @@ use serde::de::value::U32Deserializer;
 use serde::de::{DeserializeSeed, Deserializer, EnumAccess, SeqAccess, VariantAccess, Visitor};
 use serde::{Deserialize, Serialize};
 
-use crate::applier::catch;
+use crate::panics::catch;
 use crate::service::schema::{Schema, made_up};
 use crate::service::{Message, type_name};
 
@@ -19,7 +19,7 @@ pub(super) const REMEDY: &str = "Build the key from numbers, strings, bytes, UUI
      no explicit discriminants. \
      For a time, a decimal or a descending order, use a number (docs/tables.md, \"Keys\")";
 
-pub(super) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
+pub(crate) fn encode_key<K: Serialize + ?Sized>(key: &K) -> Vec<u8> {
     with_key(key, |key| key.clone())
 }
 

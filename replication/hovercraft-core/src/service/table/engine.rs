@@ -113,7 +113,7 @@ pub struct Scan<'a> {
 
 impl<'a> Scan<'a> {
     /// All keys from `key` on, or all keys, in ascending order.
-    pub(super) fn from(key: Option<&'a [u8]>) -> Self {
+    pub(crate) fn from(key: Option<&'a [u8]>) -> Self {
         Self { keys: (key.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded), is_reversed: false }
     }
 

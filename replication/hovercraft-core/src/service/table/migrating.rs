@@ -10,8 +10,8 @@ use super::key_codec::{decode_key, encode_key};
 use super::layout::decode_row;
 use super::typed::between;
 use super::{ByteTable, Pairs, Range, StartsWith, Table, undo};
+use crate::mixing::mix;
 use crate::service::{Context, MIGRATION_TIMER, Message, encode};
-use crate::session::mix;
 
 /// Maximum number of pairs in one step.
 const STEP_PAIRS_MAX: usize = 256;

@@ -14,8 +14,8 @@ use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{ByteTable, TYPE_NAME, TableType};
+use crate::mixing::mix;
 use crate::service::Machine;
-use crate::session::mix;
 
 #[derive(Default)]
 enum Scope {
