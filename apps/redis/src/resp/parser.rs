@@ -75,10 +75,13 @@ impl Parser {
 #[inline]
 fn line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
     match input {
-        [b'$' | b'*', b'0'..=b'9', b'\r', b'\n', ..] => return Ok(Some(4)),
-        [b'$' | b'*', b'0'..=b'9', b'0'..=b'9', b'\r', b'\n', ..] => return Ok(Some(5)),
-        _ => {}
+        [b'$' | b'*', b'0'..=b'9', b'\r', b'\n', ..] => Ok(Some(4)),
+        [b'$' | b'*', b'0'..=b'9', b'0'..=b'9', b'\r', b'\n', ..] => Ok(Some(5)),
+        _ => any_line(input, name),
     }
+}
+
+fn any_line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
     match find(input, b'\r', name, LINE_MAX)?.map(|end| end + 2).filter(|len| *len <= input.len()) {
         Some(len) if input[len - 1] != b'\n' => Err(BAD_LINE_END.to_owned()),
         len => Ok(len),

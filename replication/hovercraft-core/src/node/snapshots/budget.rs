@@ -239,6 +239,18 @@ mod tests {
     }
 
     #[test]
+    fn entries_wait_before_they_take_the_room_of_a_snapshot() {
+        let mut budget = Budget::new(&Arc::new(NodeConfig::new(OTHER, Membership::of_voters([]))));
+        budget.set_room(Room { available: 116 * MIB, size: 4096 * MIB });
+        budget.keep_for_snapshot(Some(100 * MIB));
+        assert!(!budget.is_full());
+        budget.spend(1);
+        assert!(budget.is_full());
+        budget.keep_for_snapshot(None);
+        assert!(!budget.is_full());
+    }
+
+    #[test]
     fn a_hold_outlasts_a_short_silence_but_no_refusal() {
         let mut budget = Budget::new(&Arc::new(NodeConfig::new(OTHER, Membership::of_voters([]))));
         let after = |seconds| Instant::ZERO + Duration::from_secs(seconds);
