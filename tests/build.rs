@@ -1,4 +1,4 @@
-//! Collects the Rust blocks of README.md and docs/*.md, so that the tests compile them.
+//! Collects the Rust blocks of README.md and of all pages in docs, so that the tests compile them.
 //!
 //! All blocks of a page become one function that returns a `Result`. Each block is nested in the
 //! one before, so it can use what earlier blocks on its page define, and replace it.
@@ -10,10 +10,8 @@ use std::{env, fs, io};
 fn main() -> io::Result<()> {
     // Read when the script runs, because a copied target directory may belong to another checkout.
     let root = Path::new(&env::var_os("CARGO_MANIFEST_DIR").expect("Cargo sets it")).join("..");
-    let mut pages: Vec<PathBuf> =
-        fs::read_dir(root.join("docs"))?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
-    pages.retain(|page| page.extension().is_some_and(|extension| extension == "md"));
-    pages.push(root.join("README.md"));
+    let mut pages = vec![root.join("README.md")];
+    find_pages(&root.join("docs"), &mut pages)?;
     pages.sort();
     println!("cargo::rerun-if-changed={}", root.join("docs").display());
     println!("cargo::rerun-if-changed={}", root.join("README.md").display());
@@ -33,6 +31,19 @@ fn main() -> io::Result<()> {
     }
     let out = env::var_os("OUT_DIR").ok_or_else(|| io::Error::other("Cargo sets OUT_DIR"))?;
     fs::write(Path::new(&out).join("pages.rs"), code)
+}
+
+/// Appends all Markdown files below `directory`.
+fn find_pages(directory: &Path, pages: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            find_pages(&path, pages)?;
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            pages.push(path);
+        }
+    }
+    Ok(())
 }
 
 /// The code blocks that are marked as Rust, each with the number of its first line.

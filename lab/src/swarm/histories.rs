@@ -1,5 +1,5 @@
 //! A further phase of some runs: a small durable cluster is lost, and its operator restores it from a
-//! backup or lets a survivor continue alone (operating.md, *Lost majority* and *Backups*).
+//! backup or lets a survivor continue alone (operating/backups.md).
 //!
 //! The checkers of the other phases know one history. Here each restore and each recovery begins
 //! another one (protocol.md §3.7), while the clients live on. An [`Audit`] checks what they learn.
@@ -434,7 +434,7 @@ impl Phase<'_> {
 
 /// The operator.
 impl Phase<'_> {
-    /// Restarts all nodes with right clocks, and confirms these after a while (operating.md, *Clocks*).
+    /// Restarts all nodes with right clocks, and confirms these after a while (operating/locks.md, *Clocks*).
     fn take_time_back(&mut self) -> Step {
         self.nodes.iter().for_each(|id| self.world.kill(*id));
         self.set_clocks(0);

@@ -291,7 +291,7 @@ fn a_configuration_that_another_user_can_write_is_refused() {
     assert!(!std::path::Path::new(&chosen).exists());
 }
 
-/// The steps of `docs/operating.md`. Clients with old keys work until they are replaced by ones
+/// The steps of `docs/operating/keys.md`. Clients with old keys work until they are replaced by ones
 /// with new keys.
 #[test]
 fn keys_are_replaced_under_load() {

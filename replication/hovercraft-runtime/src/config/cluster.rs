@@ -60,7 +60,7 @@ section! {
         /// File with the key of the cluster, or on the machine of a client with the key of that
         /// client. If all addresses are on this machine, the default is a file `key` that the first
         /// process creates in `data_dir` or `runtime_dir`.
-        pub key_file: Option<PathBuf> = None, see "operating.md#security", common true;
+        pub key_file: Option<PathBuf> = None, see "operating/keys.md", common true;
         /// How requests are replicated.
         pub mode: Mode = Mode::default(), see "operating.md#modes", common true;
         /// How one datagram reaches all nodes. `auto`: by multicast, and by copies to the nodes

@@ -153,7 +153,7 @@ section! {
         pub session_expiry_s: u64 = SessionLimits::default().session_expiry.as_secs(), range 120..=1 << 32;
         /// Shortest time for which services grant no lock or lease after a restore, a recovery or
         /// an empty start, in seconds.
-        pub lease_wait_s: u64 = 0, range 0..=LEASE_WAIT_S_MAX, see "operating.md#locks";
+        pub lease_wait_s: u64 = 0, range 0..=LEASE_WAIT_S_MAX, see "operating/locks.md#locks";
     }
 }
 
@@ -265,7 +265,7 @@ section! {
         /// Time after which an operation without an answer ends as `Unknown`, in milliseconds.
         pub operation_timeout_ms: u64 = 10_000, range 1..=HOUR_MS;
         /// Under load, sends reads to single nodes. With `false` all pass through the log, as in the paper.
-        pub direct_reads: bool = true, see "operating.md#direct-reads";
+        pub direct_reads: bool = true, see "operating/overload.md#direct-reads";
     }
 }
 
