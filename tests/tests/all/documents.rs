@@ -1,4 +1,4 @@
-//! The Markdown files of the repository: the README stays short, every relative link has a target,
+//! The Markdown files of the repository: all pages stay short, every relative link has a target,
 //! every block of Rust code compiles, and the example configurations are valid.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +21,54 @@ const README_BYTES_MAX: usize = 8192;
 fn the_readme_is_short() {
     let length = read(&root().join("README.md")).len();
     assert!(length <= README_BYTES_MAX, "README.md has {length} bytes, and may have {README_BYTES_MAX}");
+}
+
+/// Longest page in bytes. A longer one has several subjects, and each needs a page of its own.
+const PAGE_BYTES_MAX: usize = 25_000;
+
+/// Longest overview of the protocol in bytes. Its rules belong on the pages in `docs/protocol`.
+const OVERVIEW_BYTES_MAX: usize = 20_000;
+
+#[test]
+fn every_page_is_short() {
+    let root = root();
+    let mut documents = Vec::new();
+    find_documents(&root, &mut documents);
+
+    let mut long = Vec::new();
+    for document in &documents {
+        let limit = if *document == root.join("docs/protocol.md") { OVERVIEW_BYTES_MAX } else { PAGE_BYTES_MAX };
+        let length = read(document).len();
+        if length > limit {
+            long.push(format!("{} has {length} bytes, and may have {limit}", document.display()));
+        }
+    }
+    assert!(long.is_empty(), "split these pages:\n{}", long.join("\n"));
+}
+
+#[test]
+fn the_glossary_and_the_lists_of_limitations_are_short() {
+    let count = |text: &str, start: &str| text.lines().filter(|line| line.starts_with(start)).count();
+
+    let glossary = read(&root().join("docs/glossary.md"));
+    let terms = count(&glossary, "| ") - count(&glossary, "|---");
+    assert!((1..=40).contains(&terms), "the glossary has {terms} entries");
+
+    let limitations = count(&read(&root().join("docs/limitations.md")), "- ");
+    assert!((1..=15).contains(&limitations), "{limitations} known limitations; move one to the page of its subject");
+
+    let readme = read(&root().join("README.md"));
+    let section = readme.split("\n## ").find(|section| section.starts_with("Not done yet"));
+    let points = count(section.expect("the README says what is not done yet"), "- ");
+    assert!((1..=7).contains(&points), "\"Not done yet\" has {points} points");
+}
+
+#[test]
+fn the_page_on_security_names_every_ignored_advisory() {
+    let (rules, page) = (read(&root().join("deny.toml")), read(&root().join("docs/security.md")));
+    for advisory in rules.split('"').filter(|text| text.starts_with("RUSTSEC-")) {
+        assert!(page.contains(advisory), "docs/security.md does not say why {advisory} does not apply");
+    }
 }
 
 #[test]
@@ -129,14 +177,14 @@ fn functions(folder: &Path, all: &mut BTreeSet<String>) {
 }
 
 /// Appends all Markdown files below `directory`, except those in hidden directories and in build
-/// directories, which Cargo marks with a file `CACHEDIR.TAG`.
+/// directories. Cargo marks these with a file `CACHEDIR.TAG`, unless `target` has existed before.
 fn find_documents(directory: &Path, documents: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("the repository is readable") {
         let entry = entry.expect("the repository is readable");
         let path = entry.path();
         if path.is_dir() {
             let is_hidden = entry.file_name().to_string_lossy().starts_with('.');
-            if !is_hidden && !path.join("CACHEDIR.TAG").exists() {
+            if !is_hidden && entry.file_name() != "target" && !path.join("CACHEDIR.TAG").exists() {
                 find_documents(&path, documents);
             }
         } else if path.extension().is_some_and(|extension| extension == "md") {
