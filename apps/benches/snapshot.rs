@@ -38,7 +38,7 @@ const OUTSTANDING_MAX: usize = 1000;
 /// Duration of the measurement before the snapshots.
 const BEFORE: Duration = Duration::from_secs(10);
 /// Timeout of a single request.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn main() -> Result<(), Box<dyn Error>> {
     let megabytes = env::args().find_map(|argument| argument.parse().ok()).unwrap_or(1000_u64);
@@ -72,7 +72,7 @@ fn run(config: &ClusterConfig, megabytes: u64) -> Result<(), Box<dyn Error>> {
     let before = measure(&mut client, &mut rng, pairs, |elapsed| elapsed >= BEFORE)?;
     let status = statuses(&mut operator, config)?;
     for entry in &config.nodes {
-        operator.command_to(entry.requests, &AdminCommand::Snapshot { enough: 0 }, PATIENCE)?;
+        operator.command_to(entry.requests, &AdminCommand::Snapshot { enough: 0 }, TIMEOUT)?;
     }
     let all_taken = Arc::new(AtomicBool::new(false));
     let watcher = {
@@ -111,7 +111,7 @@ fn fill(client: &mut PipelinedClient, pairs: u64) -> Result<(), Box<dyn Error>> 
             client.submit(Kind::Write, &set(next))?;
             next += 1;
         }
-        for completion in client.wait(PATIENCE)? {
+        for completion in client.wait(TIMEOUT)? {
             if !matches!(completion.outcome, Outcome::Ok(_)) {
                 return Err(format!("a write failed while the store was filled: {:?}", completion.outcome).into());
             }
@@ -143,8 +143,8 @@ fn measure(
             next += Duration::from_secs(1) / RATE;
         }
         let is_full = client.outstanding() >= OUTSTANDING_MAX;
-        let patience = if is_done || is_full { PATIENCE } else { next.since(client.now()) };
-        for completion in client.wait(patience)? {
+        let timeout = if is_done || is_full { TIMEOUT } else { next.since(client.now()) };
+        for completion in client.wait(timeout)? {
             if let Some(due) = due.remove(&completion.ticket) {
                 latencies.record(client.now().since(due).as_nanos() as u64)?;
             }
@@ -162,7 +162,7 @@ fn key_of(number: u64) -> Bytes {
 }
 
 fn statuses(operator: &mut Operator, config: &ClusterConfig) -> Result<Vec<StatusReport>, Box<dyn Error>> {
-    Ok(config.nodes.iter().map(|entry| operator.status(entry.requests, PATIENCE)).collect::<Result<_, _>>()?)
+    Ok(config.nodes.iter().map(|entry| operator.status(entry.requests, TIMEOUT)).collect::<Result<_, _>>()?)
 }
 
 fn taken(status: &StatusReport) -> u64 {

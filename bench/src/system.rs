@@ -26,7 +26,7 @@ use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 
 /// Timeout of a node's report of its counters.
-const STATUS_PATIENCE: Duration = Duration::from_millis(500);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Start of the names of the counters for datagrams that a receive buffer has dropped.
 const DROPS: &str = "socket.datagrams_dropped_kernel.";
@@ -192,7 +192,7 @@ impl System {
         let aggregator = self.cluster.as_ref().and_then(|cluster| cluster.aggregator.as_ref());
         let aggregator = aggregator.and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
         let ids: Vec<u16> = options.nodes.iter().map(|(id, _)| id.0).collect();
-        let options = ClientOptions { give_up: STATUS_PATIENCE, ..options.clone() };
+        let options = ClientOptions { give_up: STATUS_TIMEOUT, ..options.clone() };
         let reports: Vec<StatusReport> = local::ask_all(&options, &ids).into_iter().filter_map(Result::ok).collect();
         let leader = local::leader_of(&reports);
         Usage { answered, leader, ids, times, aggregator, reports }

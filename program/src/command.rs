@@ -55,12 +55,12 @@ impl ClusterArgs {
         load_config(&find_config(self.config.as_deref())?)
     }
 
-    /// Reads the configuration, and looks up its host names for at most `patience`.
+    /// Reads the configuration, and looks up its host names for at most `timeout`.
     ///
     /// # Errors
     /// As for [`load`](Self::load).
-    pub fn load_within(&self, patience: Duration) -> Result<ClusterConfig, Failure> {
-        limit_look_ups(patience, || self.load())
+    pub fn load_within(&self, timeout: Duration) -> Result<ClusterConfig, Failure> {
+        limit_look_ups(timeout, || self.load())
     }
 }
 
@@ -156,12 +156,12 @@ impl Connection {
         })
     }
 
-    /// Waits for at most `patience` until the service has sent a message.
+    /// Waits for at most `timeout` until the service has sent a message.
     ///
     /// # Errors
     /// The socket has failed.
-    pub fn next_event(&mut self, patience: Duration) -> Result<Option<Event>, Failure> {
-        self.client.next_event(patience).map_err(|error| Failure::new(format!("the socket has failed: {error}")))
+    pub fn next_event(&mut self, timeout: Duration) -> Result<Option<Event>, Failure> {
+        self.client.next_event(timeout).map_err(|error| Failure::new(format!("the socket has failed: {error}")))
     }
 
     /// Why the client gets no replies, as far as it can see.

@@ -21,9 +21,9 @@ use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 
 /// Time limit for a new cluster to elect a leader.
-const START_PATIENCE: Duration = Duration::from_secs(15);
+const START_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of a status request.
-const STATUS_PATIENCE: Duration = Duration::from_millis(250);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(250);
 /// Interval between two status requests.
 const PACE: Duration = Duration::from_millis(5);
 
@@ -120,7 +120,7 @@ impl LocalCluster {
     /// Returns the leader, or `None` if this program is asked to end.
     pub fn wait_ready(&mut self, events: &Events) -> Result<Option<u16>, Failure> {
         let clock = Clock::new();
-        let mut deadline = clock.now() + START_PATIENCE;
+        let mut deadline = clock.now() + START_TIMEOUT;
         let ids: Vec<u16> = self.nodes.keys().copied().collect();
         // The newest report of each node. A report has many packets, so with loss all of them
         // rarely arrive in the same round.
@@ -139,14 +139,14 @@ impl LocalCluster {
                 }
                 // A long log takes its time, and only running nodes can skip an entry.
                 if report.halted.is_some() || older.is_some_and(|older| older.applied < report.applied) {
-                    deadline = clock.now() + START_PATIENCE;
+                    deadline = clock.now() + START_TIMEOUT;
                 }
                 reports.retain(|older| older.node != report.node);
                 reports.push(report);
             }
             if may_be_new && reports.len() == ids.len() && reports.iter().all(|report| report.boot_id.is_some()) {
                 may_be_new = false;
-                node::init(&self.config, START_PATIENCE).or_else(|error| {
+                node::init(&self.config, START_TIMEOUT).or_else(|error| {
                     self.expect_all_alive("while the cluster was starting")?;
                     Err(Failure::new(format!("cannot begin the cluster: {error}")))
                 })?;
@@ -165,7 +165,7 @@ impl LocalCluster {
                     format!("These nodes do not answer: {silent:?}.")
                 };
                 let logs: Vec<_> = self.nodes.values().map(Process::log_tail).collect();
-                return Err(Failure::new(format!("the cluster was not ready within {START_PATIENCE:?}"))
+                return Err(Failure::new(format!("the cluster was not ready within {START_TIMEOUT:?}"))
                     .means(format!("{why} The nodes' logs end with:\n{}", logs.join("\n")))
                     .todo("Try again if this machine is very busy. Try --fan-out unicast if a firewall filters multicast on loopback."));
             }
@@ -196,7 +196,7 @@ impl LocalCluster {
 
     /// Status reports of those nodes of `ids` that answer in time.
     pub(crate) fn ask(&self, ids: &[u16]) -> Vec<StatusReport> {
-        let options = ClientOptions { give_up: STATUS_PATIENCE, ..self.config.client_options() };
+        let options = ClientOptions { give_up: STATUS_TIMEOUT, ..self.config.client_options() };
         ask_all(&options, ids).into_iter().filter_map(Result::ok).collect()
     }
 

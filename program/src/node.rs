@@ -19,7 +19,7 @@ use crate::signals::StopSignals;
 use crate::watchdog::Watchdog;
 
 /// Time to wait until the host names in the configuration can be looked up.
-const NAMES_PATIENCE: Duration = Duration::from_secs(30);
+const NAMES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of restarts for damage, and the time in which they count. A disk that damages more
 /// needs an operator.
@@ -84,7 +84,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     // Tables keep hundreds of files open, and macOS begins with a limit of 256.
     hovercraft_platform::process::raise_open_files();
     let mut config =
-        ClusterConfig::load_for_node(&args.config, NodeId(args.id), NAMES_PATIENCE).map_err(Failure::usage)?;
+        ClusterConfig::load_for_node(&args.config, NodeId(args.id), NAMES_TIMEOUT).map_err(Failure::usage)?;
     for entry in config.nodes.iter_mut().filter(|entry| entry.id == args.id) {
         entry.join |= args.join;
         entry.accept_changed_replies = args.accept_changed_replies;
@@ -97,13 +97,13 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     };
     let (clock, mut repairs) = (Clock::new(), Vec::new());
     // Keeps systemd from ending the starts that follow the first one.
-    let mut patience = None;
+    let mut timeout = None;
     loop {
         let signals = StopSignals::listen()?;
         let node = start(&config, NodeId(id)).map_err(|error| not_started(id, error))?;
         let stopper = node.stopper();
         signals.forward(move || stopper.stop())?;
-        drop(patience.take());
+        drop(timeout.take());
         let _watchdog = Watchdog::start(node.pulse())?;
         let stopped = node.wait();
         repairs.retain(|at| clock.now().since(*at) < REPAIRS_WITHIN);
@@ -113,7 +113,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             Err(NodeError::Stopped(StopReason::OldCopy { .. })) => {}
             Err(NodeError::Start(StartError::DataAppeared(_))) => {
                 tracing::info!(node = id, "the data directory has got data, with which the node starts again");
-                patience = Some(Watchdog::waiting()?);
+                timeout = Some(Watchdog::waiting()?);
             }
             Err(NodeError::Start(error)) => return Err(not_started(id, error)),
             Err(error) if error.is_misfit() => return Err(Failure::misfit(format!("node {id} stopped: {error}"))),
@@ -124,7 +124,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                     tracing::warn!(node = id, %error, "the node starts again to repair its data. Check the disk");
                 }
                 repairs.push(clock.now());
-                patience = Some(Watchdog::waiting()?);
+                timeout = Some(Watchdog::waiting()?);
             }
             Err(error) => return Err(Failure::new(format!("node {id} stopped because of an error: {error}"))),
         }

@@ -28,7 +28,7 @@ const QUEUE_MAX: usize = 4096;
 /// Maximum number of spans in a request.
 const BATCH_MAX: usize = 512;
 /// Time limit for a request, and for the last spans of a process that ends.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 static QUEUE: OnceLock<SyncSender<Item>> = OnceLock::new();
 static DROPPED: AtomicU64 = AtomicU64::new(0);
@@ -63,11 +63,11 @@ impl Exporter {
     }
 }
 
-/// Waits until the collector has the spans so far, for at most [`PATIENCE`].
+/// Waits until the collector has the spans so far, for at most [`TIMEOUT`].
 pub(crate) fn flush() {
     let (done, is_done) = mpsc::sync_channel(0);
     if QUEUE.get().is_some_and(|queue| queue.try_send(Item::Flush { _done: done }).is_ok()) {
-        _ = is_done.recv_timeout(PATIENCE);
+        _ = is_done.recv_timeout(TIMEOUT);
     }
 }
 
@@ -109,7 +109,7 @@ fn export(runtime: &Runtime, uri: &Uri, items: &Receiver<Item>) {
         }
         let scope = json!({ "scope": { "name": "hovercraft" }, "spans": spans });
         let body = json!({ "resourceSpans": [{ "resource": resource, "scopeSpans": [scope] }] });
-        let sent = runtime.block_on(async { tokio::time::timeout(PATIENCE, post(uri, body.to_string())).await? });
+        let sent = runtime.block_on(async { tokio::time::timeout(TIMEOUT, post(uri, body.to_string())).await? });
         let lost = if sent.is_err() { spans.len() as u64 } else { 0 };
         let dropped = DROPPED.fetch_add(lost, Ordering::Relaxed) + lost;
         // A collector that stays away must not fill the log.

@@ -107,7 +107,7 @@ impl fmt::Display for Failure {
 }
 
 /// Time for which a process that ends waits until its last lines are written.
-pub(crate) const LAST_LINES_PATIENCE: Duration = Duration::from_millis(500);
+pub(crate) const LAST_LINES_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The first error of a write to stdout.
 static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
@@ -186,7 +186,7 @@ pub(crate) fn finish(code: ExitCode) -> ExitCode {
             .means("The output is incomplete. The command itself was carried out as far as its other messages say.")
             .report()
     });
-    log_output::flush(LAST_LINES_PATIENCE);
+    log_output::flush(LAST_LINES_TIMEOUT);
     code
 }
 

@@ -21,7 +21,7 @@ use crate::output::{Failure, tell};
 use crate::signals::is_ignored;
 
 /// Time limit for a process to stop after SIGTERM.
-const STOP_PATIENCE: Duration = Duration::from_secs(3);
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of bytes shown from the end of a process's log.
 const LOG_TAIL: usize = 2000;
 
@@ -308,7 +308,7 @@ pub(crate) fn die_with_parent() {
 pub(crate) fn stop_all(mut processes: Vec<(Role, &mut Process)>, events: &Events) -> Vec<Role> {
     processes.retain(|(_, process)| process.signal(SIGTERM));
     let clock = Clock::new();
-    let deadline = clock.now() + STOP_PATIENCE;
+    let deadline = clock.now() + STOP_TIMEOUT;
     loop {
         processes.retain_mut(|(_, process)| process.status().is_none());
         if processes.is_empty() || clock.now() >= deadline {
@@ -368,9 +368,9 @@ impl Events {
         Ok(Self(events))
     }
 
-    /// The next event, if it arrives within `patience`.
-    pub fn wait(&self, patience: Duration) -> Option<Event> {
-        match self.0.recv_timeout(patience) {
+    /// The next event, if it arrives within `timeout`.
+    pub fn wait(&self, timeout: Duration) -> Option<Event> {
+        match self.0.recv_timeout(timeout) {
             Ok(event) => Some(event),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => Some(Event::Stop),

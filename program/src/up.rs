@@ -16,7 +16,7 @@ use crate::local::{self, LocalCluster};
 use crate::logging;
 use crate::naming::program_name;
 use crate::node::ServiceArgs;
-use crate::output::{Failure, LAST_LINES_PATIENCE, say, tell};
+use crate::output::{Failure, LAST_LINES_TIMEOUT, say, tell};
 use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 
@@ -219,7 +219,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 // A node may have died just before.
                 report_dead(&mut cluster);
                 let code = stop(&mut cluster, &events);
-                _ = said.recv_timeout(LAST_LINES_PATIENCE);
+                _ = said.recv_timeout(LAST_LINES_TIMEOUT);
                 return Ok(code);
             }
             Event::Child => {

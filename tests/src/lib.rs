@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
-use hovercraft_multicast::fan_out::{Group, Interface, PROBE_PATIENCE};
+use hovercraft_multicast::fan_out::{Group, Interface, PROBE_TIMEOUT};
 pub use hovercraft_program::processes::Process;
 use hovercraft_program::processes::Role;
 use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
@@ -227,7 +227,7 @@ pub fn multicast_works() -> bool {
         address: Address::v4(Ipv4Addr::new(239, 192, 255, 254), 7399),
         interface: Interface::Loopback,
     };
-    prerequisites::check("multicast", hovercraft_multicast::fan_out::probe(&group, PROBE_PATIENCE)).is_some()
+    prerequisites::check("multicast", hovercraft_multicast::fan_out::probe(&group, PROBE_TIMEOUT)).is_some()
 }
 
 /// A directory name that no other test uses.

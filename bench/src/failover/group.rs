@@ -21,11 +21,11 @@ use crate::placement::PlacementArgs;
 use crate::system::{self, GroupArgs};
 
 /// Time limit for the cluster to become healthy again.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between two health checks.
 const PACE: Duration = Duration::from_millis(5);
 /// Timeout of a status request.
-const STATUS_PATIENCE: Duration = Duration::from_millis(250);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(250);
 /// Number of status requests that ask a new leader about its election.
 const QUESTIONS: usize = 8;
 
@@ -66,7 +66,7 @@ impl<'a> Group<'a> {
         for node in self.cluster.nodes.values() {
             node.signal(libc::SIGCONT);
         }
-        let deadline = self.clock.now() + PATIENCE;
+        let deadline = self.clock.now() + TIMEOUT;
         loop {
             for (_, process) in self.cluster.processes() {
                 process.just_ended();
@@ -78,7 +78,7 @@ impl<'a> Group<'a> {
             }
             if self.clock.now() > deadline {
                 let words: Vec<_> = self.cluster.nodes.values().map(Process::log_tail).collect();
-                return Err(Failure::new(format!("the cluster did not recover from a fault within {PATIENCE:?}"))
+                return Err(Failure::new(format!("the cluster did not recover from a fault within {TIMEOUT:?}"))
                     .means(format!("The nodes' logs end with:\n{}", words.join("\n"))));
             }
             self.wait(PACE)?;
@@ -87,7 +87,7 @@ impl<'a> Group<'a> {
 
     fn healthy_leader(&mut self) -> Option<u16> {
         let nodes = self.cluster.config.nodes.len();
-        let members = self.operator.members_by_leader(STATUS_PATIENCE).ok()?;
+        let members = self.operator.members_by_leader(STATUS_TIMEOUT).ok()?;
         let leader = members.leader?;
         let membership = &members.membership;
         let all_vote = !membership.is_joint()
@@ -103,7 +103,7 @@ impl<'a> Group<'a> {
         };
         let aggregator = self.cluster.config.aggregator();
         let is_armed = aggregator.is_none_or(|address| {
-            let options = ClientOptions { give_up: STATUS_PATIENCE, ..self.options.clone() };
+            let options = ClientOptions { give_up: STATUS_TIMEOUT, ..self.options.clone() };
             role_status(&options, address).is_ok_and(|status| status.value("aggregator.armed_groups") > 0)
         });
         (all_vote && reports.len() == nodes && reports.iter().all(same) && is_armed).then_some(leader.0)
@@ -156,7 +156,7 @@ impl<'a> Group<'a> {
         // with the shortest round trip has the smallest error.
         let ask = |_| {
             let asked = self.clock.now();
-            let report = self.operator.status(address, STATUS_PATIENCE).ok()?;
+            let report = self.operator.status(address, STATUS_TIMEOUT).ok()?;
             let doubt = self.clock.now().since(asked);
             Some((doubt, asked + doubt / 2, report.election?))
         };

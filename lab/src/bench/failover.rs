@@ -28,7 +28,7 @@ const CLIENTS_PER_MEMBER: usize = 8;
 /// Duration of the load before the leader is killed.
 const BEFORE: Duration = Duration::from_millis(200);
 /// Time limit for etcd to accept a write again.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(clap::Args, Debug)]
 #[group(skip)]
@@ -97,7 +97,7 @@ fn kill_the_leader(etcd: &mut Etcd<'_>, clock: Clock, events: &Events) -> Result
             let began = clock.now();
             etcd.members[leader].signal(libc::SIGKILL);
             let done = clock.now();
-            let deadline = done + PATIENCE;
+            let deadline = done + TIMEOUT;
             let first = std::iter::from_fn(|| answered.recv_timeout(deadline.since(clock.now())).ok());
             let first: Vec<Answered> = first.filter(|answer| answer.sent >= done).take(1).collect();
             Outage::new(&first, Fault { began, done, until: deadline })
@@ -107,7 +107,7 @@ fn kill_the_leader(etcd: &mut Etcd<'_>, clock: Clock, events: &Events) -> Result
     })?;
     etcd.restart(leader)?;
     let outage = outage.ok_or_else(|| {
-        Failure::new(format!("etcd accepted no write within {PATIENCE:?} after its leader was killed"))
+        Failure::new(format!("etcd accepted no write within {TIMEOUT:?} after its leader was killed"))
     })?;
     Ok(outage.until_answered)
 }

@@ -14,7 +14,7 @@ use r2p2::Address;
 use r2p2_udp::Clock;
 
 /// Time limit for a server to become ready.
-const START_PATIENCE: Duration = Duration::from_secs(15);
+const START_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval between two requests to a server that is not ready.
 const PACE: Duration = Duration::from_millis(50);
 
@@ -64,11 +64,11 @@ pub(super) fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
 }
 
 /// Reply of a server to one request on a connection of its own; empty if there is none within
-/// `patience`.
-pub(super) fn exchange_within(server: Address, request: &[u8], patience: Duration) -> Vec<u8> {
+/// `timeout`.
+pub(super) fn exchange_within(server: Address, request: &[u8], timeout: Duration) -> Vec<u8> {
     let ask = || {
         let mut stream = TcpStream::connect(server)?;
-        stream.set_read_timeout(Some(patience))?;
+        stream.set_read_timeout(Some(timeout))?;
         stream.write_all(request)?;
         let mut answer = vec![0; 1024];
         let len = stream.read(&mut answer)?;
@@ -87,8 +87,8 @@ pub(super) fn wait_until(name: &str, mut ready: impl FnMut() -> bool) -> Result<
     let clock = Clock::new();
     let (_keep, never) = std::sync::mpsc::channel::<()>();
     while !ready() {
-        if clock.now().since(r2p2::Instant::ZERO) > START_PATIENCE {
-            return Err(Failure::new(format!("{name} did not become ready within {START_PATIENCE:?}")));
+        if clock.now().since(r2p2::Instant::ZERO) > START_TIMEOUT {
+            return Err(Failure::new(format!("{name} did not become ready within {START_TIMEOUT:?}")));
         }
         // The channel never receives anything: this waits for `PACE`.
         _ = never.recv_timeout(PACE);

@@ -54,7 +54,7 @@ const WINDOW: u64 = 8;
 /// Duration of the steady load before each kill, so that the node has entries to execute again.
 const BEFORE_KILL: Duration = Duration::from_secs(3);
 /// Time limit for a restart.
-const RESTART_PATIENCE: Duration = Duration::from_secs(120);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of a status request to a starting node, and interval between two readings of counters.
 const PACE: Duration = Duration::from_millis(20);
 
@@ -269,8 +269,8 @@ impl Run<'_> {
         mut unready: impl FnMut() -> Result<Option<String>, Failure>,
     ) -> Result<f64, Failure> {
         while let Some(why) = unready()? {
-            if self.clock.now().since(killed) > RESTART_PATIENCE {
-                return Err(Failure::new(format!("{name} is not ready {RESTART_PATIENCE:?} after its restart: {why}")));
+            if self.clock.now().since(killed) > RESTART_TIMEOUT {
+                return Err(Failure::new(format!("{name} is not ready {RESTART_TIMEOUT:?} after its restart: {why}")));
             }
             wait(self.events, self.clock, PACE / 4)?;
         }

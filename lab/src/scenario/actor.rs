@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use r2p2::client::{Completion, Kind, Outcome, Ticket};
 
-use super::{PATIENCE, give_up};
+use super::{TIMEOUT, give_up};
 use simulator::World;
 use simulator::registers::{Request, decode_reply};
 
@@ -81,10 +81,10 @@ impl<'a> ClientHandle<'a> {
     /// completions in the order in which they ended.
     ///
     /// # Panics
-    /// If they do not end within [`PATIENCE`].
+    /// If they do not end within [`TIMEOUT`].
     #[track_caller]
     pub fn end(&mut self, count: usize) -> Vec<Completion> {
-        self.end_within(PATIENCE, count)
+        self.end_within(TIMEOUT, count)
     }
 
     /// Waits like [`end`](Self::end), but with a different time limit.

@@ -3,7 +3,7 @@
 //!
 //! A [`Scenario`] is a [`World`] with additional short methods for scripts; all methods of the
 //! world are available too. All invariants are checked at every step, as in any run. A step that
-//! takes longer than [`PATIENCE`] in virtual time panics and prints the most recent events.
+//! takes longer than [`TIMEOUT`] in virtual time panics and prints the most recent events.
 //!
 //! ```
 //! use lab::Scenario;
@@ -62,7 +62,7 @@ use simulator::world::{DiskConfig, Program};
 use simulator::{Registers, World, WorldConfig};
 
 /// Maximum virtual time for one step of a scenario.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Configuration of a scenario before it starts.
 #[derive(Clone, Debug)]
@@ -262,10 +262,10 @@ impl Scenario {
     /// Runs until a condition holds. `what` describes the condition in error messages.
     ///
     /// # Panics
-    /// If the condition does not hold within [`PATIENCE`].
+    /// If the condition does not hold within [`TIMEOUT`].
     #[track_caller]
     pub fn until(&mut self, what: &str, is_so: impl FnMut(&World) -> bool) {
-        self.within(PATIENCE, what, is_so);
+        self.within(TIMEOUT, what, is_so);
     }
 
     /// Runs like [`until`](Self::until), but with a different time limit.
@@ -282,14 +282,14 @@ impl Scenario {
     /// Repeats an operator's command until it is done. `what` describes the goal in error messages.
     ///
     /// # Panics
-    /// If the command is not done within [`PATIENCE`].
+    /// If the command is not done within [`TIMEOUT`].
     #[track_caller]
     pub fn repeat<T>(
         &mut self,
         what: &str,
         mut attempt: impl FnMut(&mut World) -> Result<Option<T>, CommandError>,
     ) -> T {
-        let end = self.world.now() + PATIENCE;
+        let end = self.world.now() + TIMEOUT;
         loop {
             match attempt(&mut self.world) {
                 Ok(Some(done)) => return done,

@@ -267,7 +267,7 @@ fn scene() -> Scene {
 const WINDOW: [u32; 2] = [1400, 900];
 
 /// Time after which a browser that has not finished is killed.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Browser {
     program: PathBuf,
@@ -344,14 +344,14 @@ impl Browser {
             // The receiver is gone if the browser took too long.
             _ = done.send(read);
         });
-        let output = output.recv_timeout(PATIENCE);
+        let output = output.recv_timeout(TIMEOUT);
         if output.is_err() {
             child.kill().unwrap();
         }
         let status = child.wait().unwrap();
         // A remaining process of the browser may still write there, so this may fail.
         _ = fs::remove_dir_all(&profile);
-        let output = output.map_err(|_| format!("the browser did not finish within {PATIENCE:?}"))?;
+        let output = output.map_err(|_| format!("the browser did not finish within {TIMEOUT:?}"))?;
         if status.success() { output.map_err(|error| error.to_string()) } else { Err(status.to_string()) }
     }
 }

@@ -35,5 +35,5 @@ mod route;
 pub use attachment::Attachment;
 pub use group::{Group, GroupError, JoinError, SenderError, TTL_DEFAULT};
 pub use interface::{Interface, InterfaceError, LocalInterface, interfaces};
-pub use probe::{PROBE_PATIENCE, ProbeError, probe};
+pub use probe::{PROBE_TIMEOUT, ProbeError, probe};
 pub use route::Route;

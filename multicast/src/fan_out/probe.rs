@@ -10,36 +10,36 @@ use r2p2_udp::Clock;
 use crate::fan_out::group::{Group, JoinError, SenderError, TTL_DEFAULT, join_multicast};
 
 /// Default time limit of a probe. Where multicast works, a probe takes microseconds.
-pub const PROBE_PATIENCE: Duration = Duration::from_millis(600);
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Number of datagrams that a probe sends, because one may be lost.
 const ATTEMPTS: u32 = 3;
 
 /// Tests whether datagrams to the group arrive on this host. The probe joins the group on a
-/// separate port, sends a datagram and waits until it arrives, for at most `patience` in total.
+/// separate port, sends a datagram and waits until it arrives, for at most `timeout` in total.
 /// Members receive nothing. For a unicast group it only checks the addresses.
 ///
 /// The result does not cover *other* hosts: a switch between them may drop multicast.
 ///
 /// # Errors
 /// [`ProbeError`] with the cause and a remedy. The caller can continue with a unicast group.
-pub fn probe(group: &Group, patience: Duration) -> Result<(), ProbeError> {
+pub fn probe(group: &Group, timeout: Duration) -> Result<(), ProbeError> {
     group.validate().map_err(JoinError::from)?;
     let Group::Multicast { address, interface } = group else { return Ok(()) };
     let resolved = interface.resolve().map_err(JoinError::from)?;
     let receiving = join_multicast(Address::new(address.ip(), 0), &resolved)?;
     let sending = group.sender_socket(TTL_DEFAULT)?;
     let failed = |source| ProbeError::Failed { address: *address, interface: resolved.name.clone(), source };
-    if echoes(&sending, &receiving, patience).map_err(failed)? {
+    if echoes(&sending, &receiving, timeout).map_err(failed)? {
         tracing::debug!(%group, "multicast works");
         Ok(())
     } else {
-        Err(ProbeError::Lost { address: *address, interface: resolved.name.clone(), patience })
+        Err(ProbeError::Lost { address: *address, interface: resolved.name.clone(), timeout })
     }
 }
 
 /// Returns whether a datagram from `sending` arrives at `receiving`.
-fn echoes(sending: &UdpSocket, receiving: &UdpSocket, patience: Duration) -> io::Result<bool> {
+fn echoes(sending: &UdpSocket, receiving: &UdpSocket, timeout: Duration) -> io::Result<bool> {
     // Other programs may send to the group, so source and content are compared.
     let (from, to) = (sending.local_addr()?, receiving.local_addr()?);
     let content = format!("multicast probe {} {from}", std::process::id());
@@ -48,7 +48,7 @@ fn echoes(sending: &UdpSocket, receiving: &UdpSocket, patience: Duration) -> io:
     let start = clock.now();
     for attempt in 1..=ATTEMPTS {
         sending.send_to(content.as_bytes(), to)?;
-        let deadline = start + patience * attempt / ATTEMPTS;
+        let deadline = start + timeout * attempt / ATTEMPTS;
         loop {
             let left = deadline.since(clock.now());
             if left.is_zero() {
@@ -96,7 +96,7 @@ pub enum ProbeError {
     /// The datagram did not arrive.
     #[error(
         "IP multicast does not work: a datagram to {address} on interface {interface} did not arrive within \
-         {patience:?}; check firewall and sandbox, choose another interface, or disable it with \
+         {timeout:?}; check firewall and sandbox, choose another interface, or disable it with \
          fan_out = \"unicast\""
     )]
     Lost {
@@ -105,7 +105,7 @@ pub enum ProbeError {
         /// Name of the interface.
         interface: String,
         /// Time limit of the probe.
-        patience: Duration,
+        timeout: Duration,
     },
 }
 
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn a_probe_succeeds_or_returns_a_remedy() {
         let address = Address::v4(Ipv4Addr::new(239, 77, 9, 1), 7000);
-        match probe(&Group::Multicast { address, interface: Interface::Loopback }, PROBE_PATIENCE) {
+        match probe(&Group::Multicast { address, interface: Interface::Loopback }, PROBE_TIMEOUT) {
             Ok(()) => println!("multicast works on the loopback interface"),
             Err(error) => {
                 println!("no multicast on the loopback interface: {error}");

@@ -12,7 +12,7 @@ use super::contact::{Contact, Options, parse_node};
 use crate::output::{Failure, tell};
 
 /// Time limit for one answer of one member, so that a dead member does not use up the timeout.
-const MEMBER_PATIENCE: Duration = Duration::from_millis(500);
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Choose the node whose state is right, if the replicas differ and cannot decide that.
 ///
@@ -51,7 +51,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let todo = format!("If {node} is right, stop all other nodes and run `hovercraft cluster recover {}`.", node.0);
         return Err(Failure::new(what).todo(todo));
     }
-    let is_held = |at| contact.operator.status(at, MEMBER_PATIENCE).is_ok_and(|status| status.is_repair_held);
+    let is_held = |at| contact.operator.status(at, MEMBER_TIMEOUT).is_ok_and(|status| status.is_repair_held);
     if chosen.disputed_at.is_none() && !membership.members.values().map(|of| of.addresses.requests).any(is_held) {
         return Err(Failure::new("no replica waits for a decision about its state, so nothing was changed")
             .todo("`hovercraft cluster status` shows which replicas differ."));
@@ -61,10 +61,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let silent = loop {
         let (mut differ, mut silent) = (Vec::new(), Vec::new());
         for (id, member) in &membership.members {
-            let (address, patience) = (member.addresses.requests, MEMBER_PATIENCE.min(end.since(clock.now())));
+            let (address, timeout) = (member.addresses.requests, MEMBER_TIMEOUT.min(end.since(clock.now())));
             // The status shows whether a member that has refused or missed the command needs it.
-            _ = contact.operator.command_to(address, &AdminCommand::AcceptState { node }, patience);
-            match contact.operator.status(address, patience) {
+            _ = contact.operator.command_to(address, &AdminCommand::AcceptState { node }, timeout);
+            match contact.operator.status(address, timeout) {
                 Ok(report) if report.disputed_at.or(report.diverged_at).is_none() => {}
                 Err(error) if id.node() != node => silent.push(format!("{}: {error}", id.node())),
                 _ => differ.push(id.node().to_string()),

@@ -12,7 +12,7 @@ use super::contact::{Contact, Options, no_leader};
 use crate::output::{Failure, tell};
 
 /// Time limit for one answer of one member, so that a dead member does not use up the timeout.
-const MEMBER_PATIENCE: Duration = Duration::from_millis(500);
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Confirm that the clocks of the nodes are right, and set the cluster's time of day to them.
 ///
@@ -43,9 +43,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let (reports, silent) = loop {
         let (mut reports, mut silent) = (Vec::new(), Vec::new());
         for (id, member) in &membership.members {
-            let (address, patience) = (member.addresses.requests, MEMBER_PATIENCE.min(end.since(clock.now())));
-            let accepted = contact.operator.command_to(address, &AdminCommand::AcceptTime, patience);
-            match accepted.and_then(|_| contact.operator.status(address, patience)) {
+            let (address, timeout) = (member.addresses.requests, MEMBER_TIMEOUT.min(end.since(clock.now())));
+            let accepted = contact.operator.command_to(address, &AdminCommand::AcceptTime, timeout);
+            match accepted.and_then(|_| contact.operator.status(address, timeout)) {
                 Ok(report) => reports.push(report),
                 Err(error) => silent.push(format!("{}: {error}", id.node())),
             }

@@ -58,8 +58,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         status.last, status.commit
     ));
     // The step cannot be undone, so its result is worth a second beyond the time limit.
-    let patience = end.since(clock.now()).max(Duration::from_secs(1));
-    let Some(report) = contact.operator.recover(node, address, patience)? else {
+    let timeout = end.since(clock.now()).max(Duration::from_secs(1));
+    let Some(report) = contact.operator.recover(node, address, timeout)? else {
         return Err(Failure::new(format!("{node} has begun to continue alone, but does not lead yet"))
             .todo("Read its log, and wait with `hovercraft cluster wait`."));
     };

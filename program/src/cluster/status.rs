@@ -29,16 +29,16 @@ pub(super) struct Args {
 }
 
 /// Time limit for the status report of one member.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     // Without a leader the search takes all of its time, and silent members take the other half.
     let report = contact.operator.members(contact.timeout / 2)?;
-    let patience = PATIENCE.min(contact.timeout / 2 / report.membership.members.len().max(1) as u32);
+    let timeout = TIMEOUT.min(contact.timeout / 2 / report.membership.members.len().max(1) as u32);
     let mut all = Vec::new();
     for (id, member) in &report.membership.members {
-        let status = contact.operator.status(member.addresses.requests, patience);
+        let status = contact.operator.status(member.addresses.requests, timeout);
         if let Err(error @ OperatorError::Forbidden(_)) = status {
             return Err(error.into());
         }

@@ -76,7 +76,7 @@ pub(crate) struct Args {
 }
 
 /// Time limit for the cluster to recover from a kill; beyond it the demo fails.
-const RECOVERY_PATIENCE: Duration = Duration::from_secs(10);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of operations of the whole run, which bounds the memory of the history. Clients
 /// slow down to stay below it.
 const OPERATIONS_MAX: f64 = 1e6;
@@ -288,10 +288,10 @@ impl<'a> Run<'a> {
         ));
         self.cluster.start_roles()?;
         self.progress.tell("started a new aggregator");
-        self.wait_until(self.clock.now() + RECOVERY_PATIENCE, || missed(self.cluster).0 > taken)?;
+        self.wait_until(self.clock.now() + RECOVERY_TIMEOUT, || missed(self.cluster).0 > taken)?;
         if missed(self.cluster).0 == taken {
             return Err(Failure::new(format!(
-                "the leader did not start to use the new aggregator within {RECOVERY_PATIENCE:?}"
+                "the leader did not start to use the new aggregator within {RECOVERY_TIMEOUT:?}"
             )));
         }
         self.progress.tell("the leader uses the new aggregator");
@@ -309,7 +309,7 @@ impl<'a> Run<'a> {
                 .todo("A firewall may filter multicast on loopback: try --fan-out unicast."));
         }
         let mut victim = None;
-        self.wait_until(clock.now() + RECOVERY_PATIENCE, || {
+        self.wait_until(clock.now() + RECOVERY_TIMEOUT, || {
             victim = self.cluster.leader();
             victim.is_some()
         })?;
@@ -321,10 +321,10 @@ impl<'a> Run<'a> {
         let dead = clock.now();
         self.clients.note_fault(dead);
         progress.tell(format_args!("killed the leader n{victim} with kill -9 (pid {})", node.pid()));
-        self.wait_until(dead + RECOVERY_PATIENCE, || self.clients.recovered().is_some())?;
+        self.wait_until(dead + RECOVERY_TIMEOUT, || self.clients.recovered().is_some())?;
         progress.tell(match self.clients.recovered().map(|back| back.since(killed).as_secs_f64() * 1e3) {
             Some(ms) => format!("the cluster answers again {ms:.0} ms after the kill"),
-            None => format!("the cluster did not answer within {RECOVERY_PATIENCE:?} after the kill"),
+            None => format!("the cluster did not answer within {RECOVERY_TIMEOUT:?} after the kill"),
         });
         Ok((victim, killed, dead))
     }

@@ -14,7 +14,7 @@ use crate::output::Failure;
 use crate::status::{counter, roles};
 
 /// Time limit for a report.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks all processes of a cluster for their reports. It follows changes of the members.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub struct Observer {
 impl Observer {
     /// Opens a socket for each node of the configuration, and sends nothing yet.
     pub fn new(config: &ClusterConfig) -> Result<Self, Failure> {
-        let options = ClientOptions { give_up: PATIENCE, ..config.client_options() };
+        let options = ClientOptions { give_up: TIMEOUT, ..config.client_options() };
         let roles = roles(config).map(|(name, address)| (name, address, None)).collect();
         let mut observer = Self { options, nodes: BTreeMap::new(), roles, epoch: 0, last: Interval::default() };
         observer.connect()?;
@@ -67,7 +67,7 @@ impl Observer {
         if leader.epoch == self.epoch && !interval.silent.iter().any(is_reached_by_leader) {
             return false;
         }
-        let asked = self.nodes.get_mut(&leader.node).map(|(_, operator)| operator.members(PATIENCE));
+        let asked = self.nodes.get_mut(&leader.node).map(|(_, operator)| operator.members(TIMEOUT));
         let Some(Ok(report)) = asked else { return false };
         self.epoch = report.membership.epoch;
         // An address that works is kept: behind NAT, the one in the membership may not.
@@ -128,7 +128,7 @@ impl Observer {
 
 fn ask_node(operator: &mut Operator, address: Address, last: &Interval) -> Result<Activity, OperatorError> {
     let asked = wall_time();
-    let report = operator.status(address, PATIENCE)?;
+    let report = operator.status(address, TIMEOUT)?;
     // An equal clock shows a time between question and answer.
     let ahead = match counter(&report, "process.time_us") {
         0 => 0.0,

@@ -141,8 +141,8 @@ impl Transport for Link {
         call(&mut shared.endpoint, shared.local)
     }
 
-    fn completions(&mut self, patience: Duration) -> impl Future<Output = io::Result<Vec<Completion>>> {
-        let until = self.now() + patience;
+    fn completions(&mut self, timeout: Duration) -> impl Future<Output = io::Result<Vec<Completion>>> {
+        let until = self.now() + timeout;
         poll_fn(move |_| {
             let mut shared = self.0.borrow_mut();
             shared.until = until;

@@ -26,7 +26,7 @@ use crate::streams::stream;
 const ENOUGH_FOR_ALL_REPLIES: usize = 64 << 20;
 
 /// Mean time after which a client cancels an operation, if it does.
-const PATIENCE: Duration = Duration::from_millis(5);
+const TIMEOUT: Duration = Duration::from_millis(5);
 
 /// Number of further operations with which all clients together give a leader a long tail.
 const TAIL_OPERATIONS: usize = 48;
@@ -267,8 +267,8 @@ impl Workload {
         };
         let is_misjudged = client.state.details.random_bool(options.wrong_kinds);
         let cancel = client.rng.random_bool(options.cancels);
-        let patience = wait(&mut client.rng, PATIENCE);
-        let cancel_at = if cancel { now + patience } else { Instant::FAR_FUTURE };
+        let timeout = wait(&mut client.rng, TIMEOUT);
+        let cancel_at = if cancel { now + timeout } else { Instant::FAR_FUTURE };
         let kind = match (build.kind_of(&request), is_misjudged) {
             (Kind::Read, false) | (Kind::Write, true) => Kind::Read,
             (Kind::Write, false) | (Kind::Read, true) => Kind::Write,

@@ -264,8 +264,8 @@ impl Transport for Link {
         call(&mut shared.endpoint, shared.now)
     }
 
-    async fn completions(&mut self, patience: Duration) -> io::Result<Vec<Completion>> {
-        self.wait(patience, |shared| !shared.completions.is_empty() || !shared.received.is_empty()).await;
+    async fn completions(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
+        self.wait(timeout, |shared| !shared.completions.is_empty() || !shared.received.is_empty()).await;
         Ok(mem::take(&mut self.0.borrow_mut().completions))
     }
 }

@@ -23,7 +23,7 @@ use crate::resp::write;
 /// Time after which the nodes end the waits and subscriptions of a silent front end.
 const SESSION_EXPIRY: Duration = Duration::from_secs(4);
 /// Time without any answer after which a link that reaches no leader gives its parts up.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 /// The id that [`Job::Collect`] has in place of a connection's.
 pub(super) const COLLECT: u64 = u64::MAX;
 /// Time after which a request without an answer has an unknown outcome. A server may be silent for
@@ -161,15 +161,15 @@ impl Link {
         self.hold.map(|hold| hold.until)
     }
 
-    /// Sleeps for at most `patience`, if parts are held back for the next commands of clients. Only
+    /// Sleeps for at most `timeout`, if parts are held back for the next commands of clients. Only
     /// the cluster ends that sleep early. Returns whether it has slept.
-    pub(super) fn pause(&self, patience: Duration) -> bool {
+    pub(super) fn pause(&self, timeout: Duration) -> bool {
         let Some(pause) = self.hold.and_then(|hold| hold.pause) else { return false };
-        let timeout = libc::timespec { tv_sec: 0, tv_nsec: pause.min(patience).subsec_nanos() as _ };
+        let limit = libc::timespec { tv_sec: 0, tv_nsec: pause.min(timeout).subsec_nanos() as _ };
         let Ok(socket) = self.client.socket() else { return false };
         let mut cluster = libc::pollfd { fd: socket.as_raw_fd(), events: libc::POLLIN, revents: 0 };
         // SAFETY: the call accesses only these two structures.
-        unsafe { libc::ppoll(&raw mut cluster, 1, &raw const timeout, std::ptr::null()) };
+        unsafe { libc::ppoll(&raw mut cluster, 1, &raw const limit, std::ptr::null()) };
         true
     }
 
@@ -179,7 +179,7 @@ impl Link {
         self.client.obstacle() != Obstacle::NoReply
     }
 
-    /// Gives up all parts if none was answered for [`PATIENCE`], and no leader is within reach.
+    /// Gives up all parts if none was answered for [`TIMEOUT`], and no leader is within reach.
     /// Returns the refusal of the parts that were not sent. The next [`receive`](Self::receive)
     /// ends the others.
     ///
@@ -190,7 +190,7 @@ impl Link {
             self.stalled_since = None;
             return None;
         }
-        if now.since(*self.stalled_since.get_or_insert(now)) < PATIENCE || !self.is_cut_off() {
+        if now.since(*self.stalled_since.get_or_insert(now)) < TIMEOUT || !self.is_cut_off() {
             return None;
         }
         self.stalled_since = None;
@@ -525,7 +525,7 @@ mod tests {
         link.queue(part(1, "incr"));
         link.leave(2);
         assert_eq!(link.give_up_if_lost(START), None);
-        let news = link.give_up_if_lost(START + PATIENCE);
+        let news = link.give_up_if_lost(START + TIMEOUT);
         assert!(matches!(&news, Some(News::Refused { parts, .. }) if parts == &[(1, 1)]), "{news:?}");
         link.check();
         assert_eq!(link.without_messages(), [2].into());
@@ -550,7 +550,7 @@ mod tests {
         link.flush(START).unwrap();
         link.leave(COLLECT);
         link.queue(part(2, "incr"));
-        link.flush(START + PATIENCE).unwrap();
+        link.flush(START + TIMEOUT).unwrap();
         let requests: Vec<_> = link.in_flight.values().map(|sent| &sent.leaves[..]).collect();
         assert_eq!((requests, link.waiting.len()), (vec![&[1, COLLECT][..]], 2));
     }

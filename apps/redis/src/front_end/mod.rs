@@ -197,11 +197,11 @@ impl FrontEnd {
             let due = self.probe.due().min(self.connections.due());
             let due = self.links.iter().filter_map(Link::held_until).fold(due, Instant::min);
             let has_work = self.connections.ready() > 0 || self.has_to_accept();
-            let mut patience = if has_work { Duration::ZERO } else { links_due.min(due.since(self.clock.now())) };
-            if !patience.is_zero() && self.links.iter().any(|link| link.pause(patience)) {
-                patience = Duration::ZERO;
+            let mut timeout = if has_work { Duration::ZERO } else { links_due.min(due.since(self.clock.now())) };
+            if !timeout.is_zero() && self.links.iter().any(|link| link.pause(timeout)) {
+                timeout = Duration::ZERO;
             }
-            match self.poll.poll(&mut events, Some(patience)) {
+            match self.poll.poll(&mut events, Some(timeout)) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 result => result?,
             }

@@ -16,7 +16,7 @@ use hovercraft_runtime::storage::{Safety, files};
 use crate::service::skip_to_rdb;
 
 /// Time limit for the whole transfer. The operator notices a silent node within seconds anyway.
-const PATIENCE: Duration = Duration::from_secs(24 * 3600);
+const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// An RDB file with all databases and functions at one index of the log. It has every write that
 /// was acknowledged before [`take`](Self::take).
@@ -39,7 +39,7 @@ impl Export {
         let mut archive = FileArchive::open(&files(), directory, Safety::Written).map_err(no_room)?;
         let in_bytes = |there, all| progress(there * CHUNK_LEN as u64, all * CHUNK_LEN as u64);
         let mut operator = Operator::connect(options).map_err(io::Error::other)?;
-        let copied = operator.backup(None, &mut archive, PATIENCE, in_bytes).map_err(|error| match error {
+        let copied = operator.backup(None, &mut archive, TIMEOUT, in_bytes).map_err(|error| match error {
             BackupError::Storage(error) => no_room(error),
             BackupError::NoLeader(why) => io::Error::other(format!("{why}; start the missing nodes")),
             BackupError::NotTaken(node) => {

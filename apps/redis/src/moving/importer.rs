@@ -197,9 +197,9 @@ impl Importer {
         self.client.now()
     }
 
-    /// Keeps the session alive, and waits for at most `patience`.
-    pub(super) fn pause(&mut self, patience: Duration) -> Result<(), Error> {
-        self.client.wait(patience).map_err(socket_failed)?;
+    /// Keeps the session alive, and waits for at most `timeout`.
+    pub(super) fn pause(&mut self, timeout: Duration) -> Result<(), Error> {
+        self.client.wait(timeout).map_err(socket_failed)?;
         while self.client.poll_event().is_some() {}
         Ok(())
     }

@@ -18,7 +18,7 @@ pub(super) const TICK: Duration = Duration::from_millis(100);
 /// Time after which a source that owes an answer counts as lost, as with `repl-timeout`.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Time limit for a connection to be accepted, and for a write.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of a line or a string in a reply, in bytes.
 const REPLY_MAX: usize = 1 << 20;
 
@@ -209,11 +209,11 @@ fn replica(line: &str) -> Option<String> {
 fn connect(address: &str) -> io::Result<TcpStream> {
     let mut socket = Err(io::Error::other("the name has no address"));
     for address in address.to_socket_addrs()? {
-        socket = socket.or_else(|_| TcpStream::connect_timeout(&address, PATIENCE));
+        socket = socket.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUT));
     }
     let socket = socket?;
     socket.set_read_timeout(Some(TICK))?;
-    socket.set_write_timeout(Some(PATIENCE))?;
+    socket.set_write_timeout(Some(TIMEOUT))?;
     socket.set_nodelay(true)?;
     Ok(socket)
 }

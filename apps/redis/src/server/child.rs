@@ -29,7 +29,7 @@ const INHERITED: [&str; 5] = ["PATH", "LD_LIBRARY_PATH", "HOME", "TMPDIR", "TZ"]
 const LOADED_PER_SECOND: u64 = 1 << 20;
 
 /// Time between the end of a server's connection and the end of its process, at most.
-const EXIT_PATIENCE: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Everything that the processes of one node share. Dropping it removes the files.
 #[derive(Debug)]
@@ -213,7 +213,7 @@ impl Child {
         if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock) {
             return Ending::Silent;
         }
-        for _ in 0..EXIT_PATIENCE.as_millis() / STEP.as_millis() {
+        for _ in 0..EXIT_TIMEOUT.as_millis() / STEP.as_millis() {
             match self.process.try_wait() {
                 Ok(Some(status)) => return Ending::Ended(status),
                 _ => std::thread::sleep(STEP),

@@ -39,7 +39,7 @@ const EXPECTED: [&str; 6] = [
 const LAST_LINES: usize = 3;
 
 /// Time to wait for the end of the output. A process that writes a snapshot keeps the pipe open.
-const END_PATIENCE: Duration = Duration::from_secs(1);
+const END_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The thread that reads the output of one server. It ends when all writers have closed the pipe.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl Output {
 
     /// Returns the last lines of a server that has ended.
     pub(super) fn last_lines(&self) -> Vec<String> {
-        self.last_lines.recv_timeout(END_PATIENCE).unwrap_or_default().into()
+        self.last_lines.recv_timeout(END_TIMEOUT).unwrap_or_default().into()
     }
 }
 

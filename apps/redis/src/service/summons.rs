@@ -4,7 +4,7 @@
 //! executes. So it gives elements only to waiters of that front end. It *summons* any other, which
 //! then collects them with a request of its own. A dead front end never does, and loses nothing.
 //!
-//! To keep the order of the waiters, a summoned front end has its turn for [`PATIENCE`]. After
+//! To keep the order of the waiters, a summoned front end has its turn for [`TIMEOUT`]. After
 //! that, younger waiters pass it until it answers.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::expiries::Key;
 
 /// Time for which younger waiters stay behind those of a summoned front end.
-const PATIENCE: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_millis(50);
 
 /// For each session, the end of its turn in nanoseconds of log time, and the keys with elements.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
@@ -26,7 +26,7 @@ impl Summons {
     /// Notes that a key has elements for a waiter of `client`. Returns whether the front end has
     /// yet to be told.
     pub(super) fn add(&mut self, client: ClientId, key: Key, now: Instant) -> bool {
-        let (_, keys) = self.0.entry(client).or_insert(((now + PATIENCE).as_nanos(), BTreeSet::new()));
+        let (_, keys) = self.0.entry(client).or_insert(((now + TIMEOUT).as_nanos(), BTreeSet::new()));
         keys.insert(key) && keys.len() == 1
     }
 

@@ -94,9 +94,9 @@ const TERMINATE_AT: u32 = 4;
 /// Fraction of the lease that is left when the command is killed.
 const KILL_AT: u32 = 20;
 /// Time limit for the reply to the request that gives back the lock.
-const RELEASE_PATIENCE: Duration = Duration::from_secs(3);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for a place in the queue. It is short, because it prolongs the time of `--wait`.
-const WITHDRAWAL_PATIENCE: Duration = Duration::from_millis(250);
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(250);
 /// Longest session expiry that a client can choose.
 const SESSION_EXPIRY_MAX: Duration = Duration::from_secs(120);
 
@@ -322,9 +322,9 @@ impl Holder {
         if let Some(request) = self.claim.poll(self.client.now()) {
             self.client.submit(Kind::Write, &encode(&request)).map_err(Failure::new)?;
         }
-        let patience = end.min(self.claim.next()).since(self.client.now());
+        let timeout = end.min(self.claim.next()).since(self.client.now());
         if self.client.outstanding() == 0 {
-            let event = self.client.next_event(patience).map_err(failed)?;
+            let event = self.client.next_event(timeout).map_err(failed)?;
             let now = self.client.now();
             match event {
                 Some(Event::Message { body, .. }) => {
@@ -337,7 +337,7 @@ impl Holder {
             }
             return Ok(());
         }
-        for completion in self.client.wait(patience).map_err(failed)? {
+        for completion in self.client.wait(timeout).map_err(failed)? {
             let reply = match completion.outcome {
                 Outcome::Ok(reply) => Some(decode(&reply).map_err(|_| other_service())?),
                 Outcome::NotExecuted(NotExecuted::Refused(reason)) => return Err(refusal(&reason)),
@@ -360,7 +360,7 @@ impl Holder {
     fn leave(mut self) {
         let request = Request::Release { name: self.claim.name().to_owned() };
         let is_held = matches!(self.claim.state(), State::Held { .. });
-        let end = self.client.now() + if is_held { RELEASE_PATIENCE } else { WITHDRAWAL_PATIENCE };
+        let end = self.client.now() + if is_held { RELEASE_TIMEOUT } else { WITHDRAWAL_TIMEOUT };
         if !self.has_reply || self.client.submit(Kind::Write, &encode(&request)).is_err() {
             return;
         }

@@ -9,7 +9,7 @@ use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch};
 use r2p2_udp::{Clock, Provider, Setup, SocketOptions};
 
 use super::*;
-use crate::fan_out::probe::PROBE_PATIENCE;
+use crate::fan_out::probe::PROBE_TIMEOUT;
 
 #[test]
 fn every_member_on_this_host_receives_every_datagram() {
@@ -185,7 +185,7 @@ fn groups_print_on_one_line() {
 fn loopback_group(ip: Ipv4Addr) -> Option<Group> {
     let address = Address::new(ip, free_addresses(1)[0].port());
     let group = Group::Multicast { address, interface: Interface::Loopback };
-    prerequisites::check("multicast", crate::fan_out::probe(&group, PROBE_PATIENCE)).map(|()| group)
+    prerequisites::check("multicast", crate::fan_out::probe(&group, PROBE_TIMEOUT)).map(|()| group)
 }
 
 fn join(group: &Group) -> UdpSocket {

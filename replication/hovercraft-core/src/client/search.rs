@@ -15,7 +15,7 @@ use super::obstacle::Observations;
 use crate::admin::{AdminCommand, AdminReply, MembersReport};
 
 /// Time that a node has to answer before another one is asked.
-const PATIENCE: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_millis(100);
 /// Time without any answer after which the client asks all nodes that it has ever known. It is
 /// longer than most changes of leader. For a client with a long retransmission timeout it is
 /// [`SILENCE_TIMEOUTS`] times that timeout.
@@ -253,10 +253,10 @@ impl Search {
         self.end_long_waits(self.asked_at.unwrap_or(Instant::ZERO));
     }
 
-    /// Lets no question in flight wait longer than [`PATIENCE`] after `from`.
+    /// Lets no question in flight wait longer than [`TIMEOUT`] after `from`.
     fn end_long_waits(&mut self, from: Instant) {
         let waiting = self.asked.values_mut().filter(|until| **until != Instant::FAR_FUTURE);
-        waiting.for_each(|until| *until = (*until).min(from + PATIENCE));
+        waiting.for_each(|until| *until = (*until).min(from + TIMEOUT));
     }
 
     /// Number of questions in flight.
@@ -279,8 +279,8 @@ impl Search {
     fn ask(&mut self, now: Instant, core: &mut Client, node: Address) -> bool {
         let Ok(ticket) = core.submit_admin(now, node, AdminCommand::Members.encode()) else { return false };
         // Without the cluster nothing else is in flight, so a late answer is the only way on.
-        let patience = if core.waits_for_cluster() { PATIENCE.max(self.pause) } else { PATIENCE };
-        self.asked.insert(ticket, now + patience);
+        let timeout = if core.waits_for_cluster() { TIMEOUT.max(self.pause) } else { TIMEOUT };
+        self.asked.insert(ticket, now + timeout);
         true
     }
 }

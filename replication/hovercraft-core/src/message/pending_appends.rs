@@ -21,12 +21,12 @@ pub struct PendingAppendLimits {
     pub bytes_max: usize,
     /// Time before a missing Append counts as lost. Multicast packets that were only reordered
     /// arrive within this time.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 impl Default for PendingAppendLimits {
     fn default() -> Self {
-        Self { count_max: 16_384, entries_max: 32_768, bytes_max: 32 << 20, patience: Duration::from_millis(1) }
+        Self { count_max: 16_384, entries_max: 32_768, bytes_max: 32 << 20, timeout: Duration::from_millis(1) }
     }
 }
 
@@ -114,7 +114,7 @@ impl PendingAppends {
     /// Returns the gaps that have been open for too long, and were not returned before. `end` is
     /// index and term of the last entry of the log.
     pub fn take_new_gaps(&mut self, now: Instant, term: Term, end: (LogIndex, Term)) -> Vec<Reject> {
-        let due = self.unreported.partition_point(|(at, _)| now.since(*at) >= self.limits.patience);
+        let due = self.unreported.partition_point(|(at, _)| now.since(*at) >= self.limits.timeout);
         let starts: Vec<LogIndex> = self.unreported.drain(..due).map(|(_, prev)| prev).collect();
         let is_held = |prev: &LogIndex| self.term == term && self.held.contains_key(prev);
         starts.into_iter().filter(is_held).filter_map(|prev| self.gap_before(prev, end)).collect()
@@ -126,7 +126,7 @@ impl PendingAppends {
         self.held.values().take_while(move |_| self.term == term).filter_map(move |(at, append)| {
             let (hint, hint_term) = end;
             end = end.max((append.last(), append.entries_term));
-            let is_overdue = append.prev > hint && now.since(*at) >= self.limits.patience;
+            let is_overdue = append.prev > hint && now.since(*at) >= self.limits.timeout;
             is_overdue.then_some(Reject { index: append.prev, hint, hint_term })
         })
     }
@@ -138,7 +138,7 @@ impl PendingAppends {
 
     /// Time at which [`Self::take_new_gaps`] may return a gap behind `last`, the end of the log.
     pub fn next_new_gap(&self, last: LogIndex) -> Option<Instant> {
-        self.unreported.iter().find(|(_, prev)| *prev > last).map(|(at, _)| *at + self.limits.patience)
+        self.unreported.iter().find(|(_, prev)| *prev > last).map(|(at, _)| *at + self.limits.timeout)
     }
 
     /// Takes the first Append of `term` if it starts at or before `last`, the end of the log.
@@ -162,7 +162,7 @@ impl PendingAppends {
             return None;
         }
         let (&prev, (at, _)) = self.held.first_key_value()?;
-        if prev <= last || now.since(*at) < self.limits.patience {
+        if prev <= last || now.since(*at) < self.limits.timeout {
             return None;
         }
         self.take(prev)
@@ -192,7 +192,7 @@ impl PendingAppends {
     /// `last` waits for a body and is not behind a gap.
     pub fn next_overdue(&self, last: LogIndex) -> Option<Instant> {
         let (&prev, (at, _)) = self.held.first_key_value()?;
-        (prev > last).then(|| *at + self.limits.patience)
+        (prev > last).then(|| *at + self.limits.timeout)
     }
 
     /// Drops all Appends.
@@ -234,14 +234,14 @@ mod tests {
 
     #[test]
     fn a_gap_is_overdue_at_the_limit_and_not_before() {
-        let patience = PendingAppendLimits::default().patience;
+        let timeout = PendingAppendLimits::default().timeout;
         let mut held = PendingAppends::new(PendingAppendLimits::default());
         held.hold(Instant::ZERO, 1, append(6, 1));
-        assert_eq!(held.next_overdue(5), Some(Instant::ZERO + patience));
+        assert_eq!(held.next_overdue(5), Some(Instant::ZERO + timeout));
         assert_eq!(held.next_overdue(6), None, "there is no gap: the Append waits for a body");
-        assert_eq!(held.take_overdue(Instant::ZERO + patience, 1, 6), None);
-        assert_eq!(held.take_overdue(Instant::ZERO + patience - Duration::from_nanos(1), 1, 5), None);
-        assert!(held.take_overdue(Instant::ZERO + patience, 1, 5).is_some());
+        assert_eq!(held.take_overdue(Instant::ZERO + timeout, 1, 6), None);
+        assert_eq!(held.take_overdue(Instant::ZERO + timeout - Duration::from_nanos(1), 1, 5), None);
+        assert!(held.take_overdue(Instant::ZERO + timeout, 1, 5).is_some());
     }
 
     #[test]

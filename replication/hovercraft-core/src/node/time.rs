@@ -54,7 +54,7 @@ const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 
 /// Time for which a leader waits for newer readings of the clocks, before it reports that it
 /// refuses their median or begins a history with a tie.
-const READINGS_PATIENCE: Duration = Duration::from_secs(1);
+const READINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum log time without an entry in a durable cluster, while a timer is pending.
 const UNRECORDED_WITH_TIMERS: Duration = Duration::from_secs(1);
@@ -321,7 +321,7 @@ impl Timekeeper {
     ) -> Option<(Instant, UnixTime)> {
         let readings = self.readings(now, leader, raft)?;
         // One wrong clock must not decide the tokens while a third one is on its way.
-        let waits = readings.is_tied() && now.since(self.elected_at) < READINGS_PATIENCE;
+        let waits = readings.is_tied() && now.since(self.elected_at) < READINGS_TIMEOUT;
         (!waits).then_some((leader.time(now), readings.median()))
     }
 
@@ -382,7 +382,7 @@ impl Timekeeper {
             return Some(Reading::new(self.own.stated(now), leader.time(now)));
         }
         let follower = leader.replicator().follower(id)?;
-        let is_silent = follower.heard().is_none_or(|at| now.since(at) > READINGS_PATIENCE);
+        let is_silent = follower.heard().is_none_or(|at| now.since(at) > READINGS_TIMEOUT);
         follower.clock().map(|clock| if is_silent { clock.of_silent_member() } else { clock })
     }
 
@@ -406,7 +406,7 @@ impl Timekeeper {
             (self.refusing_since, self.refused_median_s) = (None, None);
             return None;
         };
-        let lasts = now.since(*self.refusing_since.get_or_insert(now)) >= READINGS_PATIENCE;
+        let lasts = now.since(*self.refusing_since.get_or_insert(now)) >= READINGS_TIMEOUT;
         (lasts && self.refused_median_s.replace(seconds).is_none()).then_some(seconds)
     }
 }

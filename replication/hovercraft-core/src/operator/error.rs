@@ -73,10 +73,10 @@ pub enum OperatorError {
     #[error("the change was not confirmed in time, and may still take effect: {0}")]
     Undecided(Box<Self>),
     /// Some members are not ready yet.
-    #[error("not ready after {patience:?}: {}", reasons.join("; "))]
+    #[error("not ready after {timeout:?}: {}", reasons.join("; "))]
     Unready {
         /// Time for which the operator has waited.
-        patience: Duration,
+        timeout: Duration,
         /// For each member that is not ready, the reason.
         reasons: Vec<String>,
     },

@@ -60,7 +60,7 @@ use crate::snapshot::{Archive, ChunkWindow, Sealed, SnapshotInfo};
 use pace::Pace;
 
 /// Time after which the operator asks further nodes if one has not answered.
-const PATIENCE: Duration = Duration::from_millis(250);
+const TIMEOUT: Duration = Duration::from_millis(250);
 /// Time after which the operator repeats a command whose effect is not visible yet. It is longer
 /// than an election.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
@@ -79,9 +79,9 @@ pub trait Transport {
     /// endpoint in the next call of [`completions`](Self::completions).
     fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R;
 
-    /// Sends and receives until a request has ended, for at most `patience`. Returns all requests
+    /// Sends and receives until a request has ended, for at most `timeout`. Returns all requests
     /// that have ended since the last call.
-    fn completions(&mut self, patience: Duration) -> impl Future<Output = io::Result<Vec<Completion>>>;
+    fn completions(&mut self, timeout: Duration) -> impl Future<Output = io::Result<Vec<Completion>>>;
 }
 
 /// Sends administrative commands to a group and reads the status of its nodes.
@@ -149,12 +149,12 @@ impl<T: Transport> Operator<T> {
     ///
     /// # Errors
     /// Why the node sent no status, and what to do about it.
-    pub async fn status(&mut self, address: Address, patience: Duration) -> Result<StatusReport, OperatorError> {
-        let answer = self.ask_one(address, &AdminCommand::Status, patience).await?;
+    pub async fn status(&mut self, address: Address, timeout: Duration) -> Result<StatusReport, OperatorError> {
+        let answer = self.ask_one(address, &AdminCommand::Status, timeout).await?;
         StatusReport::decode(answer).map_err(|_| OperatorError::Unreadable { address })
     }
 
-    /// Returns the newest membership that any node reports within `patience`.
+    /// Returns the newest membership that any node reports within `timeout`.
     ///
     /// It returns early once a reporting node knows the leader, and either a majority of the voters
     /// agrees or all members have had time to answer.
@@ -162,8 +162,8 @@ impl<T: Transport> Operator<T> {
     /// # Errors
     /// [`OperatorError::NoAnswer`] if no node has answered, [`OperatorError::Waiting`] if only nodes
     /// without an identity have.
-    pub async fn members(&mut self, patience: Duration) -> Result<MembersReport, OperatorError> {
-        let end = self.now() + patience;
+    pub async fn members(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
+        let end = self.now() + timeout;
         let mut newest: Option<MembersReport> = None;
         loop {
             let left = end.since(self.now());
@@ -171,7 +171,7 @@ impl<T: Transport> Operator<T> {
             let mut known = self.transport.with_endpoint(|endpoint, _| endpoint.seeds().to_vec());
             let further: Vec<Address> = self.learnt.iter().copied().filter(|at| !known.contains(at)).collect();
             known.extend(further);
-            let answers = self.ask_until(&known, &AdminCommand::Members, left.min(PATIENCE), is_agreed).await?;
+            let answers = self.ask_until(&known, &AdminCommand::Members, left.min(TIMEOUT), is_agreed).await?;
             newest = reports(&answers).map(|(_, report)| report).chain(newest).max_by_key(order);
             if let Some(report) = &newest {
                 self.learnt = report.membership.members.values().map(|member| member.addresses.requests).collect();
@@ -194,8 +194,8 @@ impl<T: Transport> Operator<T> {
     ///
     /// # Errors
     /// Why the node sent no report, and what to do about it.
-    pub async fn members_of(&mut self, address: Address, patience: Duration) -> Result<MembersReport, OperatorError> {
-        let answer = self.ask_one(address, &AdminCommand::Members, patience).await?;
+    pub async fn members_of(&mut self, address: Address, timeout: Duration) -> Result<MembersReport, OperatorError> {
+        let answer = self.ask_one(address, &AdminCommand::Members, timeout).await?;
         MembersReport::decode(&answer).ok_or(OperatorError::Unreadable { address })
     }
 
@@ -204,12 +204,12 @@ impl<T: Transport> Operator<T> {
     /// # Errors
     /// [`OperatorError::NoLeader`] if the group has no leader, [`OperatorError::NoAnswer`] if no
     /// node has answered.
-    pub async fn members_by_leader(&mut self, patience: Duration) -> Result<MembersReport, OperatorError> {
-        let end = self.now() + patience;
+    pub async fn members_by_leader(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
+        let end = self.now() + timeout;
         loop {
             let report = self.members(end.since(self.now())).await?;
             if let Some((id, leader)) = report.leader() {
-                let answers = self.ask(&[leader.addresses.requests], &AdminCommand::Members, PATIENCE).await?;
+                let answers = self.ask(&[leader.addresses.requests], &AdminCommand::Members, TIMEOUT).await?;
                 let theirs = answers.into_iter().find_map(|(_, answer)| MembersReport::decode(&answer?));
                 if let Some(theirs) = theirs.filter(|theirs| theirs.leader == Some(id.node())) {
                     return Ok(theirs);
@@ -225,14 +225,14 @@ impl<T: Transport> Operator<T> {
     /// Returns the service that the leader has in force: its name, version and schemas.
     ///
     /// # Errors
-    /// [`OperatorError::NoLeader`] if no leader has named it within `patience`,
+    /// [`OperatorError::NoLeader`] if no leader has named it within `timeout`,
     /// [`OperatorError::NoAnswer`] if no node has answered.
-    pub async fn service(&mut self, patience: Duration) -> Result<Arc<Descriptor>, OperatorError> {
-        let end = self.now() + patience;
+    pub async fn service(&mut self, timeout: Duration) -> Result<Arc<Descriptor>, OperatorError> {
+        let end = self.now() + timeout;
         loop {
-            let report = self.members_by_leader(end.since(self.now()).max(PATIENCE)).await?;
+            let report = self.members_by_leader(end.since(self.now()).max(TIMEOUT)).await?;
             let leader = Vec::from_iter(report.leader().map(|(_, leader)| leader.addresses.requests));
-            if let Some(service) = self.service_of(&leader, PATIENCE).await? {
+            if let Some(service) = self.service_of(&leader, TIMEOUT).await? {
                 return Ok(service);
             }
             if self.now() >= end {
@@ -243,31 +243,31 @@ impl<T: Transport> Operator<T> {
     }
 
     /// Asks these nodes once for the service in force, and returns the newest version that one of
-    /// them names within `patience`.
+    /// them names within `timeout`.
     ///
     /// # Errors
     /// [`OperatorError::Forbidden`] if the nodes refuse the key.
     pub async fn service_of(
         &mut self,
         nodes: &[Address],
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<Arc<Descriptor>>, OperatorError> {
         let is_answered = |answers: &Answers| answers.iter().any(|(_, answer)| answer.is_some());
-        let answers = self.ask_until(nodes, &AdminCommand::Service, patience, is_answered).await?;
+        let answers = self.ask_until(nodes, &AdminCommand::Service, timeout, is_answered).await?;
         let services = answers.into_iter().filter_map(|(_, answer)| ServiceReport::decode(&answer?)?.in_force);
         Ok(services.max_by_key(|service| service.version()))
     }
 
     /// Sends a command to the current leader. Repeats it until the leader accepts it, refuses it
-    /// permanently, or `patience` has passed.
+    /// permanently, or `timeout` has passed.
     ///
     /// Repeating is harmless even if the command took effect and only its answer was lost, because
     /// a command describes the desired state and not a change.
     ///
     /// # Errors
     /// Why the command was refused, and what to do about it.
-    pub async fn command(&mut self, command: &AdminCommand, patience: Duration) -> Result<Accepted, OperatorError> {
-        let end = self.now() + patience;
+    pub async fn command(&mut self, command: &AdminCommand, timeout: Duration) -> Result<Accepted, OperatorError> {
+        let end = self.now() + timeout;
         let mut attempts = Attempts::default();
         loop {
             if let Some(report) = self.members_for(&mut attempts, end).await?
@@ -294,7 +294,7 @@ impl<T: Transport> Operator<T> {
             Ok(report) => Ok(Some(report)),
             Err(error) if error.is_silence() => {
                 // Silence during the last moments of the time limit says nothing about the nodes.
-                if left >= PATIENCE || attempts.failure.is_none() {
+                if left >= TIMEOUT || attempts.failure.is_none() {
                     attempts.failure = Some(error);
                 }
                 Ok(None)
@@ -317,7 +317,7 @@ impl<T: Transport> Operator<T> {
             return Ok(None);
         };
         let refused_since = attempts.refused_since.take().filter(|(by, _)| *by == to);
-        let failure = match self.command_to(to, command, end.since(self.now()).min(PATIENCE)).await {
+        let failure = match self.command_to(to, command, end.since(self.now()).min(TIMEOUT)).await {
             Ok(accepted) => {
                 attempts.may_have_begun = true;
                 if accepted.member.is_some() || !matches!(command, AdminCommand::Add(_)) {
@@ -351,7 +351,7 @@ impl<T: Transport> Operator<T> {
         Ok(None)
     }
 
-    /// Sends a command to the node at `address` and waits for its answer for at most `patience`.
+    /// Sends a command to the node at `address` and waits for its answer for at most `timeout`.
     ///
     /// # Errors
     /// Why the command was refused, and what to do about it.
@@ -359,9 +359,9 @@ impl<T: Transport> Operator<T> {
         &mut self,
         address: Address,
         command: &AdminCommand,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Accepted, OperatorError> {
-        let answer = self.ask_one(address, command, patience).await?;
+        let answer = self.ask_one(address, command, timeout).await?;
         match AdminReply::decode(&answer) {
             None => Err(OperatorError::Unreadable { address }),
             Some(AdminReply::Accepted { epoch, member }) => Ok(Accepted { by: address, epoch, member }),
@@ -377,14 +377,14 @@ impl<T: Transport> Operator<T> {
     ///
     /// # Errors
     /// The errors of [`Operator::command`], and [`OperatorError::NotYet`] if the change is not
-    /// complete after `patience`. [`OperatorError::Undecided`] if it may have begun.
+    /// complete after `timeout`. [`OperatorError::Undecided`] if it may have begun.
     pub async fn carry_out(
         &mut self,
         command: &AdminCommand,
-        patience: Duration,
+        timeout: Duration,
         mut done: impl FnMut(&MembersReport) -> bool,
     ) -> Result<MembersReport, OperatorError> {
-        self.insist(command, patience, Goal::Members(&mut done)).await
+        self.insist(command, timeout, Goal::Members(&mut done)).await
     }
 
     /// Sends a command to the leader and waits until `done` returns true for the status of the
@@ -395,10 +395,10 @@ impl<T: Transport> Operator<T> {
     pub async fn settle(
         &mut self,
         command: &AdminCommand,
-        patience: Duration,
+        timeout: Duration,
         mut done: impl FnMut(&StatusReport) -> bool,
     ) -> Result<(), OperatorError> {
-        self.insist(command, patience, Goal::Leader(&mut done)).await.map(|_| ())
+        self.insist(command, timeout, Goal::Leader(&mut done)).await.map(|_| ())
     }
 
     /// Adds a node before it is started, unless it is a member already. Returns a committed
@@ -411,13 +411,13 @@ impl<T: Transport> Operator<T> {
         node: NodeId,
         addresses: Addresses,
         learner: bool,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<MembersReport, OperatorError> {
         let command = AdminCommand::Add(Applicant::announced(node, addresses, learner));
         let is_added = |report: &MembersReport| {
             report.membership.of_node(node).is_some_and(|(_, member)| member.role != MemberRole::Leaving)
         };
-        self.carry_out(&command, patience, is_added).await
+        self.carry_out(&command, timeout, is_added).await
     }
 
     /// Removes a node, whether it runs or not. Returns a committed membership that neither has it
@@ -425,11 +425,11 @@ impl<T: Transport> Operator<T> {
     ///
     /// # Errors
     /// The errors of [`Operator::carry_out`].
-    pub async fn remove(&mut self, node: NodeId, patience: Duration) -> Result<MembersReport, OperatorError> {
+    pub async fn remove(&mut self, node: NodeId, timeout: Duration) -> Result<MembersReport, OperatorError> {
         let is_removed = |report: &MembersReport| {
             report.membership.of_node(node).is_none() && !report.membership.awaited.contains(&node)
         };
-        self.carry_out(&AdminCommand::Remove { node }, patience, is_removed).await
+        self.carry_out(&AdminCommand::Remove { node }, timeout, is_removed).await
     }
 
     /// Transfers the leadership to the node `to`; with `None`, to any other node. Returns the leader
@@ -440,30 +440,30 @@ impl<T: Transport> Operator<T> {
     pub async fn transfer(
         &mut self,
         to: Option<NodeId>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(NodeId, MembersReport), TransferError> {
-        let report = self.members(patience).await?;
+        let report = self.members(timeout).await?;
         let before = report.leader.ok_or(TransferError::NoLeader)?;
         if to.is_none() && report.membership.incoming().all(|voter| voter.node() == before) {
             return Err(TransferError::OnlyVoter);
         }
         // A diverged leader hands over at once, so each repetition would cause two elections.
         if let Some((id, member)) = to.and_then(|to| report.membership.of_node(to))
-            && self.status(member.addresses.requests, PATIENCE).await.is_ok_and(|status| status.diverged_at.is_some())
+            && self.status(member.addresses.requests, TIMEOUT).await.is_ok_and(|status| status.diverged_at.is_some())
         {
             return Err(TransferError::Diverged(id.node()));
         }
         let is_done =
             |report: &MembersReport| report.leader.is_some_and(|now| to.map_or(now != before, |to| now == to));
-        Ok((before, self.carry_out(&AdminCommand::Transfer { to }, patience, is_done).await?))
+        Ok((before, self.carry_out(&AdminCommand::Transfer { to }, timeout, is_done).await?))
     }
 
     /// Keeps the version of the service in force, even when all members run a newer program.
     ///
     /// # Errors
     /// The errors of [`Operator::carry_out`].
-    pub async fn hold_upgrade(&mut self, patience: Duration) -> Result<(), OperatorError> {
-        self.settle(&AdminCommand::Hold, patience, |leader| leader.is_upgrade_held).await
+    pub async fn hold_upgrade(&mut self, timeout: Duration) -> Result<(), OperatorError> {
+        self.settle(&AdminCommand::Hold, timeout, |leader| leader.is_upgrade_held).await
     }
 
     /// Skips the operation of the entry at `index` on which the leader's service has panicked, and waits
@@ -474,8 +474,8 @@ impl<T: Transport> Operator<T> {
     /// # Errors
     /// The errors of [`Operator::members_by_leader`] and [`Operator::carry_out`].
     /// [`OperatorError::Unready`] if the leader still replays its log after an earlier skip.
-    pub async fn skip(&mut self, index: LogIndex, patience: Duration) -> Result<(), OperatorError> {
-        let end = self.now() + patience;
+    pub async fn skip(&mut self, index: LogIndex, timeout: Duration) -> Result<(), OperatorError> {
+        let end = self.now() + timeout;
         let halted_in =
             |status: &StatusReport| u8::try_from(status.halted_position).ok().filter(|_| status.halted == Some(index));
         let position = loop {
@@ -490,7 +490,7 @@ impl<T: Transport> Operator<T> {
                 None if self.now() < end => self.pause().await?,
                 None => {
                     let reasons = vec![format!("the leader has not executed entry {index} again yet")];
-                    return Err(OperatorError::Unready { patience, reasons });
+                    return Err(OperatorError::Unready { timeout, reasons });
                 }
             }
         };
@@ -503,17 +503,17 @@ impl<T: Transport> Operator<T> {
     ///
     /// # Errors
     /// The errors of [`Operator::carry_out`].
-    pub async fn release_upgrade(&mut self, without: &[NodeId], patience: Duration) -> Result<(), OperatorError> {
+    pub async fn release_upgrade(&mut self, without: &[NodeId], timeout: Duration) -> Result<(), OperatorError> {
         let is_done = |leader: &StatusReport| {
             let has_changed =
                 leader.version_in_force >= leader.program_version && leader.format_in_force >= leader.program_format;
             !leader.is_upgrade_held && (has_changed || without.is_empty() && leader.upgrade_waits.is_some())
         };
-        self.settle(&AdminCommand::Release { without: without.to_vec() }, patience, is_done).await
+        self.settle(&AdminCommand::Release { without: without.to_vec() }, timeout, is_done).await
     }
 
     /// Returns the status of the node at `address`, once its view of the leader has stayed unchanged
-    /// for a second. Returns `None` if that does not happen within `patience`.
+    /// for a second. Returns `None` if that does not happen within `timeout`.
     ///
     /// This precedes [`Operator::recover`]. A node also knows no leader during an election, and it
     /// follows a dead one for a moment.
@@ -523,12 +523,12 @@ impl<T: Transport> Operator<T> {
     pub async fn steady_status(
         &mut self,
         address: Address,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<StatusReport>, OperatorError> {
-        let end = self.now() + patience;
-        let mut status = self.status(address, patience).await?;
+        let end = self.now() + timeout;
+        let mut status = self.status(address, timeout).await?;
         let mut since = self.now();
-        while self.now().since(since) < STEADY.min(patience / 2) {
+        while self.now().since(since) < STEADY.min(timeout / 2) {
             if self.now() >= end {
                 return Ok(None);
             }
@@ -543,7 +543,7 @@ impl<T: Transport> Operator<T> {
     }
 
     /// Lets `node`, which runs at `address`, continue alone after the loss of a majority. Returns its
-    /// report when it leads, or `None` if it has begun but does not lead within `patience`.
+    /// report when it leads, or `None` if it has begun but does not lead within `timeout`.
     ///
     /// # Errors
     /// The errors of [`Operator::command_to`]. A node that knows a leader refuses.
@@ -551,10 +551,10 @@ impl<T: Transport> Operator<T> {
         &mut self,
         node: NodeId,
         address: Address,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<MembersReport>, OperatorError> {
-        let end = self.now() + patience;
-        self.command_to(address, &AdminCommand::Recover { node }, patience).await?;
+        let end = self.now() + timeout;
+        self.command_to(address, &AdminCommand::Recover { node }, timeout).await?;
         loop {
             let report = self.members_of(address, end.since(self.now()).max(STEADY)).await?;
             if report.leader == Some(node) && report.membership.members.len() == 1 {
@@ -571,10 +571,10 @@ impl<T: Transport> Operator<T> {
     async fn insist(
         &mut self,
         command: &AdminCommand,
-        patience: Duration,
+        timeout: Duration,
         mut goal: Goal<'_>,
     ) -> Result<MembersReport, OperatorError> {
-        let end = self.now() + patience;
+        let end = self.now() + timeout;
         let mut attempts = Attempts::default();
         // When the command was last accepted, and in which term.
         let mut accepted: Option<(Instant, Term)> = None;
@@ -618,7 +618,7 @@ impl<T: Transport> Operator<T> {
         match (goal, report.leader()) {
             (Goal::Members(done), _) => Ok(done(report)),
             (Goal::Leader(_), None) => Ok(false),
-            (Goal::Leader(done), Some((_, leader))) => match self.status(leader.addresses.requests, PATIENCE).await {
+            (Goal::Leader(done), Some((_, leader))) => match self.status(leader.addresses.requests, TIMEOUT).await {
                 Ok(status) => Ok(status.role == "leader" && !status.is_changing && done(&status)),
                 Err(OperatorError::NoAnswer { .. }) => Ok(false),
                 Err(error) => Err(error),
@@ -634,9 +634,9 @@ impl<T: Transport> Operator<T> {
         self.transport.with_endpoint(|endpoint, now| endpoint.cancel(now, ticket));
     }
 
-    /// Waits for at most `patience` until a request has ended, and returns all that have.
-    async fn wait(&mut self, patience: Duration) -> Result<Vec<Completion>, OperatorError> {
-        self.transport.completions(patience).await.map_err(OperatorError::Socket)
+    /// Waits for at most `timeout` until a request has ended, and returns all that have.
+    async fn wait(&mut self, timeout: Duration) -> Result<Vec<Completion>, OperatorError> {
+        self.transport.completions(timeout).await.map_err(OperatorError::Socket)
     }
 
     fn now(&self) -> Instant {
@@ -648,34 +648,34 @@ impl<T: Transport> Operator<T> {
         &mut self,
         address: Address,
         command: &AdminCommand,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, OperatorError> {
-        let answer = self.ask(&[address], command, patience).await?.pop().and_then(|(_, answer)| answer);
+        let answer = self.ask(&[address], command, timeout).await?.pop().and_then(|(_, answer)| answer);
         let answer = answer.ok_or(OperatorError::NoAnswer { asked: vec![address] })?;
         AdminReply::waiting(&answer).map_or(Ok(answer), |refusal| Err(OperatorError::Waiting(refusal.text)))
     }
 
-    /// Sends a command to several nodes at once. Each has `patience` to answer; the result of a
+    /// Sends a command to several nodes at once. Each has `timeout` to answer; the result of a
     /// node that does not answer is `None`.
     async fn ask(
         &mut self,
         nodes: &[Address],
         command: &AdminCommand,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Vec<(Address, Option<Bytes>)>, OperatorError> {
-        self.ask_until(nodes, command, patience, |_| false).await
+        self.ask_until(nodes, command, timeout, |_| false).await
     }
 
-    /// Sends a command to several nodes at once, each of which has `patience` to answer. As soon as
+    /// Sends a command to several nodes at once, each of which has `timeout` to answer. As soon as
     /// `suffice` accepts the answers so far, the other nodes have only [`GRACE`] left.
     async fn ask_until(
         &mut self,
         nodes: &[Address],
         command: &AdminCommand,
-        patience: Duration,
+        timeout: Duration,
         suffice: fn(&Answers) -> bool,
     ) -> Result<Vec<(Address, Option<Bytes>)>, OperatorError> {
-        let mut end = self.now() + patience;
+        let mut end = self.now() + timeout;
         let mut answers: Vec<(Address, Option<Bytes>)> = nodes.iter().map(|node| (*node, None)).collect();
         // The client limits the number of requests in flight.
         let mut waiting = Vec::new();
@@ -792,14 +792,14 @@ impl<T: Transport> Operator<T> {
     /// they start.
     ///
     /// # Errors
-    /// Why no cluster has begun within `patience`, or why that is unknown.
+    /// Why no cluster has begun within `timeout`, or why that is unknown.
     pub async fn init(
         &mut self,
         nodes: &[ConfiguredNode],
         without: &[NodeId],
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<MembersReport, InitError> {
-        let end = self.now() + patience;
+        let end = self.now() + timeout;
         if let Some(node) = without.iter().find(|node| nodes.iter().all(|known| known.node != **node)) {
             return Err(InitError::Mismatch(format!("the configuration has no node {node}")));
         }
@@ -842,7 +842,7 @@ impl<T: Transport> Operator<T> {
         without: &[NodeId],
     ) -> Result<BTreeMap<NodeId, u64>, InitError> {
         let addresses: Vec<Address> = nodes.iter().map(|node| node.address).collect();
-        let answers = self.ask(&addresses, &AdminCommand::Status, PATIENCE).await?;
+        let answers = self.ask(&addresses, &AdminCommand::Status, TIMEOUT).await?;
         let (mut boot_ids, mut silent, mut hearing, mut service) = (BTreeMap::new(), Vec::new(), None, None);
         let mut has_run = false;
         for (&ConfiguredNode { node, address, joins }, (_, answer)) in nodes.iter().zip(answers) {
@@ -882,21 +882,21 @@ impl<T: Transport> Operator<T> {
         end: Instant,
     ) -> Result<MembersReport, OperatorError> {
         // A node that misses this learns the membership from the first one.
-        self.ask(named, &AdminCommand::Init { boot_ids: boot_ids.clone() }, PATIENCE).await?;
+        self.ask(named, &AdminCommand::Init { boot_ids: boot_ids.clone() }, TIMEOUT).await?;
         for &address in named {
             loop {
-                match self.members_of(address, PATIENCE).await {
+                match self.members_of(address, TIMEOUT).await {
                     Ok(report) if report.cluster.agrees_with(cluster_of(boot_ids)) => break,
                     Ok(_) => {
                         let reasons = vec![format!("the node at {address} belongs to another cluster")];
-                        return Err(OperatorError::Unready { patience: Duration::ZERO, reasons });
+                        return Err(OperatorError::Unready { timeout: Duration::ZERO, reasons });
                     }
                     Err(error) if error.is_silence() && self.now() < end => self.pause().await?,
                     Err(error) => return Err(error),
                 }
             }
         }
-        self.members_by_leader(end.since(self.now()).max(PATIENCE)).await
+        self.members_by_leader(end.since(self.now()).max(TIMEOUT)).await
     }
 }
 
@@ -906,17 +906,17 @@ impl<T: Transport> Operator<T> {
     /// Asks for the members, and then each of them for its status. Does not wait for a leader.
     ///
     /// # Errors
-    /// [`OperatorError::NoAnswer`] if no node answers within `patience`.
-    pub async fn overview(&mut self, patience: Duration) -> Result<Overview, OperatorError> {
-        let end = self.now() + patience;
+    /// [`OperatorError::NoAnswer`] if no node answers within `timeout`.
+    pub async fn overview(&mut self, timeout: Duration) -> Result<Overview, OperatorError> {
+        let end = self.now() + timeout;
         let members = loop {
-            match self.members(PATIENCE.min(patience)).await {
+            match self.members(TIMEOUT.min(timeout)).await {
                 Err(error) if error.is_silence() && self.now() < end => self.pause().await?,
                 members => break members?,
             }
         };
         let addresses: Vec<_> = members.membership.members.values().map(|member| member.addresses.requests).collect();
-        let answers = self.ask(&addresses, &AdminCommand::Status, PATIENCE.min(patience)).await?;
+        let answers = self.ask(&addresses, &AdminCommand::Status, TIMEOUT.min(timeout)).await?;
         let statuses = answers.into_iter().filter_map(|(_, answer)| StatusReport::decode(answer?).ok());
         Ok(Overview::new(members, statuses.collect()))
     }
@@ -926,15 +926,15 @@ impl<T: Transport> Operator<T> {
     /// the leader hears it.
     ///
     /// # Errors
-    /// [`OperatorError::Unready`] with the reasons if this takes longer than `patience`.
+    /// [`OperatorError::Unready`] with the reasons if this takes longer than `timeout`.
     pub async fn wait_ready(
         &mut self,
         node: Option<NodeId>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<MembersReport, OperatorError> {
-        let end = self.now() + patience;
+        let end = self.now() + timeout;
         loop {
-            let reasons = match self.overview(PATIENCE.min(patience)).await {
+            let reasons = match self.overview(TIMEOUT.min(timeout)).await {
                 Ok(overview) => match overview.unready(node) {
                     reasons if reasons.is_empty() => return Ok(overview.members().clone()),
                     reasons => reasons,
@@ -943,27 +943,27 @@ impl<T: Transport> Operator<T> {
                 Err(error) => return Err(error),
             };
             if self.now() >= end {
-                return Err(OperatorError::Unready { patience, reasons });
+                return Err(OperatorError::Unready { timeout, reasons });
             }
             self.pause().await?;
         }
     }
 
     /// Returns whether the other voters keep a majority if `node` stops now. It objects only at the
-    /// end of `patience`, because an election passes, and so does the lag of a node under load.
+    /// end of `timeout`, because an election passes, and so does the lag of a node under load.
     ///
     /// # Errors
-    /// [`OperatorError::NoAnswer`] if no node answers within `patience`.
-    pub async fn can_stop(&mut self, node: NodeId, patience: Duration) -> Result<StopVerdict, OperatorError> {
-        let end = self.now() + patience;
-        let mut overview = self.overview(patience).await?;
+    /// [`OperatorError::NoAnswer`] if no node answers within `timeout`.
+    pub async fn can_stop(&mut self, node: NodeId, timeout: Duration) -> Result<StopVerdict, OperatorError> {
+        let end = self.now() + timeout;
+        let mut overview = self.overview(timeout).await?;
         loop {
             let verdict = overview.without(node);
             if verdict.objections.is_empty() || self.now() >= end {
                 return Ok(verdict);
             }
             self.pause().await?;
-            overview = self.overview(end.since(self.now()).max(PATIENCE)).await?;
+            overview = self.overview(end.since(self.now()).max(TIMEOUT)).await?;
         }
     }
 }
@@ -996,13 +996,13 @@ impl<T: Transport> Operator<T> {
     /// node, except for a node that is removed meanwhile.
     ///
     /// # Errors
-    /// [`OperatorError::NoAnswer`] if no node answers within `patience`.
+    /// [`OperatorError::NoAnswer`] if no node answers within `timeout`.
     pub async fn begin_snapshots(
         &mut self,
         node: Option<NodeId>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<BTreeMap<NodeId, Result<(), OperatorError>>, OperatorError> {
-        let end = self.now() + patience;
+        let end = self.now() + timeout;
         let is_open = |result: &Result<(), OperatorError>| match result {
             Err(error) if error.is_silence() => true,
             Err(OperatorError::Refused { refusal, .. }) => refusal.reason == RefusalReason::Busy,
@@ -1010,13 +1010,13 @@ impl<T: Transport> Operator<T> {
         };
         let mut results = BTreeMap::new();
         loop {
-            let overview = self.overview(end.since(self.now()).max(PATIENCE)).await?;
+            let overview = self.overview(end.since(self.now()).max(TIMEOUT)).await?;
             let membership = &overview.members().membership;
             results.retain(|node, result| !is_open(result) || membership.awaited.contains(node));
             for (id, member) in membership.members.iter().filter(|(id, _)| node.is_none_or(|node| id.node() == node)) {
                 if results.get(&id.node()).is_none_or(is_open) {
                     let command = AdminCommand::Snapshot { enough: 0 };
-                    let result = self.command_to(member.addresses.requests, &command, PATIENCE).await;
+                    let result = self.command_to(member.addresses.requests, &command, TIMEOUT).await;
                     results.insert(id.node(), result.map(|_| ()));
                 }
             }
@@ -1037,19 +1037,19 @@ impl<T: Transport> Operator<T> {
     /// called with the number of copied chunks and the total. The node continues to work.
     ///
     /// # Errors
-    /// Why the backup failed, or was not complete after `patience`. It also fails if it has no node
+    /// Why the backup failed, or was not complete after `timeout`. It also fails if it has no node
     /// to copy from for 10 seconds.
     pub async fn backup(
         &mut self,
         from: Option<NodeId>,
         archive: &mut dyn Archive,
-        patience: Duration,
+        timeout: Duration,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
-        let end = self.now() + patience;
+        let end = self.now() + timeout;
         let mut search_end = end.min(self.now() + SEARCH_MAX);
         loop {
-            let overview = self.overview(search_end.since(self.now()).max(PATIENCE)).await;
+            let overview = self.overview(search_end.since(self.now()).max(TIMEOUT)).await;
             let chosen = overview.map_err(BackupError::from).and_then(|overview| source(&overview, from));
             let copied = match chosen {
                 Ok(source) => {
@@ -1172,7 +1172,7 @@ impl<T: Transport> Operator<T> {
                 // The archive has refused a chunk.
                 return Err(BackupError::Damaged(address));
             }
-            for completion in self.wait(PATIENCE).await? {
+            for completion in self.wait(TIMEOUT).await? {
                 let Some(at) = waiting.iter().position(|(ticket, _)| *ticket == completion.ticket) else { continue };
                 window.arrived(self.now(), waiting.swap_remove(at).1);
                 let Outcome::Ok(answer) = completion.outcome else {

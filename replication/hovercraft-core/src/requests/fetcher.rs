@@ -31,7 +31,7 @@ pub struct FetchLimits {
     pub wanted_max: usize,
     /// Time before a body counts as missing. Its datagram may still be in a receive queue of this
     /// host.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Minimum time before another node is asked. It doubles with each request, up to `retry_max`.
     pub retry_min: Duration,
     /// Maximum time between two requests for a short body, unless two round trips take longer.
@@ -50,7 +50,7 @@ impl Default for FetchLimits {
         Self {
             in_flight_max: 4096,
             wanted_max: 4096,
-            patience: Duration::from_micros(200),
+            timeout: Duration::from_micros(200),
             retry_min: Duration::from_millis(2),
             retry_max: Duration::from_millis(50),
         }
@@ -208,9 +208,9 @@ impl Fetcher {
         if self.wanted.len() >= self.limits.wanted_max {
             return false;
         }
-        let patience = len.map_or(Duration::ZERO, |len| self.limits.patience * slowness(len));
+        let timeout = len.map_or(Duration::ZERO, |len| self.limits.timeout * slowness(len));
         self.ticket += 1;
-        let due = (now + patience, self.ticket);
+        let due = (now + timeout, self.ticket);
         self.first.insert(due, identity);
         self.wanted
             .insert(identity, Wanted { index, due, len, ask_first, holder: None, next: 0, arrived: BTreeMap::new() });
@@ -551,7 +551,7 @@ mod tests {
         assert!(fetcher.want(Instant::ZERO, missing(1, 9)));
         assert!(fetcher.ask(Instant::ZERO, &peers()).is_empty());
         let due = fetcher.next_due().unwrap();
-        assert_eq!(due, Instant::ZERO + FetchLimits::default().patience);
+        assert_eq!(due, Instant::ZERO + FetchLimits::default().timeout);
         let first = fetcher.ask(due, &peers());
         assert_eq!(first.len(), 1);
         assert_eq!(first[0].1.items, [FetchItem { index: 9, identity: Digest(1), piece: 0 }]);
@@ -648,7 +648,7 @@ mod tests {
 
     #[test]
     fn requests_in_flight_at_the_limit_and_one_past_it() {
-        let limits = FetchLimits { in_flight_max: 2, patience: Duration::ZERO, ..FetchLimits::default() };
+        let limits = FetchLimits { in_flight_max: 2, timeout: Duration::ZERO, ..FetchLimits::default() };
         let mut fetcher = Fetcher::new(limits, 1);
         for id in 1..=3 {
             fetcher.want(Instant::ZERO, missing(id, 0));
@@ -666,7 +666,7 @@ mod tests {
     /// Entries later in the log cannot be accepted before earlier ones.
     #[test]
     fn bodies_are_requested_in_log_order() {
-        let limits = FetchLimits { in_flight_max: 1, patience: Duration::ZERO, ..FetchLimits::default() };
+        let limits = FetchLimits { in_flight_max: 1, timeout: Duration::ZERO, ..FetchLimits::default() };
         let mut fetcher = Fetcher::new(limits, 1);
         for (id, index) in [(1, 0), (5, 0), (2, 8), (3, 7), (4, 9)] {
             fetcher.want(Instant::ZERO, missing(id, index));
@@ -686,7 +686,7 @@ mod tests {
 
     #[test]
     fn a_body_that_no_node_has_is_given_up() {
-        let limits = FetchLimits { in_flight_max: 1, patience: Duration::ZERO, ..FetchLimits::default() };
+        let limits = FetchLimits { in_flight_max: 1, timeout: Duration::ZERO, ..FetchLimits::default() };
         let mut fetcher = Fetcher::new(limits, 1);
         fetcher.want(Instant::ZERO, missing(1, 0));
         fetcher.want(Instant::ZERO, missing(2, 0));
@@ -712,7 +712,7 @@ mod tests {
 
     #[test]
     fn the_window_counts_bytes_and_grows_and_the_timeout_follows_the_round_trip() {
-        let mut fetcher = Fetcher::new(FetchLimits { patience: Duration::ZERO, ..FetchLimits::default() }, 1);
+        let mut fetcher = Fetcher::new(FetchLimits { timeout: Duration::ZERO, ..FetchLimits::default() }, 1);
         (1..200).for_each(|id| {
             _ = fetcher.want(Instant::ZERO, Missing { len: Some(PIECE_LEN - HEAD_LEN), ..missing(id, id as u64) })
         });
@@ -730,7 +730,7 @@ mod tests {
 
     #[test]
     fn a_distant_peer_is_not_asked_first() {
-        let mut fetcher = Fetcher::new(FetchLimits { patience: Duration::ZERO, ..FetchLimits::default() }, 1);
+        let mut fetcher = Fetcher::new(FetchLimits { timeout: Duration::ZERO, ..FetchLimits::default() }, 1);
         let [near, far] = peers();
         fetcher.want(Instant::ZERO, Missing::of_hint(Digest(0), far));
         fetcher.ask(Instant::ZERO, &peers());

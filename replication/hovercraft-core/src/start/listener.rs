@@ -256,9 +256,9 @@ impl<H: Host> Transport for Listener<'_, H> {
         self.host.with_endpoint(call)
     }
 
-    async fn completions(&mut self, patience: Duration) -> io::Result<Vec<Completion>> {
+    async fn completions(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
         let is_over = |of: &Self| of.initial_identity.is_some() || of.host.is_stopping();
-        let completions = if is_over(self) { Vec::new() } else { self.host.completions(patience).await? };
+        let completions = if is_over(self) { Vec::new() } else { self.host.completions(timeout).await? };
         while let Some((socket, from, packet)) = self.host.receive() {
             match socket {
                 Socket::Requests => self.handle_request(from, &packet),

@@ -64,8 +64,8 @@ impl Transport for Machine {
         call(&mut self.endpoint, self.now)
     }
 
-    async fn completions(&mut self, patience: Duration) -> io::Result<Vec<Completion>> {
-        self.now += patience;
+    async fn completions(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
+        self.now += timeout;
         Ok(Vec::new())
     }
 }

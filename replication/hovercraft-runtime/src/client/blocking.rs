@@ -53,21 +53,21 @@ impl<S: Interface> Client<S> {
         Ok(self.complete(ticket))
     }
 
-    /// Waits for at most `patience` until the service has sent a message. See
+    /// Waits for at most `timeout` until the service has sent a message. See
     /// [`PipelinedClient::next_event`].
     ///
     /// # Errors
     /// If the socket has failed.
-    pub fn next_event(&mut self, patience: Duration) -> io::Result<Option<Event<S::Event>>> {
-        self.pipelined.next_event(patience)
+    pub fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event<S::Event>>> {
+        self.pipelined.next_event(timeout)
     }
 
     /// Ends the session. See [`PipelinedClient::close`].
     ///
     /// # Errors
     /// If the socket has failed.
-    pub fn close(&mut self, patience: Duration) -> io::Result<()> {
-        self.pipelined.close(patience)
+    pub fn close(&mut self, timeout: Duration) -> io::Result<()> {
+        self.pipelined.close(timeout)
     }
 
     /// Time until which the session certainly exists. See [`PipelinedClient::session_until`].

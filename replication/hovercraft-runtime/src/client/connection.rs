@@ -120,11 +120,11 @@ impl Connection {
         std::mem::take(&mut self.completed)
     }
 
-    /// Waits for at most `patience` until an operation is complete, and returns all complete
+    /// Waits for at most `timeout` until an operation is complete, and returns all complete
     /// operations. The wait also ends after a call of the waker, and after a signal handler has
     /// run.
-    pub(super) fn wait(&mut self, patience: Duration) -> io::Result<Vec<Completion>> {
-        let end = self.clock.now() + patience;
+    pub(super) fn wait(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
+        let end = self.clock.now() + timeout;
         loop {
             let more = self.turn()?;
             if !self.completed.is_empty() || self.clock.now() >= end {
@@ -136,10 +136,10 @@ impl Connection {
         }
     }
 
-    /// Waits for at most `patience` until the service has sent a message. The wait also ends after
+    /// Waits for at most `timeout` until the service has sent a message. The wait also ends after
     /// a call of the waker.
-    pub(super) fn next_event(&mut self, patience: Duration) -> io::Result<Option<Event>> {
-        let end = self.clock.now() + patience;
+    pub(super) fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event>> {
+        let end = self.clock.now() + timeout;
         let mut is_woken = false;
         loop {
             if let Some(event) = self.core.poll_event() {
@@ -187,9 +187,9 @@ impl Connection {
         now
     }
 
-    /// Ends the session, and waits for at most `patience` until the group has confirmed it.
-    pub(super) fn close(&mut self, patience: Duration) -> io::Result<()> {
-        let end = self.clock.now() + patience;
+    /// Ends the session, and waits for at most `timeout` until the group has confirmed it.
+    pub(super) fn close(&mut self, timeout: Duration) -> io::Result<()> {
+        let end = self.clock.now() + timeout;
         self.begin_close();
         while self.core.core().is_updating() && self.clock.now() < end {
             self.next_event(end.since(self.clock.now()).min(CLOSE_STEP))?;
@@ -324,7 +324,7 @@ impl Transport for Connection {
         call(&mut self.core, self.clock.now())
     }
 
-    async fn completions(&mut self, patience: Duration) -> io::Result<Vec<Completion>> {
-        self.wait(patience)
+    async fn completions(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
+        self.wait(timeout)
     }
 }

@@ -50,55 +50,55 @@ impl Operator {
         &mut self,
         config: &ClusterConfig,
         without: &[NodeId],
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<MembersReport, InitError> {
         if config.mode == Mode::Unreplicated {
             // Such nodes have no group, and serve as soon as they run.
-            return Ok(self.members(patience)?);
+            return Ok(self.members(timeout)?);
         }
         let node =
             |entry: &NodeEntry| ConfiguredNode { node: entry.node(), address: entry.requests, joins: entry.join };
-        finish(self.core.init(&config.nodes.iter().map(node).collect::<Vec<_>>(), without, patience))
+        finish(self.core.init(&config.nodes.iter().map(node).collect::<Vec<_>>(), without, timeout))
     }
 
     /// Returns the status of the node whose `requests` address is `address`.
     ///
     /// # Errors
     /// See [`operator::Operator::status`].
-    pub fn status(&mut self, address: Address, patience: Duration) -> Result<StatusReport, OperatorError> {
-        finish(self.core.status(address, patience))
+    pub fn status(&mut self, address: Address, timeout: Duration) -> Result<StatusReport, OperatorError> {
+        finish(self.core.status(address, timeout))
     }
 
-    /// Returns the newest membership that any node reports within `patience`.
+    /// Returns the newest membership that any node reports within `timeout`.
     ///
     /// # Errors
     /// See [`operator::Operator::members`].
-    pub fn members(&mut self, patience: Duration) -> Result<MembersReport, OperatorError> {
-        finish(self.core.members(patience))
+    pub fn members(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
+        finish(self.core.members(timeout))
     }
 
     /// Returns the membership that the node at `address` reports.
     ///
     /// # Errors
     /// See [`operator::Operator::members_of`].
-    pub fn members_of(&mut self, address: Address, patience: Duration) -> Result<MembersReport, OperatorError> {
-        finish(self.core.members_of(address, patience))
+    pub fn members_of(&mut self, address: Address, timeout: Duration) -> Result<MembersReport, OperatorError> {
+        finish(self.core.members_of(address, timeout))
     }
 
     /// Returns the membership that the leader reports.
     ///
     /// # Errors
     /// See [`operator::Operator::members_by_leader`].
-    pub fn members_by_leader(&mut self, patience: Duration) -> Result<MembersReport, OperatorError> {
-        finish(self.core.members_by_leader(patience))
+    pub fn members_by_leader(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
+        finish(self.core.members_by_leader(timeout))
     }
 
     /// Returns the service that the leader has in force.
     ///
     /// # Errors
     /// See [`operator::Operator::service`].
-    pub fn service(&mut self, patience: Duration) -> Result<Arc<Descriptor>, OperatorError> {
-        finish(self.core.service(patience))
+    pub fn service(&mut self, timeout: Duration) -> Result<Arc<Descriptor>, OperatorError> {
+        finish(self.core.service(timeout))
     }
 
     /// Returns the newest version of the service that one of these nodes has in force.
@@ -108,17 +108,17 @@ impl Operator {
     pub(crate) fn service_of(
         &mut self,
         nodes: &[Address],
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<Arc<Descriptor>>, OperatorError> {
-        finish(self.core.service_of(nodes, patience))
+        finish(self.core.service_of(nodes, timeout))
     }
 
     /// Repeats a command until a leader accepts it.
     ///
     /// # Errors
     /// See [`operator::Operator::command`].
-    pub fn command(&mut self, command: &AdminCommand, patience: Duration) -> Result<Accepted, OperatorError> {
-        finish(self.core.command(command, patience))
+    pub fn command(&mut self, command: &AdminCommand, timeout: Duration) -> Result<Accepted, OperatorError> {
+        finish(self.core.command(command, timeout))
     }
 
     /// Sends a command to the node at `address`.
@@ -129,9 +129,9 @@ impl Operator {
         &mut self,
         address: Address,
         command: &AdminCommand,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Accepted, OperatorError> {
-        finish(self.core.command_to(address, command, patience))
+        finish(self.core.command_to(address, command, timeout))
     }
 
     /// Repeats a command until `done` returns true for the reported membership.
@@ -141,10 +141,10 @@ impl Operator {
     pub fn carry_out(
         &mut self,
         command: &AdminCommand,
-        patience: Duration,
+        timeout: Duration,
         done: impl FnMut(&MembersReport) -> bool,
     ) -> Result<MembersReport, OperatorError> {
-        finish(self.core.carry_out(command, patience, done))
+        finish(self.core.carry_out(command, timeout, done))
     }
 
     /// Repeats a command until `done` returns true for the status of the leader.
@@ -154,10 +154,10 @@ impl Operator {
     pub fn settle(
         &mut self,
         command: &AdminCommand,
-        patience: Duration,
+        timeout: Duration,
         done: impl FnMut(&StatusReport) -> bool,
     ) -> Result<(), OperatorError> {
-        finish(self.core.settle(command, patience, done))
+        finish(self.core.settle(command, timeout, done))
     }
 
     /// Adds a node before it is started.
@@ -169,17 +169,17 @@ impl Operator {
         node: NodeId,
         addresses: Addresses,
         learner: bool,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<MembersReport, OperatorError> {
-        finish(self.core.add(node, addresses, learner, patience))
+        finish(self.core.add(node, addresses, learner, timeout))
     }
 
     /// Removes a node, whether it runs or not.
     ///
     /// # Errors
     /// See [`operator::Operator::remove`].
-    pub fn remove(&mut self, node: NodeId, patience: Duration) -> Result<MembersReport, OperatorError> {
-        finish(self.core.remove(node, patience))
+    pub fn remove(&mut self, node: NodeId, timeout: Duration) -> Result<MembersReport, OperatorError> {
+        finish(self.core.remove(node, timeout))
     }
 
     /// Transfers the leadership. Returns the former leader, and a report that names the new one.
@@ -189,33 +189,33 @@ impl Operator {
     pub fn transfer(
         &mut self,
         to: Option<NodeId>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(NodeId, MembersReport), TransferError> {
-        finish(self.core.transfer(to, patience))
+        finish(self.core.transfer(to, timeout))
     }
 
     /// Skips the operation of the entry at `index` on which the service has panicked.
     ///
     /// # Errors
     /// See [`operator::Operator::skip`].
-    pub fn skip(&mut self, index: u64, patience: Duration) -> Result<(), OperatorError> {
-        finish(self.core.skip(index, patience))
+    pub fn skip(&mut self, index: u64, timeout: Duration) -> Result<(), OperatorError> {
+        finish(self.core.skip(index, timeout))
     }
 
     /// Keeps the version of the service in force.
     ///
     /// # Errors
     /// See [`operator::Operator::hold_upgrade`].
-    pub fn hold_upgrade(&mut self, patience: Duration) -> Result<(), OperatorError> {
-        finish(self.core.hold_upgrade(patience))
+    pub fn hold_upgrade(&mut self, timeout: Duration) -> Result<(), OperatorError> {
+        finish(self.core.hold_upgrade(timeout))
     }
 
     /// Lets the version of the service change, also without the named nodes.
     ///
     /// # Errors
     /// See [`operator::Operator::release_upgrade`].
-    pub fn release_upgrade(&mut self, without: &[NodeId], patience: Duration) -> Result<(), OperatorError> {
-        finish(self.core.release_upgrade(without, patience))
+    pub fn release_upgrade(&mut self, without: &[NodeId], timeout: Duration) -> Result<(), OperatorError> {
+        finish(self.core.release_upgrade(without, timeout))
     }
 
     /// See [`operator::Operator::steady_status`].
@@ -225,9 +225,9 @@ impl Operator {
     pub fn steady_status(
         &mut self,
         address: Address,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<StatusReport>, OperatorError> {
-        finish(self.core.steady_status(address, patience))
+        finish(self.core.steady_status(address, timeout))
     }
 
     /// See [`operator::Operator::recover`].
@@ -238,9 +238,9 @@ impl Operator {
         &mut self,
         node: NodeId,
         address: Address,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<MembersReport>, OperatorError> {
-        finish(self.core.recover(node, address, patience))
+        finish(self.core.recover(node, address, timeout))
     }
 
     /// Waits for a moment before a question is repeated.
@@ -255,24 +255,24 @@ impl Operator {
     ///
     /// # Errors
     /// See [`operator::Operator::overview`].
-    pub fn overview(&mut self, patience: Duration) -> Result<Overview, OperatorError> {
-        finish(self.core.overview(patience))
+    pub fn overview(&mut self, timeout: Duration) -> Result<Overview, OperatorError> {
+        finish(self.core.overview(timeout))
     }
 
     /// Waits until `node` is ready; with `None`, until all members are.
     ///
     /// # Errors
     /// See [`operator::Operator::wait_ready`].
-    pub fn wait_ready(&mut self, node: Option<NodeId>, patience: Duration) -> Result<MembersReport, OperatorError> {
-        finish(self.core.wait_ready(node, patience))
+    pub fn wait_ready(&mut self, node: Option<NodeId>, timeout: Duration) -> Result<MembersReport, OperatorError> {
+        finish(self.core.wait_ready(node, timeout))
     }
 
     /// Returns whether the other voters keep a majority if `node` stops now.
     ///
     /// # Errors
     /// See [`operator::Operator::can_stop`].
-    pub fn can_stop(&mut self, node: NodeId, patience: Duration) -> Result<StopVerdict, OperatorError> {
-        finish(self.core.can_stop(node, patience))
+    pub fn can_stop(&mut self, node: NodeId, timeout: Duration) -> Result<StopVerdict, OperatorError> {
+        finish(self.core.can_stop(node, timeout))
     }
 
     /// Makes `node` begin a snapshot; with `None`, all members.
@@ -282,9 +282,9 @@ impl Operator {
     pub fn begin_snapshots(
         &mut self,
         node: Option<NodeId>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<BTreeMap<NodeId, Result<(), OperatorError>>, OperatorError> {
-        finish(self.core.begin_snapshots(node, patience))
+        finish(self.core.begin_snapshots(node, timeout))
     }
 
     /// Makes a node take a snapshot, and copies the snapshot into `archive`.
@@ -295,10 +295,10 @@ impl Operator {
         &mut self,
         from: Option<NodeId>,
         archive: &mut dyn Archive,
-        patience: Duration,
+        timeout: Duration,
         progress: impl FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
-        finish(self.core.backup(from, archive, patience, progress))
+        finish(self.core.backup(from, archive, timeout, progress))
     }
 }
 

@@ -77,7 +77,7 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.give_up([ticket]).into_iter().map(complete::<S>).collect()
     }
 
-    /// Waits for at most `patience` until an operation is complete, and returns all complete
+    /// Waits for at most `timeout` until an operation is complete, and returns all complete
     /// operations.
     ///
     /// The wait also ends, perhaps without any, after a call of [`PipelinedClient::waker`] or after
@@ -85,29 +85,29 @@ impl<S: Interface> PipelinedClient<S> {
     ///
     /// # Errors
     /// If the socket has failed. Operations in flight stay in flight.
-    pub fn wait(&mut self, patience: Duration) -> io::Result<Vec<Completion<S::Reply>>> {
-        Ok(self.connection.wait(patience)?.into_iter().map(complete::<S>).collect())
+    pub fn wait(&mut self, timeout: Duration) -> io::Result<Vec<Completion<S::Reply>>> {
+        Ok(self.connection.wait(timeout)?.into_iter().map(complete::<S>).collect())
     }
 
-    /// Waits for at most `patience` until the service has sent a message, and returns it.
+    /// Waits for at most `timeout` until the service has sent a message, and returns it.
     /// Completions that arrive meanwhile are returned by the next [`wait`](Self::wait).
     ///
     /// The wait also ends without an event after a call of [`PipelinedClient::waker`].
     ///
     /// # Errors
     /// If the socket has failed.
-    pub fn next_event(&mut self, patience: Duration) -> io::Result<Option<Event<S::Event>>> {
-        Ok(self.connection.next_event(patience)?.map(decode_event::<S>))
+    pub fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event<S::Event>>> {
+        Ok(self.connection.next_event(timeout)?.map(decode_event::<S>))
     }
 
     /// Ends the session, so that the service knows at once that this client is gone. Waits for at
-    /// most `patience` until the group has confirmed it, and drops the events that arrive
+    /// most `timeout` until the group has confirmed it, and drops the events that arrive
     /// meanwhile. The next operation opens another session.
     ///
     /// # Errors
     /// If the socket has failed.
-    pub fn close(&mut self, patience: Duration) -> io::Result<()> {
-        self.connection.close(patience)
+    pub fn close(&mut self, timeout: Duration) -> io::Result<()> {
+        self.connection.close(timeout)
     }
 
     /// The session certainly exists until this time on the clock of [`now`](Self::now), even if the

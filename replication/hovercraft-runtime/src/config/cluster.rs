@@ -43,7 +43,7 @@ const KEY_NAME: &str = "key";
 /// Time between two attempts to look up the names of the nodes.
 const LOOK_UP_AGAIN: Duration = Duration::from_millis(500);
 /// Time limit for all look-ups of one file, unless the caller has set one.
-const LOOK_UP_PATIENCE: Duration = Duration::from_secs(12);
+const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(12);
 
 section! {
     /// Configuration of a group: its nodes, their addresses and how they work.
@@ -231,16 +231,16 @@ impl ClusterConfig {
     /// usable address, because name servers follow a new container with a delay.
     ///
     /// # Errors
-    /// As for [`load`](Self::load), after `patience` if the reason is a host name.
+    /// As for [`load`](Self::load), after `timeout` if the reason is a host name.
     #[expect(clippy::disallowed_methods, reason = "no event tells that a name server knows a name")]
     #[doc(hidden)]
-    pub fn load_for_node(path: &Path, node: NodeId, patience: Duration) -> Result<Self, ConfigError> {
+    pub fn load_for_node(path: &Path, node: NodeId, timeout: Duration) -> Result<Self, ConfigError> {
         let clock = Clock::new();
-        let end = clock.now() + patience;
+        let end = clock.now() + timeout;
         let mut has_told = false;
         let load = || Self::load(path).and_then(|config| config.check_own_name(node).map(|()| config));
         loop {
-            let error = match resolver::within(end.since(clock.now()).max(LOOK_UP_PATIENCE), load) {
+            let error = match resolver::within(end.since(clock.now()).max(LOOK_UP_TIMEOUT), load) {
                 Ok(config) => return Ok(config),
                 Err(error) => error,
             };
@@ -249,7 +249,7 @@ impl ClusterConfig {
                 return Err(error);
             }
             if !std::mem::replace(&mut has_told, true) {
-                tracing::warn!("{cause}; trying again for {} s", patience.as_secs());
+                tracing::warn!("{cause}; trying again for {} s", timeout.as_secs());
             }
             std::thread::sleep(LOOK_UP_AGAIN);
         }
@@ -302,7 +302,7 @@ impl ClusterConfig {
     /// # Errors
     /// The first syntax error, unknown key or invalid value.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
-        resolver::within(LOOK_UP_PATIENCE, || Self::parse_and_look_up(text))
+        resolver::within(LOOK_UP_TIMEOUT, || Self::parse_and_look_up(text))
     }
 
     fn parse_and_look_up(text: &str) -> Result<Self, ConfigError> {
@@ -715,7 +715,7 @@ impl ClusterConfig {
         match self.fan_out {
             FanOut::Auto => hovercraft_multicast::fan_out::probe(
                 &self.request_fan_out(),
-                hovercraft_multicast::fan_out::PROBE_PATIENCE,
+                hovercraft_multicast::fan_out::PROBE_TIMEOUT,
             ),
             FanOut::Unicast => Ok(()),
         }

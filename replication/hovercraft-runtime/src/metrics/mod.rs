@@ -49,7 +49,7 @@ pub(crate) use counters::{
 };
 
 /// Time within which the process has to report its status.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which a report is used again. Several clients then wait only once for a process that
 /// does not answer.
 const REPORT_AGE_MAX: Duration = Duration::from_millis(100);
@@ -125,7 +125,7 @@ impl MetricsListener {
         let stop = Waker::new(poll.registry(), STOP).map_err(refused)?;
         let keys = KeyWatch::load(&options.keys)?;
         let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), keys).map_err(refused)?;
-        let options = ClientOptions { give_up: PATIENCE, ..options };
+        let options = ClientOptions { give_up: TIMEOUT, ..options };
         let mut reporter = Reporter { subject, options, clock: Clock::new(), last: None };
         let serve = move || connections.serve(|request, closed_full| reporter.answer(request, closed_full));
         let thread = thread::Builder::new().name("metrics".to_owned()).spawn(serve).map_err(MetricsError::Thread)?;

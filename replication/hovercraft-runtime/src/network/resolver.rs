@@ -24,13 +24,13 @@ thread_local! {
     static LIMITED: RefCell<Option<LookUps>> = const { RefCell::new(None) };
 }
 
-/// Runs `work`, whose look-ups end after `patience` in all. Each name is looked up once. Inside
+/// Runs `work`, whose look-ups end after `timeout` in all. Each name is looked up once. Inside
 /// another call, the limit of that call counts.
-pub fn within<T>(patience: Duration, work: impl FnOnce() -> T) -> T {
+pub fn within<T>(timeout: Duration, work: impl FnOnce() -> T) -> T {
     if LIMITED.with_borrow(Option::is_some) {
         return work();
     }
-    LIMITED.set(Some(LookUps::new(patience, ask)));
+    LIMITED.set(Some(LookUps::new(timeout, ask)));
     let result = work();
     LIMITED.set(None);
     result
@@ -67,7 +67,7 @@ fn ask(name: &str) -> Answer {
 /// Look-ups that share a time limit.
 struct LookUps {
     clock: Clock,
-    patience: Duration,
+    timeout: Duration,
     ask: fn(&str) -> Answer,
     /// The answer for each name; `None` while its thread is still looking it up.
     answers: BTreeMap<String, Option<Answer>>,
@@ -76,9 +76,9 @@ struct LookUps {
 }
 
 impl LookUps {
-    fn new(patience: Duration, ask: fn(&str) -> Answer) -> Self {
+    fn new(timeout: Duration, ask: fn(&str) -> Answer) -> Self {
         let (sender, receiver) = mpsc::channel();
-        Self { clock: Clock::new(), patience, ask, answers: BTreeMap::new(), sender, receiver }
+        Self { clock: Clock::new(), timeout, ask, answers: BTreeMap::new(), sender, receiver }
     }
 
     fn begin(&mut self, name: &str) {
@@ -99,10 +99,10 @@ impl LookUps {
             // One node is enough for a client, which then needs the rest of the time for its request.
             let has_host =
                 self.answers.iter().any(|(name, answer)| !srv::is_service(name) && matches!(answer, Some(Ok(_))));
-            let patience = if has_host { self.patience / 2 } else { self.patience };
-            let Ok((name, answer)) = self.receiver.recv_timeout((Instant::ZERO + patience).since(self.clock.now()))
+            let timeout = if has_host { self.timeout / 2 } else { self.timeout };
+            let Ok((name, answer)) = self.receiver.recv_timeout((Instant::ZERO + timeout).since(self.clock.now()))
             else {
-                return Err(format!("no name server has answered within {patience:.1?}"));
+                return Err(format!("no name server has answered within {timeout:.1?}"));
             };
             self.answers.insert(name, Some(answer));
         }
@@ -126,7 +126,7 @@ mod tests {
         let mut look_ups = LookUps::new(Duration::from_secs(60), ask);
         look_ups.begin("silent");
         assert_eq!(look_ups.finish("known").unwrap(), ["127.0.0.1"]);
-        look_ups.patience = Duration::from_millis(2);
+        look_ups.timeout = Duration::from_millis(2);
         assert_eq!(look_ups.finish("silent").unwrap_err(), "no name server has answered within 1.0ms");
     }
 }

@@ -12,7 +12,7 @@ use super::process::Process;
 use super::running::Stopper;
 
 /// Longest time that a stopping node waits for a quorum to confirm the hash of its last replies.
-const CONFIRMATION_PATIENCE: Duration = Duration::from_millis(100);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Takes turns: reads the sockets of the process, lets the group react, and waits.
 pub(super) struct Driver {
@@ -81,7 +81,7 @@ impl Driver {
         let now = self.process.now();
         loop {
             self.phase = match self.phase {
-                Phase::Running => Phase::Confirming(now + CONFIRMATION_PATIENCE),
+                Phase::Running => Phase::Confirming(now + CONFIRMATION_TIMEOUT),
                 Phase::Confirming(until) => {
                     if !self.group.store_last_hash(now, &mut self.process)? && now < until {
                         return Ok(false);

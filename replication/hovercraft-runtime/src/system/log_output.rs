@@ -30,7 +30,7 @@ pub const LINES_MAX: usize = 1024;
 /// Maximum length of a line in bytes. The rest of a longer one is cut off.
 pub const LINE_LEN_MAX: usize = 16 << 10;
 /// Time for which a panic of the main thread waits until its message is written.
-const PANIC_PATIENCE: Duration = Duration::from_millis(500);
+const PANIC_TIMEOUT: Duration = Duration::from_millis(500);
 
 static QUEUE: OnceLock<Sender<Item>> = OnceLock::new();
 static WRITTEN: AtomicU64 = AtomicU64::new(0);
@@ -63,7 +63,7 @@ pub fn start() {
         };
         write(format!("thread '{name}' {info}\n{backtrace}").into_bytes());
         if name == "main" {
-            flush(PANIC_PATIENCE);
+            flush(PANIC_TIMEOUT);
         }
     }));
 }
@@ -84,13 +84,13 @@ pub fn write(mut line: Vec<u8>) {
     }
 }
 
-/// Waits until all lines so far were written or dropped, but for at most `patience`. For the end of
+/// Waits until all lines so far were written or dropped, but for at most `timeout`. For the end of
 /// a process.
-pub fn flush(patience: Duration) {
+pub fn flush(timeout: Duration) {
     let Some(queue) = QUEUE.get() else { return };
     let (done, flushed) = bounded(1);
-    if queue.send_timeout(Item::Flush(done), patience).is_ok() {
-        _ = flushed.recv_timeout(patience);
+    if queue.send_timeout(Item::Flush(done), timeout).is_ok() {
+        _ = flushed.recv_timeout(timeout);
     }
 }
 

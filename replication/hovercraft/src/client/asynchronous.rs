@@ -149,7 +149,7 @@ impl<S: Interface> AsyncClient<S> {
         let driver = Arc::clone(&self.driver);
         async move {
             let (renewed, confirmed) = oneshot::channel();
-            let patience = {
+            let timeout = {
                 let mut state = driver.shared.state();
                 let asked = state.connection.begin_renewal();
                 state.renewing.retain(|(_, caller)| !caller.is_closed());
@@ -157,7 +157,7 @@ impl<S: Interface> AsyncClient<S> {
                 state.connection.core().core().config().give_up
             };
             driver.shared.changed.notify_one();
-            tokio::time::timeout(patience, confirmed).await == Ok(Ok(()))
+            tokio::time::timeout(timeout, confirmed).await == Ok(Ok(()))
         }
     }
 
@@ -382,7 +382,7 @@ impl Shared {
 /// Receives, sends and completes operations until the task is aborted.
 async fn drive(shared: EndOnDrop, socket: AsyncFd<OwnedFd>) {
     loop {
-        let patience = shared.0.state().turn();
+        let timeout = shared.0.state().turn();
         tokio::select! {
             () = shared.0.changed.notified() => {}
             ready = socket.readable() => match ready {
@@ -390,7 +390,7 @@ async fn drive(shared: EndOnDrop, socket: AsyncFd<OwnedFd>) {
                 Ok(mut ready) => ready.clear_ready(),
                 Err(_) => return,
             },
-            () = tokio::time::sleep(patience) => {}
+            () = tokio::time::sleep(timeout) => {}
         }
     }
 }

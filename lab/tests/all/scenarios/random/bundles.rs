@@ -22,7 +22,7 @@ const BURST_MAX: u64 = 12;
 const PACKET: usize = 1_000;
 
 /// Time after which clients give up, if the nodes ignore their bundles.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first register of the bursts. Each write has one of its own, which so shows its effect.
 const FIRST: u64 = 1_000;
@@ -33,7 +33,7 @@ pub(super) fn own_fates(site: &mut Site) {
     let mut config = site.config(&[1, 3]);
     let limit = site.pick(&[40, 100, PACKET, PACKET]);
     // A client that does not know the limit pays two timeouts for each bundle, and those keep doubling.
-    let give_up = if limit < PACKET { PATIENCE } else { site.between(200 * MS..=400 * MS) };
+    let give_up = if limit < PACKET { TIMEOUT } else { site.between(200 * MS..=400 * MS) };
     // The checkers of the clients see a missed deadline, and a copy of an operation that has ended.
     (config.checks, config.client.give_up) = (true, give_up);
     (config.client.bundle_max, config.client.direct_reads) = (site.pick(&[2, 4, 32]), site.rng().random());

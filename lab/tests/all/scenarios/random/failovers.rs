@@ -78,16 +78,16 @@ pub(super) fn deaf_leaders(site: &mut Site) {
 
 /// The leader's disk alone is slow, or hangs.
 pub(super) fn slow_leader(site: &mut Site) {
-    let (mut config, patience) = (site.patient_config(&[3]), site.between(400 * MS..=500 * MS));
-    (config.node.durable, config.node.timing.stuck_after) = (true, patience);
+    let (mut config, timeout) = (site.patient_config(&[3]), site.between(400 * MS..=500 * MS));
+    (config.node.durable, config.node.timing.stuck_after) = (true, timeout);
     config.node.limits.window_entries_max = site.pick(&[1, 1, 2]);
     let s = &mut site.start(config);
     // A sync counts as slow if it takes longer than an election timeout.
     let (leader, slow) = (s.first_leader(), s.between(30 * TICK..=50 * TICK));
     let sync = s.pick(&[slow, slow, slow, 60 * SECOND]);
-    println!("the leader's syncs take {sync:?}, a hang {patience:?}");
+    println!("the leader's syncs take {sync:?}, a hang {timeout:?}");
     s.set_sync_time(leader, sync);
-    let limit = 2 * patience + 4 * slow;
+    let limit = 2 * timeout + 4 * slow;
     let has_handed_over = load_until(s, 10 * TICK, limit, |world| is_replaced(world, leader));
     assert!(has_handed_over, "the leader is in office after {limit:?}");
     s.assert_elections_at_most(1);

@@ -96,13 +96,13 @@ pub(super) fn torn_requests(site: &mut Site) {
 /// All services, or all disks in turn, take longer than a leader may hang. No other node would do
 /// better than the leader, which is the last to finish.
 pub(super) fn equally_slow(site: &mut Site) {
-    let (mut config, patience) = (site.patient_config(&[3]), site.between(150 * MS..=250 * MS));
+    let (mut config, timeout) = (site.patient_config(&[3]), site.between(150 * MS..=250 * MS));
     let has_slow_disks = site.rng().random_bool(0.5);
     config.node.durable |= has_slow_disks;
-    config.node.timing.stuck_after = patience;
+    config.node.timing.stuck_after = timeout;
     let s = &mut site.start_busy(config);
-    let (leader, time) = (s.first_leader(), s.between(patience * 5 / 4..=patience * 3 / 2));
-    println!("{} need {time:?}, a hang {patience:?}", if has_slow_disks { "disks" } else { "services" });
+    let (leader, time) = (s.first_leader(), s.between(timeout * 5 / 4..=timeout * 3 / 2));
+    println!("{} need {time:?}, a hang {timeout:?}", if has_slow_disks { "disks" } else { "services" });
     if has_slow_disks {
         for id in s.followers().into_iter().chain([leader]) {
             s.set_sync_time(id, time);
@@ -111,7 +111,7 @@ pub(super) fn equally_slow(site: &mut Site) {
             s.run_for(time);
         }
     } else {
-        let lag = s.between(Duration::ZERO..=patience / 2);
+        let lag = s.between(Duration::ZERO..=timeout / 2);
         for id in s.all() {
             s.host_mut(id).settings_mut().service_delay = if id == leader { time + lag } else { time };
         }

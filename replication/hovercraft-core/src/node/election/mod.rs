@@ -5,7 +5,7 @@
 //! other, the one with the shorter log gives way, or else the one with the higher id. A node that
 //! is asked by one with a shorter log than its own stands for election at once.
 
-mod patience;
+mod failure_detector;
 mod transfer_pause;
 
 use std::cmp::Reverse;
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-use self::patience::Patience;
+use self::failure_detector::FailureDetector;
 use self::transfer_pause::TransferPause;
 use super::context::Context;
 use super::output::Outbox;
@@ -67,7 +67,7 @@ pub(super) struct Election {
     config: Arc<NodeConfig>,
     /// The leader that was heard last, and its term.
     leader: Option<(Term, MemberId)>,
-    patience: Patience,
+    failure_detector: FailureDetector,
     /// When the last packet of the leader came.
     heard_at: Instant,
     /// When the silence reaches the short limit, once this node has counted enough ticks. Ticks
@@ -112,7 +112,7 @@ impl Election {
         Self {
             config: Arc::clone(config),
             leader: None,
-            patience: Patience::new(config.timing.tick),
+            failure_detector: FailureDetector::new(config.timing.tick),
             heard_at: Instant::ZERO,
             overdue_at: None,
             alive: BTreeSet::new(),
@@ -145,12 +145,12 @@ impl Election {
     pub(super) fn note_leader_alive(&mut self, now: Instant, from: MemberId, term: Term, out: &mut Outbox) {
         let heard = Some((term, from));
         if self.leader == heard {
-            self.patience.confirmed(now.since(self.heard_at));
+            self.failure_detector.confirmed(now.since(self.heard_at));
             if self.is_suspected {
                 out.counters_mut().leader_suspicions_withdrawn += 1;
             }
         } else {
-            self.patience.begin();
+            self.failure_detector.begin();
             self.leader = heard;
         }
         self.is_suspected = false;
@@ -163,7 +163,7 @@ impl Election {
         if replica.raft().is_leader() {
             self.alive.insert(from);
         } else if replica.raft().leader() == Some(from) {
-            self.patience.heard(now.since(self.heard_at));
+            self.failure_detector.heard(now.since(self.heard_at));
             (self.heard_at, self.overdue_at) = (now, None);
             replica.excuse_leader();
         }
@@ -171,25 +171,25 @@ impl Election {
 
     /// Notes that this follower has received a request which its leader has not ordered yet.
     pub(super) fn note_request(&mut self) {
-        self.patience.await_append();
+        self.failure_detector.await_append();
     }
 
     /// Notes that this node has missed a tick, because it did not run.
     pub(super) fn note_missed_tick(&mut self) {
-        self.patience.missed_tick();
+        self.failure_detector.missed_tick();
     }
 
     /// Notes that the tick of this node is overdue by the time `stalled`, while it led.
     pub(super) fn note_stall_as_leader(&mut self, stalled: Duration) {
-        self.patience.stalled_as_leader(stalled);
+        self.failure_detector.stalled_as_leader(stalled);
     }
 
     /// Counts the silence of the leader, at every tick of a follower. Returns whether it has
     /// reached the usual limit.
     pub(super) fn is_leader_silent(&mut self, raft: &Consensus) -> bool {
-        let is_too_long = self.patience.tick();
+        let is_too_long = self.failure_detector.tick();
         let may_suspect = raft.leader().is_some() && raft.is_voter();
-        let short_limit = self.patience.reached_short_limit().filter(|_| may_suspect);
+        let short_limit = self.failure_detector.reached_short_limit().filter(|_| may_suspect);
         self.overdue_at = short_limit.map(|limit| self.heard_at + limit);
         is_too_long && may_suspect
     }
@@ -211,20 +211,20 @@ impl Election {
         has_acknowledged: impl Fn(MemberId) -> bool,
         replica: &mut Replica,
     ) -> bool {
-        let (Self { patience, alive, .. }, membership) = (self, replica.raft().membership());
+        let (Self { failure_detector, alive, .. }, membership) = (self, replica.raft().membership());
         if membership.is_quorum(&has_acknowledged) {
-            patience.confirmed(Duration::MAX);
+            failure_detector.confirmed(Duration::MAX);
             alive.clear();
         } else if membership.is_quorum(|id| has_acknowledged(id) || alive.contains(&id)) {
-            patience.heard(Duration::MAX);
+            failure_detector.heard(Duration::MAX);
             alive.clear();
         }
-        let is_too_long =
-            patience.tick() && patience.silent() >= Timing::ELECTION_TICKS as u32 || patience.is_exhausted();
+        let is_too_long = failure_detector.tick() && failure_detector.silent() >= Timing::ELECTION_TICKS as u32
+            || failure_detector.is_exhausted();
         // The `raft` crate deposes a leader that has not heard a quorum in an election timeout. But
         // followers that do not run cannot elect another leader, and will answer the heartbeats
         // that wait in their sockets.
-        if !patience.is_exhausted() {
+        if !failure_detector.is_exhausted() {
             replica.excuse_followers();
         }
         is_too_long
@@ -377,7 +377,7 @@ impl Election {
             self.stand_at = None;
         }
         if role == Role::Leader {
-            self.patience.begin();
+            self.failure_detector.begin();
         }
         cx.counters().elections_started += u64::from(role != Role::Follower && term > before.0);
     }

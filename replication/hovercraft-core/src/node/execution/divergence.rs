@@ -34,7 +34,7 @@ use crate::storage::hashes::Outcome;
 const PERIOD: Duration = Duration::from_millis(250);
 
 /// Time for which a node waits for further hashes before it reports that none has a quorum.
-const DISPUTE_PATIENCE: Duration = Duration::from_secs(2);
+const DISPUTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Minimum time between two repairs. A replica that diverges again and again must not keep the
 /// others busy with snapshots.
@@ -68,7 +68,7 @@ pub(crate) struct Divergence {
     is_compared: bool,
     /// The time and the index from which on the hashes differ although none has a quorum.
     dispute: Option<(Instant, LogIndex)>,
-    /// The index of a dispute that has lasted for [`DISPUTE_PATIENCE`].
+    /// The index of a dispute that has lasted for [`DISPUTE_TIMEOUT`].
     disputed_at: Option<LogIndex>,
     /// Whether the leader's state counts as right in a dispute, until a quorum agrees again.
     defers: bool,
@@ -286,7 +286,7 @@ impl Divergence {
             }
             (newest, Verdict::Disputed) => {
                 let (since, index) = *self.dispute.get_or_insert((cx.now, newest));
-                if cx.now.since(since) < DISPUTE_PATIENCE {
+                if cx.now.since(since) < DISPUTE_TIMEOUT {
                     return None;
                 }
                 if self.disputed_at.replace(index).is_none() {
@@ -369,7 +369,7 @@ impl Divergence {
         out: &mut Outbox,
     ) {
         tracing::error!(node = %self.config.me.node(), "this replica tries to fetch a fresh state, because {changed}");
-        self.changed = Some((changed, now + DISPUTE_PATIENCE));
+        self.changed = Some((changed, now + DISPUTE_TIMEOUT));
         self.difference = Some(Difference::unexplained(changed.equal_at() + 1));
         self.quarantine(changed.index(), untouched, out);
     }

@@ -394,18 +394,18 @@ impl Aggregation {
 
     /// When the awaited AggCommit is overdue.
     fn deadline(&self) -> Option<Instant> {
-        self.awaited.map(|(_, since)| since + self.patience())
+        self.awaited.map(|(_, since)| since + self.timeout())
     }
 
     /// Time for which the leader waits for an AggCommit.
-    fn patience(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         self.rtt.timeout().max(self.leniency)
     }
 
     /// Notes that an AggCommit was missed, and returns the time until the next arming.
     fn missed(&mut self, now: Instant, timing: &Timing) -> Duration {
-        let patience = self.patience();
-        self.rtt.timed_out(patience);
+        let timeout = self.timeout();
+        self.rtt.timed_out(timeout);
         if !self.unicast && self.announced == 0 {
             self.fruitless = self.fruitless.saturating_add(1);
             if self.fruitless == FRUITLESS_MAX {
@@ -415,7 +415,7 @@ impl Aggregation {
                 self.unicast_until = Some(now + UNICAST_FOR);
             }
         }
-        self.leniency = (patience * 2).min(timing.append_retry_max);
+        self.leniency = (timeout * 2).min(timing.append_retry_max);
         self.lenient_since = now;
         self.back_off(timing)
     }

@@ -194,7 +194,7 @@ impl Health {
         let (now, raft) = (cx.now, cx.raft);
         let stated = self.disk_waits.iter().filter_map(|waits| waits.get(&successor?)).max();
         let usual = stated.map_or(Duration::ZERO, |wait| *wait * 2);
-        let (commit, patience) = (raft.commit(), timing.stuck_after);
+        let (commit, timeout) = (raft.commit(), timing.stuck_after);
         if self.committed.0 != commit {
             self.committed = (commit, time.since(raft.log().time_at(commit)));
         }
@@ -202,9 +202,9 @@ impl Health {
         // times.
         let long = timing.election_min().max(self.committed.1 * 2).max(usual);
         let lag = self.lag(now, raft.persisted(), commit, long);
-        let is_slow = lag >= patience;
+        let is_slow = lag >= timeout;
         let due = commit.min(ahead);
-        let is_stuck = self.is_stuck(now, applied, due, patience.max(usual));
+        let is_stuck = self.is_stuck(now, applied, due, timeout.max(usual));
         let found = if is_stuck { Some(Standstill::Hang) } else { is_slow.then_some(Standstill::SlowDisk) };
         found.filter(|_| !raft.is_transferring())
     }
@@ -260,10 +260,10 @@ impl Health {
         self.lagged
     }
 
-    /// Whether committed entries have waited here for `patience` while none was executed.
-    fn is_stuck(&mut self, now: Instant, applied: LogIndex, commit: LogIndex, patience: Duration) -> bool {
+    /// Whether committed entries have waited here for `timeout` while none was executed.
+    fn is_stuck(&mut self, now: Instant, applied: LogIndex, commit: LogIndex, timeout: Duration) -> bool {
         match self.executed {
-            Some((before, since)) if before == applied && commit > applied => now.since(since) >= patience,
+            Some((before, since)) if before == applied && commit > applied => now.since(since) >= timeout,
             _ => {
                 self.executed = Some((applied, now));
                 false
@@ -321,16 +321,16 @@ mod tests {
 
     #[test]
     fn a_leader_is_stuck_if_committed_entries_wait_and_none_is_executed() {
-        let patience = Duration::from_millis(100);
+        let timeout = Duration::from_millis(100);
         let mut health = Health::default();
-        assert!(!health.is_stuck(at(0), 5, 9, patience));
-        assert!(!health.is_stuck(at(99), 5, 9, patience));
-        assert!(health.is_stuck(at(100), 5, 9, patience));
-        assert!(!health.is_stuck(at(101), 6, 9, patience), "an entry was executed");
-        assert!(!health.is_stuck(at(150), 9, 9, patience));
-        assert!(!health.is_stuck(at(500), 9, 9, patience), "no entry waits");
-        assert!(!health.is_stuck(at(501), 9, 10, patience), "the entry has only just been committed");
-        assert!(!health.is_stuck(at(599), 9, 11, patience));
-        assert!(health.is_stuck(at(600), 9, 11, patience));
+        assert!(!health.is_stuck(at(0), 5, 9, timeout));
+        assert!(!health.is_stuck(at(99), 5, 9, timeout));
+        assert!(health.is_stuck(at(100), 5, 9, timeout));
+        assert!(!health.is_stuck(at(101), 6, 9, timeout), "an entry was executed");
+        assert!(!health.is_stuck(at(150), 9, 9, timeout));
+        assert!(!health.is_stuck(at(500), 9, 9, timeout), "no entry waits");
+        assert!(!health.is_stuck(at(501), 9, 10, timeout), "the entry has only just been committed");
+        assert!(!health.is_stuck(at(599), 9, 11, timeout));
+        assert!(health.is_stuck(at(600), 9, 11, timeout));
     }
 }

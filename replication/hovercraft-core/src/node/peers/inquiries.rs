@@ -37,10 +37,10 @@ impl Inquiries {
         self.led_at = now;
     }
 
-    /// The member to ask now for the membership, because no leader was heard for `patience`: each
+    /// The member to ask now for the membership, because no leader was heard for `timeout`: each
     /// of `sources` in turn.
-    pub(super) fn search(&mut self, now: Instant, patience: Duration, sources: &[MemberId]) -> Option<MemberId> {
-        if now.since(self.led_at) < patience || sources.is_empty() {
+    pub(super) fn search(&mut self, now: Instant, timeout: Duration, sources: &[MemberId]) -> Option<MemberId> {
+        if now.since(self.led_at) < timeout || sources.is_empty() {
             return None;
         }
         self.led_at = now;
@@ -105,12 +105,12 @@ mod tests {
     #[test]
     fn each_member_is_asked_in_turn_while_no_leader_is_heard() {
         let sources = [2, 3].map(member);
-        let patience = Duration::from_nanos(10);
+        let timeout = Duration::from_nanos(10);
         let mut inquiries = Inquiries::new(Instant::ZERO);
-        let mut search = |at| inquiries.search(Instant::from_nanos(at), patience, &sources);
+        let mut search = |at| inquiries.search(Instant::from_nanos(at), timeout, &sources);
         assert_eq!([9, 10, 19, 20].map(&mut search), [None, Some(sources[1]), None, Some(sources[0])]);
         inquiries.heard_leader(Instant::from_nanos(25));
-        assert_eq!(inquiries.search(Instant::from_nanos(34), patience, &sources), None);
-        assert_eq!(inquiries.search(Instant::from_nanos(35), patience, &[]), None);
+        assert_eq!(inquiries.search(Instant::from_nanos(34), timeout, &sources), None);
+        assert_eq!(inquiries.search(Instant::from_nanos(35), timeout, &[]), None);
     }
 }

@@ -81,10 +81,10 @@ impl Introductions {
         self.welcomed_by.contains(&member)
     }
 
-    /// Whether all `members` have welcomed this process, or have had the time `patience` to refuse
+    /// Whether all `members` have welcomed this process, or have had the time `timeout` to refuse
     /// it.
-    pub(super) fn is_settled(&self, now: Instant, members: &[MemberId], patience: Duration) -> bool {
-        self.ready_at.is_some_and(|at| now.since(at) >= patience)
+    pub(super) fn is_settled(&self, now: Instant, members: &[MemberId], timeout: Duration) -> bool {
+        self.ready_at.is_some_and(|at| now.since(at) >= timeout)
             || members.iter().all(|member| self.is_welcomed_by(*member))
     }
 

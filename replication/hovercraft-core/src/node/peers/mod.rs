@@ -697,8 +697,8 @@ impl Peers {
     /// Periodically asks a member for the membership while no leader is heard. This node may have
     /// been removed, or all members whose votes it wants may have been replaced.
     fn search_for_leader(&mut self, now: Instant, out: &mut Outbox) {
-        let patience = 2 * self.config.timing.election_min();
-        if let Some(to) = self.inquiries.search(now, patience, self.roster.sources()) {
+        let timeout = 2 * self.config.timing.election_min();
+        if let Some(to) = self.inquiries.search(now, timeout, self.roster.sources()) {
             out.send(to.node(), 0, &self.members_query());
             self.moves.look_for(to, &self.roster, out);
         }

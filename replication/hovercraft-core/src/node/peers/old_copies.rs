@@ -20,7 +20,7 @@ use crate::node::context::Context;
 use crate::node::output::{Outbox, StopReason};
 
 /// Time for which a refused node waits for a leader before it reports how to continue without one.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Number of ticks that must also have passed, so that a jump of the clock causes no report.
 const TICKS_MIN: u32 = 100;
@@ -109,7 +109,7 @@ impl OldCopies {
     pub(super) fn may_stand(&mut self, now: Instant) -> bool {
         let Some(outdated) = &mut self.outdated else { return true };
         outdated.ticks = outdated.ticks.saturating_add(1);
-        let has_waited = now.since(outdated.since) >= PATIENCE && outdated.ticks >= TICKS_MIN;
+        let has_waited = now.since(outdated.since) >= TIMEOUT && outdated.ticks >= TICKS_MIN;
         if has_waited && !std::mem::replace(&mut outdated.is_reported, true) {
             let node = self.me.node().0;
             tracing::error!(

@@ -12,7 +12,7 @@ use crate::metrics::{AdminCounters, of_part};
 const WAITING_MAX: usize = 64;
 /// Time that a status request waits for a report of a busy apply thread. After that, the node
 /// answers with the previous report.
-const REPORT_PATIENCE: Duration = Duration::from_millis(100);
+const REPORT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The waiting status requests, and the applier's latest report.
 pub(super) struct StatusRequests {
@@ -39,7 +39,7 @@ impl StatusRequests {
     pub(super) fn push(&mut self, now: Instant, request: AdminRequest) -> bool {
         let is_first = self.waiting.is_empty();
         if is_first {
-            self.deadline = now + REPORT_PATIENCE;
+            self.deadline = now + REPORT_TIMEOUT;
         }
         if self.waiting.len() < WAITING_MAX {
             self.waiting.push(request);

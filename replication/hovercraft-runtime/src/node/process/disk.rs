@@ -211,15 +211,15 @@ impl<S: Storage> Queue<S> {
     /// Waits for batches and swaps them into `batches`, which must be empty. Takes back the store
     /// if it was offered.
     ///
-    /// Returns without batches after `patience`. The result is false if no further batches will
+    /// Returns without batches after `timeout`. The result is false if no further batches will
     /// follow.
-    fn take(&self, store: &mut Option<S>, batches: &mut Vec<Persist>, patience: Option<Duration>) -> bool {
+    fn take(&self, store: &mut Option<S>, batches: &mut Vec<Persist>, timeout: Option<Duration>) -> bool {
         let nothing = |waiting: &mut Waiting<S>| waiting.batches.is_empty() && !waiting.is_closed;
         let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut waiting = match patience {
+        let mut waiting = match timeout {
             None => self.changed.wait_while(waiting, nothing).unwrap_or_else(PoisonError::into_inner),
-            Some(patience) => {
-                self.changed.wait_timeout_while(waiting, patience, nothing).unwrap_or_else(PoisonError::into_inner).0
+            Some(timeout) => {
+                self.changed.wait_timeout_while(waiting, timeout, nothing).unwrap_or_else(PoisonError::into_inner).0
             }
         };
         if !nothing(&mut waiting) {
@@ -233,19 +233,19 @@ impl<S: Storage> Queue<S> {
 fn write_all<S: Storage>(store: S, shared: &Shared<S>, waker: &Waker) -> Result<(), StorageError> {
     let mut store = Some(store);
     let mut batches = Vec::new();
-    let mut patience = Some(REST_AFTER);
+    let mut timeout = Some(REST_AFTER);
     loop {
-        let more = shared.queue.take(&mut store, &mut batches, patience);
+        let more = shared.queue.take(&mut store, &mut batches, timeout);
         let Some(number) = batches.last().map(|batch| batch.number) else {
             if !more {
                 return Ok(());
             }
             // While the network thread has the store, there is nothing to do.
             store.as_mut().map_or(Ok(()), S::rest)?;
-            patience = None;
+            timeout = None;
             continue;
         };
-        patience = Some(REST_AFTER);
+        timeout = Some(REST_AFTER);
         let current = store.as_mut().expect("the disk thread has the store while batches wait");
         let began = Clock::new();
         commit(current, &batches)?;

@@ -224,8 +224,8 @@ impl Transport for ThisHost<'_> {
         self.connection.with_endpoint(call)
     }
 
-    async fn completions(&mut self, patience: Duration) -> io::Result<Vec<Completion>> {
-        let completions = self.connection.completions(patience.min(POLL_INTERVAL)).await?;
+    async fn completions(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
+        let completions = self.connection.completions(timeout.min(POLL_INTERVAL)).await?;
         self.is_stopping = !(self.keeps_waiting)();
         if self.now() >= self.look_at {
             // A restore needs a moment to complete the store that it has begun.

@@ -31,19 +31,19 @@ use super::state::State;
 use super::tokens::Tokens;
 
 /// Time in which a client must send the header of its next request. Then the connection is closed.
-const HEADER_PATIENCE: Duration = Duration::from_secs(30);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a request's header in bytes, and of the buffers of a connection.
 const HEADER_MAX: usize = 16 << 10;
 /// Maximum number of unsent bytes that the kernel keeps for a connection. By default it keeps
 /// megabytes for each slow reader, which no budget counts.
 const UNSENT_MAX: u32 = 64 << 10;
 /// Time in which a client must complete the handshake of TLS.
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a client may take none of the bytes that wait for it. Then the kernel closes the
 /// connection. So a stream ends if its reader has stopped, or if its machine has vanished.
-const WRITE_PATIENCE: Duration = Duration::from_secs(20);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for requests in flight after the server was asked to stop.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failure to accept a connection, for example because there are too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -134,8 +134,8 @@ impl Server {
                 });
             }
             drop(listener);
-            if tokio::time::timeout(STOP_PATIENCE, state.stop()).await.is_err() {
-                tracing::warn!(after = ?STOP_PATIENCE, "stopped before all requests were answered");
+            if tokio::time::timeout(STOP_TIMEOUT, state.stop()).await.is_err() {
+                tracing::warn!(after = ?STOP_TIMEOUT, "stopped before all requests were answered");
             }
             Ok(())
         })
@@ -151,17 +151,17 @@ async fn serve(
 ) -> io::Result<()> {
     // Replies are short, and their clients wait for them.
     stream.set_nodelay(true)?;
-    limit_write_stalls(stream.as_fd(), WRITE_PATIENCE)?;
+    limit_write_stalls(stream.as_fd(), WRITE_TIMEOUT)?;
     limit_unsent_bytes(stream.as_fd(), UNSENT_MAX)?;
     let transport: Box<dyn Transport> = match &peer.tls {
         Some(tls) => {
-            Box::new(tokio::time::timeout(HANDSHAKE_PATIENCE, TlsAcceptor::from(tls.config()).accept(stream)).await??)
+            Box::new(tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls.config()).accept(stream)).await??)
         }
         None => Box::new(stream),
     };
     let service = service_fn(|request| async { Ok::<_, Infallible>(answer(state, peer, request).await) });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEADER_PATIENCE).max_header_size(HEADER_MAX);
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_header_size(HEADER_MAX);
     // Without vectored writes hyper copies a body, and the copy would be outside the budget.
     http.max_buf_size(HEADER_MAX).writev(true);
     let mut connection = pin!(http.serve_connection(TokioIo::new(transport), service));

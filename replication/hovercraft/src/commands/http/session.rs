@@ -165,7 +165,7 @@ impl Session {
     }
 
     /// Collects messages until the session ends, and then tells the cluster.
-    async fn run(&self, mut messages: Subscription, mut stopping: watch::Receiver<bool>, patience: Duration) {
+    async fn run(&self, mut messages: Subscription, mut stopping: watch::Receiver<bool>, timeout: Duration) {
         let mut burst = 0;
         let end = loop {
             if burst > BURST_BYTES {
@@ -195,7 +195,7 @@ impl Session {
             End::Stopping if self.lifetime == Lifetime::Requests => {}
             _ => self.client.abandon().await,
         }
-        let is_confirmed = began.elapsed() < patience && !matches!(self.client.obstacle(), Obstacle::Key(_));
+        let is_confirmed = began.elapsed() < timeout && !matches!(self.client.obstacle(), Obstacle::Key(_));
         self.progress.send_modify(|progress| progress.is_end_confirmed = Some(is_confirmed));
     }
 

@@ -33,7 +33,7 @@ use signal_hook::iterator::Signals;
 use self::model::{Action, Model};
 
 /// Time limit for a leader transfer.
-const TRANSFER_PATIENCE: Duration = Duration::from_secs(10);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Watch a cluster live: health, throughput, latency, queues and drops.
 ///
@@ -143,7 +143,7 @@ fn show(
 
 fn transfer(options: &ClientOptions, to: NodeId) -> Result<String, Box<dyn std::error::Error>> {
     let command = AdminCommand::Transfer { to: Some(to) };
-    Operator::connect(options)?.carry_out(&command, TRANSFER_PATIENCE, |report| report.leader == Some(to))?;
+    Operator::connect(options)?.carry_out(&command, TRANSFER_TIMEOUT, |report| report.leader == Some(to))?;
     Ok(format!("{to} is the leader"))
 }
 

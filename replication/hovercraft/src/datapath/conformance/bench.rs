@@ -18,18 +18,18 @@ pub(super) const FIRST: SocketId = SocketId(0);
 pub(super) struct Bench {
     provider: Provider,
     ip: Ipv4Addr,
-    patience: Duration,
+    timeout: Duration,
     clock: Clock,
 }
 
 impl Bench {
-    pub(super) fn new(provider: Provider, ip: Ipv4Addr, patience: Duration) -> Self {
-        Self { provider, ip, patience, clock: Clock::new() }
+    pub(super) fn new(provider: Provider, ip: Ipv4Addr, timeout: Duration) -> Self {
+        Self { provider, ip, timeout, clock: Clock::new() }
     }
 
     /// Runs a check, and returns the message of its panic. A thread that hangs is left behind.
     pub(super) fn run(self, name: &str, check: fn(&Self)) -> Result<(), String> {
-        let (limit, (running, ended)) = (3 * self.patience, mpsc::channel::<()>());
+        let (limit, (running, ended)) = (3 * self.timeout, mpsc::channel::<()>());
         let work = move || {
             let _running = running;
             check(&self);
@@ -51,7 +51,7 @@ impl Bench {
 
     /// Returns the time at which an event counts as lost.
     pub(super) fn give_up(&self) -> Instant {
-        self.now() + self.patience
+        self.now() + self.timeout
     }
 
     pub(super) fn bind(&self) -> UdpSocket {

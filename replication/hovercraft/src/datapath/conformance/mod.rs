@@ -27,14 +27,14 @@ use crate::datapath::Provider;
 pub struct Suite {
     provider: Provider,
     ip: Ipv4Addr,
-    patience: Duration,
+    timeout: Duration,
     skipped: Vec<&'static str>,
 }
 
 impl Suite {
-    /// Creates the suite with all checks, on loopback, and with a patience of 20 s.
+    /// Creates the suite with all checks, on loopback, and with a timeout of 20 s.
     pub fn new(provider: Provider) -> Self {
-        Self { provider, ip: Ipv4Addr::LOCALHOST, patience: Duration::from_secs(20), skipped: Vec::new() }
+        Self { provider, ip: Ipv4Addr::LOCALHOST, timeout: Duration::from_secs(20), skipped: Vec::new() }
     }
 
     /// Sets the address of this machine to which all sockets are bound, and whose interface carries
@@ -47,8 +47,8 @@ impl Suite {
 
     /// Sets the time after which a datagram or a wake-up counts as lost.
     #[must_use]
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
@@ -66,7 +66,7 @@ impl Suite {
     pub fn run(&self) -> Result<Vec<&'static str>, Failures> {
         let (mut passed, mut failed) = (Vec::new(), Vec::new());
         for &(name, check) in checks::ALL.iter().filter(|(name, _)| !self.skipped.contains(name)) {
-            match Bench::new(self.provider.clone(), self.ip, self.patience).run(name, check) {
+            match Bench::new(self.provider.clone(), self.ip, self.timeout).run(name, check) {
                 Ok(()) => passed.push(name),
                 Err(why) => failed.push((name, why)),
             }

@@ -39,7 +39,7 @@ fn built_in() -> impl Iterator<Item = Provider> {
 #[test]
 fn the_datapath_linux_conforms() {
     let suite = suite(require!("linux", Provider::named(Provider::LINUX)));
-    let Err(Failures { failed, .. }) = suite.patience(Duration::from_secs(60)).run() else { return };
+    let Err(Failures { failed, .. }) = suite.timeout(Duration::from_secs(60)).run() else { return };
     // Some sandboxes lack the option that counts drops.
     assert!(matches!(&failed[..], [(COUNTS_OF_DROPS, why)] if why.contains(" 0 as dropped")), "{failed:#?}");
     require!("so-meminfo", holds(false, "this kernel does not report drops"));
@@ -47,7 +47,7 @@ fn the_datapath_linux_conforms() {
 
 #[test]
 fn the_datapath_portable_conforms() {
-    let suite = suite(Provider::named(Provider::PORTABLE).unwrap()).patience(Duration::from_secs(60));
+    let suite = suite(Provider::named(Provider::PORTABLE).unwrap()).timeout(Duration::from_secs(60));
     suite.run().unwrap();
 }
 
@@ -182,7 +182,7 @@ fn each_deliberate_mistake_fails_its_check() {
                 was_readable: false,
             })
         };
-        let mut suite = Suite::new(Provider::new("broken", open)).patience(Duration::from_millis(200));
+        let mut suite = Suite::new(Provider::new("broken", open)).timeout(Duration::from_millis(200));
         suite.skipped.extend(checks::ALL.iter().map(|check| check.0).filter(|other| *other != name));
         let failures = suite.run().expect_err(&format!("{mistake:?} passes {name}"));
         assert!(failures.to_string().contains(&format!("\n- {name}: ")), "{failures}");

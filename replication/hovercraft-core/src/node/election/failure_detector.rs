@@ -44,7 +44,7 @@ const MEMORY: u32 = 2000;
 
 /// The silence of a leader, and how much of it is tolerated.
 #[derive(Debug)]
-pub(super) struct Patience {
+pub(super) struct FailureDetector {
     /// Length of a tick.
     tick: Duration,
     /// Ticks since the last packet of the leader.
@@ -68,8 +68,8 @@ struct Longest {
     stall: Duration,
 }
 
-impl Patience {
-    /// Creates the patience of a node that has heard no leader yet.
+impl FailureDetector {
+    /// Creates the failure detector of a node that has heard no leader yet.
     pub(super) fn new(tick: Duration) -> Self {
         // Nothing is known about the machine yet, so the usual limit is a little above its minimum.
         let first = Longest { silence: TICKS_MAX / FACTOR / 4, stall: Duration::ZERO };
@@ -162,73 +162,73 @@ mod tests {
     const TICK: Duration = Duration::from_millis(5);
 
     /// The number of ticks after which a silence is too long.
-    fn limit(patience: &mut Patience) -> u32 {
-        patience.confirmed(Duration::MAX);
-        (1..).find(|_| patience.tick()).expect("the limit is bounded")
+    fn limit(failure_detector: &mut FailureDetector) -> u32 {
+        failure_detector.confirmed(Duration::MAX);
+        (1..).find(|_| failure_detector.tick()).expect("the limit is bounded")
     }
 
-    fn heard_every(patience: &mut Patience, silence: u32, ticks: u32) {
-        patience.confirmed(Duration::MAX);
+    fn heard_every(failure_detector: &mut FailureDetector, silence: u32, ticks: u32) {
+        failure_detector.confirmed(Duration::MAX);
         for _ in 0..ticks / silence {
             for _ in 0..silence {
-                assert!(!patience.tick());
+                assert!(!failure_detector.tick());
             }
-            patience.confirmed(Duration::MAX);
+            failure_detector.confirmed(Duration::MAX);
         }
     }
 
     #[test]
     fn a_leader_that_was_silent_for_long_gets_more_time_for_a_while() {
-        let mut patience = Patience::new(TICK);
-        heard_every(&mut patience, 2, 2 * MEMORY);
-        heard_every(&mut patience, 8, 8);
-        heard_every(&mut patience, 2, MEMORY);
-        assert_eq!(limit(&mut patience), 8 * FACTOR);
-        patience.begin();
-        heard_every(&mut patience, 2, 2 * MEMORY);
-        assert_eq!(limit(&mut patience), TICKS_MIN);
+        let mut failure_detector = FailureDetector::new(TICK);
+        heard_every(&mut failure_detector, 2, 2 * MEMORY);
+        heard_every(&mut failure_detector, 8, 8);
+        heard_every(&mut failure_detector, 2, MEMORY);
+        assert_eq!(limit(&mut failure_detector), 8 * FACTOR);
+        failure_detector.begin();
+        heard_every(&mut failure_detector, 2, 2 * MEMORY);
+        assert_eq!(limit(&mut failure_detector), TICKS_MIN);
     }
 
     #[test]
     fn each_false_alarm_raises_the_limit_up_to_its_maximum() {
-        let mut patience = Patience::new(TICK);
-        heard_every(&mut patience, 2, 2 * MEMORY);
-        let silence = limit(&mut patience);
-        assert!(limit(&mut patience) > 3 * silence);
-        assert_eq!(limit(&mut patience), TICKS_MAX);
+        let mut failure_detector = FailureDetector::new(TICK);
+        heard_every(&mut failure_detector, 2, 2 * MEMORY);
+        let silence = limit(&mut failure_detector);
+        assert!(limit(&mut failure_detector) > 3 * silence);
+        assert_eq!(limit(&mut failure_detector), TICKS_MAX);
     }
 
     /// The number of ticks after which a silence is too long, if a request comes after `idle` ticks.
-    fn limit_under_load(patience: &mut Patience, idle: u32) -> u32 {
-        patience.begin();
+    fn limit_under_load(failure_detector: &mut FailureDetector, idle: u32) -> u32 {
+        failure_detector.begin();
         let is_too_long = |ticks: &u32| {
             if *ticks > idle {
-                patience.await_append();
+                failure_detector.await_append();
             }
-            patience.tick() || patience.reached_short_limit().is_some()
+            failure_detector.tick() || failure_detector.reached_short_limit().is_some()
         };
         (1..).find(is_too_long).expect("the limit is bounded")
     }
 
     #[test]
     fn the_short_limit_needs_a_request_that_has_waited_for_a_heartbeat_gap() {
-        let limits = [0, 4, 5, 100].map(|idle| limit_under_load(&mut Patience::new(TICK), idle));
+        let limits = [0, 4, 5, 100].map(|idle| limit_under_load(&mut FailureDetector::new(TICK), idle));
         assert_eq!(limits, [7, 7, 8, 20]);
     }
 
     #[test]
     fn stalls_raise_the_short_limit_for_a_while_and_gaps_between_heartbeats_do_not() {
         for (silence, has_request, expected) in [(3, false, 7), (2, true, 7), (3, true, 9), (8, false, 15)] {
-            let mut patience = Patience::new(TICK);
+            let mut failure_detector = FailureDetector::new(TICK);
             if has_request {
-                patience.await_append();
+                failure_detector.await_append();
             }
-            (0..silence).for_each(|_| _ = patience.tick());
-            heard_every(&mut patience, 2, MEMORY);
-            assert_eq!(limit_under_load(&mut patience, 0), expected);
-            patience.begin();
-            heard_every(&mut patience, 2, MEMORY);
-            assert_eq!(limit_under_load(&mut patience, 0), SHORT_TICKS_MIN);
+            (0..silence).for_each(|_| _ = failure_detector.tick());
+            heard_every(&mut failure_detector, 2, MEMORY);
+            assert_eq!(limit_under_load(&mut failure_detector, 0), expected);
+            failure_detector.begin();
+            heard_every(&mut failure_detector, 2, MEMORY);
+            assert_eq!(limit_under_load(&mut failure_detector, 0), SHORT_TICKS_MIN);
         }
     }
 
@@ -237,28 +237,28 @@ mod tests {
         for (ticks, expected) in
             [(0, SHORT_TICKS_MIN), (10, 30), (TICKS_MAX - 1, TICKS_MAX), (TICKS_MAX, SHORT_TICKS_MIN)]
         {
-            let mut patience = Patience::new(TICK);
-            patience.stalled_as_leader(TICK * ticks);
-            assert_eq!(limit_under_load(&mut patience, 0), expected);
+            let mut failure_detector = FailureDetector::new(TICK);
+            failure_detector.stalled_as_leader(TICK * ticks);
+            assert_eq!(limit_under_load(&mut failure_detector, 0), expected);
         }
     }
 
     #[test]
     fn a_missed_tick_suspends_the_short_limit() {
         for (since, expected) in [(0, 20), (SHAKY_TICKS - 8, 8), (SHAKY_TICKS - 7, 7)] {
-            let mut patience = Patience::new(TICK);
-            patience.missed_tick();
-            heard_every(&mut patience, 1, since);
-            assert_eq!(limit_under_load(&mut patience, 0), expected);
+            let mut failure_detector = FailureDetector::new(TICK);
+            failure_detector.missed_tick();
+            heard_every(&mut failure_detector, 1, since);
+            assert_eq!(limit_under_load(&mut failure_detector, 0), expected);
         }
     }
 
     #[test]
     fn other_packets_replace_heartbeats_up_to_the_maximum() {
-        let mut patience = Patience::new(TICK);
+        let mut failure_detector = FailureDetector::new(TICK);
         let is_too_long = |_: &u32| {
-            patience.heard(Duration::MAX);
-            patience.tick()
+            failure_detector.heard(Duration::MAX);
+            failure_detector.tick()
         };
         assert_eq!((1..1000).find(is_too_long), Some(TICKS_MAX));
     }
