@@ -166,6 +166,6 @@ fn statuses(operator: &mut Operator, config: &ClusterConfig) -> Result<Vec<Statu
 }
 
 fn taken(status: &StatusReport) -> u64 {
-    let taken = status.counters.iter().find(|counter| counter.name == "archive.snapshots_taken");
+    let taken = status.counters.iter().find(|counter| counter.name == "snapshot_store.snapshots_taken");
     taken.map_or(0, |counter| counter.value)
 }

@@ -19,12 +19,12 @@ use bytes::Bytes;
 use hovercraft_core::client::{Event, Kind, Ticket};
 use hovercraft_core::operator::{Copied, OperatorError};
 use hovercraft_core::service::encode;
-use hovercraft_core::snapshot::{Archive as _, Opened};
+use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::{ClusterId, LogIndex, Mode, Node, NodeId};
 use hovercraft_storage::Safety;
-use hovercraft_storage::archive::FileArchive;
 use hovercraft_storage::backups::{Backup, choose};
+use hovercraft_storage::snapshot_store::FileSnapshotStore;
 use r2p2::Address;
 use r2p2::client::Route;
 use rand::Rng;
@@ -467,9 +467,9 @@ impl Phase<'_> {
             if !terminal.is_busy() {
                 let files = files.clone();
                 terminal.start(phase.world, "backup", None, async move |operator| {
-                    let mut archive = FileArchive::open(&files, Path::new(BACKUPS), Safety::Synced)?;
-                    let copied = operator.backup(None, &mut archive, UNLIMITED, |_, _| {}).await?;
-                    Ok((archive.path_of(&copied.info), copied))
+                    let mut snapshot_store = FileSnapshotStore::open(&files, Path::new(BACKUPS), Safety::Synced)?;
+                    let copied = operator.backup(None, &mut snapshot_store, UNLIMITED, |_, _| {}).await?;
+                    Ok((snapshot_store.path_of(&copied.info), copied))
                 });
             }
             if phase.world.now() >= repair_at {
@@ -495,8 +495,10 @@ impl Phase<'_> {
     }
 
     fn open(&mut self, path: &Path) -> Step<Opened> {
-        let first = |mut archive: FileArchive| archive.list().first().map_or(Ok(None), |info| archive.open(info.id));
-        let opened = FileArchive::inspect(&self.disk.files(), path).and_then(first).map_err(unreadable);
+        let first = |mut snapshot_store: FileSnapshotStore| {
+            snapshot_store.list().first().map_or(Ok(None), |info| snapshot_store.open(info.id))
+        };
+        let opened = FileSnapshotStore::inspect(&self.disk.files(), path).and_then(first).map_err(unreadable);
         self.judge(opened.and_then(|opened| opened.ok_or_else(|| format!("the backup {} is missing", path.display()))))
     }
 

@@ -332,13 +332,13 @@ fn a_snapshot_that_failed_for_lack_of_room_can_be_taken_later() {
     let mut world = short_log(1, 3, |_| {});
     let leader = world.elect();
     fill(&mut world, 0, 30);
-    world.host_mut(leader).volume_mut().set_archive_full(true);
+    world.host_mut(leader).volume_mut().set_snapshot_store_full(true);
     assert!(world.take_snapshot(leader));
     world.run_for(Duration::from_millis(20));
     let node = world.node(leader).unwrap();
     assert_eq!((node.counters().snapshots_out_of_space, node.snapshots().count()), (1, 0));
     assert_eq!(call(&mut world, 0, Request::Add(1000, 1)), 2, "the node still works");
-    world.host_mut(leader).volume_mut().set_archive_full(false);
+    world.host_mut(leader).volume_mut().set_snapshot_store_full(false);
     assert!(world.take_snapshot(leader));
     world.run_for(Duration::from_millis(20));
     assert_eq!(world.node(leader).unwrap().snapshots().count(), 1);

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
-use hovercraft_core::snapshot::Archive as _;
+use hovercraft_core::snapshot::SnapshotStore as _;
 use hovercraft_runtime::client::{BackupError, Copied};
-use hovercraft_runtime::storage::archive::FileArchive;
 use hovercraft_runtime::storage::backups::{Backup, latest};
 use hovercraft_runtime::storage::files;
+use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use r2p2_udp::wall_time;
 use serde_json::json;
 
@@ -45,8 +45,9 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let mut archive = FileArchive::open_backups(&files(), &args.directory, args.resume).map_err(Failure::new)?;
-    let earlier = archive.list();
+    let mut snapshot_store =
+        FileSnapshotStore::open_backups(&files(), &args.directory, args.resume).map_err(Failure::new)?;
+    let earlier = snapshot_store.list();
     let shows = std::io::stderr().is_terminal();
     let mut shown = 0;
     let progress = |there: u64, all: u64| {
@@ -56,7 +57,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             tell_progress(format_args!("\r{percent:3} % of {} KiB", all * 8));
         }
     };
-    let made = contact.operator.backup(args.from, &mut archive, contact.timeout, progress);
+    let made = contact.operator.backup(args.from, &mut snapshot_store, contact.timeout, progress);
     if shows {
         tell("");
     }
@@ -68,7 +69,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         tell(format_args!("warning: {id} is not ready, so the backup may lack acknowledged writes: {reason}"));
     }
     let is_new = earlier.iter().all(|other| other.id != info.id);
-    let path = archive.path_of(&info);
+    let path = snapshot_store.path_of(&info);
     let backup = Backup::list(&files(), &path).map_err(Failure::new)?.pop();
     let mut backup = backup.ok_or_else(|| Failure::new(format!("{} has disappeared", path.display())))?;
     if is_new {
@@ -78,7 +79,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         if !keys.can_sign_backups() {
             tell("warning: only the key file of the cluster can sign a backup, so `cluster restore` will need --trust");
         } else if !is_new {
-            // The archive has kept the file that was there, and anyone may have written that.
+            // The snapshot store has kept the file that was there, and anyone may have written that.
             keys.verify_backup(&path).map_err(|error| Failure::new(error).todo("Back up into a new directory."))?;
         } else {
             keys.sign_backup(&args.directory, &info).map_err(Failure::new)?;

@@ -7,9 +7,9 @@ use hovercraft_core::NodeId;
 use hovercraft_runtime::config::{ClusterConfig, Durability};
 use hovercraft_runtime::keys::KeySource;
 use hovercraft_runtime::node::{self, RestoreNodeError, StoredState};
-use hovercraft_runtime::storage::archive::FileArchive;
 use hovercraft_runtime::storage::backups::{self, Backup};
 use hovercraft_runtime::storage::files;
+use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use serde_json::json;
 
 use super::contact::parse_node;
@@ -93,7 +93,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     for node in &nodes {
         node::check_restore(&config, *node).map_err(of_node(*node))?;
     }
-    let open = || FileArchive::inspect(&files(), &backup.path).map_err(Failure::new);
+    let open = || FileSnapshotStore::inspect(&files(), &backup.path).map_err(Failure::new);
     let mut service = backup.label.as_ref().map(|label| label.service.as_str());
     if !args.unchecked {
         service = Some(load(args.app.as_deref().or(service), &config, *first, open()?)?);
@@ -145,7 +145,7 @@ fn load(
     name: Option<&str>,
     config: &ClusterConfig,
     node: NodeId,
-    backup: FileArchive,
+    backup: FileSnapshotStore,
 ) -> Result<&'static str, Failure> {
     if let Some(name) = name.filter(|name| catalog().apps_named(Some(name)).next().is_none()) {
         return Err(Failure::new(format!("the backup is of the service {name:?}, which this program does not have"))

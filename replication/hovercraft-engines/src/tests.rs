@@ -8,12 +8,12 @@ use hovercraft_core::ClusterId;
 use hovercraft_core::id::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::membership::{Addresses, Membership};
-use hovercraft_core::snapshot::Archive;
+use hovercraft_core::snapshot::SnapshotStore;
 use hovercraft_core::start::Identity;
 use hovercraft_core::storage::{Journal, Persist, Storage, Stored, StoredRecord};
 
 use hovercraft_runtime::entropy;
-use hovercraft_runtime::storage::archive::FileArchive;
+use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use hovercraft_runtime::storage::{DiskStorage, Safety, files, store_config};
 use hovercraft_storage::directory::{self, create_directory, names_in};
 
@@ -88,10 +88,10 @@ fn missing_directories_are_created_once() {
 #[test]
 fn an_open_snapshot_can_be_read_after_its_removal() {
     let directory = TempStore::new();
-    let mut archive = FileArchive::open(&files(), &directory.0, Safety::Synced).unwrap();
-    let info = archive.put(7, 3, b"meta", Box::new(vec![5; 100_000])).unwrap();
-    let (mut opened, mut state) = (archive.open(info.id).unwrap().unwrap(), Vec::new());
-    archive.remove(info.id).unwrap();
+    let mut snapshot_store = FileSnapshotStore::open(&files(), &directory.0, Safety::Synced).unwrap();
+    let info = snapshot_store.put(7, 3, b"meta", Box::new(vec![5; 100_000])).unwrap();
+    let (mut opened, mut state) = (snapshot_store.open(info.id).unwrap().unwrap(), Vec::new());
+    snapshot_store.remove(info.id).unwrap();
     opened.state.read_to_end(&mut state).unwrap();
     assert_eq!((state, names_in(&files(), &directory.0)), (vec![5; 100_000], Ok(Vec::new())));
 }

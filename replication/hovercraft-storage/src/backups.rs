@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 
 use hovercraft_core::id::ClusterId;
 use hovercraft_core::node::cluster_of_snapshot;
-use hovercraft_core::snapshot::{Archive as _, SnapshotInfo};
+use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::start::restore::{self, BackupPlace};
 use hovercraft_core::storage::{StorageError, io_error};
 use serde::{Deserialize, Serialize};
 
-use crate::archive::FileArchive;
 use crate::directory::parent;
 use crate::file_system::{Access, Files};
+use crate::snapshot_store::FileSnapshotStore;
 
 /// Maximum length of a label in bytes.
 const LABEL_LEN_MAX: u64 = 4096;
@@ -50,11 +50,11 @@ impl Backup {
     /// # Errors
     /// If a file cannot be read or is damaged.
     pub fn list(files: &Files, path: &Path) -> Result<Vec<Self>, StorageError> {
-        let mut archive = FileArchive::inspect(files, path)?;
+        let mut snapshot_store = FileSnapshotStore::inspect(files, path)?;
         let mut all = Vec::new();
-        for info in archive.list() {
-            let cluster = archive.open(info.id)?.and_then(|opened| cluster_of_snapshot(&opened.meta));
-            let path = archive.path_of(&info);
+        for info in snapshot_store.list() {
+            let cluster = snapshot_store.open(info.id)?.and_then(|opened| cluster_of_snapshot(&opened.meta));
+            let path = snapshot_store.path_of(&info);
             all.push(Self {
                 info,
                 cluster: cluster.unwrap_or(ClusterId::UNKNOWN),

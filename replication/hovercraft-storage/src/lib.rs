@@ -28,7 +28,6 @@ macro_rules! mutated {
 #[cfg(test)]
 extern crate self as hovercraft_storage;
 
-pub mod archive;
 pub mod backups;
 mod bookmark;
 mod codec;
@@ -51,6 +50,7 @@ pub mod restore;
 mod room;
 mod safety;
 mod segment;
+pub mod snapshot_store;
 // A link to the simulator's file system. The simulator depends on this crate, so the unit tests compile
 // that module themselves, with the traits of their own build.
 #[cfg(test)]
@@ -66,4 +66,4 @@ pub use store::DiskStorage;
 
 /// Names and version numbers of the layouts of files that this program writes.
 pub const LAYOUTS: [(&str, u16); 3] =
-    [("identity", identity::VERSION), ("journal", record::VERSION), ("snapshot file", archive::format::VERSION)];
+    [("identity", identity::VERSION), ("journal", record::VERSION), ("snapshot file", snapshot_store::format::VERSION)];

@@ -6,15 +6,15 @@ use std::path::Path;
 use hovercraft_core::id::{ClusterId, GroupId, MemberId, NodeId, Term};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::service::SnapshotView;
-use hovercraft_core::snapshot::{Archive, Opened, SnapshotInfo, SnapshotWanted};
+use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore, SnapshotWanted};
 use hovercraft_core::start::Identity;
 use hovercraft_core::start::restore::{RestoreRefusal, Restored};
 use hovercraft_core::storage::{HardState, Persist, StorageError};
 use hovercraft_core::table::{EngineFiles, Store, has_tables};
 
-use crate::archive::FileArchive;
 use crate::directory::SNAPSHOTS;
 use crate::file_system::Files;
+use crate::snapshot_store::FileSnapshotStore;
 use crate::{DiskStorage, StoreConfig};
 
 /// The reason why the data of a node was not created.
@@ -87,12 +87,12 @@ fn write_files(
     let identity = Identity { group, member, boot_id, cluster, membership: membership.clone() };
     // Write the snapshot first. If the process dies in between, a node refuses a directory without
     // a journal. A journal without a snapshot would start from an empty state instead.
-    let mut archive = FileArchive::open(config.files(), &path.join(SNAPSHOTS), config.safety())?;
+    let mut snapshot_store = FileSnapshotStore::open(config.files(), &path.join(SNAPSHOTS), config.safety())?;
     let restored = if has_tables {
         let wanted = SnapshotWanted { index: info.index, term: info.term, meta };
         Store::open(tables(&path.join(SNAPSHOTS)), boot_id)?.restore(&wanted, &mut state)?
     } else {
-        archive.put(info.index, info.term, &meta, Box::new(CopiedState(Box::new(state))))?
+        snapshot_store.put(info.index, info.term, &meta, Box::new(CopiedState(Box::new(state))))?
     };
     DiskStorage::create_with(path, identity, Some(&first), config)?;
     Ok(restored)
@@ -111,7 +111,7 @@ impl SnapshotView for CopiedState {
 mod tests {
     use hovercraft_core::id::Incarnation;
     use hovercraft_core::membership::Addresses;
-    use hovercraft_core::snapshot::{CHUNK_LEN, MemoryArchive};
+    use hovercraft_core::snapshot::{CHUNK_LEN, MemorySnapshotStore};
     use hovercraft_core::storage::Storage;
 
     use super::*;
@@ -142,15 +142,15 @@ mod tests {
         }
     }
 
-    fn source() -> (MemoryArchive, SnapshotInfo) {
-        let mut source = MemoryArchive::new();
+    fn source() -> (MemorySnapshotStore, SnapshotInfo) {
+        let mut source = MemorySnapshotStore::new();
         let info = source.put(9, 3, b"meta", Box::new(STATE.to_vec())).unwrap();
         (source, info)
     }
 
-    fn state_in(mut archive: FileArchive) -> Vec<u8> {
+    fn state_in(mut snapshot_store: FileSnapshotStore) -> Vec<u8> {
         let mut state = Vec::new();
-        archive.open(source().1.id).unwrap().unwrap().state.read_to_end(&mut state).unwrap();
+        snapshot_store.open(source().1.id).unwrap().unwrap().state.read_to_end(&mut state).unwrap();
         state
     }
 
@@ -158,18 +158,19 @@ mod tests {
     fn a_backup_is_complete_or_absent_after_a_crash() {
         let path = Path::new("/backups/monday");
         let back_up = |files: &Files| {
-            let ((mut source, info), mut archive) = (source(), FileArchive::open(files, path, Safety::Synced)?);
-            archive.begin(info)?;
+            let ((mut source, info), mut snapshot_store) =
+                (source(), FileSnapshotStore::open(files, path, Safety::Synced)?);
+            snapshot_store.begin(info)?;
             for number in 0..info.chunks() {
-                archive.receive(&source.read(info.id, number)?.unwrap())?;
+                snapshot_store.receive(&source.read(info.id, number)?.unwrap())?;
             }
-            archive.seal()?;
+            snapshot_store.seal()?;
             Backup::list(files, path)?[0].write_label(files, "kv", 5)
         };
         crash_everywhere(back_up, |files, is_done| {
             let found = Backup::list(files, path).unwrap().pop();
             assert!(!is_done || found.as_ref().and_then(Backup::written_us) == Some(5), "{found:?}");
-            assert!(found.is_none() || state_in(FileArchive::inspect(files, path).unwrap()) == STATE);
+            assert!(found.is_none() || state_in(FileSnapshotStore::inspect(files, path).unwrap()) == STATE);
         });
     }
 
@@ -194,7 +195,7 @@ mod tests {
             Ok(Some(mut store)) => {
                 let stored = store.load().unwrap();
                 assert_eq!((stored.number, stored.hard_state.term, stored.log.base()), (1, 5, (9, 3)));
-                assert_eq!(state_in(FileArchive::inspect(files, &path.join(SNAPSHOTS)).unwrap()), STATE);
+                assert_eq!(state_in(FileSnapshotStore::inspect(files, &path.join(SNAPSHOTS)).unwrap()), STATE);
             }
             Ok(None) => assert!(!is_done && files.kind(&path.join(SNAPSHOTS)).is_none()),
             Err(error) => assert!(!is_done && matches!(error, StorageError::NotAStore(_)), "{error}"),

@@ -148,7 +148,7 @@ use hovercraft_core::log::Log;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::node::StopReason;
-use hovercraft_core::snapshot::ArchiveWork;
+use hovercraft_core::snapshot::SnapshotStoreWork;
 use hovercraft_core::start::Startup;
 use hovercraft_core::{
     Class, ClusterId, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Skip, Term,
@@ -307,9 +307,9 @@ impl Checkers {
         self.snapshots.advance(now);
     }
 
-    /// Records work that a node gives to its archive.
-    pub(crate) fn archives(&mut self, work: &ArchiveWork) {
-        if let ArchiveWork::Read { id, .. } = work {
+    /// Records work that a node gives to its snapshot store.
+    pub(crate) fn snapshot_stores(&mut self, work: &SnapshotStoreWork) {
+        if let SnapshotStoreWork::Read { id, .. } = work {
             self.snapshots.chunk_read(*id);
         }
     }

@@ -5,7 +5,7 @@
 //! and must succeed after the faults.
 
 use hovercraft_core::operator::{BackupError, Copied, OperatorError};
-use hovercraft_core::snapshot::{Archive as _, MemoryArchive};
+use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore as _};
 use hovercraft_core::{LogIndex, NodeId};
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -21,7 +21,7 @@ const FROM_ANY_NODE: f64 = 0.2;
 /// The scheduled backups of a run.
 #[derive(Debug)]
 pub(super) struct Backups {
-    terminal: Terminal<Result<(Copied, MemoryArchive), BackupError>>,
+    terminal: Terminal<Result<(Copied, MemorySnapshotStore), BackupError>>,
     /// The last entry that the running backup must have.
     promised: LogIndex,
 }
@@ -44,9 +44,9 @@ impl Backups {
     fn start(&mut self, world: &mut World, from: Option<u16>) {
         self.promised = if from.is_none() { world.acknowledged() } else { 0 };
         self.terminal.start(world, "backup", from, async move |operator| {
-            let mut archive = MemoryArchive::new();
-            let copied = operator.backup(from.map(NodeId), &mut archive, UNLIMITED, |_, _| {}).await?;
-            Ok((copied, archive))
+            let mut snapshot_store = MemorySnapshotStore::new();
+            let copied = operator.backup(from.map(NodeId), &mut snapshot_store, UNLIMITED, |_, _| {}).await?;
+            Ok((copied, snapshot_store))
         });
     }
 
@@ -68,7 +68,7 @@ impl Backups {
                 "the backup of {from} ends with entry {}, but entry {} was acknowledged before it began",
                 info.index, self.promised
             ),
-            Some(Ok((Copied { info, from, .. }, mut archive))) => match archive.open(info.id) {
+            Some(Ok((Copied { info, from, .. }, mut snapshot_store))) => match snapshot_store.open(info.id) {
                 Ok(Some(backup)) => return drop(world.check_backup(from.0, backup)),
                 other => format!("the backup of {from} cannot be opened: {other:?}"),
             },

@@ -108,7 +108,7 @@ pub enum FaultKind {
     /// The time of day of some hosts is set wrong.
     WrongDate,
     /// A node has no room for snapshots for a while.
-    ArchiveFull,
+    SnapshotStoreFull,
     /// A bit flips in the newest snapshot of a running node, or in a record of its journal.
     BitRot,
     /// Copies of the answers to a client arrive much later, when it has used their rids again.
@@ -201,7 +201,7 @@ pub(super) const PROFILES: &[Profile] =
         kind(FaultKind::SlowService, "slowservice", (4, 5), |o| any(o.slow_services)),
         kind(FaultKind::SlowApplications, "slowapplications", (4, 8), |o| any(o.slow_steps)),
         kind(FaultKind::WrongDate, "wrongdate", (5, 0), |o| any(o.wrong_dates)),
-        kind(FaultKind::ArchiveFull, "archivefull", (6, 5), |o| any(o.disk_faults)),
+        kind(FaultKind::SnapshotStoreFull, "archivefull", (6, 5), |o| any(o.disk_faults)),
         kind(FaultKind::BitRot, "bitrot", (2, 0), |o| any(o.disk_faults && o.disk.is_some())),
         kind(FaultKind::LateAnswers, "lateanswers", (2, 3), |o| any(o.few_rids.is_some() && o.router().is_none())),
         kind(FaultKind::SlowStep, "slowstep", (1, 4), |o| any(o.slow_steps && o.mode != Mode::Unreplicated)),

@@ -72,7 +72,7 @@ pub(super) struct Injector {
     /// Nodes that restart when a fault ends.
     down: BTreeMap<FaultId, Vec<u16>>,
     forger: Forger,
-    /// Node whose service is slow, or whose archive is full.
+    /// Node whose service is slow, or whose snapshot store is full.
     impaired: BTreeMap<FaultId, u16>,
     paths: PathFaults,
     seals: SealFaults,
@@ -292,10 +292,10 @@ impl Injector {
                 world.host_mut(id).settings_mut().service_delay = fault.lasts / (1 << rng.random_range(0..8));
             }
             FaultKind::SlowApplications => world.slow_applications(true),
-            FaultKind::ArchiveFull => {
+            FaultKind::SnapshotStoreFull => {
                 let id = victim(world, rng)?;
                 self.impaired.insert(fault.id, id);
-                world.host_mut(id).volume_mut().set_archive_full(true);
+                world.host_mut(id).volume_mut().set_snapshot_store_full(true);
             }
             FaultKind::Squeeze => {
                 let id = victim(world, rng)?;
@@ -533,7 +533,7 @@ pub(super) fn end_slow_steps(options: &Options, world: &mut World) {
 /// Gives a node a fast service, and room for snapshots.
 fn repair(world: &mut World, id: u16) {
     world.host_mut(id).settings_mut().service_delay = Duration::ZERO;
-    world.host_mut(id).volume_mut().set_archive_full(false);
+    world.host_mut(id).volume_mut().set_snapshot_store_full(false);
 }
 
 /// Asks about half of the nodes for a snapshot.

@@ -14,8 +14,8 @@ use crate::network::{Full, Socket, Sockets};
 pub(super) enum Notice {
     /// The disk has finished a sync.
     Synced,
-    /// The archive has finished a job.
-    Archived,
+    /// The snapshot store has finished a job.
+    SnapshotStoreDone,
 }
 
 /// The sockets of a node, and the notices that have arrived during its pause.
@@ -151,9 +151,13 @@ mod tests {
         let mut backlog = Backlog::default();
         assert!(!backlog.defer(Notice::Synced) && !backlog.resume() && backlog.pause() && !backlog.pause());
         push(&mut backlog);
-        assert!(backlog.defer(Notice::Archived) && backlog.defer_exit(member(2), 7));
+        assert!(backlog.defer(Notice::SnapshotStoreDone) && backlog.defer_exit(member(2), 7));
         assert_eq!(backlog.begin_read(), None);
-        assert!(backlog.resume() && backlog.take_deferred(Notice::Archived) && !backlog.take_deferred(Notice::Synced));
+        assert!(
+            backlog.resume()
+                && backlog.take_deferred(Notice::SnapshotStoreDone)
+                && !backlog.take_deferred(Notice::Synced)
+        );
         assert_eq!(backlog.take_exits(), [(member(2), 7)]);
         assert!(matches!(backlog.pop(), Some((_, Instant::ZERO))));
         push(&mut backlog);

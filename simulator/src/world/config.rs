@@ -63,7 +63,7 @@ pub struct WorldConfig {
     pub operators: usize,
     /// The network.
     pub network: NetworkConfig,
-    /// Speed of all disks and snapshot archives. Nodes have a disk only if `node.durable` is set.
+    /// Speed of all disks and snapshot stores. Nodes have a disk only if `node.durable` is set.
     pub disk: DiskConfig,
     /// How durable nodes keep their files.
     pub storage: StorageConfig,

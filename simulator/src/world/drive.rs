@@ -13,16 +13,16 @@ use crate::file_system::{Fault, Loss, ReadFault, SimulatedDisk, Trap, table_file
 use bytes::Bytes;
 use hovercraft_core::log::LogRecord;
 use hovercraft_core::log::entry::Entry;
-use hovercraft_core::snapshot::{Archive as _, Opened, SnapshotInfo};
+use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::start::{Data, Identity};
 use hovercraft_core::storage::{Journal as _, Persist, Room, Storage, StorageError, Stored};
 use hovercraft_core::table::Store;
 use hovercraft_core::{GroupId, LogIndex, Membership, Node, NodeId};
-use hovercraft_storage::archive::{FileArchive, SNAPSHOT_SUFFIX, file_name};
 use hovercraft_storage::directory::{REGISTERS, SNAPSHOTS};
 use hovercraft_storage::file_system::{Access, Kind};
 use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::restore::{RestoreError, restore};
+use hovercraft_storage::snapshot_store::{FileSnapshotStore, SNAPSHOT_SUFFIX, file_name};
 use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, tables};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
@@ -86,7 +86,7 @@ pub struct DataCopy {
 /// The files that a process has opened, and their contents.
 pub(super) struct Mounted {
     pub(super) store: DiskStorage,
-    pub(super) archive: FileArchive,
+    pub(super) snapshot_store: FileSnapshotStore,
     pub(super) tables: Arc<Store>,
     /// The contents of the journal, without a snapshot.
     pub(super) stored: Stored,
@@ -547,9 +547,9 @@ impl Drive {
             None => DiskStorage::create(path, identity.clone(), &config)?,
         };
         let stored = store.load()?;
-        let archive = FileArchive::open(store.files(), &path.join(SNAPSHOTS), safety)?;
+        let snapshot_store = FileSnapshotStore::open(store.files(), &path.join(SNAPSHOTS), safety)?;
         let tables = table_files(store.files(), &path.join(SNAPSHOTS), &self.read_fault);
-        Ok(Mounted { stored, tables: Store::open(tables, store.identity().boot_id)?, store, archive })
+        Ok(Mounted { stored, tables: Store::open(tables, store.identity().boot_id)?, store, snapshot_store })
     }
 
     // Audits. They need a process whose batches are all reported as safe.
@@ -773,11 +773,12 @@ fn flip_vote(disk: &SimulatedDisk, places: &[(PathBuf, std::ops::Range<u64>)], r
 
 /// Reads the whole file of a snapshot, and describes what is wrong with it.
 fn scrub(disk: &SimulatedDisk, info: &SnapshotInfo) -> Result<(), String> {
-    let mut archive = FileArchive::inspect(&disk.files(), &snapshot_path(info)).map_err(|error| error.detail())?;
-    if archive.list().is_empty() {
+    let mut snapshot_store =
+        FileSnapshotStore::inspect(&disk.files(), &snapshot_path(info)).map_err(|error| error.detail())?;
+    if snapshot_store.list().is_empty() {
         return Err(format!("the snapshot of entry {} is missing", info.index));
     }
-    archive.scrub(info.id, 0, u64::MAX).map_err(|error| error.detail())
+    snapshot_store.scrub(info.id, 0, u64::MAX).map_err(|error| error.detail())
 }
 
 /// Path of the file of a snapshot on a drive.

@@ -9,7 +9,7 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::log::settings::Settings;
 use hovercraft_core::node::{StatusReport, StopReason};
 use hovercraft_core::session::SessionLimits;
-use hovercraft_core::snapshot::ArchiveWork;
+use hovercraft_core::snapshot::SnapshotStoreWork;
 use hovercraft_core::start::{Found, Identity, StartConfig, Startup, Write};
 use hovercraft_core::storage::Stored;
 use hovercraft_core::{
@@ -21,13 +21,13 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use super::addresses::{addresses, after_moves, first_membership, member, octets};
-use super::archive::{Job, Step};
 use super::backlog::{Backlog, Notice};
 use super::clock::{Clock, true_time_of_day};
 use super::config::WorldConfig;
 use super::drive::DataCopy;
 use super::process::{Drained, End, Process};
 use super::program::Program;
+use super::snapshot_store::{Job, Step};
 use super::starter::{Launch, Starter};
 use super::timeline::{ScheduledEvent, Timeline};
 use super::timer::Timer;
@@ -236,12 +236,12 @@ impl Host {
         UnixTime::from_nanos(true_time_of_day(now).as_nanos().saturating_add_signed(self.settings.time_of_day_error))
     }
 
-    /// Returns the disk and the snapshot archive.
+    /// Returns the disk and the snapshot store.
     pub fn volume(&self) -> &Volume {
         &self.volume
     }
 
-    /// Returns the disk and the snapshot archive, to change their behaviour.
+    /// Returns the disk and the snapshot store, to change their behaviour.
     pub fn volume_mut(&mut self) -> &mut Volume {
         &mut self.volume
     }
@@ -503,7 +503,7 @@ impl Host {
         let restored = || Restored::new(program.make(0), config.clone(), stream(world.seed, "restored", number));
         let copies = (twin, world.restores.then(restored));
         let mut applier = Applier::new(program.make(self.id), config);
-        if let Some(store) = self.volume.archive().store() {
+        if let Some(store) = self.volume.snapshot_store().store() {
             applier = applier.with_store(Arc::clone(store));
         }
         let process = self.process.insert(Process::new(node, applier, copies, checkers, self.settings.may_halt));
@@ -548,7 +548,7 @@ impl Host {
         process.receive(local, local - now.since(arrived), datagram)
     }
 
-    /// Ends a sync or an archive job that the process with the number `started` has requested, and
+    /// Ends a sync or a snapshot store job that the process with the number `started` has requested, and
     /// schedules the end of the next one. Returns whether the node has learnt of it, which it does not
     /// if it is paused or if that process has ended.
     pub(super) fn end_storage_work(&mut self, notice: Notice, started: u64, timeline: &mut Timeline) -> bool {
@@ -562,8 +562,8 @@ impl Host {
                 process.handle_persisted(now, number);
                 next
             }),
-            Notice::Archived => self.volume.end_job().map(|(event, next)| {
-                event.into_iter().for_each(|event| process.node_mut().handle_archive(now, event));
+            Notice::SnapshotStoreDone => self.volume.end_job().map(|(event, next)| {
+                event.into_iter().for_each(|event| process.node_mut().handle_snapshot_store(now, event));
                 next
             }),
         };
@@ -574,7 +574,7 @@ impl Host {
         true
     }
 
-    /// Schedules the end of a sync or an archive job that takes the time `wait`, if one has begun.
+    /// Schedules the end of a sync or a snapshot store job that takes the time `wait`, if one has begun.
     pub(super) fn schedule_storage_work(&self, notice: Notice, wait: Option<Duration>, timeline: &mut Timeline) {
         if let Some(wait) = wait {
             timeline.schedule_after(wait, ScheduledEvent::Stored { id: self.id, process: self.starts, notice });
@@ -642,7 +642,7 @@ impl Host {
         // A busy processor acts only at the end of its batch. Otherwise each request that the service
         // finishes would cause an Append at no cost.
         if is_busy {
-            process.serve(now, self.volume.archive(), checkers, drained);
+            process.serve(now, self.volume.snapshot_store(), checkers, drained);
             process.end_batch(now, drained);
             return End::Waits(process.service_due());
         }
@@ -659,21 +659,22 @@ impl Host {
                 Output::Apply(work) => {
                     drained.judge(checkers.gives_work(process.node()));
                     let delay = match work {
-                        Work::Install(_) => self.volume.archive().take_delay(Step::Install),
+                        Work::Install(_) => self.volume.snapshot_store().take_delay(Step::Install),
                         _ => Duration::ZERO,
                     };
                     if let Some(work) = process.enqueue(now, work, self.settings.service_time, delay) {
-                        process.apply(now, work, self.volume.archive(), checkers, drained);
+                        process.apply(now, work, self.volume.snapshot_store(), checkers, drained);
                     }
                 }
-                Output::Archive(work) => {
-                    checkers.archives(&work);
-                    if let (ArchiveWork::DiscardTables, Some(own), true) =
+                Output::SnapshotStore(work) => {
+                    checkers.snapshot_stores(&work);
+                    if let (SnapshotStoreWork::DiscardTables, Some(own), true) =
                         (&work, self.volume.checkpoint(), checkers.are_on())
                     {
                         drained.judge(checkers.snapshots().discards(process.node(), own));
                     }
-                    drained.archive = drained.archive.or(self.volume.archive().push(Job::Work(work)))
+                    drained.snapshot_store =
+                        drained.snapshot_store.or(self.volume.snapshot_store().push(Job::Work(work)))
                 }
                 Output::Persist(batch) => drained.sync = drained.sync.or(self.volume.submit(batch)),
                 Output::Members(members) => {
@@ -689,7 +690,7 @@ impl Host {
                 }
                 Output::Stop(reason) => return End::Stopped(reason),
                 Output::Timeout(..) if process.service_due() <= now => {
-                    process.serve(now, self.volume.archive(), checkers, drained);
+                    process.serve(now, self.volume.snapshot_store(), checkers, drained);
                 }
                 Output::Timeout(..) if self.settings.service_delay.is_zero() && process.is_report_due() => {
                     process.end_batch(now, drained);

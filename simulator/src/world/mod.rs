@@ -15,7 +15,6 @@
 //! | [`Checkers`], `Observer` | the invariants; the record of the run, with its first violation |
 
 mod addresses;
-mod archive;
 mod backlog;
 mod client_host;
 mod clock;
@@ -36,6 +35,7 @@ mod role_host;
 mod seals;
 mod service_thread;
 mod small_disk;
+mod snapshot_store;
 mod starter;
 mod tally;
 mod timeline;
@@ -77,7 +77,6 @@ use rand::rngs::SmallRng;
 
 pub use crate::event::{DiskFault, Event, EventKind};
 pub use addresses::{addresses, aggregator_address, client_address, gateway_address, peer_address, request_address};
-pub use archive::Step;
 pub use clock::ClockConfig;
 pub use config::WorldConfig;
 pub use disk::DiskConfig;
@@ -91,6 +90,7 @@ pub use program::{Program, SERVICE_NAME};
 pub use r2p2_seal::Rotation;
 pub use seals::Seals;
 pub use small_disk::Squeeze;
+pub use snapshot_store::Step;
 pub use starter::Launch;
 pub use tally::CounterTotals;
 pub use traffic::{Fates, Sent, Traffic};
@@ -770,7 +770,7 @@ impl World {
             return;
         }
         self.record(EventKind::Resumed(id));
-        for notice in [Notice::Synced, Notice::Archived] {
+        for notice in [Notice::Synced, Notice::SnapshotStoreDone] {
             if self.host_mut(id).backlog().take_deferred(notice) {
                 self.end_storage_work(id, self.host(id).starts(), notice);
             }
@@ -1129,7 +1129,7 @@ impl World {
         }
         let host = &mut self.hosts[slot(id)];
         host.schedule_storage_work(Notice::Synced, drained.sync, &mut self.timeline);
-        host.schedule_storage_work(Notice::Archived, drained.archive, &mut self.timeline);
+        host.schedule_storage_work(Notice::SnapshotStoreDone, drained.snapshot_store, &mut self.timeline);
         let (local, load) = (host.timer().local(now), host.node().map(Node::load).unwrap_or_default());
         let replies = drained.replies.into_iter().map(|(to, packet)| (to, r2p2::wire::stamp(local, load, packet)));
         drained.sends.into_iter().for_each(|output| self.send(id, output));

@@ -9,15 +9,15 @@ use hovercraft_core::applier::{
 };
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::StopReason;
-use hovercraft_core::snapshot::{ArchiveEvent, ArchiveWork, SnapshotInfo};
+use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStoreEvent, SnapshotStoreWork};
 use hovercraft_core::storage::{StorageError, Stored};
 use hovercraft_core::{Node, Output};
 use r2p2::{Address, Instant};
 use rand::Rng;
 
 use super::addresses::PEER_PORT;
-use super::archive::{Archive, Job};
 use super::service_thread::{ServiceThread, Waiting};
+use super::snapshot_store::{Job, SnapshotStore};
 use super::tally::{self, CounterTotals};
 use super::transit::Datagram;
 use crate::bundles;
@@ -41,8 +41,8 @@ pub(super) struct Drained {
     pub(super) feedback: Vec<(Address, Bytes)>,
     /// Duration of a sync that has begun.
     pub(super) sync: Option<Duration>,
-    /// Duration of an archive job that has begun.
-    pub(super) archive: Option<Duration>,
+    /// Duration of a snapshot store job that has begun.
+    pub(super) snapshot_store: Option<Duration>,
     /// The first violation that the outputs show.
     pub(super) found: checkers::Result,
     pub(super) end: End,
@@ -55,7 +55,7 @@ impl Drained {
             replies: Vec::new(),
             feedback: Vec::new(),
             sync: None,
-            archive: None,
+            snapshot_store: None,
             found: Ok(()),
             end: End::Waits(Instant::FAR_FUTURE),
         }
@@ -231,8 +231,8 @@ impl Process {
             Output::Timeout(at, _) => *at >= due,
             Output::Apply(work) => matches!(work, Work::Probe { .. } | Work::Snapshot(_) | Work::Checkpoint(_)),
             // A report of the applier moves entries out of the memory, which a leader then reads ahead.
-            Output::Archive(ArchiveWork::ReadJournal { .. }) => self.has_evicted,
-            Output::Archive(work) => matches!(work, ArchiveWork::Export),
+            Output::SnapshotStore(SnapshotStoreWork::ReadJournal { .. }) => self.has_evicted,
+            Output::SnapshotStore(work) => matches!(work, SnapshotStoreWork::Export),
             Output::Persist(batch) => {
                 batch.compacted.is_some() && batch.records.is_empty() && batch.hard_state.is_none()
             }
@@ -272,14 +272,14 @@ impl Process {
     pub(super) fn serve(
         &mut self,
         now: Instant,
-        archive: &mut Archive,
+        snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) {
         let served = |applier: &Applier| applier.counters().writes_applied + applier.counters().reads_executed;
         while let Some((Waiting { work, pace }, due)) = self.thread.pop(now) {
             let before = served(&self.applier);
-            if let Some(work) = self.execute(now, (work, pace.pauses()), archive, checkers, drained) {
+            if let Some(work) = self.execute(now, (work, pace.pauses()), snapshot_store, checkers, drained) {
                 self.thread.resume(Waiting { work, pace }, self.node.me().node());
             }
             if served(&self.applier) > before {
@@ -319,13 +319,13 @@ impl Process {
         &mut self,
         now: Instant,
         work: Work,
-        archive: &mut Archive,
+        snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) {
         let mut rest = Some(work);
         while let Some(work) = rest {
-            rest = self.execute(now, (work, false), archive, checkers, drained);
+            rest = self.execute(now, (work, false), snapshot_store, checkers, drained);
         }
     }
 
@@ -335,7 +335,7 @@ impl Process {
         &mut self,
         now: Instant,
         (work, pauses): (Work, bool),
-        archive: &mut Archive,
+        snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
         drained: &mut Drained,
     ) -> Option<Work> {
@@ -346,7 +346,7 @@ impl Process {
         let is_bundled = is_from_bundle(&work);
         match work {
             _ if self.has_lost_state => {}
-            Work::Install(info) => drained.judge(self.install(now, info, archive, checkers)),
+            Work::Install(info) => drained.judge(self.install(now, info, snapshot_store, checkers)),
             Work::Reset => drained.judge(self.reset(checkers)),
             _ if self.applier.halted().is_some() => self.overtake_panic(work, checkers),
             Work::Snapshot(ref wanted) | Work::Checkpoint(ref wanted) => {
@@ -356,8 +356,8 @@ impl Process {
                 }
                 drained.judge(self.restored.as_mut().map_or(Ok(()), |copy| copy.restore(&self.applier)));
                 let job = if matches!(work, Work::Snapshot(_)) { Job::Take } else { Job::Save };
-                let wait = archive.push(job(wanted.clone(), Box::new(self.applier.freeze())));
-                drained.archive = drained.archive.or(wait);
+                let wait = snapshot_store.push(job(wanted.clone(), Box::new(self.applier.freeze())));
+                drained.snapshot_store = drained.snapshot_store.or(wait);
             }
             mut work => {
                 self.applier.prefetch([&work]);
@@ -478,12 +478,12 @@ impl Process {
         self.twin.as_mut().map_or(Ok(()), |twin| twin.follow(Work::Reset, None).and(twin.catch_up(&self.applier)))
     }
 
-    /// Replaces the state of the applier by a snapshot from the archive.
+    /// Replaces the state of the applier by a snapshot from the snapshot store.
     fn install(
         &mut self,
         now: Instant,
         info: SnapshotInfo,
-        archive: &mut Archive,
+        snapshot_store: &mut SnapshotStore,
         checkers: &mut Checkers,
     ) -> checkers::Result {
         let finished = self.settle_twin(checkers);
@@ -495,10 +495,10 @@ impl Process {
                 StorageError::Damaged(error.to_string())
             }
         };
-        let restored = match archive.is_in_store(&info) {
+        let restored = match snapshot_store.is_in_store(&info) {
             true => self.applier.resume(&info).map_err(of_storage),
-            false => archive.open(&info).and_then(|opened| {
-                let mut opened = opened.expect("an archive keeps a snapshot until it is installed");
+            false => snapshot_store.open(&info).and_then(|opened| {
+                let mut opened = opened.expect("a snapshot store keeps a snapshot until it is installed");
                 self.applier.restore(&mut opened.state).map_err(of_storage)
             }),
         };
@@ -511,7 +511,7 @@ impl Process {
         checkers.has_state(self.node.me().node(), info.index);
         let installed = checkers.installed(&self.node, info.index, &self.applier);
         self.node.handle_halted(None);
-        self.node.handle_archive(now, ArchiveEvent::Installed(info));
+        self.node.handle_snapshot_store(now, SnapshotStoreEvent::Installed(info));
         finished.and(installed)
     }
 

@@ -24,7 +24,7 @@ pub(super) enum ScheduledEvent {
     WakeUp { party: Party, number: u64 },
     /// The operating system tells a process that the process of a member has ended.
     ProcessExit { to: u16, process: u64, member: MemberId, boot_id: u64 },
-    /// The disk or the archive of a node has finished work for the process with this number.
+    /// The disk or the snapshot store of a node has finished work for the process with this number.
     Stored { id: u16, process: u64, notice: Notice },
     /// The process that starts on a host may have waited long enough.
     Start { id: u16 },
@@ -81,7 +81,7 @@ impl Timeline {
         Some(event)
     }
 
-    /// Makes the present work of all disks, archives and services end now.
+    /// Makes the present work of all disks, snapshot stores and services end now.
     pub(super) fn end_hangs(&mut self) {
         use ScheduledEvent::{Applied, Stored};
         self.events.bring_forward(self.now, |event| matches!(event, Stored { .. } | Applied { .. }));

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use crate::file_system::Trap;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
-use hovercraft_core::snapshot::{ArchiveEvent, MemoryArchive, Opened};
+use hovercraft_core::snapshot::{MemorySnapshotStore, Opened, SnapshotStoreEvent};
 use hovercraft_core::start::{Data, Identity};
 use hovercraft_core::storage::{Journal, MemoryJournal, Persist, Room, StorageError, Stored, Terms};
-use hovercraft_core::table::DurableArchive;
+use hovercraft_core::table::DurableSnapshotStore;
 use hovercraft_core::table::load_newest;
 use hovercraft_core::{Destination, LogIndex, Membership, Node, NodeId, Term};
 use hovercraft_storage::file_system::Access;
@@ -17,11 +17,11 @@ use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::archive::{Archive, Step};
 use super::config::WorldConfig;
 use super::disk::{DiskConfig, DiskThread};
 use super::drive::{DataCopy, Drive, Mounted, NextStart, Restoration, StoreDamage, snapshot_path};
 use super::small_disk::Squeeze;
+use super::snapshot_store::{SnapshotStore, Step};
 use super::tally::CounterTotals;
 use crate::checkers::{self, Checkers, Violation, persisted};
 use crate::event::DiskFault;
@@ -61,16 +61,16 @@ struct Counters {
     slow_steps: u64,
 }
 
-/// The storage of a host. A node that is not durable has no drive, and keeps its archive in memory.
+/// The storage of a host. A node that is not durable has no drive, and keeps its snapshot store in memory.
 pub struct Volume {
     node: NodeId,
     drive: Option<Drive>,
     /// The disk thread, while a durable node runs.
     thread: Option<DiskThread>,
-    archive: Archive,
+    snapshot_store: SnapshotStore,
     speed: DiskConfig,
     rng: SmallRng,
-    is_archive_full: bool,
+    is_snapshot_store_full: bool,
     /// The last trap that was set for the current process, until it strikes.
     trap: Option<DiskTrap>,
     /// See [`Volume::crash_at_install`].
@@ -99,17 +99,17 @@ pub struct Volume {
 
 impl Volume {
     /// Creates an empty volume for the host `id`, on which `starts` processes have run.
-    pub(super) fn new(world: &WorldConfig, id: u16, starts: u64, archive_seed: u64) -> Self {
+    pub(super) fn new(world: &WorldConfig, id: u16, starts: u64, snapshot_store_seed: u64) -> Self {
         let mut rng = stream(world.seed, "disk", u64::from(id) << 32 | starts);
         let drive = world.node.durable.then(|| Drive::new(world.storage, (world.node.group, NodeId(id)), rng.random()));
         Self {
             node: NodeId(id),
             drive,
             thread: None,
-            archive: Archive::new(world.disk, archive_seed),
+            snapshot_store: SnapshotStore::new(world.disk, snapshot_store_seed),
             speed: world.disk,
             rng,
-            is_archive_full: false,
+            is_snapshot_store_full: false,
             trap: None,
             crashes_at_install: false,
             rot_after_start: None,
@@ -133,7 +133,7 @@ impl Volume {
 
     /// Returns the index of the newest checkpoint of the running node's tables.
     pub fn checkpoint(&self) -> Option<LogIndex> {
-        self.archive.checkpoint().map(|info| info.index)
+        self.snapshot_store.checkpoint().map(|info| info.index)
     }
 
     /// Returns a copy of the data, as a snapshot of the machine has it.
@@ -168,12 +168,12 @@ impl Volume {
 
     /// Lets the next step of a kind take longer, also in a later process.
     pub fn delay_next(&mut self, step: Step, delay: Duration) {
-        self.archive.delay_next(step, delay);
+        self.snapshot_store.delay_next(step, delay);
     }
 
     /// Removes the delays of all steps that have not begun.
     pub(crate) fn remove_delays(&mut self) {
-        self.archive.remove_delays();
+        self.snapshot_store.remove_delays();
     }
 
     /// Flips a bit in the file of the newest snapshot, at a place that `choice` selects; 0 is the
@@ -181,11 +181,13 @@ impl Volume {
     ///
     /// If the node has a checkpoint instead, the next lookup in its file fails.
     pub fn damage_snapshot(&mut self, choice: u64) -> bool {
-        if let (Some(drive), Some(_), []) = (&mut self.drive, self.archive.checkpoint(), &self.archive.files()[..]) {
+        if let (Some(drive), Some(_), []) =
+            (&mut self.drive, self.snapshot_store.checkpoint(), &self.snapshot_store.files()[..])
+        {
             drive.fail_next_lookup();
             return true;
         }
-        let (Some(drive), Some(info)) = (&mut self.drive, self.archive.files().pop()) else { return false };
+        let (Some(drive), Some(info)) = (&mut self.drive, self.snapshot_store.files().pop()) else { return false };
         let path = snapshot_path(&info);
         let len = drive.disk().files().open(&path, Access::Read).and_then(|file| file.size());
         len.is_ok_and(|len| drive.flip(path, 0..len, choice))
@@ -268,15 +270,15 @@ impl Volume {
         self.drive.iter_mut().for_each(Drive::lose_power);
     }
 
-    /// Changes the speed of the disk and of the archive.
+    /// Changes the speed of the disk and of the snapshot store.
     pub fn set_speed(&mut self, config: DiskConfig) {
-        self.archive.set_config(config);
+        self.snapshot_store.set_config(config);
         self.speed = config;
     }
 
-    /// Sets whether the archive has no room for new snapshots.
-    pub fn set_archive_full(&mut self, is_full: bool) {
-        self.is_archive_full = is_full;
+    /// Sets whether the snapshot store has no room for new snapshots.
+    pub fn set_snapshot_store_full(&mut self, is_full: bool) {
+        self.is_snapshot_store_full = is_full;
     }
 
     /// Lets another program take room of a [small](super::StorageConfig::is_small) disk `until` then.
@@ -293,14 +295,14 @@ impl Volume {
         })
     }
 
-    /// Sets the additional time that the archive needs to check a received snapshot.
+    /// Sets the additional time that the snapshot store needs to check a received snapshot.
     pub(crate) fn set_seal_delay(&mut self, delay: Duration) {
-        self.archive.set_seal_delay(delay);
+        self.snapshot_store.set_seal_delay(delay);
     }
 
-    /// Returns the index of the received snapshot that the archive is checking, if there is one.
+    /// Returns the index of the received snapshot that the snapshot store is checking, if there is one.
     pub(crate) fn sealed_index(&self) -> Option<LogIndex> {
-        self.archive.sealed_index()
+        self.snapshot_store.sealed_index()
     }
 
     /// Sets or repairs a fault of the disk. Returns whether that changes anything.
@@ -317,7 +319,10 @@ impl Volume {
     /// Replaces the volume by an empty one, after `starts` processes have run on the host.
     pub(super) fn replace(&mut self, world: &WorldConfig, starts: u64) {
         *self = Self {
-            counters: Counters { slow_steps: self.counters.slow_steps + self.archive.delayed(), ..self.counters },
+            counters: Counters {
+                slow_steps: self.counters.slow_steps + self.snapshot_store.delayed(),
+                ..self.counters
+            },
             crashes_at_install: self.crashes_at_install,
             ..Self::new(world, self.node.0, starts, self.node.0.into())
         };
@@ -343,7 +348,7 @@ impl Volume {
             ("disk_audits", audits),
             ("votes_audited", self.counters.votes_audited),
             ("votes_damaged", self.counters.votes_damaged),
-            ("slow_steps", self.counters.slow_steps + self.archive.delayed()),
+            ("slow_steps", self.counters.slow_steps + self.snapshot_store.delayed()),
         ] {
             *totals.entry(name).or_default() += count;
         }
@@ -364,16 +369,16 @@ impl Volume {
         let cannot_start = |error: StorageError| -> ! {
             panic!("{:?} cannot start from its files: {}", identity.member, error.detail())
         };
-        let (Mounted { store, mut archive, tables, mut stored }, crashes) =
+        let (Mounted { store, mut snapshot_store, tables, mut stored }, crashes) =
             drive.mount(identity).unwrap_or_else(|error| cannot_start(error));
         let mut thread = DiskThread::new(store);
         let is_damaged = drive.was_damaged();
         let checked = drive.acknowledged().loaded(&stored, thread.journal(), is_damaged);
-        load_newest(&mut archive, &tables, &mut stored).unwrap_or_else(|error| cannot_start(error));
+        load_newest(&mut snapshot_store, &tables, &mut stored).unwrap_or_else(|error| cannot_start(error));
         if let Some((newest, _)) = &stored.snapshot {
             self.counters.starts_behind_snapshot += u64::from(stored.log.term_at(newest.index) != Some(newest.term));
         }
-        self.archive.restart(Box::new(DurableArchive::new(archive, &tables)), Some(tables));
+        self.snapshot_store.restart(Box::new(DurableSnapshotStore::new(snapshot_store, &tables)), Some(tables));
         (self.thread, self.was_trapped, self.loaded) =
             (Some(thread), false, Some((stored.log.clone(), stored.hard_state.term)));
         self.started_from = stored.snapshot_index();
@@ -392,7 +397,7 @@ impl Volume {
     }
 
     /// Handles the end of the process, and perhaps that of its machine. The present sync and the
-    /// present job of the archive get a random number of changes far.
+    /// present job of the snapshot store get a random number of changes far.
     pub(super) fn crash(&mut self) {
         let was_trapped = self.has_crashed();
         if std::mem::take(&mut self.closes) && !was_trapped {
@@ -401,15 +406,15 @@ impl Volume {
         }
         if let (Some(drive), Some(mut thread)) = (&mut self.drive, self.thread.take()) {
             drive.crash_within(LAST_CHANGES_MAX);
-            self.archive.discarded().inspect(|own| drive.note_given_up(own.index));
+            self.snapshot_store.discarded().inspect(|own| drive.note_given_up(own.index));
             // The node does not learn the results.
-            let is_archive_first = self.rng.random();
-            if is_archive_first {
-                _ = self.archive.end(thread.journal());
+            let is_snapshot_store_first = self.rng.random();
+            if is_snapshot_store_first {
+                _ = self.snapshot_store.end(thread.journal());
             }
             _ = thread.end_sync(drive.acknowledged());
-            if !is_archive_first {
-                _ = self.archive.end(thread.journal());
+            if !is_snapshot_store_first {
+                _ = self.snapshot_store.end(thread.journal());
             }
             // Dropping the store closes it, unless the process has ended before.
             let killed = self.rng.random_ratio(3, 4).then_some(thread);
@@ -418,20 +423,20 @@ impl Volume {
             drop(killed);
             (self.trap, self.was_trapped) = (None, was_trapped);
         }
-        self.archive.restart(Box::new(MemoryArchive::new()), None);
+        self.snapshot_store.restart(Box::new(MemorySnapshotStore::new()), None);
     }
 
     // The work of a process.
 
-    pub(super) fn archive(&mut self) -> &mut Archive {
-        &mut self.archive
+    pub(super) fn snapshot_store(&mut self) -> &mut SnapshotStore {
+        &mut self.snapshot_store
     }
 
     /// Calls `read` with the journal, which is empty if there is no disk.
-    pub(super) fn with_journal<R>(&mut self, read: impl FnOnce(&mut Archive, &mut dyn Journal) -> R) -> R {
+    pub(super) fn with_journal<R>(&mut self, read: impl FnOnce(&mut SnapshotStore, &mut dyn Journal) -> R) -> R {
         match &mut self.thread {
-            Some(thread) => read(&mut self.archive, thread.journal()),
-            None => read(&mut self.archive, &mut MemoryJournal::default()),
+            Some(thread) => read(&mut self.snapshot_store, thread.journal()),
+            None => read(&mut self.snapshot_store, &mut MemoryJournal::default()),
         }
     }
 
@@ -505,14 +510,14 @@ impl Volume {
         Ok(())
     }
 
-    /// Ends the current job of the archive. Returns the event for the node, and the duration of the
+    /// Ends the current job of the snapshot store. Returns the event for the node, and the duration of the
     /// next job.
-    pub(super) fn end_job(&mut self) -> Result<(Option<ArchiveEvent>, Option<Duration>), StorageError> {
-        let archive = &mut self.archive;
-        if let (Some(drive), Some(own)) = (&mut self.drive, archive.discarded()) {
+    pub(super) fn end_job(&mut self) -> Result<(Option<SnapshotStoreEvent>, Option<Duration>), StorageError> {
+        let snapshot_store = &mut self.snapshot_store;
+        if let (Some(drive), Some(own)) = (&mut self.drive, snapshot_store.discarded()) {
             drive.note_given_up(own.index);
         }
-        let (is_taking, is_sealing) = (archive.is_taking(), archive.is_sealing());
+        let (is_taking, is_sealing) = (snapshot_store.is_taking(), snapshot_store.is_sealing());
         let event = match (&mut self.drive, &mut self.thread) {
             (Some(drive), Some(thread)) => {
                 if is_taking && self.trap == Some(DiskTrap::CrashAtTake)
@@ -522,23 +527,23 @@ impl Volume {
                     self.trap = Some(DiskTrap::Crash(changes));
                     drive.disk().set_trap(Some((Trap::Crash, changes)));
                 }
-                let mut end = || archive.end(thread.journal());
-                if self.is_archive_full { drive.while_full(end) } else { end() }
+                let mut end = || snapshot_store.end(thread.journal());
+                if self.is_snapshot_store_full { drive.while_full(end) } else { end() }
             }
-            _ if self.is_archive_full => archive.end_without_room(&mut MemoryJournal::default()),
-            _ => archive.end(&mut MemoryJournal::default()),
+            _ if self.is_snapshot_store_full => snapshot_store.end_without_room(&mut MemoryJournal::default()),
+            _ => snapshot_store.end(&mut MemoryJournal::default()),
         }?;
         if (is_taking || is_sealing) && self.thread.is_some() && self.rng.random_ratio(1, 16) {
             self.audit();
         }
-        Ok((event, self.archive.begin()))
+        Ok((event, self.snapshot_store.begin()))
     }
 
     // Checks.
 
     fn audit(&mut self) {
         if let Some(drive) = self.drive.as_mut().filter(|_| self.is_audited) {
-            let mut checked = drive.audit(&self.archive.files(), self.archive.newest_in_store());
+            let mut checked = drive.audit(&self.snapshot_store.files(), self.snapshot_store.newest_in_store());
             if let Some(thread) = self.thread.as_mut().filter(|_| self.counters.audits % 3 == 2) {
                 checked = checked.and_then(|()| drive.audit_damage(thread.journal()));
             }
@@ -578,7 +583,7 @@ impl Volume {
         if index < stored.log.base().0 {
             return Ok(());
         }
-        let safe = self.archive.term_at(index).or_else(|| stored.log.term_at(index));
+        let safe = self.snapshot_store.term_at(index).or_else(|| stored.log.term_at(index));
         persisted::counted(node.me().node(), index, node.consensus().log().term_at(index), safe)
     }
 

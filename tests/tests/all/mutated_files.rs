@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 
 use hovercraft_cli::kv::Kv;
 use hovercraft_core::applier::{Applier, ApplierConfig};
-use hovercraft_core::snapshot::Archive;
+use hovercraft_core::snapshot::SnapshotStore;
 use hovercraft_core::storage::Storage;
 use hovercraft_core::{GroupId, NodeId};
 use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::Keys;
 use hovercraft_runtime::node::restore;
-use hovercraft_runtime::storage::archive::FileArchive;
+use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use hovercraft_runtime::storage::{DiskStorage, Safety, files, store_config};
 use lab::fuzz::{mutate, with_seeds};
 use rand::rngs::SmallRng;
@@ -108,18 +108,18 @@ fn trusted_backup(rng: &mut SmallRng, config: &ClusterConfig, backup: &Path, to:
 }
 
 fn is_restored(config: &ClusterConfig, (position, meta, state): Contents, to: &Path) -> bool {
-    let open = || FileArchive::open(&files(), &to.join("trusted"), Safety::Written);
+    let open = || FileSnapshotStore::open(&files(), &to.join("trusted"), Safety::Written);
     open().unwrap().put(position.0, position.1, &meta, Box::new(state)).unwrap();
     let config = ClusterConfig { data_dir: Some(to.join("restored")), ..config.clone() };
-    open().is_ok_and(|mut archive| restore(&config, N1, &mut archive).is_ok())
+    open().is_ok_and(|mut snapshot_store| restore(&config, N1, &mut snapshot_store).is_ok())
 }
 
 /// Index and term, description and state of a snapshot.
 type Contents = ((u64, u64), Vec<u8>, Vec<u8>);
 
 fn contents(backup: &Path) -> Option<Contents> {
-    let mut archive = FileArchive::open(&files(), backup, Safety::Written).ok()?;
-    let (mut opened, mut state) = (archive.open(archive.list().last()?.id).ok()??, Vec::new());
+    let mut snapshot_store = FileSnapshotStore::open(&files(), backup, Safety::Written).ok()?;
+    let (mut opened, mut state) = (snapshot_store.open(snapshot_store.list().last()?.id).ok()??, Vec::new());
     opened.state.read_to_end(&mut state).ok()?;
     Some(((opened.info.index, opened.info.term), opened.meta.to_vec(), state))
 }

@@ -8,9 +8,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use hovercraft::client::ClientOptions;
-use hovercraft_core::snapshot::{Archive as _, CHUNK_LEN};
+use hovercraft_core::snapshot::{CHUNK_LEN, SnapshotStore as _};
 use hovercraft_runtime::client::{BackupError, Operator};
-use hovercraft_runtime::storage::archive::FileArchive;
+use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use hovercraft_runtime::storage::{Safety, files};
 
 use crate::service::skip_to_rdb;
@@ -36,10 +36,10 @@ impl Export {
         let no_room = |error| {
             io::Error::other(format!("cannot use {}: {error}; free disk space, or set TMPDIR", directory.display()))
         };
-        let mut archive = FileArchive::open(&files(), directory, Safety::Written).map_err(no_room)?;
+        let mut snapshot_store = FileSnapshotStore::open(&files(), directory, Safety::Written).map_err(no_room)?;
         let in_bytes = |there, all| progress(there * CHUNK_LEN as u64, all * CHUNK_LEN as u64);
         let mut operator = Operator::connect(options).map_err(io::Error::other)?;
-        let copied = operator.backup(None, &mut archive, TIMEOUT, in_bytes).map_err(|error| match error {
+        let copied = operator.backup(None, &mut snapshot_store, TIMEOUT, in_bytes).map_err(|error| match error {
             BackupError::Storage(error) => no_room(error),
             BackupError::NoLeader(why) => io::Error::other(format!("{why}; start the missing nodes")),
             BackupError::NotTaken(node) => {
@@ -51,7 +51,7 @@ impl Export {
             return Err(io::Error::other(format!("{} may lack acknowledged writes: {reason}", copied.from)));
         }
         let mut open = || {
-            let opened = archive.open(copied.info.id).map_err(no_room)?.ok_or(io::ErrorKind::NotFound)?;
+            let opened = snapshot_store.open(copied.info.id).map_err(no_room)?.ok_or(io::ErrorKind::NotFound)?;
             let mut file = ServicePart::new(opened.state)?;
             skip_to_rdb(&mut file).map(|()| file)
         };

@@ -144,7 +144,7 @@ fn a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_jou
     world.kill(away);
     add(&mut world, 200, 0);
     let volume = world.host_mut(leader).volume_mut();
-    volume.set_archive_full(true);
+    volume.set_snapshot_store_full(true);
     assert!(volume.damage_record(100));
     world.start(away);
     converge(&mut world);

@@ -7,9 +7,9 @@ use hovercraft_core::NodeId;
 use hovercraft_core::service::{Descriptor, Fit};
 use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::node::StoredState;
-use hovercraft_runtime::storage::archive::FileArchive;
 use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::files;
+use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use serde_json::json;
 
 use crate::any_app::AnyApp;
@@ -99,8 +99,9 @@ fn of_backup(path: &Path, config: Option<&Path>) -> Result<(ClusterConfig, Store
     }
     let config = config.map(ClusterConfig::load).transpose().map_err(Failure::usage)?.unwrap_or_default();
     let all = Backup::list(&files(), path).map_err(Failure::new)?;
-    let archive = FileArchive::inspect(&files(), &restore::choose(&all, true)?.path).map_err(Failure::new)?;
-    Ok((config, StoredState::of_backup(archive).map_err(Failure::new)?))
+    let snapshot_store =
+        FileSnapshotStore::inspect(&files(), &restore::choose(&all, true)?.path).map_err(Failure::new)?;
+    Ok((config, StoredState::of_backup(snapshot_store).map_err(Failure::new)?))
 }
 
 /// Whether clients that were built with the service `old` keep working with `new`, and a sentence

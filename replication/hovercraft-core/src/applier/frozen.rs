@@ -36,7 +36,7 @@ use crate::service::table::scope;
 use crate::service::{AgreedClock, Machine, SnapshotView, Timers, UnixTime};
 use crate::session::{SessionTable, SnapshotError};
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
-use crate::snapshot::{ArchiveEvent, SnapshotWanted};
+use crate::snapshot::{SnapshotStoreEvent, SnapshotWanted};
 use crate::storage::StorageError;
 use crate::table::stream::{self, Destination, Image};
 use crate::table::{ByteTable, Store};
@@ -105,13 +105,15 @@ impl Frozen {
     /// # Errors
     /// The node must stop after any error. A full disk and a service that cannot write its fields
     /// are no errors, but events.
-    pub fn save(self, store: &Store, wanted: &SnapshotWanted) -> Result<ArchiveEvent, StorageError> {
+    pub fn save(self, store: &Store, wanted: &SnapshotWanted) -> Result<SnapshotStoreEvent, StorageError> {
         let (growth, generation) = self.origin();
         let saved = self.into_parts().map_err(|error| StorageError::State(error.to_string()));
         match saved.and_then(|(images, state)| store.commit(wanted, generation, &images, &state.into())) {
-            Ok(Some(info)) => Ok(ArchiveEvent::Saved { info, growth }),
-            Ok(None) => Ok(ArchiveEvent::NotSaved(None)),
-            Err(error @ (StorageError::Full(_) | StorageError::State(_))) => Ok(ArchiveEvent::NotSaved(Some(error))),
+            Ok(Some(info)) => Ok(SnapshotStoreEvent::Saved { info, growth }),
+            Ok(None) => Ok(SnapshotStoreEvent::NotSaved(None)),
+            Err(error @ (StorageError::Full(_) | StorageError::State(_))) => {
+                Ok(SnapshotStoreEvent::NotSaved(Some(error)))
+            }
             Err(error) => Err(error),
         }
     }

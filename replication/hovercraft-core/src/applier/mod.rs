@@ -184,7 +184,7 @@ impl Applier {
     /// # Panics
     /// - If an entry is not the next one of the log, or comes without its body.
     /// - After a failed [`Applier::restore`].
-    /// - If the work needs an archive. The caller handles such work with [`Applier::freeze`] and
+    /// - If the work needs a snapshot store. The caller handles such work with [`Applier::freeze`] and
     ///   [`Applier::restore`].
     pub fn handle(&mut self, work: Work, send: &mut Transmit<'_>) -> Result<Effect, ApplyPanic> {
         if !self.health.is_sound() && !matches!(work, Work::Reset) {
@@ -258,7 +258,7 @@ impl Applier {
                 Effect::Membership
             }
             work @ (Work::Snapshot(_) | Work::Checkpoint(_) | Work::Install(_)) => {
-                panic!("the caller must handle work that needs an archive: {work:?}")
+                panic!("the caller must handle work that needs a snapshot store: {work:?}")
             }
         })
     }

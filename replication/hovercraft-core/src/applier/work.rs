@@ -158,7 +158,7 @@ impl Operations<'_> {
     }
 }
 
-/// A piece of work for the applier, or for the driver's snapshot archive.
+/// A piece of work for the applier, or for the driver's snapshot store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Work {
     /// Execute the next entry, or the next operations of a bundle.
@@ -190,7 +190,7 @@ pub enum Work {
     /// Take a checkpoint at this point: call [`Applier::freeze`](super::Applier::freeze), and write
     /// the result with [`Frozen::save`](super::Frozen::save) while the applier continues.
     Checkpoint(SnapshotWanted),
-    /// Replace the state by a snapshot from the archive, with
+    /// Replace the state by a snapshot from the snapshot store, with
     /// [`Applier::restore`](super::Applier::restore), or by the checkpoint, with
     /// [`Applier::resume`](super::Applier::resume). Later
     /// work refers to the new state.

@@ -42,10 +42,10 @@
 //!   another thread. Entries are reported to [`Node::handle_applied`] and [`Node::handle_agenda`]
 //!   after their answers have been sent, at once if the node [awaits](Node::awaits_applied) them.
 //!   Hashes of the state are reported to [`Node::handle_digest`], and snapshots to
-//!   [`Node::handle_archive`].
-//! - [`Output::Archive`] is work for an [`Archive`](crate::snapshot::Archive) or for the
+//!   [`Node::handle_snapshot_store`].
+//! - [`Output::SnapshotStore`] is work for a [`SnapshotStore`](crate::snapshot::SnapshotStore) or for the
 //!   [`Journal`], which may be slow and must not block the network. It is reported
-//!   to [`Node::handle_archive`].
+//!   to [`Node::handle_snapshot_store`].
 //!
 //! # Invariants
 //! - Equal inputs at equal times lead to equal outputs. All randomness comes from the seed in the
@@ -132,7 +132,7 @@ use r2p2::{Address, Instant};
 use self::changes::{Change, Changes};
 use self::context::context;
 use self::deadline::Deadline;
-use self::handlers::{archive, commands, elections, messages, repairing, replication, timeouts, unreplicated};
+use self::handlers::{commands, elections, messages, repairing, replication, snapshot_store, timeouts, unreplicated};
 use self::intake::Intake;
 use self::leader::Leader;
 use self::output::Outbox;
@@ -150,7 +150,7 @@ use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
 use crate::membership::{Addresses, HostName, Membership};
 use crate::requests::unordered::UnorderedSet;
 use crate::service::{Class, UnixTime};
-use crate::snapshot::{ArchiveEvent, SnapshotInfo};
+use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent};
 use crate::storage::{Journal, MemoryJournal, Room, StorageError, Stored};
 
 pub use changes::CommandError;
@@ -464,7 +464,7 @@ impl Node {
     }
 }
 
-/// Completed work of disk, applier and archive.
+/// Completed work of disk, applier and snapshot store.
 impl Node {
     /// Handles the report that the batches up to this number are persisted, as the durability
     /// policy demands; see [`crate::storage`].
@@ -541,22 +541,22 @@ impl Node {
     /// Handles a result of [`Applier::take_digest`](crate::applier::Applier::take_digest).
     pub fn handle_digest(&mut self, now: Instant, digest: StateDigest) {
         if self.takes_input(now) {
-            archive::handle_digest(&mut self.parts, digest);
+            snapshot_store::handle_digest(&mut self.parts, digest);
         }
     }
 
-    /// Handles a report of the archive about work of [`Output::Archive`], or of the applier about
+    /// Handles a report of the snapshot store about work of [`Output::SnapshotStore`], or of the applier about
     /// [`Work::Snapshot`] and [`Work::Install`].
     ///
     /// [`Work::Snapshot`]: crate::applier::Work::Snapshot
     /// [`Work::Install`]: crate::applier::Work::Install
-    pub fn handle_archive(&mut self, now: Instant, event: ArchiveEvent) {
+    pub fn handle_snapshot_store(&mut self, now: Instant, event: SnapshotStoreEvent) {
         if !self.takes_input(now) {
             return;
         }
         match &mut self.state {
-            State::Repairing(repair) => repairing::handle_archive(&mut self.parts, repair, event),
-            State::Running | State::Unreplicated => archive::handle(&mut self.parts, event),
+            State::Repairing(repair) => repairing::handle_snapshot_store(&mut self.parts, repair, event),
+            State::Running | State::Unreplicated => snapshot_store::handle(&mut self.parts, event),
         }
     }
 }
@@ -873,7 +873,7 @@ impl Node {
         self.parts.execution.tables_lost_at()
     }
 
-    /// The snapshots in the archive, by index, without those that may contain a diverged state.
+    /// The snapshots in the snapshot store, by index, without those that may contain a diverged state.
     pub fn snapshots(&self) -> impl Iterator<Item = SnapshotInfo> {
         self.parts.execution.trusted(self.parts.snapshots.kept())
     }

@@ -16,7 +16,7 @@ use super::status::Queue;
 use crate::config::NodeConfig;
 use crate::id::LogIndex;
 use crate::log::{Log, recalled};
-use crate::snapshot::ArchiveWork;
+use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{StorageError, StoredRecord};
 
 /// Time after which entries that were read back and are no longer used leave the memory, at the
@@ -50,7 +50,7 @@ impl Recall {
         self.is_reading = true;
         out.counters_mut().journal_reads += 1;
         let bytes_max = recalled::run_bytes(&self.config.limits.retention);
-        out.archive(ArchiveWork::ReadJournal { first, bytes_max });
+        out.snapshot_store(SnapshotStoreWork::ReadJournal { first, bytes_max });
         false
     }
 

@@ -10,7 +10,7 @@ use r2p2::Instant;
 
 use super::output::Outbox;
 use crate::config::NodeConfig;
-use crate::snapshot::{ArchiveWork, SCRUB_STEP_CHUNKS, SnapshotInfo};
+use crate::snapshot::{SCRUB_STEP_CHUNKS, SnapshotInfo, SnapshotStoreWork};
 
 /// Number of steps in the time of the shortest pause between two passes.
 const STEPS_PER_PAUSE: u32 = 50;
@@ -54,12 +54,12 @@ impl Scrubber {
         if matches!(*step, Step::Snapshot(info, first) if first >= info.chunks().max(1) || newest != Some(info)) {
             *step = Step::Journal;
         }
-        out.archive(match step {
-            Step::Tables => ArchiveWork::ScrubTables,
+        out.snapshot_store(match step {
+            Step::Tables => SnapshotStoreWork::ScrubTables,
             Step::Snapshot(info, next) => {
-                ArchiveWork::Scrub { id: info.id, first: std::mem::replace(next, *next + SCRUB_STEP_CHUNKS) }
+                SnapshotStoreWork::Scrub { id: info.id, first: std::mem::replace(next, *next + SCRUB_STEP_CHUNKS) }
             }
-            Step::Journal => ArchiveWork::ScrubJournal,
+            Step::Journal => SnapshotStoreWork::ScrubJournal,
         });
     }
 
@@ -94,15 +94,15 @@ mod tests {
         let mut steps = Vec::new();
         for millis in (0..=10_200).step_by(50) {
             scrubber.tick(at(millis), Some(info), &mut parts.out);
-            if let Some(Output::Archive(work)) = parts.outputs().pop() {
-                scrubber.handle_step(at(millis), work == ArchiveWork::ScrubJournal, &mut parts.out);
+            if let Some(Output::SnapshotStore(work)) = parts.outputs().pop() {
+                scrubber.handle_step(at(millis), work == SnapshotStoreWork::ScrubJournal, &mut parts.out);
                 steps.push((millis, work));
             }
         }
-        let chunks = |first| ArchiveWork::Scrub { id: 9, first };
+        let chunks = |first| SnapshotStoreWork::Scrub { id: 9, first };
         assert_eq!(
             steps,
-            [(5000, chunks(0)), (5100, chunks(32)), (5200, ArchiveWork::ScrubJournal), (10_200, chunks(0))]
+            [(5000, chunks(0)), (5100, chunks(32)), (5200, SnapshotStoreWork::ScrubJournal), (10_200, chunks(0))]
         );
     }
 }

@@ -21,7 +21,7 @@ use crate::message::{
 };
 use crate::node::output::{Destination, Output};
 use crate::service::Class;
-use crate::snapshot::{Archive, ArchiveEvent, ArchiveWork, MemoryArchive, SnapshotInfo};
+use crate::snapshot::{MemorySnapshotStore, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork};
 use crate::storage::MemoryJournal;
 use crate::storage::{HardState, Persist, StorageError, Stored, StoredRecord};
 use crate::table::carry_out;
@@ -85,7 +85,7 @@ fn requests_from_before_a_restart_are_not_ordered_again_after_a_snapshot() {
     let old = StoredRecord { term: 1, entry: entry.to_bytes(), body: Bytes::from_static(b"x") };
     let hard_state = HardState { term: 2, vote: None };
     let node = restarted(config(group()), Stored { hard_state, ..Stored::default() }, (0, 0), vec![old; 3]).unwrap();
-    let mut core = Core { node, archive: MemoryArchive::new(), now: Instant::ZERO };
+    let mut core = Core { node, snapshot_store: MemorySnapshotStore::new(), now: Instant::ZERO };
     core.receive(
         2,
         2,
@@ -114,7 +114,7 @@ fn the_next_transfer_waits_until_the_last_snapshot_is_installed() {
     core.receive(2, 2, &Message::Behind(Behind { min: 90 }));
     let asks = |core: &mut Core| core.sent().iter().any(|(_, message)| matches!(message, Message::SnapshotFetch(_)));
     assert!(!asks(&mut core));
-    core.node.handle_archive(core.now, ArchiveEvent::Installed(info));
+    core.node.handle_snapshot_store(core.now, SnapshotStoreEvent::Installed(info));
     core.receive(2, 2, &Message::Behind(Behind { min: 90 }));
     assert!(asks(&mut core));
 }
@@ -132,10 +132,10 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
     }
     for _ in 0..100 {
         for output in core.outputs() {
-            let Output::Archive(work) = output else { continue };
-            match carry_out(&mut core.archive, (&mut MemoryJournal::default(), None), work).unwrap() {
-                Some(sealed @ ArchiveEvent::Sealed { .. }) => held.push(sealed),
-                Some(event) => core.node.handle_archive(core.now, event),
+            let Output::SnapshotStore(work) = output else { continue };
+            match carry_out(&mut core.snapshot_store, (&mut MemoryJournal::default(), None), work).unwrap() {
+                Some(sealed @ SnapshotStoreEvent::Sealed { .. }) => held.push(sealed),
+                Some(event) => core.node.handle_snapshot_store(core.now, event),
                 None => {}
             }
         }
@@ -154,7 +154,7 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
         read_indexes: Vec::new(),
     };
     core.receive(2, 2, &Message::Append(append));
-    core.node.handle_archive(core.now, held.remove(0));
+    core.node.handle_snapshot_store(core.now, held.remove(0));
     let batches = |core: &mut Core| -> Vec<Persist> {
         let said = core.outputs().into_iter();
         said.filter_map(|output| if let Output::Persist(batch) = output { Some(batch) } else { None }).collect()
@@ -177,10 +177,10 @@ fn a_damaged_chunk_is_dropped_and_can_arrive_again() {
     bytes[9] ^= 4;
     let damaged = crate::snapshot::Chunk { bytes: bytes.into(), ..chunk.clone() };
     core.receive(3, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk: damaged }));
-    assert!(!core.outputs().iter().any(|output| matches!(output, Output::Archive(_))));
+    assert!(!core.outputs().iter().any(|output| matches!(output, Output::SnapshotStore(_))));
     assert_eq!(core.node.counters().snapshot_chunks_ignored_damaged, 1);
     core.receive(3, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
-    assert!(core.outputs().iter().any(|output| matches!(output, Output::Archive(ArchiveWork::Receive(_)))));
+    assert!(core.outputs().iter().any(|output| matches!(output, Output::SnapshotStore(SnapshotStoreWork::Receive(_)))));
 }
 
 /// With a window of three chunks, at most three are asked for at once.
@@ -260,8 +260,8 @@ fn a_leader_steps_down_for_a_damaged_member_of_a_later_term() {
 
 #[test]
 fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
-    let (info, mut archive) = snapshot(3, 2, 4);
-    let meta = archive.open(info.id).unwrap().unwrap().meta;
+    let (info, mut snapshot_store) = snapshot(3, 2, 4);
+    let meta = snapshot_store.open(info.id).unwrap().unwrap().meta;
     let hard_state = HardState { term: 3, vote: Some(member(2)) };
     let restart = |base, terms: &[Term], has_snapshot: bool| {
         let snapshot = has_snapshot.then(|| (info, meta.clone()));
@@ -344,10 +344,10 @@ fn restarted(
     )
 }
 
-/// Node 1 with its archive.
+/// Node 1 with its snapshot store.
 struct Core {
     node: Node,
-    archive: MemoryArchive,
+    snapshot_store: MemorySnapshotStore,
     now: Instant,
 }
 
@@ -377,7 +377,7 @@ impl Core {
     fn with(config: NodeConfig, terms: &[Term], term: Term) -> Self {
         let hard_state = HardState { term, vote: None };
         let node = restarted(config, Stored { hard_state, ..Stored::default() }, (0, 0), records(terms)).unwrap();
-        Self { node, archive: MemoryArchive::new(), now: Instant::ZERO }
+        Self { node, snapshot_store: MemorySnapshotStore::new(), now: Instant::ZERO }
     }
 
     fn receive(&mut self, from: u16, term: Term, message: &Message) {
@@ -426,9 +426,9 @@ impl Core {
         sent.collect()
     }
 
-    /// Sends the node a complete snapshot from the member `from`, and lets the archive work.
+    /// Sends the node a complete snapshot from the member `from`, and lets the snapshot store work.
     /// Returns all other outputs.
-    fn transfer(&mut self, from: u16, info: SnapshotInfo, giving: &mut MemoryArchive) -> Vec<Output> {
+    fn transfer(&mut self, from: u16, info: SnapshotInfo, giving: &mut MemorySnapshotStore) -> Vec<Output> {
         let mut said = Vec::new();
         for number in 0..info.chunks() {
             let chunk = giving.read(info.id, number).unwrap().unwrap();
@@ -437,11 +437,11 @@ impl Core {
         for _ in 0..100 {
             for output in self.outputs() {
                 match output {
-                    Output::Archive(work) => {
+                    Output::SnapshotStore(work) => {
                         if let Some(event) =
-                            carry_out(&mut self.archive, (&mut MemoryJournal::default(), None), work).unwrap()
+                            carry_out(&mut self.snapshot_store, (&mut MemoryJournal::default(), None), work).unwrap()
                         {
-                            self.node.handle_archive(self.now, event);
+                            self.node.handle_snapshot_store(self.now, event);
                         }
                     }
                     output => said.push(output),
@@ -453,13 +453,13 @@ impl Core {
 }
 
 /// A snapshot that another node has taken in the term `known_in`.
-fn snapshot(index: LogIndex, term: Term, known_in: Term) -> (SnapshotInfo, MemoryArchive) {
+fn snapshot(index: LogIndex, term: Term, known_in: Term) -> (SnapshotInfo, MemorySnapshotStore) {
     let sessionless = vec![(SESSIONLESS, Digest(77), std::time::Duration::ZERO)];
     let meta =
         Meta { index, term, known_in, log_time: Instant::ZERO, membership: group(), settings: settings(), sessionless };
-    let mut archive = MemoryArchive::new();
-    let info = archive.put(index, term, &meta.emit(), Box::new(vec![7; 30_000])).unwrap();
-    (info, archive)
+    let mut snapshot_store = MemorySnapshotStore::new();
+    let info = snapshot_store.put(index, term, &meta.emit(), Box::new(vec![7; 30_000])).unwrap();
+    (info, snapshot_store)
 }
 
 fn config(membership: Membership) -> NodeConfig {

@@ -56,7 +56,7 @@ use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::membership::{Addresses, MemberRole, UNCLAIMED};
 use crate::node::StatusReport;
 use crate::service::Descriptor;
-use crate::snapshot::{Archive, ChunkWindow, Sealed, SnapshotInfo};
+use crate::snapshot::{ChunkWindow, Sealed, SnapshotInfo, SnapshotStore};
 use pace::Pace;
 
 /// Time after which the operator asks further nodes if one has not answered.
@@ -1027,7 +1027,7 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Makes a node take a snapshot, and copies the snapshot into `archive`.
+    /// Makes a node take a snapshot, and copies the snapshot into `snapshot_store`.
     ///
     /// The node `from` contributes everything that it has executed so far. With `None` the leader
     /// contributes every write that was acknowledged before this call, and the next leader takes
@@ -1042,7 +1042,7 @@ impl<T: Transport> Operator<T> {
     pub async fn backup(
         &mut self,
         from: Option<NodeId>,
-        archive: &mut dyn Archive,
+        snapshot_store: &mut dyn SnapshotStore,
         timeout: Duration,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
@@ -1053,7 +1053,7 @@ impl<T: Transport> Operator<T> {
             let chosen = overview.map_err(BackupError::from).and_then(|overview| source(&overview, from));
             let copied = match chosen {
                 Ok(source) => {
-                    let copied = self.attempt_backup(source, from.is_none(), archive, end, &mut progress).await;
+                    let copied = self.attempt_backup(source, from.is_none(), snapshot_store, end, &mut progress).await;
                     search_end = end.min(self.now() + SEARCH_MAX);
                     copied
                 }
@@ -1063,7 +1063,7 @@ impl<T: Transport> Operator<T> {
                 Ok(copied) => return Ok(copied),
                 Err(error) if error.may_pass() && self.now() < search_end => self.pause().await?,
                 Err(error) => {
-                    archive.abandon()?;
+                    snapshot_store.abandon()?;
                     return Err(error);
                 }
             }
@@ -1074,7 +1074,7 @@ impl<T: Transport> Operator<T> {
         &mut self,
         (node, address, status): (NodeId, Address, StatusReport),
         wants_all: bool,
-        archive: &mut dyn Archive,
+        snapshot_store: &mut dyn SnapshotStore,
         end: Instant,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
@@ -1083,19 +1083,19 @@ impl<T: Transport> Operator<T> {
         // leader too: operations before and behind the one that has panicked may be acknowledged.
         let wanted = if wants_all { status.last } else { status.applied };
         let kept = self.snapshots(address).await?;
-        let info = match archive.receiving().filter(|begun| kept.contains(begun)) {
+        let info = match snapshot_store.receiving().filter(|begun| kept.contains(begun)) {
             Some(begun) => begun,
             None => self.take_snapshot(address, &status, wanted, end).await?,
         };
-        archive.begin(info)?;
+        snapshot_store.begin(info)?;
         let mut waiting = Vec::new();
-        let copied = self.copy(address, info, archive, end, &mut waiting, progress).await;
+        let copied = self.copy(address, info, snapshot_store, end, &mut waiting, progress).await;
         for (ticket, _) in waiting {
             self.cancel(ticket);
         }
         self.transport.with_endpoint(|endpoint, _| endpoint.set_admin_wait(Duration::ZERO));
         copied?;
-        match archive.seal()? {
+        match snapshot_store.seal()? {
             Sealed::Whole(info) => Ok(Copied { info, from: node, status }),
             Sealed::Missing(_) | Sealed::Another | Sealed::NothingBegun => Err(BackupError::Damaged(address)),
         }
@@ -1138,20 +1138,20 @@ impl<T: Transport> Operator<T> {
         }
     }
 
-    /// Copies the chunks that the archive lacks. Leaves the unanswered requests in `waiting`, each
+    /// Copies the chunks that the snapshot store lacks. Leaves the unanswered requests in `waiting`, each
     /// with the number of its chunk.
     async fn copy(
         &mut self,
         address: Address,
         info: SnapshotInfo,
-        archive: &mut dyn Archive,
+        snapshot_store: &mut dyn SnapshotStore,
         end: Instant,
         waiting: &mut Vec<(Ticket, u64)>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), BackupError> {
         let (mut next, mut heard_at) = (0, self.now());
         let mut window = ChunkWindow::new(CHUNKS_IN_FLIGHT_MAX);
-        while let Some(first) = archive.missing(0) {
+        while let Some(first) = snapshot_store.missing(0) {
             progress(first, info.chunks());
             if self.now() >= end {
                 return Err(BackupError::Incomplete(first * 100 / info.chunks().max(1)));
@@ -1160,7 +1160,7 @@ impl<T: Transport> Operator<T> {
             window.take_overtaken(self.now());
             self.transport.with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
             for _ in 0..window.room().min(CHUNKS_IN_FLIGHT_MAX - waiting.len()) {
-                let Some(number) = archive.missing(next) else { break };
+                let Some(number) = snapshot_store.missing(next) else { break };
                 match self.submit(address, &AdminCommand::Chunk { id: info.id, number }) {
                     Err(SubmitError::Full { .. }) if !waiting.is_empty() => break,
                     ticket => waiting.push((ticket.map_err(OperatorError::from)?, number)),
@@ -1169,7 +1169,7 @@ impl<T: Transport> Operator<T> {
                 next = number + 1;
             }
             if waiting.is_empty() {
-                // The archive has refused a chunk.
+                // The snapshot store has refused a chunk.
                 return Err(BackupError::Damaged(address));
             }
             for completion in self.wait(TIMEOUT).await? {
@@ -1182,7 +1182,7 @@ impl<T: Transport> Operator<T> {
                     return Err(OperatorError::Refused { command: "backup", refusal }.into());
                 }
                 let report = ChunkReport::decode(answer).ok_or(OperatorError::Unreadable { address })?;
-                archive.receive(&report.chunk)?;
+                snapshot_store.receive(&report.chunk)?;
                 heard_at = self.now();
             }
             if self.now().since(heard_at) >= SILENCE_MAX {

@@ -1,4 +1,4 @@
-//! A snapshot archive in memory, for nodes without durable storage and for simulated nodes.
+//! A snapshot store in memory, for nodes without durable storage and for simulated nodes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,13 +7,13 @@ use std::sync::Arc;
 use super::SnapshotView;
 use super::reception::Reception;
 use super::stream::{Joined, SnapshotHasher, cut};
-use super::{Archive, Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo};
+use super::{Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore};
 use crate::id::{LogIndex, Term};
 use crate::storage::error::StorageError;
 
-/// Keeps all snapshots in memory. To simulate a crash, clone it and call [`Archive::abandon`].
+/// Keeps all snapshots in memory. To simulate a crash, clone it and call [`SnapshotStore::abandon`].
 #[derive(Clone, Debug, Default)]
-pub struct MemoryArchive {
+pub struct MemorySnapshotStore {
     /// Snapshots by (index, id).
     kept: BTreeMap<(LogIndex, u64), Arc<Kept>>,
     receiving: Option<(Reception, BTreeMap<u64, Chunk>)>,
@@ -25,8 +25,8 @@ struct Kept {
     chunks: Vec<Chunk>,
 }
 
-impl MemoryArchive {
-    /// Creates an empty archive.
+impl MemorySnapshotStore {
+    /// Creates an empty snapshot store.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -37,7 +37,7 @@ impl MemoryArchive {
     /// # Panics
     /// If there is no such byte.
     pub fn damage(&mut self, id: u64, number: u64, at: usize) {
-        let kept = self.find(id).expect("the snapshot to damage is in the archive");
+        let kept = self.find(id).expect("the snapshot to damage is in the snapshot store");
         let mut chunks = kept.chunks.clone();
         let chunk = &mut chunks[number as usize];
         let mut bytes = chunk.bytes.to_vec();
@@ -52,7 +52,7 @@ impl MemoryArchive {
     }
 }
 
-impl Archive for MemoryArchive {
+impl SnapshotStore for MemorySnapshotStore {
     fn put(
         &mut self,
         index: LogIndex,

@@ -1,4 +1,4 @@
-//! Snapshots: their format, the archive in which a node keeps them, and their transfer between
+//! Snapshots: their format, the store in which a node keeps them, and their transfer between
 //! nodes (protocol.md §7.4).
 //!
 //! # Format
@@ -14,20 +14,20 @@
 //! Chunks are the same in messages, on disk and in a backup. The checksums detect accidental
 //! damage, not attacks.
 //!
-//! # Contract of an [`Archive`]
-//! - A snapshot in [`Archive::list`] is complete, and stays so until it is removed. When
-//!   [`Archive::put`] or [`Archive::seal`] returns, the snapshot is as safe as the node's
+//! # Contract of a [`SnapshotStore`]
+//! - A snapshot in [`SnapshotStore::list`] is complete, and stays so until it is removed. When
+//!   [`SnapshotStore::put`] or [`SnapshotStore::seal`] returns, the snapshot is as safe as the node's
 //!   durability policy demands. After a crash during either call, the snapshot is there completely
 //!   or not at all.
-//! - The archive receives at most one snapshot at a time. Its chunks may arrive in any order and
-//!   repeatedly, but a [`DurableArchive`](crate::table::DurableArchive) takes none that is 1024 chunks
+//! - The snapshot store receives at most one snapshot at a time. Its chunks may arrive in any order and
+//!   repeatedly, but a [`DurableSnapshotStore`](crate::table::DurableSnapshotStore) takes none that is 1024 chunks
 //!   behind a missing one. A chunk that does not match its checksum or does not fit is refused at once.
-//!   [`Archive::seal`] checks whether all chunks together are the announced snapshot. Until then
+//!   [`SnapshotStore::seal`] checks whether all chunks together are the announced snapshot. Until then
 //!   the snapshot is not listed, and a restart discards it.
 //! - Reading checks each chunk, and the whole at the end. Damage that has occurred meanwhile is an
 //!   error.
 //! - A view of a checkpoint lasts only as long as its process. A received one is then a checkpoint.
-//! - The memory used does not depend on the size of a snapshot, except for [`MemoryArchive`], and
+//! - The memory used does not depend on the size of a snapshot, except for [`MemorySnapshotStore`], and
 //!   for one bit per chunk while receiving.
 
 pub(crate) mod blocks;
@@ -45,10 +45,10 @@ use crate::id::{LogIndex, Term};
 use crate::storage::error::StorageError;
 
 pub use crate::storage::snapshot_info::{CHUNK_LEN, SnapshotInfo, chunks_of};
-pub use memory::MemoryArchive;
+pub use memory::MemorySnapshotStore;
 pub use stream::chunk_checksum;
 pub use window::ChunkWindow;
-pub use work::{ArchiveEvent, ArchiveWork, Reader, SCRUB_STEP_CHUNKS, SnapshotWanted, keep};
+pub use work::{Reader, SCRUB_STEP_CHUNKS, SnapshotStoreEvent, SnapshotStoreWork, SnapshotWanted, keep};
 
 /// A part of a snapshot's stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -121,12 +121,12 @@ pub enum Refusal {
     Checksum,
 }
 
-/// Result of [`Archive::seal`].
+/// Result of [`SnapshotStore::seal`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sealed {
-    /// The snapshot is complete and in the archive.
+    /// The snapshot is complete and in the snapshot store.
     Whole(SnapshotInfo),
-    /// Chunks are missing; this is the first. The archive continues to receive.
+    /// Chunks are missing; this is the first. The snapshot store continues to receive.
     Missing(u64),
     /// All chunks are there, but they are not the announced snapshot. They were discarded.
     Another,
@@ -138,10 +138,10 @@ pub enum Sealed {
 ///
 /// After an error, the snapshot that was being written or received is lost, and the listed ones are
 /// unchanged. The node must stop after every error but [`StorageError::Full`] and
-/// [`StorageError::State`], and those of [`Archive::read`] and [`Archive::scrub`].
-pub trait Archive: Send {
+/// [`StorageError::State`], and those of [`SnapshotStore::read`] and [`SnapshotStore::scrub`].
+pub trait SnapshotStore: Send {
     /// Writes a snapshot and returns its identification. It blocks until the snapshot is safe. If
-    /// the archive already has the same snapshot, this copy replaces it, because it may be damaged.
+    /// the snapshot store already has the same snapshot, this copy replaces it, because it may be damaged.
     ///
     /// # Errors
     /// See the trait. An error of `state`, which writes the state, is returned too.
@@ -153,7 +153,7 @@ pub trait Archive: Send {
         state: Box<dyn SnapshotView>,
     ) -> Result<SnapshotInfo, StorageError>;
 
-    /// All snapshots in the archive, by ascending index.
+    /// All snapshots in the snapshot store, by ascending index.
     fn list(&self) -> Vec<SnapshotInfo>;
 
     /// Reads a chunk; `None` if there is no such snapshot or chunk.
@@ -171,7 +171,7 @@ pub trait Archive: Send {
     fn scrub(&mut self, id: u64, first: u64, count: u64) -> Result<(), StorageError>;
 
     /// Opens a snapshot; `None` if there is no such snapshot. Reading its state does not need the
-    /// archive any longer.
+    /// snapshot store any longer.
     ///
     /// # Errors
     /// See the trait.
@@ -196,7 +196,7 @@ pub trait Archive: Send {
     /// Number of the first missing chunk, starting from `from`.
     fn missing(&self, from: u64) -> Option<u64>;
 
-    /// Checks the received snapshot, and adds it to the archive if it is complete and the announced
+    /// Checks the received snapshot, and adds it to the snapshot store if it is complete and the announced
     /// one.
     ///
     /// # Errors
@@ -209,7 +209,7 @@ pub trait Archive: Send {
     /// See the trait.
     fn abandon(&mut self) -> Result<(), StorageError>;
 
-    /// Removes a snapshot, if the archive has it.
+    /// Removes a snapshot, if the snapshot store has it.
     ///
     /// # Errors
     /// See the trait.

@@ -1,20 +1,20 @@
-//! Work that the node core has for a snapshot archive and for the reader of its journal, and the
+//! Work that the node core has for a snapshot store and for the reader of its journal, and the
 //! results, as plain data.
 //!
 //! The driver does the work in the order in which it was handed out, and reports every
-//! [`ArchiveEvent`]. The work may take any time, so it must not run on the network thread.
+//! [`SnapshotStoreEvent`]. The work may take any time, so it must not run on the network thread.
 
 use bytes::Bytes;
 use r2p2::Address;
 use r2p2::wire::ClientKey;
 
 use super::SnapshotView;
-use super::{Archive, CHUNK_LEN, Chunk, Received, Sealed, SnapshotInfo};
+use super::{CHUNK_LEN, Chunk, Received, Sealed, SnapshotInfo, SnapshotStore};
 use crate::id::{LogIndex, NodeId, Term};
 use crate::storage::journal::SCRUB_STEP_BYTES;
 use crate::storage::{StorageError, StoredRecord};
 
-/// Number of chunks that one [`ArchiveWork::Scrub`] checks.
+/// Number of chunks that one [`SnapshotStoreWork::Scrub`] checks.
 pub const SCRUB_STEP_CHUNKS: u64 = (SCRUB_STEP_BYTES / CHUNK_LEN) as u64;
 
 /// The receiver of a chunk.
@@ -35,14 +35,14 @@ pub enum Reader {
     },
 }
 
-/// Work for an archive.
+/// Work for a snapshot store.
 ///
 /// Taking and installing snapshots are missing here, because they have a place in the order of
 /// execution. See [`crate::applier::Work`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ArchiveWork {
-    /// Read a chunk. Results in [`ArchiveEvent::Read`], [`ArchiveEvent::NotHere`] or
-    /// [`ArchiveEvent::Unreadable`].
+pub enum SnapshotStoreWork {
+    /// Read a chunk. Results in [`SnapshotStoreEvent::Read`], [`SnapshotStoreEvent::NotHere`] or
+    /// [`SnapshotStoreEvent::Unreadable`].
     Read {
         /// Receiver of the chunk.
         to: Reader,
@@ -51,11 +51,11 @@ pub enum ArchiveWork {
         /// Number of the chunk.
         number: u64,
     },
-    /// Start to receive a snapshot; see [`Archive::begin`]. Has no result.
+    /// Start to receive a snapshot; see [`SnapshotStore::begin`]. Has no result.
     Begin(SnapshotInfo),
-    /// Store a received chunk. Results in [`ArchiveEvent::Received`].
+    /// Store a received chunk. Results in [`SnapshotStoreEvent::Received`].
     Receive(Chunk),
-    /// Check and store the received snapshot. Results in [`ArchiveEvent::Sealed`].
+    /// Check and store the received snapshot. Results in [`SnapshotStoreEvent::Sealed`].
     Seal,
     /// Discard the snapshot that is being received. Has no result.
     Abandon,
@@ -63,38 +63,38 @@ pub enum ArchiveWork {
     RemoveBefore(LogIndex),
     /// Remove the snapshot with this id. Has no result.
     Remove(u64),
-    /// Check [`SCRUB_STEP_CHUNKS`] chunks of a snapshot. Results in [`ArchiveEvent::Scrubbed`].
+    /// Check [`SCRUB_STEP_CHUNKS`] chunks of a snapshot. Results in [`SnapshotStoreEvent::Scrubbed`].
     Scrub {
         /// Id of the snapshot.
         id: u64,
         /// Number of the first chunk.
         first: u64,
     },
-    /// Take the next step towards a view of the newest checkpoint. Results in [`ArchiveEvent::Taking`],
-    /// or after the last step in [`ArchiveEvent::Taken`].
+    /// Take the next step towards a view of the newest checkpoint. Results in [`SnapshotStoreEvent::Taking`],
+    /// or after the last step in [`SnapshotStoreEvent::Taken`].
     Export,
     /// Drop the steps of an export so far. Has no result.
     CancelExport,
     /// Remove the tables to make room for newer ones. If they are intact, this fails, and the next
     /// process finds them damaged. Has no result.
     DiscardTables,
-    /// Check the next part of the tables. Results in [`ArchiveEvent::TablesScrubbed`].
+    /// Check the next part of the tables. Results in [`SnapshotStoreEvent::TablesScrubbed`].
     ScrubTables,
     /// Read records; see [`Journal::read`](crate::storage::Journal::read). Results in
-    /// [`ArchiveEvent::JournalRead`].
+    /// [`SnapshotStoreEvent::JournalRead`].
     ReadJournal {
         /// Index of the first record.
         first: LogIndex,
         /// Length in bytes after which no further record is wanted.
         bytes_max: usize,
     },
-    /// Check the next part of the journal. Results in [`ArchiveEvent::JournalScrubbed`].
+    /// Check the next part of the journal. Results in [`SnapshotStoreEvent::JournalScrubbed`].
     ScrubJournal,
 }
 
-/// Result of an archive's work.
+/// Result of a snapshot store's work.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ArchiveEvent {
+pub enum SnapshotStoreEvent {
     /// A snapshot was taken and is safe.
     Taken(SnapshotInfo),
     /// The snapshot that is being taken has this many bytes so far. A driver may omit this event,
@@ -181,21 +181,21 @@ pub struct SnapshotWanted {
     pub meta: Bytes,
 }
 
-/// Writes a state into the archive. The caller has frozen it at [`SnapshotWanted::index`].
+/// Writes a state into the snapshot store. The caller has frozen it at [`SnapshotWanted::index`].
 ///
 /// # Errors
 /// As for [`carry_out`](crate::table::carry_out).
 pub fn keep(
-    archive: &mut dyn Archive,
+    snapshot_store: &mut dyn SnapshotStore,
     wanted: &SnapshotWanted,
     state: Box<dyn SnapshotView>,
-) -> Result<ArchiveEvent, StorageError> {
+) -> Result<SnapshotStoreEvent, StorageError> {
     let SnapshotWanted { index, term, ref meta } = *wanted;
-    match archive.put(index, term, meta, state) {
-        Ok(info) => Ok(ArchiveEvent::Taken(info)),
-        Err(StorageError::Full(_)) => Ok(ArchiveEvent::NotTaken(index)),
+    match snapshot_store.put(index, term, meta, state) {
+        Ok(info) => Ok(SnapshotStoreEvent::Taken(info)),
+        Err(StorageError::Full(_)) => Ok(SnapshotStoreEvent::NotTaken(index)),
         // Every replica would fail alike, so a stop would lose a cluster that has no disks.
-        Err(StorageError::State(reason)) => Ok(ArchiveEvent::NotWritten(index, reason)),
+        Err(StorageError::State(reason)) => Ok(SnapshotStoreEvent::NotWritten(index, reason)),
         Err(error) => Err(error),
     }
 }

@@ -1,4 +1,4 @@
-//! Errors of storages and snapshot archives.
+//! Errors of storages and snapshot stores.
 
 use std::io;
 use std::path::{Path, PathBuf};

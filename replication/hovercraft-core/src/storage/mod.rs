@@ -147,7 +147,7 @@ pub struct Stored {
     pub snapshot: Option<(SnapshotInfo, Bytes)>,
     /// Whether `snapshot` is a checkpoint of which only the metadata is left, because its tables are lost.
     pub are_tables_lost: bool,
-    /// Newer snapshots in the archive that cannot be read.
+    /// Newer snapshots in the snapshot store that cannot be read.
     pub damaged_snapshots: Vec<SnapshotInfo>,
 }
 

@@ -6,8 +6,8 @@
 //! |---|---|
 //! | `store`, `saved`, `record` | checkpoints: [`Store`] writes and loads them |
 //! | `stream` | the pairs in a snapshot, for other nodes and for backups |
-//! | `archive`, `view`, `import` | send and receive such snapshots without a copy |
-//! | `work` | carries out the node's work for archive, journal and store |
+//! | `snapshot_store`, `view`, `import` | send and receive such snapshots without a copy |
+//! | `work` | carries out the node's work for snapshot store, journal and store |
 //!
 //! # Contract
 //! A *checkpoint* is one transaction of the engine. It has the changes of all tables since the last
@@ -26,10 +26,10 @@
 //!    That file gets its checkpoint only when the whole snapshot has matched its id.
 //! 6. A file with a checkpoint is removed only when a newer one is synced, or after it was set aside.
 
-mod archive;
 mod import;
 mod record;
 mod saved;
+mod snapshot_store;
 mod store;
 pub(crate) mod stream;
 #[cfg(test)]
@@ -41,8 +41,8 @@ pub use crate::service::table::{
     Batch, ByteTable, Engine, EngineFiles, GIVEN_UP, MemoryVersion, MigratingTable, Pairs, Range, Scan, StartsWith,
     Summary, Table, TableId, TableSize, UNREADABLE, Version, copy_state,
 };
-pub use archive::DurableArchive;
-pub(crate) use archive::EARLY_CHUNKS_MAX;
+pub use snapshot_store::DurableSnapshotStore;
+pub(crate) use snapshot_store::EARLY_CHUNKS_MAX;
 pub use store::Store;
 pub use stream::has_tables;
 pub use work::{carry_out, load_newest};

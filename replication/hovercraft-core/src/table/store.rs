@@ -17,7 +17,7 @@ use crate::id::LogIndex;
 use crate::panics::catch;
 use crate::service::table::bytewise::WeakTable;
 use crate::service::table::file::{Base, Directory, TableFile};
-use crate::snapshot::{ArchiveEvent, SnapshotInfo, SnapshotWanted};
+use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent, SnapshotWanted};
 use crate::storage::StorageError;
 
 /// Number of pairs of a copied table that wait in memory for the engine.
@@ -308,12 +308,12 @@ impl Store {
 
 /// Views, for other nodes and for backups.
 impl Store {
-    /// Takes the next step towards a view of the newest checkpoint. Returns [`ArchiveEvent::Taking`], or
-    /// after the last step [`ArchiveEvent::Taken`].
+    /// Takes the next step towards a view of the newest checkpoint. Returns [`SnapshotStoreEvent::Taking`], or
+    /// after the last step [`SnapshotStoreEvent::Taken`].
     ///
     /// # Errors
     /// As for [`check`](Self::check).
-    pub(crate) fn export(&self) -> Result<ArchiveEvent, StorageError> {
+    pub(crate) fn export(&self) -> Result<SnapshotStoreEvent, StorageError> {
         let newest = || {
             let _committing = lock(&self.committing);
             let saved = self.state().saved.clone().expect("the node core knows of a checkpoint");
@@ -324,13 +324,13 @@ impl Store {
         Ok(match step {
             Step::Partial(export, read) => {
                 views.1 = Some(export);
-                ArchiveEvent::Taking(read)
+                SnapshotStoreEvent::Taking(read)
             }
             Step::Complete(view) => {
                 let info = view.info();
                 let is_new = views.0.iter().all(|other| other.info() != info);
                 views.0.extend(is_new.then_some(view));
-                ArchiveEvent::Taken(info)
+                SnapshotStoreEvent::Taken(info)
             }
         })
     }

@@ -1,7 +1,7 @@
-//! The work of a driver that needs the [`Store`] beside the archive.
+//! The work of a driver that needs the [`Store`] beside the snapshot store.
 
 use super::Store;
-use crate::snapshot::{Archive, ArchiveEvent, ArchiveWork, Reader, SCRUB_STEP_CHUNKS, Sealed};
+use crate::snapshot::{Reader, SCRUB_STEP_CHUNKS, Sealed, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork};
 use crate::storage::{Journal, StorageError, Stored};
 
 /// Does a piece of work. Only a durable node has a `store`.
@@ -10,44 +10,44 @@ use crate::storage::{Journal, StorageError, Stored};
 /// The node must stop after any error. A full disk and a failed read are not errors here, but
 /// events.
 pub fn carry_out(
-    archive: &mut dyn Archive,
+    snapshot_store: &mut dyn SnapshotStore,
     (journal, store): (&mut dyn Journal, Option<&Store>),
-    work: ArchiveWork,
-) -> Result<Option<ArchiveEvent>, StorageError> {
-    let receiving = archive.receiving();
+    work: SnapshotStoreWork,
+) -> Result<Option<SnapshotStoreEvent>, StorageError> {
+    let receiving = snapshot_store.receiving();
     let store = || store.expect("only a durable node has checkpoints");
     let event = match work {
-        ArchiveWork::Export => return store().export().map(Some),
-        ArchiveWork::CancelExport => {
+        SnapshotStoreWork::Export => return store().export().map(Some),
+        SnapshotStoreWork::CancelExport => {
             store().cancel_export();
             Ok(None)
         }
-        ArchiveWork::DiscardTables => return store().discard().map(|()| None),
-        ArchiveWork::ScrubTables => {
-            return store().scrub().map(|ends_pass| Some(ArchiveEvent::TablesScrubbed(ends_pass)));
+        SnapshotStoreWork::DiscardTables => return store().discard().map(|()| None),
+        SnapshotStoreWork::ScrubTables => {
+            return store().scrub().map(|ends_pass| Some(SnapshotStoreEvent::TablesScrubbed(ends_pass)));
         }
-        ArchiveWork::Read { to, id, number } => Ok(Some(read(archive, to, id, number))),
-        ArchiveWork::Begin(info) => match archive.begin(info) {
-            Err(StorageError::Full(_)) => Ok(Some(ArchiveEvent::NotReceived(info))),
+        SnapshotStoreWork::Read { to, id, number } => Ok(Some(read(snapshot_store, to, id, number))),
+        SnapshotStoreWork::Begin(info) => match snapshot_store.begin(info) {
+            Err(StorageError::Full(_)) => Ok(Some(SnapshotStoreEvent::NotReceived(info))),
             begun => begun.map(|()| None),
         },
-        ArchiveWork::Receive(chunk) => {
-            archive.receive(&chunk).map(|received| Some(ArchiveEvent::Received { number: chunk.number, received }))
+        SnapshotStoreWork::Receive(chunk) => snapshot_store
+            .receive(&chunk)
+            .map(|received| Some(SnapshotStoreEvent::Received { number: chunk.number, received })),
+        SnapshotStoreWork::Seal => seal(snapshot_store).map(Some),
+        SnapshotStoreWork::Abandon => snapshot_store.abandon().map(|()| None),
+        SnapshotStoreWork::RemoveBefore(index) => snapshot_store.remove_before(index).map(|()| None),
+        SnapshotStoreWork::Remove(id) => snapshot_store.remove(id).map(|()| None),
+        SnapshotStoreWork::Scrub { id, first } => {
+            Ok(Some(SnapshotStoreEvent::Scrubbed(id, snapshot_store.scrub(id, first, SCRUB_STEP_CHUNKS))))
         }
-        ArchiveWork::Seal => seal(archive).map(Some),
-        ArchiveWork::Abandon => archive.abandon().map(|()| None),
-        ArchiveWork::RemoveBefore(index) => archive.remove_before(index).map(|()| None),
-        ArchiveWork::Remove(id) => archive.remove(id).map(|()| None),
-        ArchiveWork::Scrub { id, first } => {
-            Ok(Some(ArchiveEvent::Scrubbed(id, archive.scrub(id, first, SCRUB_STEP_CHUNKS))))
+        SnapshotStoreWork::ReadJournal { first, bytes_max } => {
+            Ok(Some(SnapshotStoreEvent::JournalRead(first, journal.read(first, bytes_max))))
         }
-        ArchiveWork::ReadJournal { first, bytes_max } => {
-            Ok(Some(ArchiveEvent::JournalRead(first, journal.read(first, bytes_max))))
-        }
-        ArchiveWork::ScrubJournal => Ok(Some(ArchiveEvent::JournalScrubbed(journal.scrub()))),
+        SnapshotStoreWork::ScrubJournal => Ok(Some(SnapshotStoreEvent::JournalScrubbed(journal.scrub()))),
     };
     match (event, receiving) {
-        (Err(StorageError::Full(_)), Some(info)) => Ok(Some(ArchiveEvent::NotReceived(info))),
+        (Err(StorageError::Full(_)), Some(info)) => Ok(Some(SnapshotStoreEvent::NotReceived(info))),
         (event, _) => event,
     }
 }
@@ -59,13 +59,17 @@ pub fn carry_out(
 ///
 /// # Errors
 /// [`StorageError::Version`] if another version has written a snapshot.
-pub fn load_newest(archive: &mut dyn Archive, store: &Store, stored: &mut Stored) -> Result<(), StorageError> {
+pub fn load_newest(
+    snapshot_store: &mut dyn SnapshotStore,
+    store: &Store,
+    stored: &mut Stored,
+) -> Result<(), StorageError> {
     stored.snapshot = store.checkpoint();
     let saved = stored.snapshot.as_ref().map(|(info, _)| info.index);
-    for info in archive.list().into_iter().rev().take_while(|info| Some(info.index) > saved) {
+    for info in snapshot_store.list().into_iter().rev().take_while(|info| Some(info.index) > saved) {
         // A scrub would bypass the cache and the read-ahead, and the service reads the file next.
-        let checked = (0..info.chunks()).try_for_each(|number| archive.read(info.id, number).map(drop));
-        match checked.and_then(|()| archive.open(info.id)) {
+        let checked = (0..info.chunks()).try_for_each(|number| snapshot_store.read(info.id, number).map(drop));
+        match checked.and_then(|()| snapshot_store.open(info.id)) {
             Err(error @ (StorageError::Damaged(_) | StorageError::Io(_))) => {
                 tracing::warn!(index = info.index, reason = error.detail(), "a snapshot on the disk cannot be read");
                 stored.damaged_snapshots.push(info);
@@ -84,20 +88,20 @@ pub fn load_newest(archive: &mut dyn Archive, store: &Store, stored: &mut Stored
     Ok(())
 }
 
-fn read(archive: &mut dyn Archive, to: Reader, id: u64, number: u64) -> ArchiveEvent {
-    let info = archive.list().into_iter().find(|info| info.id == id);
-    match info.map(|info| (info, archive.read(id, number))) {
-        Some((info, Ok(Some(chunk)))) => ArchiveEvent::Read { to, info, chunk },
-        Some((_, Err(error))) => ArchiveEvent::Unreadable { to, id, error },
-        Some((_, Ok(None))) | None => ArchiveEvent::NotHere { to, id, number },
+fn read(snapshot_store: &mut dyn SnapshotStore, to: Reader, id: u64, number: u64) -> SnapshotStoreEvent {
+    let info = snapshot_store.list().into_iter().find(|info| info.id == id);
+    match info.map(|info| (info, snapshot_store.read(id, number))) {
+        Some((info, Ok(Some(chunk)))) => SnapshotStoreEvent::Read { to, info, chunk },
+        Some((_, Err(error))) => SnapshotStoreEvent::Unreadable { to, id, error },
+        Some((_, Ok(None))) | None => SnapshotStoreEvent::NotHere { to, id, number },
     }
 }
 
-fn seal(archive: &mut dyn Archive) -> Result<ArchiveEvent, StorageError> {
-    let sealed = archive.seal()?;
+fn seal(snapshot_store: &mut dyn SnapshotStore) -> Result<SnapshotStoreEvent, StorageError> {
+    let sealed = snapshot_store.seal()?;
     let meta = match sealed {
-        Sealed::Whole(info) => archive.open(info.id)?.map(|opened| opened.meta),
+        Sealed::Whole(info) => snapshot_store.open(info.id)?.map(|opened| opened.meta),
         Sealed::Missing(_) | Sealed::Another | Sealed::NothingBegun => None,
     };
-    Ok(ArchiveEvent::Sealed { sealed, meta })
+    Ok(SnapshotStoreEvent::Sealed { sealed, meta })
 }

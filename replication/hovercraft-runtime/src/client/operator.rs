@@ -16,7 +16,7 @@ use hovercraft_core::operator::{
 };
 use hovercraft_core::operator::{Overview, StopVerdict};
 use hovercraft_core::service::Descriptor;
-use hovercraft_core::snapshot::Archive;
+use hovercraft_core::snapshot::SnapshotStore;
 use r2p2::Address;
 
 use super::connection::Connection;
@@ -287,18 +287,18 @@ impl Operator {
         finish(self.core.begin_snapshots(node, timeout))
     }
 
-    /// Makes a node take a snapshot, and copies the snapshot into `archive`.
+    /// Makes a node take a snapshot, and copies the snapshot into `snapshot_store`.
     ///
     /// # Errors
     /// See [`operator::Operator::backup`].
     pub fn backup(
         &mut self,
         from: Option<NodeId>,
-        archive: &mut dyn Archive,
+        snapshot_store: &mut dyn SnapshotStore,
         timeout: Duration,
         progress: impl FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
-        finish(self.core.backup(from, archive, timeout, progress))
+        finish(self.core.backup(from, snapshot_store, timeout, progress))
     }
 }
 

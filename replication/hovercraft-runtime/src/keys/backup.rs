@@ -10,8 +10,8 @@ use hovercraft_core::snapshot::SnapshotInfo;
 use r2p2_seal::{Secret, is_equal};
 
 use super::file::to_hex;
-use crate::storage::archive::{SNAPSHOT_SUFFIX, file_name};
 use crate::storage::backups::label_path;
+use crate::storage::snapshot_store::{SNAPSHOT_SUFFIX, file_name};
 use crate::trusted;
 
 /// Ending of the name of a signature, after the name of the signed file.

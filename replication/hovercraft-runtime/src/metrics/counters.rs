@@ -93,7 +93,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Counters of the thread that stores snapshots.
-    pub(crate) struct ArchiveCounters;
+    pub(crate) struct SnapshotStoreCounters;
 
     /// Snapshots written.
     snapshots_taken,
@@ -127,7 +127,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Current values of the thread that stores snapshots.
-    pub(crate) struct ArchiveGauges;
+    pub(crate) struct SnapshotStoreGauges;
 
     /// Jobs that wait for the thread that stores snapshots.
     jobs_waiting,

@@ -44,8 +44,8 @@ use crate::client::{self, ClientOptions};
 use crate::keys::{KeyError, KeyWatch};
 
 pub(crate) use counters::{
-    AdminCounters, ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, LoopCounters, ProcessCounters,
-    ProcessGauges, QueueCounters, QueueGauges, SpaceGauges, TableCounters, WatchCounters,
+    AdminCounters, DiskCounters, DiskGauges, LoopCounters, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges,
+    SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
 };
 
 /// Time within which the process has to report its status.

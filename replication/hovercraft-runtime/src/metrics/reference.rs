@@ -23,8 +23,9 @@ use crate::log_output::LogCounters;
 use crate::metrics::telemetry::OperationCounters;
 
 use super::counters::{
-    AdminCounters, ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, LoopCounters, NodeGauges, OverloadGauges,
-    PeerGauges, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges, SpaceGauges, TableCounters, WatchCounters,
+    AdminCounters, DiskCounters, DiskGauges, LoopCounters, NodeGauges, OverloadGauges, PeerGauges, ProcessCounters,
+    ProcessGauges, QueueCounters, QueueGauges, SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters,
+    WatchCounters,
 };
 
 /// Type of a metric.
@@ -142,7 +143,7 @@ const EXPORTED: &[&str] = &[
     "hovercraft_socket_received_datagrams_total",
     // Not stable, but named on a page for users.
     "hovercraft_applier_requests_on_workers_total",
-    "hovercraft_archive_snapshot_chunks_received_total",
+    "hovercraft_snapshot_store_snapshot_chunks_received_total",
     "hovercraft_log_lines_dropped_total",
     "hovercraft_node_bundles_received_total",
     "hovercraft_node_checkpoints_failed_total",
@@ -182,8 +183,8 @@ fn declared() -> Reference {
     all.add("operation", Kind::Counter, None, OperationCounters::describe());
     all.add("process", Kind::Counter, None, ProcessCounters::describe());
     all.add("process", Kind::Gauge, None, ProcessGauges::describe());
-    all.add("archive", Kind::Counter, None, ArchiveCounters::describe());
-    all.add("archive", Kind::Gauge, None, ArchiveGauges::describe());
+    all.add("snapshot_store", Kind::Counter, None, SnapshotStoreCounters::describe());
+    all.add("snapshot_store", Kind::Gauge, None, SnapshotStoreGauges::describe());
     all.add("tables", Kind::Counter, None, TableCounters::describe());
     all.add("watch", Kind::Counter, None, WatchCounters::describe());
     all.add("runtime", Kind::Counter, None, LoopCounters::describe().chain(AdminCounters::describe()));

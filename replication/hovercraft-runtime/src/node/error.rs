@@ -129,7 +129,7 @@ pub enum NodeError {
     #[error(transparent)]
     #[doc(hidden)]
     Apply(#[from] ApplyPanic),
-    /// The service cannot be restored from a snapshot. The archive has verified the snapshot, so
+    /// The service cannot be restored from a snapshot. The snapshot store has verified the snapshot, so
     /// either the service cannot read its own format, or the nodes have different configurations.
     #[error("cannot restore the service from a snapshot: {0}")]
     #[doc(hidden)]

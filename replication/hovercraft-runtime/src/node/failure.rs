@@ -1,4 +1,4 @@
-//! The failure of the disk thread or the archive thread, as the network thread learns of it.
+//! The failure of the disk thread or the snapshot thread, as the network thread learns of it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};

@@ -16,7 +16,7 @@ pub use hovercraft_storage::LAYOUTS;
 use hovercraft_storage::directory;
 pub(crate) use hovercraft_storage::directory::{OLD_COPY, is_of_volume, parent};
 use hovercraft_storage::file_system::Files;
-pub use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, archive, backups};
+pub use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, backups, snapshot_store};
 
 pub(crate) use self::engines::installed as engines;
 pub use self::engines::{Engines, NoEngines, install};

@@ -44,7 +44,7 @@ fn durable_nodes_continue_from_their_stored_data() {
         cluster.converge();
         let status = cluster.status(0);
         assert_eq!(status.durability, durability.name());
-        assert!(counter(&status, "archive.snapshots_installed") >= 1, "node 1 must have restored a snapshot");
+        assert!(counter(&status, "snapshot_store.snapshots_installed") >= 1, "node 1 must have restored a snapshot");
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! This part also decides when the applier gets nothing: after its service has panicked (§7.9), and
 //! while its state differs from that of the majority (§7.13). Both end with a snapshot, so several
-//! methods take `kept`, the snapshots in the archive by index.
+//! methods take `kept`, the snapshots in the snapshot store by index.
 //!
 //! After a restart the state is unverified until the replay has given the stored hashes (§7.13).
 

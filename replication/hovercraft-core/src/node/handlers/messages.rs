@@ -4,7 +4,7 @@ use bytes::Bytes;
 use r2p2::server::Via;
 
 use super::replication::{self, accepts_leader, retry_pending_appends};
-use super::{archive, elections};
+use super::{elections, snapshot_store};
 use crate::id::{MemberId, Term};
 use crate::log::entry::RequestHead;
 use crate::message::{AppendAck, Behind, Bodies, Heartbeat, Message, RepairFetch};
@@ -72,7 +72,7 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
         }
         (Message::StateHash(state), _) => {
             if parts.execution.note_state_hash(from, state) {
-                archive::judge_state(parts);
+                snapshot_store::judge_state(parts);
             }
         }
         (other, _) => handle_transfer(parts, from, other),

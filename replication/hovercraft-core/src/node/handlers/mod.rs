@@ -7,18 +7,18 @@
 //! | [`repairing`] | the few inputs that a node takes while it repairs its storage |
 //! | [`messages`] | messages of other nodes: it passes on those of replication, and handles the rare ones |
 //! | [`timeouts`] | timers, and the work of each tick |
-//! | [`archive`] | snapshots, reads from the journal, and hashes of the state |
+//! | [`snapshot_store`] | snapshots, reads from the journal, and hashes of the state |
 //! | [`replication`] | **the path of every operation,** from its request to its execution |
 //! | [`commands`] | changes of members, settings and leader |
 //! | [`elections`] | suspicion of the leader, and votes |
 //!
 //! A module calls only those below it.
 
-pub(super) mod archive;
 pub(super) mod commands;
 pub(super) mod elections;
 pub(super) mod messages;
 pub(super) mod repairing;
 pub(super) mod replication;
+pub(super) mod snapshot_store;
 pub(super) mod timeouts;
 pub(super) mod unreplicated;

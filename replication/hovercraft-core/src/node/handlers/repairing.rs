@@ -1,7 +1,7 @@
 //! A node that repairs the damage that it has found at its start (protocol.md §7.5). It neither votes
 //! nor executes, and to clients it is down.
 
-use super::{archive, commands, messages};
+use super::{commands, messages, snapshot_store};
 use crate::id::MemberId;
 use crate::message::Message;
 use crate::node::changes::{Change, CommandError};
@@ -9,7 +9,7 @@ use crate::node::context::context;
 use crate::node::deadline::Deadline;
 use crate::node::parts::Parts;
 use crate::node::repair::Repair;
-use crate::snapshot::{ArchiveEvent, Sealed};
+use crate::snapshot::{Sealed, SnapshotStoreEvent};
 
 /// Drops the complete messages of clients. Those of operators go to the driver.
 pub(crate) fn take_requests(parts: &mut Parts) {
@@ -33,19 +33,19 @@ pub(crate) fn handle_message(parts: &mut Parts, repair: &mut Repair, from: Membe
     }
 }
 
-/// Handles a report of the archive.
-pub(crate) fn handle_archive(parts: &mut Parts, repair: &mut Repair, event: ArchiveEvent) {
+/// Handles a report of the snapshot store.
+pub(crate) fn handle_snapshot_store(parts: &mut Parts, repair: &mut Repair, event: SnapshotStoreEvent) {
     match event {
-        ArchiveEvent::JournalRead(first, read) if parts.repair_source.awaits(first) => {
+        SnapshotStoreEvent::JournalRead(first, read) if parts.repair_source.awaits(first) => {
             _ = parts.repair_source.handle_read(read, context!(parts));
         }
-        ArchiveEvent::JournalRead(first, read) => repair.handle_read(parts.now, first, read, &mut parts.out),
-        ArchiveEvent::Sealed { sealed: Sealed::Whole(info), meta } => {
-            archive::take_snapshot(parts, info, |parts| {
+        SnapshotStoreEvent::JournalRead(first, read) => repair.handle_read(parts.now, first, read, &mut parts.out),
+        SnapshotStoreEvent::Sealed { sealed: Sealed::Whole(info), meta } => {
+            snapshot_store::take_snapshot(parts, info, |parts| {
                 repair.handle_snapshot(parts.now, info, meta.unwrap_or_default())
             });
         }
-        other => archive::handle(parts, other),
+        other => snapshot_store::handle(parts, other),
     }
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn handle_timeout(parts: &mut Parts) {
         parts.next_tick = parts.now + parts.config.timing.tick;
         parts.peers.tick(parts.now, |_| false, &mut parts.replica, &mut parts.out);
         parts.repair_source.tick(parts.now);
-        archive::report_disk(parts);
+        snapshot_store::report_disk(parts);
         parts.advance();
     }
     parts.transfer.advance(&parts.execution, context!(parts));

@@ -1,8 +1,8 @@
 //! The timers of a running node, and the work of each tick.
 
-use super::archive;
 use super::commands::{check_time_of_day, try_change};
 use super::elections::{hand_over, stand_in_turn, suspect_leader};
+use super::snapshot_store;
 use crate::consensus::Consensus;
 use crate::node::context::context;
 use crate::node::deadline::Deadline;
@@ -100,12 +100,12 @@ fn tick(parts: &mut Parts) {
     parts.peers.tick(now, Leader::silence(parts.leader.as_ref(), now), &mut parts.replica, &mut parts.out);
     parts.execution.repeat_state_hash(parts.peers.members(), context!(parts));
     if parts.execution.divergence().diverged_at().is_some() && !parts.out.is_stopped() {
-        archive::repair_state(parts);
+        snapshot_store::repair_state(parts);
     }
     if parts.snapshots.watch_room(now, parts.replica.raft().log().last(), &mut parts.out) {
         parts.replica.start_journal_afresh();
     }
-    archive::report_disk(parts);
+    snapshot_store::report_disk(parts);
     parts.snapshots.tick(now, &parts.execution, &mut parts.out);
     parts.scrubber.tick(now, parts.snapshots.restorable().last(), &mut parts.out);
     parts.recall.tick(now, &mut parts.replica);

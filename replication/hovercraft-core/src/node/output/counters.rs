@@ -191,7 +191,7 @@ r2p2::counters! {
     /// Times that execution waited for a checkpoint, because the tables changed faster than the disk
     /// took them.
     waits_for_checkpoints,
-    /// Snapshots in the archive that could not be read. The node replaces each by a new one.
+    /// Snapshots in the snapshot store that could not be read. The node replaces each by a new one.
     snapshots_damaged,
     /// Times that a part of the journal could not be read. The node replaces it by a snapshot.
     journal_damaged,

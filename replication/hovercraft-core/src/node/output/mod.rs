@@ -16,7 +16,7 @@ use crate::applier::Work;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::membership::Membership;
 use crate::service::Misfit;
-use crate::snapshot::ArchiveWork;
+use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{Persist, StorageError};
 
 /// Work for the driver. [`super`] describes the order in which outputs must be carried out.
@@ -40,8 +40,8 @@ pub enum Output {
     Persist(Persist),
     /// Execute a piece of work, after all earlier ones.
     Apply(Work),
-    /// Let the archive do a piece of work, after all earlier ones; see [`ArchiveWork`].
-    Archive(ArchiveWork),
+    /// Let the snapshot store do a piece of work, after all earlier ones; see [`SnapshotStoreWork`].
+    SnapshotStore(SnapshotStoreWork),
     /// The membership of the group has changed. If the network does not make copies of a datagram
     /// for [`Destination::Group`], the driver sends one to each of these members.
     Members(Membership),

@@ -17,7 +17,7 @@ use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
 use crate::id::{ClusterId, GroupId, MemberId, NodeId, Term};
 use crate::message::{Envelope, Message};
-use crate::snapshot::ArchiveWork;
+use crate::snapshot::SnapshotStoreWork;
 
 /// Outputs of a node in the order in which the driver must carry them out.
 #[derive(Debug)]
@@ -171,9 +171,9 @@ impl Outbox {
         self.withholds_answers = withholds;
     }
 
-    /// Gives work to the archive.
-    pub(crate) fn archive(&mut self, work: ArchiveWork) {
-        self.push(Output::Archive(work));
+    /// Gives work to the snapshot store.
+    pub(crate) fn snapshot_store(&mut self, work: SnapshotStoreWork) {
+        self.push(Output::SnapshotStore(work));
     }
 
     /// Sends a message to one node. If its address is unknown, the message is counted and dropped.

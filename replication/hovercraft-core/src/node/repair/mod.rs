@@ -41,7 +41,7 @@ use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId};
 use crate::log::recalled;
 use crate::message::{Holding, RepairReply};
-use crate::snapshot::{ArchiveWork, SnapshotInfo};
+use crate::snapshot::{SnapshotInfo, SnapshotStoreWork};
 use crate::storage::{StorageError, Stored, StoredRecord};
 
 pub(super) use self::source::RepairSource;
@@ -149,7 +149,7 @@ impl Repair {
             (None, Needed::Entry(first, _)) if self.reading.is_none() && unsafe_batches < BATCHES_MAX => {
                 self.reading = Some(first);
                 let bytes_max = recalled::run_bytes(&self.config.limits.retention);
-                out.archive(ArchiveWork::ReadJournal { first, bytes_max });
+                out.snapshot_store(SnapshotStoreWork::ReadJournal { first, bytes_max });
             }
             (None, Needed::Entry(..)) => {}
         }

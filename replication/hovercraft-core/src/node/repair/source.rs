@@ -10,7 +10,7 @@ use crate::id::{LogIndex, MemberId};
 use crate::log::recalled;
 use crate::message::{Holding, Message, PIECE_LEN, RepairFetch, RepairReply};
 use crate::node::context::Context;
-use crate::snapshot::ArchiveWork;
+use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{StorageError, Stored, StoredRecord};
 
 /// Time after which records that no member has asked for leave the memory.
@@ -66,7 +66,7 @@ impl RepairSource {
             if self.waiting.is_none() {
                 self.waiting = Some((from, fetch, without_entry));
                 let bytes_max = recalled::run_bytes(&self.config.limits.retention);
-                cx.out.archive(ArchiveWork::ReadJournal { first: index, bytes_max });
+                cx.out.snapshot_store(SnapshotStoreWork::ReadJournal { first: index, bytes_max });
             }
             return;
         };

@@ -1,8 +1,8 @@
 //! Snapshots from the node core's point of view (protocol.md §7.4): when one is taken, which ones
 //! are kept, how one is received, and how a node continues from one. [`crate::snapshot`] describes
-//! their format and the archive.
+//! their format and the snapshot store.
 //!
-//! A snapshot is taken at one index of the log, and nothing waits for it. When the archive has it,
+//! A snapshot is taken at one index of the log, and nothing waits for it. When the snapshot store has it,
 //! the journal may drop the entries that it covers. A durable node takes a snapshot when its
 //! journal has grown by a limit, and when the version of the service has changed. Every node takes
 //! one when another node needs a newer one than it has.
@@ -15,7 +15,7 @@
 //! A damaged snapshot is no longer offered, and stays on the disk until its successor is safe.
 //!
 //! A received snapshot replaces the log, the state of the service, and the remembered sessionless
-//! requests. The archive has it safely before that. So a crash at any moment leaves either the old
+//! requests. The snapshot store has it safely before that. So a crash at any moment leaves either the old
 //! state or the snapshot, and a restart continues from the newer one.
 //!
 //! A durable node whose service has tables takes [checkpoints](checkpoints) instead. It *exports*
@@ -23,7 +23,7 @@
 //! how much of its disk a node lends for that.
 //!
 //! [`Snapshots`] takes and keeps snapshots, and gives their chunks to other nodes and to operators.
-//! The archive reads those, so nothing here waits for a disk. The number of chunks that it reads at
+//! The snapshot store reads those, so nothing here waits for a disk. The number of chunks that it reads at
 //! a time is limited, because replication has priority. [`Transfer`] receives a snapshot.
 
 mod budget;
@@ -54,7 +54,7 @@ use crate::id::{LogIndex, MemberId, Term};
 use crate::log::entry::ENTRY_LEN;
 use crate::log::{Log, LogRecord};
 use crate::message::{DiskReport, Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
-use crate::snapshot::{ArchiveWork, Chunk, Reader, SnapshotInfo, SnapshotWanted};
+use crate::snapshot::{Chunk, Reader, SnapshotInfo, SnapshotStoreWork, SnapshotWanted};
 use crate::storage::{Room, StorageError};
 
 pub use self::meta::{Meta, cluster_of_snapshot, for_new_group, service_of_snapshot};
@@ -72,11 +72,11 @@ const GROWTH_WHILE_READ: usize = 4;
 /// minutes, and an interrupted transfer or backup needs it again.
 const EXPORT_KEPT: u32 = 10;
 
-/// The snapshots in a node's archive, and the one that it is taking.
+/// The snapshots in a node's snapshot store, and the one that it is taking.
 #[derive(Debug)]
 pub(super) struct Snapshots {
     config: Arc<NodeConfig>,
-    /// The snapshots in the archive, by index.
+    /// The snapshots in the snapshot store, by index.
     kept: Vec<Kept>,
     /// The snapshots that could not be read, until a new one replaces them.
     damaged: Vec<SnapshotInfo>,
@@ -115,11 +115,11 @@ pub(super) struct Snapshots {
     retry_at: Option<Instant>,
     /// The journal was told to drop the entries up to this index.
     compacted: LogIndex,
-    /// Number of chunks that the archive is reading for other nodes and operators.
+    /// Number of chunks that the snapshot store is reading for other nodes and operators.
     reads: usize,
 }
 
-/// A snapshot in the archive.
+/// A snapshot in the snapshot store.
 #[derive(Clone, Copy, Debug)]
 struct Kept {
     info: SnapshotInfo,
@@ -163,7 +163,7 @@ impl Growth {
     }
 }
 
-/// The snapshots in the archive.
+/// The snapshots in the snapshot store.
 impl Snapshots {
     /// State after a start. `kept` is the snapshot or the checkpoint, if there is one. The journal
     /// begins after `compacted`, and has `written` behind that snapshot.
@@ -226,10 +226,10 @@ impl Snapshots {
         let is_exported = self.newest().max(self.taking.map_or(0, |(index, _)| index)) >= info.index;
         let before = info.index + u64::from(info.is_checkpoint() && !is_exported);
         self.kept.retain(|kept| kept.info.index >= before);
-        out.archive(ArchiveWork::RemoveBefore(before));
+        out.snapshot_store(SnapshotStoreWork::RemoveBefore(before));
     }
 
-    /// The snapshots in the archive, by index.
+    /// The snapshots in the snapshot store, by index.
     pub(super) fn kept(&self) -> impl Iterator<Item = SnapshotInfo> {
         self.kept.iter().map(|kept| kept.info)
     }
@@ -253,7 +253,7 @@ impl Snapshots {
         others.fold(self.newest().max(self.checkpoints.newest_begun()), LogIndex::max)
     }
 
-    /// Notes that the archive has a snapshot.
+    /// Notes that the snapshot store has a snapshot.
     pub(super) fn keep(&mut self, now: Instant, info: SnapshotInfo) {
         self.has_lost_tables &= info.index < self.compacted;
         if self.kept.iter().all(|kept| kept.info != info) {
@@ -306,17 +306,19 @@ impl Snapshots {
         for replaced in self.damaged.extract_if(.., |damaged| damaged.index <= newest && !is_awaited(damaged.index)) {
             // An equal snapshot has overwritten the damaged one.
             if self.kept.iter().all(|kept| kept.info != replaced) {
-                out.archive(ArchiveWork::Remove(replaced.id));
+                out.snapshot_store(SnapshotStoreWork::Remove(replaced.id));
             }
         }
         let Some(before) = self.removable(now) else { return };
         if let Some(installs) = execution.installs() {
             // A slow applier opens its snapshot late. Newer ones may be complete by then.
             let is_unused = |kept: &mut Kept| kept.info.index < before && !installs.contains(&kept.info.index);
-            self.kept.extract_if(.., is_unused).for_each(|kept| out.archive(ArchiveWork::Remove(kept.info.id)));
+            self.kept
+                .extract_if(.., is_unused)
+                .for_each(|kept| out.snapshot_store(SnapshotStoreWork::Remove(kept.info.id)));
         } else {
             self.kept.retain(|kept| kept.info.index >= before);
-            out.archive(ArchiveWork::RemoveBefore(before));
+            out.snapshot_store(SnapshotStoreWork::RemoveBefore(before));
         }
         verify!(self.covers_compacted(), "the snapshot before the journal is never removed");
     }
@@ -434,7 +436,7 @@ impl Snapshots {
         self.wanted.into_iter().chain(self.fetched)
     }
 
-    /// Whether the archive can take another snapshot now.
+    /// Whether the snapshot store can take another snapshot now.
     fn has_room(&self, now: Instant) -> bool {
         self.taking.is_none() && self.retry_at.is_none_or(|at| now >= at) && self.kept.len() < KEPT_MAX
     }
@@ -444,7 +446,7 @@ impl Snapshots {
         self.kept.iter().any(|kept| kept.is_read && now.since(kept.used) < limits.keep_after_use)
     }
 
-    /// Handles the report that the archive has the snapshot that was being taken.
+    /// Handles the report that the snapshot store has the snapshot that was being taken.
     pub(super) fn handle_taken(&mut self, now: Instant, info: SnapshotInfo, execution: &Execution, out: &mut Outbox) {
         out.counters_mut().snapshots_taken += 1;
         self.taking = None;
@@ -464,11 +466,11 @@ impl Snapshots {
         if self.progress.0 {
             let has_room = self.budget.missing() == 0;
             self.taking.take_if(|_| !has_room);
-            out.archive(if has_room { ArchiveWork::Export } else { ArchiveWork::CancelExport });
+            out.snapshot_store(if has_room { SnapshotStoreWork::Export } else { SnapshotStoreWork::CancelExport });
         }
     }
 
-    /// Handles the report that the archive has no room for the snapshot that was being taken.
+    /// Handles the report that the snapshot store has no room for the snapshot that was being taken.
     pub(super) fn handle_not_taken(&mut self, now: Instant, index: LogIndex, out: &mut Outbox) {
         let len = self.progress.1.max(self.kept.last().map_or(0, |kept| kept.info.len));
         let missing_bytes = self.budget.missing_for(len);
@@ -547,7 +549,7 @@ impl Snapshots {
             && self.kept.len() < KEPT_MAX
         {
             (self.taking, self.progress) = (Some((saved.index, saved.term)), (true, 0));
-            out.archive(ArchiveWork::Export);
+            out.snapshot_store(SnapshotStoreWork::Export);
         }
     }
 
@@ -758,7 +760,7 @@ impl Snapshots {
         fetch.id == 0 && fetch.min == raft.log().last() + 1 && self.find(fetch, execution).is_none()
     }
 
-    /// Lets the archive read the chunks that another node asks for, or tells it that the snapshot
+    /// Lets the snapshot store read the chunks that another node asks for, or tells it that the snapshot
     /// is missing.
     pub(super) fn handle_fetch(
         &mut self,
@@ -792,7 +794,7 @@ impl Snapshots {
                 break;
             }
             self.reads += 1;
-            cx.out.archive(ArchiveWork::Read { to: Reader::Peer(from.node()), id: info.id, number });
+            cx.out.snapshot_store(SnapshotStoreWork::Read { to: Reader::Peer(from.node()), id: info.id, number });
         }
     }
 
@@ -815,10 +817,10 @@ impl Snapshots {
         }
         self.reads += 1;
         let to = Reader::Operator { from: request.from, rid: request.rid, key: request.key, nonce: request.nonce };
-        out.archive(ArchiveWork::Read { to, id, number });
+        out.snapshot_store(SnapshotStoreWork::Read { to, id, number });
     }
 
-    /// Sends a chunk that the archive has read.
+    /// Sends a chunk that the snapshot store has read.
     pub(super) fn send_chunk(
         &mut self,
         to: Reader,
@@ -844,7 +846,7 @@ impl Snapshots {
         }
     }
 
-    /// Tells a reader that the snapshot was removed before the archive could read its chunk, or that
+    /// Tells a reader that the snapshot was removed before the snapshot store could read its chunk, or that
     /// it is damaged.
     pub(super) fn refuse_chunk(&mut self, to: Reader, id: u64, cx: &mut Context<'_>) {
         self.reads = self.reads.saturating_sub(1);
@@ -957,7 +959,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_cannot_be_written_is_no_error_of_the_archive_and_is_tried_again() {
+    fn a_state_that_cannot_be_written_is_no_error_of_the_snapshot_store_and_is_tried_again() {
         struct Unwritable;
         impl crate::SnapshotView for Unwritable {
             fn write(self: Box<Self>, _: &mut dyn std::io::Write) -> std::io::Result<()> {
@@ -965,8 +967,9 @@ mod tests {
             }
         }
         let wanted = SnapshotWanted { index: 3, term: 1, meta: Bytes::new() };
-        let event = crate::snapshot::keep(&mut crate::snapshot::MemoryArchive::new(), &wanted, Box::new(Unwritable));
-        assert_eq!(event, Ok(crate::snapshot::ArchiveEvent::NotWritten(3, "a new variant".to_owned())));
+        let event =
+            crate::snapshot::keep(&mut crate::snapshot::MemorySnapshotStore::new(), &wanted, Box::new(Unwritable));
+        assert_eq!(event, Ok(crate::snapshot::SnapshotStoreEvent::NotWritten(3, "a new variant".to_owned())));
         let mut parts = executed(3);
         assert!(begins(&mut parts, START));
         parts.snapshots.handle_not_written(START, 3, "a new variant", &mut parts.out);
@@ -974,7 +977,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_is_compacted_once_and_only_after_the_archive_has_the_snapshot() {
+    fn the_journal_is_compacted_once_and_only_after_the_snapshot_store_has_the_snapshot() {
         let mut parts = executed(3);
         assert!(begins(&mut parts, START));
         assert_eq!(parts.snapshots.compaction(3, parts.replica.raft().log()), None);
@@ -1000,7 +1003,9 @@ mod tests {
             }
             parts.outputs();
             parts.snapshots.remove_leftovers(checkpoint, &mut parts.out);
-            assert!(matches!(parts.outputs()[..], [Output::Archive(ArchiveWork::RemoveBefore(at))] if at == before));
+            assert!(
+                matches!(parts.outputs()[..], [Output::SnapshotStore(SnapshotStoreWork::RemoveBefore(at))] if at == before)
+            );
         }
     }
 
@@ -1023,7 +1028,7 @@ mod tests {
             let mut parts = executed(3);
             parts.snapshots.keep(START, INFO);
             fetch(&mut parts, 3, count);
-            assert!(matches!(parts.outputs()[..], [Output::Archive(_), Output::Archive(_)]));
+            assert!(matches!(parts.outputs()[..], [Output::SnapshotStore(_), Output::SnapshotStore(_)]));
             assert_eq!(parts.out.counters().snapshot_chunks_refused, refused);
         }
     }

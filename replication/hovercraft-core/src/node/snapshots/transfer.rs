@@ -2,10 +2,10 @@
 //! a window of chunks at a time.
 //!
 //! A [`ChunkWindow`] limits the chunks on the network, and a fixed limit also counts those that the
-//! archive is writing. A chunk is asked for again when later ones overtake it, or after a timeout. A
+//! snapshot store is writing. A chunk is asked for again when later ones overtake it, or after a timeout. A
 //! source that stays silent or does not have the snapshot is replaced. The transfer of the same
 //! snapshot goes on with the next source; another one begins only if no source has the snapshot any
-//! longer, or if the one that has it stays silent for long. The archive checks the contents when the
+//! longer, or if the one that has it stays silent for long. The snapshot store checks the contents when the
 //! snapshot is complete.
 //!
 //! A snapshot is received only if the disk has room for it. While the transfer and the catching up after
@@ -27,7 +27,7 @@ use crate::node::context::Context;
 use crate::node::execution::Execution;
 use crate::node::output::Outbox;
 use crate::node::status::Queue;
-use crate::snapshot::{ArchiveWork, CHUNK_LEN, ChunkWindow, Received, Sealed, SnapshotInfo, chunk_checksum};
+use crate::snapshot::{CHUNK_LEN, ChunkWindow, Received, Sealed, SnapshotInfo, SnapshotStoreWork, chunk_checksum};
 use crate::table::EARLY_CHUNKS_MAX;
 
 /// Maximum number of chunks in flight from a source that has missed its last deadline.
@@ -158,7 +158,7 @@ impl Transfer {
         self.receiver.as_ref()?.next_due()
     }
 
-    /// Asks for missing chunks as far as the window allows, and lets the archive check a complete
+    /// Asks for missing chunks as far as the window allows, and lets the snapshot store check a complete
     /// snapshot.
     pub(crate) fn advance(&mut self, execution: &Execution, cx: &mut Context<'_>) {
         let (now, raft) = (cx.now, cx.raft);
@@ -172,7 +172,7 @@ impl Transfer {
         self.fill_window(now, raft.term(), cx.out);
     }
 
-    /// Takes a chunk from a source, and gives it to the archive.
+    /// Takes a chunk from a source, and gives it to the snapshot store.
     pub(crate) fn handle_chunk(
         &mut self,
         from: MemberId,
@@ -213,13 +213,13 @@ impl Transfer {
             }
             receiver.needed_room = None;
             receiver.chunks = Some(Chunks::new(receiver.asked_at, receiver.has_repeated, info, chunks_max));
-            cx.out.archive(ArchiveWork::Begin(info));
+            cx.out.snapshot_store(SnapshotStoreWork::Begin(info));
         }
         let Some(chunks) = &mut receiver.chunks else { return };
         if chunks.info == info && !is_readable {
             tracing::warn!(node = %me.node(), from = %from.node(), "the snapshot has another version of the metadata");
             receiver.chunks = None;
-            cx.out.archive(ArchiveWork::Abandon);
+            cx.out.snapshot_store(SnapshotStoreWork::Abandon);
             self.change_source(now, true, cx.out);
             return;
         }
@@ -237,7 +237,7 @@ impl Transfer {
         let overtaken = chunks.window.take_overtaken(now);
         cx.counters().snapshot_chunks_timed_out += chunks.ask_again(overtaken);
         receiver.answered(now, round_trip);
-        cx.out.archive(ArchiveWork::Receive(chunk));
+        cx.out.snapshot_store(SnapshotStoreWork::Receive(chunk));
         self.progress_at = now;
         self.advance(execution, cx);
     }
@@ -265,7 +265,7 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    /// Handles the report that the archive has written or refused a chunk.
+    /// Handles the report that the snapshot store has written or refused a chunk.
     pub(crate) fn handle_written(
         &mut self,
         number: u64,
@@ -283,7 +283,7 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    /// Handles the report that the archive has no room for the snapshot.
+    /// Handles the report that the snapshot store has no room for the snapshot.
     pub(crate) fn handle_no_room(&mut self, now: Instant, info: SnapshotInfo, budget: &Budget, out: &mut Outbox) {
         if self.receiver.as_mut().and_then(|it| it.chunks.take_if(|chunks| chunks.info == info)).is_some() {
             self.wait_for_room(now, info, budget, out);
@@ -370,13 +370,13 @@ impl Transfer {
         self.advance(execution, cx);
     }
 
-    /// Ends the transfer, because the archive has the snapshot, complete and checked.
+    /// Ends the transfer, because the snapshot store has the snapshot, complete and checked.
     pub(crate) fn finish(&mut self, now: Instant, out: &mut Outbox) {
         (self.receiver, self.catching_up) = (None, Some((now, 0)));
         out.counters_mut().snapshots_received += 1;
     }
 
-    /// The chunks that were asked for and that the archive does not have yet, and their limit.
+    /// The chunks that were asked for and that the snapshot store does not have yet, and their limit.
     pub(crate) fn queue(&self) -> Queue {
         let chunks = self.receiver.as_ref().and_then(|receiver| receiver.chunks.as_ref()).map_or(0, Chunks::in_flight);
         Queue::new("snapshot chunks in flight to this node", chunks, self.config.limits.snapshots.chunks_in_flight_max)
@@ -404,10 +404,10 @@ impl Transfer {
         sources
     }
 
-    /// Ends the transfer, and lets the archive drop the chunks so far.
+    /// Ends the transfer, and lets the snapshot store drop the chunks so far.
     fn abandon(&mut self, out: &mut Outbox) {
         if self.receiver.take().is_some_and(|receiver| receiver.chunks.is_some()) {
-            out.archive(ArchiveWork::Abandon);
+            out.snapshot_store(SnapshotStoreWork::Abandon);
         }
     }
 
@@ -449,7 +449,7 @@ impl Transfer {
         out.send(source.node(), term, &Message::SnapshotFetch(fetch));
     }
 
-    /// Asks the source for as many chunks as the window has room for, or lets the archive check a
+    /// Asks the source for as many chunks as the window has room for, or lets the snapshot store check a
     /// complete snapshot.
     fn fill_window(&mut self, now: Instant, term: Term, out: &mut Outbox) {
         let Some(receiver) = &mut self.receiver else { return };
@@ -460,7 +460,7 @@ impl Transfer {
         let Some(chunks) = receiver.chunks.as_mut().filter(|chunks| !chunks.is_sealing) else { return };
         if chunks.is_complete() {
             chunks.is_sealing = true;
-            out.archive(ArchiveWork::Seal);
+            out.snapshot_store(SnapshotStoreWork::Seal);
             return;
         }
         let chunks_max = if receiver.attempts > 0 { chunks.max.min(PROBE) } else { chunks.max };
@@ -499,7 +499,7 @@ impl Transfer {
             receiver.restarts += 1;
             receiver.at = receiver.restarts % receiver.sources.len().max(1);
             out.counters_mut().snapshot_transfers_abandoned += 1;
-            out.archive(ArchiveWork::Abandon);
+            out.snapshot_store(SnapshotStoreWork::Abandon);
         }
     }
 }
@@ -591,7 +591,7 @@ impl Receiver {
 
     /// When the next attempt is due, if nothing arrives before.
     fn next_due(&self) -> Option<Instant> {
-        // The archive answers by itself, so chunks that it is writing need no timeout.
+        // The snapshot store answers by itself, so chunks that it is writing need no timeout.
         let waits = self.is_resting || self.chunks.as_ref().is_none_or(|chunks| chunks.window.in_flight() > 0);
         waits.then_some(self.ask_at)
     }
@@ -710,9 +710,9 @@ struct Chunks {
     window: ChunkWindow,
     /// Chunks to ask for again.
     again: BTreeSet<u64>,
-    /// Chunks that the archive is writing.
+    /// Chunks that the snapshot store is writing.
     writing: BTreeSet<u64>,
-    /// Whether the archive is checking the complete snapshot.
+    /// Whether the snapshot store is checking the complete snapshot.
     is_sealing: bool,
     /// When the first chunk was asked for.
     began: Instant,
@@ -760,7 +760,7 @@ impl Chunks {
         numbers
     }
 
-    /// Whether the archive has every chunk.
+    /// Whether the snapshot store has every chunk.
     fn is_complete(&self) -> bool {
         self.next >= self.info.chunks() && self.in_flight() == 0 && self.again.is_empty()
     }
@@ -832,7 +832,7 @@ mod tests {
         (parts, transfer)
     }
 
-    /// Receives chunk 1 of a snapshot of this index. Returns whether the archive gets it.
+    /// Receives chunk 1 of a snapshot of this index. Returns whether the snapshot store gets it.
     fn receive(parts: &mut Parts, transfer: &mut Transfer, from: u16, index: LogIndex) -> bool {
         let (info, bytes) = (SnapshotInfo { id: index, index, term: 1, len: 30_000 }, vec![7; CHUNK_LEN]);
         let chunk = Chunk { number: 1, checksum: chunk_checksum(1, &bytes), bytes: bytes.into() };
@@ -843,7 +843,7 @@ mod tests {
             &parts.execution,
             context!(parts, START),
         );
-        parts.outputs().iter().any(|output| matches!(output, Output::Archive(ArchiveWork::Receive(_))))
+        parts.outputs().iter().any(|output| matches!(output, Output::SnapshotStore(SnapshotStoreWork::Receive(_))))
     }
 
     #[test]

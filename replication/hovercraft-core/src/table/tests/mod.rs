@@ -16,7 +16,9 @@ use crate::applier::{Applier, ApplierConfig, Frozen};
 use crate::panics::catch;
 use crate::service::schema::{Rules, Schema, compare};
 use crate::service::{BoxError, Class, Context, Effects, IntoStateMachine, QueryContext, Service, SnapshotView, Typed};
-use crate::snapshot::{Archive, ArchiveEvent, MemoryArchive, Sealed, SnapshotInfo, SnapshotWanted, chunk_checksum};
+use crate::snapshot::{
+    MemorySnapshotStore, Sealed, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotWanted, chunk_checksum,
+};
 use crate::storage::StorageError;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -161,25 +163,25 @@ impl Replica {
         self.applier.service().downcast::<Typed<Holder>>().0.table.alias()
     }
 
-    fn save(&self, frozen: Frozen) -> ArchiveEvent {
+    fn save(&self, frozen: Frozen) -> SnapshotStoreEvent {
         frozen.save(&self.store, &SnapshotWanted { index: 1, term: 1, meta: Bytes::new() }).unwrap()
     }
 
-    /// Returns an archive with a view of the newest checkpoint.
-    fn export(&self) -> (DurableArchive, SnapshotInfo) {
+    /// Returns a snapshot store with a view of the newest checkpoint.
+    fn export(&self) -> (DurableSnapshotStore, SnapshotInfo) {
         loop {
-            if let ArchiveEvent::Taken(info) = self.store.export().unwrap() {
-                return (self.archive(), info);
+            if let SnapshotStoreEvent::Taken(info) = self.store.export().unwrap() {
+                return (self.snapshot_store(), info);
             }
         }
     }
 
-    fn archive(&self) -> DurableArchive {
-        DurableArchive::new(MemoryArchive::new(), &self.store)
+    fn snapshot_store(&self) -> DurableSnapshotStore {
+        DurableSnapshotStore::new(MemorySnapshotStore::new(), &self.store)
     }
 
     fn checkpoint(&self) {
-        assert!(matches!(self.save(self.applier.freeze()), ArchiveEvent::Saved { .. }));
+        assert!(matches!(self.save(self.applier.freeze()), SnapshotStoreEvent::Saved { .. }));
     }
 }
 
@@ -190,10 +192,10 @@ impl Disk {
 }
 
 /// Returns the state in a view, and removes the view.
-fn bytes_of((mut archive, info): (DurableArchive, SnapshotInfo)) -> Vec<u8> {
+fn bytes_of((mut snapshot_store, info): (DurableSnapshotStore, SnapshotInfo)) -> Vec<u8> {
     let mut bytes = Vec::new();
-    archive.open(info.id).unwrap().unwrap().state.read_to_end(&mut bytes).unwrap();
-    archive.remove(info.id).unwrap();
+    snapshot_store.open(info.id).unwrap().unwrap().state.read_to_end(&mut bytes).unwrap();
+    snapshot_store.remove(info.id).unwrap();
     bytes
 }
 
@@ -274,7 +276,7 @@ proptest! {
                 Step::Save { is_full } => {
                     let Some((frozen, state, snapshot)) = frozen.take() else { continue };
                     disk.0.lock().unwrap().values().for_each(|engine| engine.is_full.store(is_full, Ordering::Relaxed));
-                    if let ArchiveEvent::Saved { .. } = replica.save(frozen) {
+                    if let SnapshotStoreEvent::Saved { .. } = replica.save(frozen) {
                         saved = state;
                         prop_assert_eq!(bytes_of(replica.export()), snapshot);
                         prop_assert!(disk.list().unwrap().len() == 1 || !copies.is_empty());
@@ -411,7 +413,7 @@ fn a_checkpoint_of_a_replaced_state_is_dropped() {
     source.table().put(b"key", b"received");
     let frozen = replica.applier.freeze();
     replica.applier.restore(&mut &source.applier.snapshot()[..]).unwrap();
-    assert_eq!((replica.save(frozen), replica.store.checkpoint()), (ArchiveEvent::NotSaved(None), None));
+    assert_eq!((replica.save(frozen), replica.store.checkpoint()), (SnapshotStoreEvent::NotSaved(None), None));
     assert_eq!(replica.table().get(b"key").unwrap(), "received");
 }
 
@@ -440,20 +442,20 @@ fn a_view_is_received_in_any_order_while_its_source_goes_on_and_nothing_is_writt
     receiver.table().put(b"old", b"pair");
     receiver.checkpoint();
     let (snapshot, written) = (source.applier.snapshot(), from.engine().written.load(Ordering::Relaxed));
-    let ((mut view, info), mut archive) = (source.export(), receiver.archive());
+    let ((mut view, info), mut snapshot_store) = (source.export(), receiver.snapshot_store());
     assert_eq!(from.engine().written.load(Ordering::Relaxed), written);
-    assert_eq!(MemoryArchive::new().put(1, 1, b"", Box::new(snapshot.clone())).unwrap(), info);
+    assert_eq!(MemorySnapshotStore::new().put(1, 1, b"", Box::new(snapshot.clone())).unwrap(), info);
     source.table().delete(&7_u32.to_be_bytes());
     source.checkpoint();
 
-    archive.begin(info).unwrap();
+    snapshot_store.begin(info).unwrap();
     let mut numbers = Vec::from_iter(0..info.chunks());
     numbers.sort_by_key(|number| number * 7919 % 613);
     for number in numbers {
         assert_eq!(Replica::start(&to, Holder::default()).table().len(), 1, "a start ignores a part");
-        archive.receive(&view.read(info.id, number).unwrap().unwrap()).unwrap();
+        snapshot_store.receive(&view.read(info.id, number).unwrap().unwrap()).unwrap();
     }
-    assert_eq!(archive.seal(), Ok(Sealed::Whole(info)));
+    assert_eq!(snapshot_store.seal(), Ok(Sealed::Whole(info)));
     assert!(to.engine().written.load(Ordering::Relaxed) <= written);
     assert!(Replica::start(&to, Holder::default()).applier.snapshot() == snapshot);
     receiver.applier.resume(&info).unwrap();
@@ -463,17 +465,17 @@ fn a_view_is_received_in_any_order_while_its_source_goes_on_and_nothing_is_writt
 #[test]
 fn tables_that_are_not_the_announced_ones_leave_no_file() {
     let (to, (mut view, info)) = (Disk::default(), large_replica(&Disk::default()).export());
-    let mut archive = Replica::start(&to, Holder::default()).archive();
+    let mut snapshot_store = Replica::start(&to, Holder::default()).snapshot_store();
     // The first two are lengths, and the last one is in a value.
     for (changed, at) in [(0, 9), (0, 21), (info.chunks() / 2, 100)] {
-        archive.begin(info).unwrap();
+        snapshot_store.begin(info).unwrap();
         for mut chunk in (0..info.chunks()).map(|number| view.read(info.id, number).unwrap().unwrap()) {
             let mut bytes = chunk.bytes.to_vec();
             bytes[at] ^= u8::from(chunk.number == changed);
             (chunk.checksum, chunk.bytes) = (chunk_checksum(chunk.number, &bytes), bytes.into());
-            archive.receive(&chunk).unwrap();
+            snapshot_store.receive(&chunk).unwrap();
         }
-        assert_eq!((archive.seal(), to.list()), (Ok(Sealed::Another), Ok(Vec::new())));
+        assert_eq!((snapshot_store.seal(), to.list()), (Ok(Sealed::Another), Ok(Vec::new())));
     }
 }
 
@@ -484,7 +486,8 @@ fn a_pair_that_the_engine_has_changed_is_in_no_view() {
     let changed = (3_u32.to_be_bytes().to_vec(), Some(Bytes::from(vec![9; 8])));
     disk.engine().commit(&mut |batch| batch.write(1, &mut [changed.clone()].into_iter())).unwrap();
     let store = Replica::start(&disk, Holder::default()).store;
-    let last = std::iter::repeat_with(|| store.export()).find(|step| !matches!(step, Ok(ArchiveEvent::Taking(_))));
+    let last =
+        std::iter::repeat_with(|| store.export()).find(|step| !matches!(step, Ok(SnapshotStoreEvent::Taking(_))));
     assert!(matches!(last, Some(Err(StorageError::Damaged(_)))) && store.check().is_err());
     assert_eq!(store.labelled_checkpoint().map(|(info, _)| info.index), Some(1), "the label outlasts the tables");
 }

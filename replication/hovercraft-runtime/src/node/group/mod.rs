@@ -3,9 +3,9 @@
 //!
 //! A [`Group`] has no socket, no key and no journal. It borrows the [`Process`] for those.
 
-mod archive;
 mod destinations;
 mod execution;
+mod snapshot_store;
 mod status_requests;
 
 use std::sync::Arc;
@@ -26,9 +26,9 @@ use r2p2::Instant;
 use r2p2::server::Via;
 use r2p2_udp::datapath::ReceiveBatch;
 
-use archive::ArchiveThread;
 use destinations::Destinations;
 use execution::{Execution, Inline, OnPanic, Progress, Setup, Threaded, default_workers};
+use snapshot_store::SnapshotThread;
 use status_requests::StatusRequests;
 
 use super::error::{NodeError, StartError};
@@ -47,7 +47,7 @@ const TIME_OF_DAY_EVERY: Duration = Duration::from_millis(100);
 pub(super) struct Group {
     node: Node,
     execution: Box<dyn Execution>,
-    archive: ArchiveThread,
+    snapshot_store: SnapshotThread,
     old_copy: OldCopyMark,
     /// Tells the program that runs the node about its role and its progress.
     publisher: Publisher,
@@ -70,11 +70,11 @@ pub(super) struct Group {
 
 impl Group {
     /// Creates the node core and the applier from what the node has `stored`, and starts their
-    /// threads. `archive` has the snapshots.
+    /// threads. `snapshot_store` has the snapshots.
     pub(super) fn start(
         config: &ClusterConfig,
         startup: Startup,
-        (stored, archive, mut durable): crate::node::startup::Data,
+        (stored, snapshot_store, mut durable): crate::node::startup::Data,
         (mut service, versions, stamp): (Box<dyn Machine>, Arc<Versions>, Option<Stamp>),
         publisher: Publisher,
         endpoint: &mut Endpoint,
@@ -116,7 +116,8 @@ impl Group {
         node.set_host_name(config.names.host_of(id));
 
         let store = durable.as_ref().map(|(_, tables)| Arc::clone(tables.store()));
-        let archive = ArchiveThread::spawn(archive, durable, endpoint.waker(), id).map_err(StartError::Thread)?;
+        let snapshot_store =
+            SnapshotThread::spawn(snapshot_store, durable, endpoint.waker(), id).map_err(StartError::Thread)?;
         let directory = (config.durability() != Durability::Memory).then(|| config.node_dir(id)).transpose()?;
         // Without a group, there is no leader that could decide to skip an entry.
         let on_panic = if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt };
@@ -133,7 +134,8 @@ impl Group {
             Threads::One => false,
             Threads::Two => true,
         };
-        let setup = Setup { applier, archive: archive.handle(), clock, waker, node: id, on_panic, recorder };
+        let setup =
+            Setup { applier, snapshot_store: snapshot_store.handle(), clock, waker, node: id, on_panic, recorder };
         let execution: Box<dyn Execution> = if has_apply_thread {
             Box::new(Threaded::spawn(setup, endpoint.take_answers(config)).map_err(StartError::Thread)?)
         } else {
@@ -142,7 +144,7 @@ impl Group {
         Ok(Self {
             node,
             execution,
-            archive,
+            snapshot_store,
             old_copy: OldCopyMark::new(directory, old_copy),
             publisher,
             ready_until: None,
@@ -237,8 +239,8 @@ impl Group {
             self.node.handle_timeout(now);
         }
         loop {
-            match self.archive.next_event() {
-                Ok(Some(event)) => self.node.handle_archive(now, event),
+            match self.snapshot_store.next_event() {
+                Ok(Some(event)) => self.node.handle_snapshot_store(now, event),
                 Ok(None) => return,
                 Err(error) => return self.node.handle_storage_error(error),
             }
@@ -308,9 +310,9 @@ impl Group {
         until
     }
 
-    /// Ends the archive thread and the apply thread. Queued work is discarded.
+    /// Ends the snapshot thread and the apply thread. Queued work is discarded.
     pub(super) fn finish(&mut self) -> Result<(), NodeError> {
-        self.archive.finish().and(self.execution.finish())
+        self.snapshot_store.finish().and(self.execution.finish())
     }
 
     /// Carries out all pending outputs of the node core. Work for the applier is only queued.
@@ -334,7 +336,7 @@ impl Group {
                     let timeline = self.stopwatch.time(now, &self.node, &work);
                     self.execution.push((work, timeline));
                 }
-                Output::Archive(work) => self.archive.push(work),
+                Output::SnapshotStore(work) => self.snapshot_store.push(work),
                 Output::Admin(request) => {
                     if self.node.serve_admin(now, &request).is_none() {
                         self.status_requests.count_answered_by_core();
@@ -412,7 +414,7 @@ impl Group {
         }
         let mut counters = report.counters.clone();
         counters.extend(self.execution.counters());
-        counters.extend(self.archive.counters());
+        counters.extend(self.snapshot_store.counters());
         counters.extend(self.status_requests.counters());
         counters.extend(process.counters(now));
         status.counters.extend(counters.into_iter().map(|(name, value)| CounterValue { name, value }));

@@ -8,9 +8,9 @@ mod rehearsal;
 mod restore;
 
 use hovercraft_core::id::NodeId;
-use hovercraft_core::snapshot::{Archive, MemoryArchive};
+use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore};
 use hovercraft_core::storage::Stored;
-use hovercraft_core::table::DurableArchive;
+use hovercraft_core::table::DurableSnapshotStore;
 use hovercraft_core::table::load_newest;
 
 pub use fit::DataMisfit;
@@ -24,7 +24,7 @@ use rehearsal::check_writable;
 
 use super::error::StartError;
 use crate::config::{ClusterConfig, NodeEntry};
-use crate::storage::archive::FileArchive;
+use crate::storage::snapshot_store::FileSnapshotStore;
 use crate::storage::{DiskJournal, DiskStorage, Tables};
 
 /// Checks the configuration for the start of `node`, and returns its entry.
@@ -35,31 +35,35 @@ pub(super) fn own_entry(config: &ClusterConfig, node: NodeId) -> Result<NodeEntr
 }
 
 /// Adds the newest intact snapshot or checkpoint of a node to the contents of its journal.
-fn with_snapshot(mut stored: Stored, archive: &mut FileArchive, tables: &Tables) -> Result<Stored, StartError> {
-    load_newest(archive, tables.store(), &mut stored)?;
+fn with_snapshot(
+    mut stored: Stored,
+    snapshot_store: &mut FileSnapshotStore,
+    tables: &Tables,
+) -> Result<Stored, StartError> {
+    load_newest(snapshot_store, tables.store(), &mut stored)?;
     Ok(stored)
 }
 
-/// What a node has stored, the archive of its snapshots, the reader of its journal, and its tables.
-pub(super) type Data = (Stored, Box<dyn Archive>, Option<(DiskJournal, Tables)>);
+/// What a node has stored, the snapshot store, the reader of its journal, and its tables.
+pub(super) type Data = (Stored, Box<dyn SnapshotStore>, Option<(DiskJournal, Tables)>);
 
 /// Completes the `loaded` journal of a node with its snapshots, and returns the store too. Without
-/// a journal, the data is empty, and the archive is in memory.
+/// a journal, the data is empty, and the snapshot store is in memory.
 pub(super) fn load(
     config: &ClusterConfig,
     node: NodeId,
     loaded: Option<(DiskStorage, Stored)>,
 ) -> Result<(Data, Option<DiskStorage>), StartError> {
     let Some((journal, stored)) = loaded else {
-        return Ok(((Stored::default(), Box::new(MemoryArchive::new()), None), None));
+        return Ok(((Stored::default(), Box::new(MemorySnapshotStore::new()), None), None));
     };
     let path = config.node_dir(node)?.join(restore::SNAPSHOTS);
-    let mut archive = FileArchive::open(journal.files(), &path, journal.safety())?;
+    let mut snapshot_store = FileSnapshotStore::open(journal.files(), &path, journal.safety())?;
     let tables = Tables::open(&path, journal.identity().boot_id, config.limits.cache_bytes())?;
-    let stored = with_snapshot(stored, &mut archive, &tables)?;
+    let stored = with_snapshot(stored, &mut snapshot_store, &tables)?;
     let snapshot = stored.snapshot.as_ref().map_or(0, |(info, _)| info.index);
     tracing::info!(%node, entries = stored.log.last() - stored.log.base().0, snapshot, "loaded the stored log");
     config.limits.memory_warning().inspect(|warning| tracing::warn!(%node, "{warning}"));
-    let archive = DurableArchive::new(archive, tables.store());
-    Ok(((stored, Box::new(archive), Some((journal.journal(), tables))), Some(journal)))
+    let snapshot_store = DurableSnapshotStore::new(snapshot_store, tables.store());
+    Ok(((stored, Box::new(snapshot_store), Some((journal.journal(), tables))), Some(journal)))
 }

@@ -11,7 +11,7 @@ use hovercraft_core::applier::{Applier, RestoreError};
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::{Node, service_of_snapshot};
 use hovercraft_core::service::{Class, Descriptor, IntoStateMachine, Machine, Versions};
-use hovercraft_core::snapshot::{Archive as _, Opened, SnapshotInfo};
+use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
 use r2p2_udp::Clock;
 
@@ -23,7 +23,7 @@ use crate::metrics::MetricsListener;
 use crate::node::StartError;
 use crate::node::on_service_stack;
 use crate::node::process::{guards, open_sockets};
-use crate::storage::archive::FileArchive;
+use crate::storage::snapshot_store::FileSnapshotStore;
 use crate::storage::{DiskStorage, Tables, data_in, files};
 use crate::trusted;
 
@@ -44,7 +44,7 @@ impl TrialService {
 pub struct StoredState {
     /// The node's snapshots, if it is durable. The node continues from the one with the highest
     /// index.
-    snapshots: Option<FileArchive>,
+    snapshots: Option<FileSnapshotStore>,
     /// The node's tables and their checkpoint, if it continues from that instead.
     tables: Option<(Tables, SnapshotInfo)>,
     /// The versions of the service in that snapshot and in the log behind it, the oldest first.
@@ -59,7 +59,7 @@ impl StoredState {
     ///
     /// # Errors
     /// If the backup cannot be read.
-    pub fn of_backup(mut backup: FileArchive) -> Result<Self, StorageError> {
+    pub fn of_backup(mut backup: FileSnapshotStore) -> Result<Self, StorageError> {
         let stored = Vec::from_iter(open_newest(&mut backup)?.and_then(|opened| service_of_snapshot(&opened.meta)));
         Ok(Self { snapshots: Some(backup), stored, ..Self::default() })
     }
@@ -76,7 +76,7 @@ impl StoredState {
         else {
             return Ok(Self::default());
         };
-        let mut snapshots = FileArchive::inspect(&files(), &path.join(SNAPSHOTS))?;
+        let mut snapshots = FileSnapshotStore::inspect(&files(), &path.join(SNAPSHOTS))?;
         let tables = Tables::inspect(&path.join(SNAPSHOTS), identity.boot_id)?;
         let stored = with_snapshot(stored, &mut snapshots, &tables)?;
         let is_intact = stored.damaged_snapshots.is_empty() && !stored.are_tables_lost;
@@ -183,8 +183,8 @@ impl Source {
     }
 }
 
-fn open_newest(archive: &mut FileArchive) -> Result<Option<Opened>, StorageError> {
-    archive.list().last().map_or(Ok(None), |newest| archive.open(newest.id))
+fn open_newest(snapshot_store: &mut FileSnapshotStore) -> Result<Option<Opened>, StorageError> {
+    snapshot_store.list().last().map_or(Ok(None), |newest| snapshot_store.open(newest.id))
 }
 
 /// Returns the state with which `node` would start, and all reasons why it would not.
@@ -238,7 +238,7 @@ pub(super) fn check_writable(path: &Path) -> Result<(), StorageError> {
     for path in data_in(path)?.into_iter().map(|name| path.join(name)) {
         if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
             check_writable(&path)?;
-        } else if !path.to_string_lossy().ends_with(crate::storage::archive::SNAPSHOT_SUFFIX) {
+        } else if !path.to_string_lossy().ends_with(crate::storage::snapshot_store::SNAPSHOT_SUFFIX) {
             trusted::check_writable(&path).map_err(|error| failed(&path, error))?;
         }
     }

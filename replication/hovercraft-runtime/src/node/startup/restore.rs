@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use hovercraft_core::id::{GroupId, NodeId};
-use hovercraft_core::snapshot::{Archive, SnapshotInfo};
+use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore};
 use hovercraft_core::start::restore::RestoreRefusal;
 use hovercraft_core::storage::StorageError;
 use hovercraft_storage::restore::{RestoreError, has_data};
 
 use crate::config::{ClusterConfig, ConfigError, Durability};
-use crate::storage::archive::FileArchive;
+use crate::storage::snapshot_store::FileSnapshotStore;
 use crate::storage::{NoEngines, Safety, Tables, files, store_config};
 
 pub(super) use hovercraft_storage::directory::SNAPSHOTS;
@@ -32,8 +32,8 @@ pub enum RestoreNodeError {
          complete an interrupted one with `--resume`"
     )]
     Empty,
-    /// The archive has several snapshots, which may be of different histories.
-    #[error("the archive contains several backups; choose one with `backups::latest`")]
+    /// The snapshot store has several snapshots, which may be of different histories.
+    #[error("the snapshot store contains several backups; choose one with `backups::latest`")]
     Several,
     /// Another version of the program wrote the backup.
     #[error("another version of this program wrote the backup; restore it with that version")]
@@ -86,7 +86,7 @@ pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), Restore
 pub fn restore(
     config: &ClusterConfig,
     node: NodeId,
-    backup: &mut FileArchive,
+    backup: &mut FileSnapshotStore,
 ) -> Result<SnapshotInfo, RestoreNodeError> {
     check_restore(config, node)?;
     let path = config.node_dir(node)?;

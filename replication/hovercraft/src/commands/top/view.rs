@@ -64,7 +64,7 @@ fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scrolled: usize) 
         ("entries to commit", node.now.last.saturating_sub(node.now.commit)),
         ("entries to execute", node.now.commit.saturating_sub(node.now.applied)),
         ("batches for the disk", node.value("disk.batches_waiting")),
-        ("jobs for snapshots", node.value("archive.jobs_waiting")),
+        ("jobs for snapshots", node.value("snapshot_store.jobs_waiting")),
     ];
     let queues = queues.map(|(name, len)| row([name.to_owned(), grouped(len)]));
     frame.render_widget(Table::new(queues, [Fill(1), Length(9)]).block(panel("queues")), left);

@@ -14,7 +14,7 @@ use super::workers::Workers;
 use super::{Backlog, Execution, Job, OnPanic, Progress, Report, Setup, execute};
 use crate::metrics::telemetry::Recorder;
 use crate::node::NodeError;
-use crate::node::group::archive::ArchiveHandle;
+use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::process::REQUESTS;
 
 /// Upper bound on one turn of execution, after which the thread serves the network. A single operation
@@ -30,7 +30,7 @@ pub(in crate::node::group) struct Inline {
     applier: Slot,
     /// The progress up to the last replies, until the network thread takes it.
     progress: Option<Progress>,
-    archive: ArchiveHandle,
+    snapshot_store: SnapshotStoreHandle,
     clock: Clock,
     on_panic: OnPanic,
     backlog: Backlog,
@@ -46,21 +46,21 @@ pub(in crate::node::group) struct Inline {
 /// The applier, or while it is being restored, the channel through which it comes back.
 enum Slot {
     Ready(Box<Applier>),
-    /// The archive thread has the applier and restores it from a snapshot. The network thread must
+    /// The snapshot thread has the applier and restores it from a snapshot. The network thread must
     /// not wait for that.
     Restoring(Receiver<Result<Applier, RestoreError>>),
 }
 
 impl Inline {
     pub(in crate::node::group) fn new(
-        Setup { applier, archive, clock, waker, node, on_panic, recorder }: Setup,
+        Setup { applier, snapshot_store, clock, waker, node, on_panic, recorder }: Setup,
     ) -> Self {
         Self {
             workers: Workers::new((node, on_panic), clock, applier.workers(), Arc::new(move || waker.wake())),
             is_waiting: true,
             progress: None,
             applier: Slot::Ready(Box::new(applier)),
-            archive,
+            snapshot_store,
             clock,
             on_panic,
             backlog: Backlog::default(),
@@ -70,14 +70,14 @@ impl Inline {
         }
     }
 
-    /// Takes the applier back if the archive thread has restored it.
+    /// Takes the applier back if the snapshot thread has restored it.
     fn take_restored(&mut self) -> Result<(), NodeError> {
         if let Slot::Restoring(restored) = &self.applier {
             match restored.try_recv() {
                 Ok(applier) => {
                     (self.applier, self.is_waiting) = (Slot::Ready(Box::new(applier?)), false);
                 }
-                // If the archive has failed, the applier never returns. The archive thread reports
+                // If the snapshot store has failed, the applier never returns. The snapshot thread reports
                 // that error.
                 Err(TryRecvError::Empty | TryRecvError::Disconnected) => {}
             }
@@ -124,13 +124,13 @@ impl Execution for Inline {
             end = end_min.max(begun + work.slice());
             match work {
                 Work::Snapshot(_) | Work::Checkpoint(_) if applier.halted().is_some() => {}
-                Work::Snapshot(wanted) => self.archive.take(wanted, applier.freeze()),
-                Work::Checkpoint(wanted) => self.archive.save(wanted, applier.freeze()),
+                Work::Snapshot(wanted) => self.snapshot_store.take(wanted, applier.freeze()),
+                Work::Checkpoint(wanted) => self.snapshot_store.save(wanted, applier.freeze()),
                 Work::Install(info) => {
                     self.progress = Some(Progress { halt: None, ..Progress::of(applier, now) });
                     let placeholder = Slot::Restoring(crossbeam_channel::never());
                     if let Slot::Ready(applier) = std::mem::replace(&mut self.applier, placeholder) {
-                        self.applier = Slot::Restoring(self.archive.install(info, *applier));
+                        self.applier = Slot::Restoring(self.snapshot_store.install(info, *applier));
                     }
                 }
                 work => {
@@ -150,7 +150,7 @@ impl Execution for Inline {
             self.progress = Some(Progress::of(applier, now));
             self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
         }
-        self.archive.check_tables().map(|()| true).map_err(|error| {
+        self.snapshot_store.check_tables().map(|()| true).map_err(|error| {
             answers.clear();
             StopReason::from(error).into()
         })

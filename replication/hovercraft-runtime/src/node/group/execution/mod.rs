@@ -19,7 +19,7 @@ pub(super) use inline::Inline;
 pub(super) use threaded::Threaded;
 pub(super) use workers::default_count as default_workers;
 
-use super::archive::ArchiveHandle;
+use super::snapshot_store::SnapshotStoreHandle;
 use crate::metrics::telemetry::{Recorder, Timeline};
 use crate::metrics::{QueueCounters, QueueGauges, of_part};
 use crate::node::NodeError;
@@ -38,7 +38,7 @@ fn split_first(jobs: &mut VecDeque<Job>) {
     }
 }
 
-/// Executes work that needs no archive. Within a bundle it pauses when the [slice](Work::slice) that has
+/// Executes work that needs no snapshot store. Within a bundle it pauses when the [slice](Work::slice) that has
 /// `begun` then is over, and returns the rest.
 fn execute(
     applier: &mut Applier,
@@ -62,7 +62,7 @@ fn execute(
 /// The applier, and all that the thread needs that runs it.
 pub(super) struct Setup {
     pub(super) applier: Applier,
-    pub(super) archive: ArchiveHandle,
+    pub(super) snapshot_store: SnapshotStoreHandle,
     pub(super) clock: Clock,
     /// Wakes the network thread.
     pub(super) waker: Waker,

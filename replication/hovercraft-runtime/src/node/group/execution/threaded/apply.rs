@@ -15,9 +15,9 @@ use r2p2_udp::{Clock, TransmitBatch, Waker};
 use super::BATCH_MAX;
 use crate::metrics::telemetry::Recorder;
 use crate::node::error::NodeError;
-use crate::node::group::archive::ArchiveHandle;
 use crate::node::group::execution::workers::{Workers, polling};
 use crate::node::group::execution::{Job, OnPanic, Progress, Report, Setup, execute, split_first};
+use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::handoff::{Returner, WakeFlag};
 use crate::node::process::{Answers, REQUESTS};
 
@@ -71,7 +71,7 @@ impl Drop for EndGuard {
 /// State of the apply thread.
 pub(super) struct ApplyThread {
     applier: Applier,
-    archive: ArchiveHandle,
+    snapshot_store: SnapshotStoreHandle,
     answers: Answers,
     clock: Clock,
     waker: Waker,
@@ -92,7 +92,7 @@ pub(super) struct ApplyThread {
 
 impl ApplyThread {
     pub(super) fn new(
-        Setup { applier, archive, clock, waker, node, on_panic, recorder }: Setup,
+        Setup { applier, snapshot_store, clock, waker, node, on_panic, recorder }: Setup,
         answers: Answers,
         shared: Arc<Shared>,
     ) -> Self {
@@ -102,7 +102,7 @@ impl ApplyThread {
             workers: Workers::new((node, on_panic), clock, applier.workers(), Arc::new(move || _ = ring.try_send(()))),
             bell,
             applier,
-            archive,
+            snapshot_store,
             answers,
             clock,
             waker,
@@ -241,13 +241,13 @@ impl ApplyThread {
         self.is_unflushed = true;
         match work {
             Work::Snapshot(_) | Work::Checkpoint(_) if self.applier.halted().is_some() => {}
-            Work::Snapshot(wanted) => self.archive.take(wanted, self.applier.freeze()),
-            Work::Checkpoint(wanted) => self.archive.save(wanted, self.applier.freeze()),
+            Work::Snapshot(wanted) => self.snapshot_store.take(wanted, self.applier.freeze()),
+            Work::Checkpoint(wanted) => self.snapshot_store.save(wanted, self.applier.freeze()),
             Work::Install(info) => {
-                // The channel stays empty if the archive has failed, which it reports itself, or if
+                // The channel stays empty if the snapshot store has failed, which it reports itself, or if
                 // the node stops.
-                let Ok(opened) = self.archive.open(info).recv() else { return Ok(false) };
-                if !self.archive.restore(opened, &mut self.applier)? {
+                let Ok(opened) = self.snapshot_store.open(info).recv() else { return Ok(false) };
+                if !self.snapshot_store.restore(opened, &mut self.applier)? {
                     return Ok(false);
                 }
             }
@@ -272,7 +272,7 @@ impl ApplyThread {
             return Ok(());
         }
         self.is_unflushed = false;
-        self.archive.check_tables().map_err(StopReason::from)?;
+        self.snapshot_store.check_tables().map_err(StopReason::from)?;
         let batch = &mut self.batch;
         self.applier.flush(&mut |to, packet| batch.push(REQUESTS, to, packet));
         if !self.batch.is_empty() {

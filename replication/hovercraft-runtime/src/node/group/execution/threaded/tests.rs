@@ -9,8 +9,8 @@ use r2p2::{Address, Digest, Instant};
 use super::*;
 use crate::config::{ClusterConfig, LocalPorts};
 use crate::metrics::telemetry::Recorder;
-use crate::node::group::archive::ArchiveThread;
 use crate::node::group::execution::{OnPanic, execute, split_first};
+use crate::node::group::snapshot_store::SnapshotThread;
 use crate::node::loopback_datapath;
 use crate::node::process::Sockets;
 use hovercraft_core::StateMachine;
@@ -18,7 +18,7 @@ use hovercraft_core::applier::{Applier, ApplierConfig, Committed};
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{BoxError, Class, Context, QueryContext, Reply};
-use hovercraft_core::snapshot::MemoryArchive;
+use hovercraft_core::snapshot::MemorySnapshotStore;
 
 /// Limit after which a test fails instead of hanging. No test comes close to it.
 const GUARD: Duration = Duration::from_secs(60);
@@ -164,9 +164,18 @@ fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
     let config = ClusterConfig::local(1, &LocalPorts::default());
     let answers = sockets.answers(&config, &config.nodes[0], None);
     let applier = Applier::new(Gated { gate }, ApplierConfig::new(NodeId(1)));
-    let archive = ArchiveThread::spawn(Box::new(MemoryArchive::new()), None, sockets.waker(), NodeId(1)).unwrap();
+    let snapshot_store =
+        SnapshotThread::spawn(Box::new(MemorySnapshotStore::new()), None, sockets.waker(), NodeId(1)).unwrap();
     let (node, waker, recorder) = (NodeId(1), sockets.waker(), Recorder::new(NodeId(1), clock, 100));
-    let setup = Setup { applier, archive: archive.handle(), clock, waker, node, on_panic: OnPanic::Stop, recorder };
+    let setup = Setup {
+        applier,
+        snapshot_store: snapshot_store.handle(),
+        clock,
+        waker,
+        node,
+        on_panic: OnPanic::Stop,
+        recorder,
+    };
     (sockets, Threaded::spawn(setup, answers).unwrap())
 }
 

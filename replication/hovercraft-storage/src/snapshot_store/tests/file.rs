@@ -1,29 +1,29 @@
-use hovercraft_core::snapshot::{ArchiveEvent, ArchiveWork, CHUNK_LEN, MemoryArchive};
+use hovercraft_core::snapshot::{CHUNK_LEN, MemorySnapshotStore, SnapshotStoreEvent, SnapshotStoreWork};
 use hovercraft_core::storage::MemoryJournal;
 use hovercraft_core::table::carry_out;
 
 use super::super::format::VERSION;
 use super::super::*;
-use super::{TestArchive, content, state};
+use super::{TestSnapshotStore, content, state};
 use crate::codec::checksum;
 use crate::simulated::{Loss, Trap};
 
 /// Reads all snapshots in a directory: their indexes and contents.
-fn read_all(directory: &TestArchive) -> Result<Vec<(LogIndex, Vec<u8>)>, StorageError> {
-    let mut archive = directory.try_open()?;
-    if let Some(name) = archive.damaged.first() {
+fn read_all(directory: &TestSnapshotStore) -> Result<Vec<(LogIndex, Vec<u8>)>, StorageError> {
+    let mut snapshot_store = directory.try_open()?;
+    if let Some(name) = snapshot_store.damaged.first() {
         return Err(StorageError::Damaged(name.clone()));
     }
-    archive.list().iter().map(|info| Ok((info.index, content(&mut archive, info.id)?.1))).collect()
+    snapshot_store.list().iter().map(|info| Ok((info.index, content(&mut snapshot_store, info.id)?.1))).collect()
 }
 
 #[test]
 fn an_interrupted_backup_continues_only_if_that_is_wanted() {
-    let mut source = MemoryArchive::new();
+    let mut source = MemorySnapshotStore::new();
     let info = source.put(7, 3, b"meta", Box::new(state(2 * CHUNK_LEN))).unwrap();
     let mut chunk = |number| source.read(info.id, number).unwrap().unwrap();
     let files = crate::simulated::SimulatedDisk::new(1).files();
-    let open = |resumes| FileArchive::open_backups(&files, Path::new("/backup"), resumes).unwrap();
+    let open = |resumes| FileSnapshotStore::open_backups(&files, Path::new("/backup"), resumes).unwrap();
     let mut interrupted = open(true);
     interrupted.begin(info).unwrap();
     interrupted.receive(&chunk(1)).unwrap();
@@ -41,7 +41,7 @@ fn an_interrupted_backup_continues_only_if_that_is_wanted() {
 
 #[test]
 fn every_flipped_bit_is_detected() {
-    let directory = TestArchive::new();
+    let directory = TestSnapshotStore::new();
     // The state has two chunks, and the second one is shorter.
     let info = directory.open().put(7, 3, b"meta", Box::new(state(CHUNK_LEN + 20))).unwrap();
     let file = directory.file(&info);
@@ -71,19 +71,22 @@ fn every_flipped_bit_is_detected() {
 
 #[test]
 fn a_new_backup_removes_no_file_of_the_operator() {
-    let directory = TestArchive::new();
+    let directory = TestSnapshotStore::new();
     let info = directory.open().put(7, 3, b"meta", Box::new(state(20))).unwrap();
     let (files, file) = (directory.0.files(), directory.file(&info).1);
     let others = ["before-upgrade.snapshot", "download.part"].map(|name| file.with_file_name(name));
     files.rename(&file, &others[0]).unwrap();
     files.open(&others[1], Access::Replace).unwrap();
-    FileArchive::open_backups(&files, parent(&file), false).unwrap().put(9, 3, b"meta", Box::new(state(1))).unwrap();
+    FileSnapshotStore::open_backups(&files, parent(&file), false)
+        .unwrap()
+        .put(9, 3, b"meta", Box::new(state(1)))
+        .unwrap();
     assert_eq!(others.map(|path| files.kind(&path)), [Some(Kind::File); 2]);
 }
 
 #[test]
 fn a_newer_format_is_reported_with_its_version() {
-    let directory = TestArchive::new();
+    let directory = TestSnapshotStore::new();
     let info = directory.open().put(7, 3, b"meta", Box::new(state(20))).unwrap();
     let file = directory.file(&info);
     let mut bytes = file.read();
@@ -96,74 +99,78 @@ fn a_newer_format_is_reported_with_its_version() {
 
 #[test]
 fn damaged_chunks_are_not_sent_to_other_nodes() {
-    let directory = TestArchive::new();
-    let mut archive = directory.open();
-    let info = archive.put(7, 3, b"meta", Box::new(state(3 * CHUNK_LEN))).unwrap();
+    let directory = TestSnapshotStore::new();
+    let mut snapshot_store = directory.open();
+    let info = snapshot_store.put(7, 3, b"meta", Box::new(state(3 * CHUNK_LEN))).unwrap();
     let file = directory.0.files().open(&directory.file(&info).1, Access::Write).unwrap();
     file.write_all_at(&[0xff; 2], HEADER_LEN as u64 + SLOT_LEN + 100).unwrap();
-    assert!(archive.read(info.id, 0).is_ok());
-    assert!(matches!(archive.read(info.id, 1), Err(StorageError::Damaged(_))));
+    assert!(snapshot_store.read(info.id, 0).is_ok());
+    assert!(matches!(snapshot_store.read(info.id, 1), Err(StorageError::Damaged(_))));
     directory.file(&info).remove();
-    assert!(matches!(archive.open(info.id), Err(StorageError::Damaged(_))));
+    assert!(matches!(snapshot_store.open(info.id), Err(StorageError::Damaged(_))));
 }
 
 #[test]
 fn the_file_format_does_not_change() {
     // If the format changes, later versions must still read these bytes.
-    let directory = TestArchive::new();
+    let directory = TestSnapshotStore::new();
     let info = directory.open().put(7, 3, b"meta", Box::new(b"state".to_vec())).unwrap();
     assert_eq!(directory.file(&info).read(), VERSION_1);
 }
 
-/// An operation on an archive that has a snapshot of index 1, and the indexes that the archive may
+/// An operation on a snapshot store that has a snapshot of index 1, and the indexes that the snapshot store may
 /// have if the process dies at any point of it.
-type Operation = (&'static str, fn(&mut FileArchive) -> Result<(), StorageError>, &'static [&'static [LogIndex]]);
+type Operation = (&'static str, fn(&mut FileSnapshotStore) -> Result<(), StorageError>, &'static [&'static [LogIndex]]);
 
 const OPERATIONS: &[Operation] = &[
-    ("put", |archive| archive.put(2, 1, b"", Box::new(state(2 * CHUNK_LEN))).map(|_| ()), &[&[1], &[1, 2]]),
+    (
+        "put",
+        |snapshot_store| snapshot_store.put(2, 1, b"", Box::new(state(2 * CHUNK_LEN))).map(|_| ()),
+        &[&[1], &[1, 2]],
+    ),
     ("receive", receive, &[&[1], &[1, 3]]),
     (
         "put and remove",
-        |archive| {
-            archive.put(2, 1, b"", Box::new(state(CHUNK_LEN)))?;
-            archive.remove_before(2)
+        |snapshot_store| {
+            snapshot_store.put(2, 1, b"", Box::new(state(CHUNK_LEN)))?;
+            snapshot_store.remove_before(2)
         },
         &[&[1], &[1, 2], &[2]],
     ),
     (
         "abandon",
-        |archive| {
-            archive.begin(SnapshotInfo { id: 1, index: 3, term: 1, len: 100 })?;
-            archive.abandon()
+        |snapshot_store| {
+            snapshot_store.begin(SnapshotInfo { id: 1, index: 3, term: 1, len: 100 })?;
+            snapshot_store.abandon()
         },
         &[&[1]],
     ),
 ];
 
-fn receive(archive: &mut FileArchive) -> Result<(), StorageError> {
-    let mut source = MemoryArchive::new();
+fn receive(snapshot_store: &mut FileSnapshotStore) -> Result<(), StorageError> {
+    let mut source = MemorySnapshotStore::new();
     let info = source.put(3, 1, b"", Box::new(state(2 * CHUNK_LEN))).unwrap();
-    archive.begin(info)?;
+    snapshot_store.begin(info)?;
     for number in 0..info.chunks() {
-        archive.receive(&source.read(info.id, number)?.unwrap())?;
+        snapshot_store.receive(&source.read(info.id, number)?.unwrap())?;
     }
-    archive.seal().map(|_| ())
+    snapshot_store.seal().map(|_| ())
 }
 
-/// Lets each change of each operation fail, and calls `check` with the archive and the operation
+/// Lets each change of each operation fail, and calls `check` with the snapshot store and the operation
 /// after each failure.
-fn fail_everywhere(trap: Trap, check: fn(&TestArchive, FileArchive, Operation)) {
+fn fail_everywhere(trap: Trap, check: fn(&TestSnapshotStore, FileSnapshotStore, Operation)) {
     for operation @ (name, run, _) in OPERATIONS.iter().copied() {
         let mut failed = 0;
         for steps in 0.. {
-            let directory = TestArchive::new();
+            let directory = TestSnapshotStore::new();
             directory.open().put(1, 1, b"", Box::new(state(100))).unwrap();
-            let mut archive = directory.open();
+            let mut snapshot_store = directory.open();
             directory.0.set_trap(Some((trap, steps)));
-            let (result, is_done) = (run(&mut archive), directory.0.has_trap());
+            let (result, is_done) = (run(&mut snapshot_store), directory.0.has_trap());
             directory.0.set_trap(None);
             assert_eq!(result.is_ok(), is_done, "{name} after {steps} changes");
-            check(&directory, archive, operation);
+            check(&directory, snapshot_store, operation);
             if is_done {
                 break;
             }
@@ -177,7 +184,7 @@ fn fail_everywhere(trap: Trap, check: fn(&TestArchive, FileArchive, Operation)) 
 fn a_crash_at_any_point_leaves_only_complete_snapshots() {
     fail_everywhere(Trap::Crash, |directory, _, (name, _, allowed)| {
         for seed in 0..16 {
-            let copy = TestArchive(directory.0.copy(seed));
+            let copy = TestSnapshotStore(directory.0.copy(seed));
             if seed > 0 {
                 copy.0.lose_power(Loss::Random);
             }
@@ -191,36 +198,36 @@ fn a_crash_at_any_point_leaves_only_complete_snapshots() {
 }
 
 #[test]
-fn the_archive_remains_usable_after_the_disk_was_full() {
-    fail_everywhere(Trap::NoSpace, |directory, mut archive, (name, _, allowed)| {
-        let listed: Vec<LogIndex> = archive.list().iter().map(|info| info.index).collect();
+fn the_snapshot_store_remains_usable_after_the_disk_was_full() {
+    fail_everywhere(Trap::NoSpace, |directory, mut snapshot_store, (name, _, allowed)| {
+        let listed: Vec<LogIndex> = snapshot_store.list().iter().map(|info| info.index).collect();
         assert!(allowed.contains(&&listed[..]), "{name}: {listed:?}");
-        archive.abandon().unwrap();
-        assert_eq!(archive.receiving(), None);
-        let info = archive.put(9, 1, b"", Box::new(state(5))).unwrap();
-        assert_eq!(content(&mut archive, info.id).unwrap().1, state(5));
+        snapshot_store.abandon().unwrap();
+        assert_eq!(snapshot_store.receiving(), None);
+        let info = snapshot_store.put(9, 1, b"", Box::new(state(5))).unwrap();
+        assert_eq!(content(&mut snapshot_store, info.id).unwrap().1, state(5));
         let left = directory.count_files();
-        assert_eq!(left, archive.list().len());
+        assert_eq!(left, snapshot_store.list().len());
     });
 }
 
 #[test]
 fn a_full_disk_is_reported_as_an_event() {
-    let directory = TestArchive::new();
-    let mut archive = directory.open();
-    let mut source = MemoryArchive::new();
+    let directory = TestSnapshotStore::new();
+    let mut snapshot_store = directory.open();
+    let mut source = MemorySnapshotStore::new();
     let info = source.put(3, 1, b"", Box::new(state(10))).unwrap();
     directory.0.set_trap(Some((Trap::NoSpace, 0)));
-    let begun = carry_out(&mut archive, (&mut MemoryJournal::default(), None), ArchiveWork::Begin(info));
-    assert_eq!(begun, Ok(Some(ArchiveEvent::NotReceived(info))));
-    archive.begin(info).unwrap();
+    let begun = carry_out(&mut snapshot_store, (&mut MemoryJournal::default(), None), SnapshotStoreWork::Begin(info));
+    assert_eq!(begun, Ok(Some(SnapshotStoreEvent::NotReceived(info))));
+    snapshot_store.begin(info).unwrap();
     directory.0.set_trap(Some((Trap::NoSpace, 0)));
     let received = carry_out(
-        &mut archive,
+        &mut snapshot_store,
         (&mut MemoryJournal::default(), None),
-        ArchiveWork::Receive(source.read(info.id, 0).unwrap().unwrap()),
+        SnapshotStoreWork::Receive(source.read(info.id, 0).unwrap().unwrap()),
     );
-    assert_eq!((received, archive.receiving()), (Ok(Some(ArchiveEvent::NotReceived(info))), None));
+    assert_eq!((received, snapshot_store.receiving()), (Ok(Some(SnapshotStoreEvent::NotReceived(info))), None));
 }
 
 const VERSION_1: &[u8] = b"\
@@ -230,26 +237,28 @@ const VERSION_1: &[u8] = b"\
 
 #[test]
 fn a_scrub_finds_damage_and_an_equal_snapshot_repairs_it() {
-    let directory = TestArchive::new();
-    let mut archive = directory.open();
-    let put = |archive: &mut FileArchive| archive.put(7, 3, b"meta", Box::new(state(CHUNK_LEN + 20))).unwrap();
-    let info = put(&mut archive);
+    let directory = TestSnapshotStore::new();
+    let mut snapshot_store = directory.open();
+    let put = |snapshot_store: &mut FileSnapshotStore| {
+        snapshot_store.put(7, 3, b"meta", Box::new(state(CHUNK_LEN + 20))).unwrap()
+    };
+    let info = put(&mut snapshot_store);
     let file = directory.file(&info);
     let good = file.read();
     for at in [3, HEADER_LEN + CHUNK_LEN + 10, good.len() - 1] {
         let mut bytes = good.clone();
         bytes[at] ^= 1;
         file.write(bytes);
-        assert!(matches!(archive.scrub(info.id, 0, 9), Err(StorageError::Damaged(_))), "byte {at}");
-        assert!(archive.read(info.id, 0).is_ok(), "the first chunk is whole, and its file stays open");
-        assert_eq!(put(&mut archive), info);
-        assert_eq!((archive.scrub(info.id, 0, 9), archive.list()), (Ok(()), vec![info]));
-        assert!(archive.read(info.id, 1).is_ok());
+        assert!(matches!(snapshot_store.scrub(info.id, 0, 9), Err(StorageError::Damaged(_))), "byte {at}");
+        assert!(snapshot_store.read(info.id, 0).is_ok(), "the first chunk is whole, and its file stays open");
+        assert_eq!(put(&mut snapshot_store), info);
+        assert_eq!((snapshot_store.scrub(info.id, 0, 9), snapshot_store.list()), (Ok(()), vec![info]));
+        assert!(snapshot_store.read(info.id, 1).is_ok());
     }
-    assert_eq!(archive.scrub(info.id, 5, 9), Ok(()));
+    assert_eq!(snapshot_store.scrub(info.id, 5, 9), Ok(()));
     file.remove();
-    assert!(matches!(archive.scrub(info.id, 1, 1), Err(StorageError::Damaged(_))));
-    put(&mut archive);
-    archive.remove(info.id).unwrap();
-    assert_eq!((archive.scrub(info.id, 0, 9), archive.list(), file.exists()), (Ok(()), vec![], false));
+    assert!(matches!(snapshot_store.scrub(info.id, 1, 1), Err(StorageError::Damaged(_))));
+    put(&mut snapshot_store);
+    snapshot_store.remove(info.id).unwrap();
+    assert_eq!((snapshot_store.scrub(info.id, 0, 9), snapshot_store.list(), file.exists()), (Ok(()), vec![], false));
 }

@@ -9,35 +9,39 @@ use crate::node::context::context;
 use crate::node::follower::Follower;
 use crate::node::parts::Parts;
 use crate::node::snapshots::Meta;
-use crate::snapshot::{ArchiveEvent, ArchiveWork, Sealed, SnapshotInfo};
+use crate::snapshot::{Sealed, SnapshotInfo, SnapshotStoreEvent, SnapshotStoreWork};
 use crate::storage::StorageError;
 
-/// Handles a report of the archive, or of the applier about a snapshot.
-pub(crate) fn handle(parts: &mut Parts, event: ArchiveEvent) {
+/// Handles a report of the snapshot store, or of the applier about a snapshot.
+pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
     let (now, execution, cx) = (parts.now, &parts.execution, context!(parts));
     match event {
-        ArchiveEvent::Taken(info) => parts.snapshots.handle_taken(now, info, execution, cx.out),
-        ArchiveEvent::Taking(written) => parts.snapshots.handle_progress(written, cx.out),
-        ArchiveEvent::Saved { info, growth } => parts.snapshots.handle_saved(now, info, growth, execution, cx.out),
-        ArchiveEvent::NotSaved(error) => parts.snapshots.handle_not_saved(now, error.as_ref(), cx.out),
-        ArchiveEvent::NotTaken(index) => parts.snapshots.handle_not_taken(now, index, cx.out),
-        ArchiveEvent::NotWritten(index, reason) => parts.snapshots.handle_not_written(now, index, &reason, cx.out),
-        ArchiveEvent::Read { to, info, chunk } => parts.snapshots.send_chunk(to, info, chunk, execution, cx),
-        ArchiveEvent::NotHere { to, id, .. } => parts.snapshots.refuse_chunk(to, id, cx),
-        ArchiveEvent::Unreadable { to, id, error } => {
+        SnapshotStoreEvent::Taken(info) => parts.snapshots.handle_taken(now, info, execution, cx.out),
+        SnapshotStoreEvent::Taking(written) => parts.snapshots.handle_progress(written, cx.out),
+        SnapshotStoreEvent::Saved { info, growth } => {
+            parts.snapshots.handle_saved(now, info, growth, execution, cx.out)
+        }
+        SnapshotStoreEvent::NotSaved(error) => parts.snapshots.handle_not_saved(now, error.as_ref(), cx.out),
+        SnapshotStoreEvent::NotTaken(index) => parts.snapshots.handle_not_taken(now, index, cx.out),
+        SnapshotStoreEvent::NotWritten(index, reason) => {
+            parts.snapshots.handle_not_written(now, index, &reason, cx.out)
+        }
+        SnapshotStoreEvent::Read { to, info, chunk } => parts.snapshots.send_chunk(to, info, chunk, execution, cx),
+        SnapshotStoreEvent::NotHere { to, id, .. } => parts.snapshots.refuse_chunk(to, id, cx),
+        SnapshotStoreEvent::Unreadable { to, id, error } => {
             parts.snapshots.handle_damaged(id, &error, cx.out);
             parts.snapshots.refuse_chunk(to, id, cx);
         }
-        ArchiveEvent::Scrubbed(id, result) => {
+        SnapshotStoreEvent::Scrubbed(id, result) => {
             parts.scrubber.handle_step(now, false, cx.out);
             result.unwrap_or_else(|error| parts.snapshots.handle_damaged(id, &error, cx.out));
         }
-        ArchiveEvent::TablesScrubbed(last) => parts.scrubber.handle_tables_step(now, last, cx.out),
-        ArchiveEvent::JournalScrubbed(result) => {
+        SnapshotStoreEvent::TablesScrubbed(last) => parts.scrubber.handle_tables_step(now, last, cx.out),
+        SnapshotStoreEvent::JournalScrubbed(result) => {
             parts.scrubber.handle_step(now, result != Ok(false), cx.out);
             result.map(drop).unwrap_or_else(|error| replace_journal(parts, &error));
         }
-        ArchiveEvent::JournalRead(first, read) => {
+        SnapshotStoreEvent::JournalRead(first, read) => {
             let taken = if parts.repair_source.awaits(first) {
                 parts.repair_source.handle_read(read, cx)
             } else {
@@ -46,15 +50,19 @@ pub(crate) fn handle(parts: &mut Parts, event: ArchiveEvent) {
             taken.unwrap_or_else(|error| replace_journal(parts, &error));
             parts.bodies.answer_deferred(context!(parts));
         }
-        ArchiveEvent::Received { number, received } => parts.transfer.handle_written(number, received, execution, cx),
-        ArchiveEvent::NotReceived(info) => parts.transfer.handle_no_room(now, info, parts.snapshots.budget(), cx.out),
-        ArchiveEvent::Sealed { sealed: Sealed::Whole(info), meta } => {
+        SnapshotStoreEvent::Received { number, received } => {
+            parts.transfer.handle_written(number, received, execution, cx)
+        }
+        SnapshotStoreEvent::NotReceived(info) => {
+            parts.transfer.handle_no_room(now, info, parts.snapshots.budget(), cx.out)
+        }
+        SnapshotStoreEvent::Sealed { sealed: Sealed::Whole(info), meta } => {
             take_snapshot(parts, info, |parts| {
                 Meta::of(&info, meta.as_deref()).map(|meta| continue_from(parts, info, &meta))
             });
         }
-        ArchiveEvent::Sealed { sealed, .. } => parts.transfer.handle_not_sealed(sealed, execution, cx),
-        ArchiveEvent::Installed(info) => {
+        SnapshotStoreEvent::Sealed { sealed, .. } => parts.transfer.handle_not_sealed(sealed, execution, cx),
+        SnapshotStoreEvent::Installed(info) => {
             parts.execution.handle_installed(info.index);
             if info.index > parts.execution.applied() {
                 replication::handle_applied(parts, now, info.index);
@@ -160,6 +168,6 @@ pub(super) fn report_disk(parts: &mut Parts) {
     let missing = parts.transfer.missing_room(parts.snapshots.budget());
     let is_kept = parts.execution.keeps_state() || parts.execution.installing().is_some();
     if missing > 0 && !is_kept && parts.snapshots.may_discard_tables(cx.now, missing, cx.raft) {
-        cx.out.archive(ArchiveWork::DiscardTables);
+        cx.out.snapshot_store(SnapshotStoreWork::DiscardTables);
     }
 }

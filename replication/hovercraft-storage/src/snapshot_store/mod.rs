@@ -1,8 +1,8 @@
 //! Snapshots in files, one per snapshot, in a directory of their own.
 //!
 //! A file is written under a name that ends in `.part` and then synced. Only then does it get its
-//! final name, which consists of index and id, and the directory is synced after that. Opening an
-//! archive removes such unfinished files.
+//! final name, which consists of index and id, and the directory is synced after that. Opening a
+//! snapshot store removes such unfinished files.
 
 pub(crate) mod format;
 #[cfg(test)]
@@ -18,7 +18,9 @@ use hovercraft_core::id::{LogIndex, Term};
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::reception::Reception;
 use hovercraft_core::snapshot::stream::{Joined, SnapshotHasher, cut};
-use hovercraft_core::snapshot::{Archive, Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, chunk_checksum};
+use hovercraft_core::snapshot::{
+    Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore, chunk_checksum,
+};
 use hovercraft_core::storage::{StorageError, io_error};
 
 use self::format::{HEADER_LEN, SLOT_LEN, SUFFIX, header, identify, read_chunk, read_error, trailer};
@@ -32,9 +34,9 @@ use crate::room::check_growth;
 const TAKING: &str = "taking.part";
 const RECEIVING: &str = "receiving.part";
 
-/// An archive of snapshots in a directory. See the [module](self).
+/// A snapshot store in a directory. See the [module](self).
 #[derive(Debug)]
-pub struct FileArchive {
+pub struct FileSnapshotStore {
     files: Files,
     path: PathBuf,
     safety: Safety,
@@ -57,8 +59,8 @@ struct Receiving {
     unsynced: usize,
 }
 
-impl FileArchive {
-    /// Opens the archive in `path`, or creates one. The caller ensures that no other process uses
+impl FileSnapshotStore {
+    /// Opens the snapshot store in `path`, or creates one. The caller ensures that no other process uses
     /// it. A file with a damaged name, header or trailer is logged and left out, and the next
     /// snapshot removes it. Chunks are checked only when they are read.
     ///
@@ -69,7 +71,7 @@ impl FileArchive {
         Self::open_without(&[TAKING, RECEIVING], files, path, safety)
     }
 
-    /// Opens an archive, and removes the `unfinished` files.
+    /// Opens a snapshot store, and removes the `unfinished` files.
     fn open_without(unfinished: &[&str], files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
         create_directory(files, path, safety)?;
         files.check_trusted(path)?;
@@ -88,24 +90,24 @@ impl FileArchive {
                 }
             }
         }
-        let archive = Self { damaged, ..Self::new(files, path, safety, kept) };
+        let snapshot_store = Self { damaged, ..Self::new(files, path, safety, kept) };
         // A killed process may have renamed a snapshot without syncing the directory. From now on
         // the node relies on that snapshot, and removes the entries in it from its journal.
-        archive.sync_directory()?;
-        Ok(archive)
+        snapshot_store.sync_directory()?;
+        Ok(snapshot_store)
     }
 
     /// Opens a directory of backups, or creates one. The files in it belong to the operator, so those
     /// that [`open`](Self::open) leaves out stay.
     ///
-    /// If it `resumes`, the archive continues to receive the snapshot of an interrupted process.
+    /// If it `resumes`, the snapshot store continues to receive the snapshot of an interrupted process.
     ///
     /// # Errors
     /// As for [`open`](Self::open).
     pub fn open_backups(files: &Files, path: &Path, resumes: bool) -> Result<Self, StorageError> {
         let unfinished: &[&str] = if resumes { &[TAKING] } else { &[TAKING, RECEIVING] };
-        let archive = Self::open_without(unfinished, files, path, Safety::Synced)?;
-        Ok(Self { damaged: Vec::new(), receiving: archive.find_part(), keeps_part: true, ..archive })
+        let snapshot_store = Self::open_without(unfinished, files, path, Safety::Synced)?;
+        Ok(Self { damaged: Vec::new(), receiving: snapshot_store.find_part(), keeps_part: true, ..snapshot_store })
     }
 
     /// Finds the intact chunks of a partly received snapshot; `None` if there is no such file.
@@ -307,7 +309,7 @@ fn checked_chunk(file: &dyn File, info: &SnapshotInfo, number: u64) -> Result<Ch
     Err(StorageError::Damaged(format!("chunk {number} of the snapshot {name} does not match its checksum")))
 }
 
-impl Archive for FileArchive {
+impl SnapshotStore for FileSnapshotStore {
     fn put(
         &mut self,
         index: LogIndex,
@@ -317,7 +319,7 @@ impl Archive for FileArchive {
     ) -> Result<SnapshotInfo, StorageError> {
         self.write_file(index, term, meta, state).inspect_err(|_| {
             // The result is an error in any case. If this fails too, the next process that opens
-            // the archive removes the file.
+            // the snapshot store removes the file.
             _ = self.discard(TAKING);
         })
     }

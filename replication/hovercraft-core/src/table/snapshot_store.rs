@@ -1,4 +1,4 @@
-//! The [`Archive`] of a durable node: snapshots without tables are files, and those with tables are
+//! The [`SnapshotStore`] of a durable node: snapshots without tables are files, and those with tables are
 //! [views](super::view) of its [`Store`] (protocol.md §7.18).
 
 use std::collections::BTreeMap;
@@ -14,15 +14,15 @@ use crate::id::{LogIndex, Term};
 use crate::service::SnapshotView;
 use crate::snapshot::reception::Reception;
 use crate::snapshot::stream::{Joined, META_MAX, SnapshotHasher};
-use crate::snapshot::{Archive, Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotWanted};
+use crate::snapshot::{Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore, SnapshotWanted};
 use crate::storage::StorageError;
 
 /// Maximum distance in chunks from the first missing chunk to one that waits in memory for it.
 pub(crate) const EARLY_CHUNKS_MAX: u64 = 1024;
 
-/// An archive that also offers the tables of a [`Store`] as snapshots, and receives such snapshots into it.
-pub struct DurableArchive {
-    files: Box<dyn Archive>,
+/// A snapshot store that also offers the tables of a [`Store`] as snapshots, and receives such snapshots into it.
+pub struct DurableSnapshotStore {
+    files: Box<dyn SnapshotStore>,
     store: Arc<Store>,
     /// The snapshot that is being received, unless it has turned out to be one for `files`.
     incoming: Option<Incoming>,
@@ -48,9 +48,9 @@ enum Target {
     Malformed,
 }
 
-impl DurableArchive {
-    /// Joins the archive of a node's snapshot files with its tables.
-    pub fn new(files: impl Archive + 'static, store: &Arc<Store>) -> Self {
+impl DurableSnapshotStore {
+    /// Joins the store of a node's snapshot files with its tables.
+    pub fn new(files: impl SnapshotStore + 'static, store: &Arc<Store>) -> Self {
         Self { files: Box::new(files), store: Arc::clone(store), incoming: None }
     }
 
@@ -97,7 +97,7 @@ fn split_meta(start: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(u32::from_be_bytes(*len) as usize)
 }
 
-impl Archive for DurableArchive {
+impl SnapshotStore for DurableSnapshotStore {
     fn put(
         &mut self,
         index: LogIndex,
@@ -195,8 +195,8 @@ impl Archive for DurableArchive {
     }
 }
 
-impl std::fmt::Debug for DurableArchive {
+impl std::fmt::Debug for DurableSnapshotStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DurableArchive").field("snapshots", &self.list()).finish_non_exhaustive()
+        f.debug_struct("DurableSnapshotStore").field("snapshots", &self.list()).finish_non_exhaustive()
     }
 }

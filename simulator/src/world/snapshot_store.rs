@@ -1,4 +1,4 @@
-//! The archive thread of a node. It runs the real archive, and adds only time.
+//! The snapshot thread of a node. It runs the real snapshot store, and adds only time.
 //!
 //! It handles one job after the other. The file operations of a job all happen at its end, or as far
 //! as they get when the process dies earlier. Without a disk the snapshots are in memory.
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use hovercraft_core::applier::Frozen;
 use hovercraft_core::snapshot::{
-    self, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, SnapshotInfo, SnapshotWanted, keep,
+    self, MemorySnapshotStore, Opened, SnapshotInfo, SnapshotStoreEvent, SnapshotStoreWork, SnapshotWanted, keep,
 };
 use hovercraft_core::storage::{Journal, StorageError};
 use hovercraft_core::table::Store;
@@ -29,27 +29,27 @@ const HANGS_FOR_MAX: Duration = Duration::from_secs(5);
 /// A kind of work with snapshots or with the journal, which can be slow by itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Step {
-    /// The archive writes a snapshot.
+    /// The snapshot store writes a snapshot.
     Take,
-    /// The archive writes a checkpoint.
+    /// The snapshot store writes a checkpoint.
     Checkpoint,
-    /// The archive reads a chunk for another node.
+    /// The snapshot store reads a chunk for another node.
     Read,
-    /// The archive stores a received chunk.
+    /// The snapshot store stores a received chunk.
     Receive,
-    /// The archive checks a received snapshot.
+    /// The snapshot store checks a received snapshot.
     Seal,
     /// The applier loads a snapshot or a checkpoint.
     Install,
-    /// The archive reads entries from the journal.
+    /// The snapshot store reads entries from the journal.
     ReadJournal,
 }
 
-/// A node's archive thread. See the [module](self).
-pub(super) struct Archive {
+/// A node's snapshot thread. See the [module](self).
+pub(super) struct SnapshotStore {
     config: DiskConfig,
     rng: SmallRng,
-    kept: Box<dyn snapshot::Archive>,
+    kept: Box<dyn snapshot::SnapshotStore>,
     /// The tables of a durable node.
     store: Option<Arc<Store>>,
     /// Pending jobs; the first one is in progress.
@@ -62,36 +62,36 @@ pub(super) struct Archive {
     delayed: u64,
 }
 
-/// A job for the archive.
+/// A job for the snapshot store.
 #[derive(Debug)]
 pub(super) enum Job {
     Take(SnapshotWanted, Box<Frozen>),
     Save(SnapshotWanted, Box<Frozen>),
-    Work(ArchiveWork),
+    Work(SnapshotStoreWork),
 }
 
 impl Job {
     fn step(&self) -> Option<Step> {
         Some(match self {
-            Self::Take(..) | Self::Work(ArchiveWork::Export) => Step::Take,
+            Self::Take(..) | Self::Work(SnapshotStoreWork::Export) => Step::Take,
             Self::Save(..) => Step::Checkpoint,
-            Self::Work(ArchiveWork::Read { .. }) => Step::Read,
-            Self::Work(ArchiveWork::Receive(_)) => Step::Receive,
-            Self::Work(ArchiveWork::Seal) => Step::Seal,
-            Self::Work(ArchiveWork::ReadJournal { .. }) => Step::ReadJournal,
+            Self::Work(SnapshotStoreWork::Read { .. }) => Step::Read,
+            Self::Work(SnapshotStoreWork::Receive(_)) => Step::Receive,
+            Self::Work(SnapshotStoreWork::Seal) => Step::Seal,
+            Self::Work(SnapshotStoreWork::ReadJournal { .. }) => Step::ReadJournal,
             Self::Work(_) => return None,
         })
     }
 }
 
-impl Archive {
-    /// Creates an empty archive.
+impl SnapshotStore {
+    /// Creates an empty snapshot store.
     pub(super) fn new(config: DiskConfig, seed: u64) -> Self {
         let rng = SmallRng::seed_from_u64(seed ^ 0xa2c4);
         Self {
             config,
             rng,
-            kept: Box::new(MemoryArchive::new()),
+            kept: Box::new(MemorySnapshotStore::new()),
             store: None,
             work: VecDeque::new(),
             seal_delay: Duration::ZERO,
@@ -101,14 +101,14 @@ impl Archive {
     }
 
     /// Adds a job. If the job begins at once, returns its duration; the caller then calls
-    /// [`Archive::end`].
+    /// [`SnapshotStore::end`].
     pub(super) fn push(&mut self, job: Job) -> Option<Duration> {
         self.work.push_back(job);
         if self.work.len() == 1 { self.begin() } else { None }
     }
 
     /// Carries out the current job, if there is one, and returns the event for the node.
-    pub(super) fn end(&mut self, journal: &mut dyn Journal) -> Result<Option<ArchiveEvent>, StorageError> {
+    pub(super) fn end(&mut self, journal: &mut dyn Journal) -> Result<Option<SnapshotStoreEvent>, StorageError> {
         match self.work.pop_front() {
             Some(Job::Take(wanted, frozen)) => {
                 assert_eq!(frozen.applied(), wanted.index, "a snapshot is taken at its index");
@@ -123,14 +123,17 @@ impl Archive {
         }
     }
 
-    /// Ends the current job of an archive in memory as if there were no room for snapshots.
-    pub(super) fn end_without_room(&mut self, journal: &mut dyn Journal) -> Result<Option<ArchiveEvent>, StorageError> {
+    /// Ends the current job of a snapshot store in memory as if there were no room for snapshots.
+    pub(super) fn end_without_room(
+        &mut self,
+        journal: &mut dyn Journal,
+    ) -> Result<Option<SnapshotStoreEvent>, StorageError> {
         let event = match self.work.front() {
-            Some(Job::Take(wanted, _)) => Some(ArchiveEvent::NotTaken(wanted.index)),
-            Some(Job::Work(ArchiveWork::Receive(_) | ArchiveWork::Seal)) => {
+            Some(Job::Take(wanted, _)) => Some(SnapshotStoreEvent::NotTaken(wanted.index)),
+            Some(Job::Work(SnapshotStoreWork::Receive(_) | SnapshotStoreWork::Seal)) => {
                 let receiving = self.kept.receiving();
                 self.kept.abandon()?;
-                receiving.map(ArchiveEvent::NotReceived)
+                receiving.map(SnapshotStoreEvent::NotReceived)
             }
             _ => return self.end(journal),
         };
@@ -147,15 +150,17 @@ impl Archive {
         }
         let delay = self.work.front()?.step().map_or(Duration::ZERO, |step| self.take_delay(step));
         let usual = match self.work.front()? {
-            Job::Work(ArchiveWork::ScrubTables) => whole / 16,
+            Job::Work(SnapshotStoreWork::ScrubTables) => whole / 16,
             Job::Save(..) => (whole * 2).min(HANGS_FOR_MAX),
             // Caches make these fast.
-            Job::Work(ArchiveWork::Read { .. } | ArchiveWork::Receive(_)) => whole / 16,
-            Job::Work(ArchiveWork::ReadJournal { .. } | ArchiveWork::Scrub { .. } | ArchiveWork::ScrubJournal) => {
-                whole / 16
-            }
+            Job::Work(SnapshotStoreWork::Read { .. } | SnapshotStoreWork::Receive(_)) => whole / 16,
+            Job::Work(
+                SnapshotStoreWork::ReadJournal { .. }
+                | SnapshotStoreWork::Scrub { .. }
+                | SnapshotStoreWork::ScrubJournal,
+            ) => whole / 16,
             Job::Take(..) => (whole * 8).min(HANGS_FOR_MAX),
-            Job::Work(ArchiveWork::Seal) => whole + self.seal_delay,
+            Job::Work(SnapshotStoreWork::Seal) => whole + self.seal_delay,
             Job::Work(_) => whole,
         };
         Some(usual + delay)
@@ -182,7 +187,7 @@ impl Archive {
     }
 
     /// Drops all jobs, and continues with the snapshots in `kept` and the tables in `store`.
-    pub(super) fn restart(&mut self, kept: Box<dyn snapshot::Archive>, store: Option<Arc<Store>>) {
+    pub(super) fn restart(&mut self, kept: Box<dyn snapshot::SnapshotStore>, store: Option<Arc<Store>>) {
         self.work.clear();
         (self.kept, self.store) = (kept, store);
     }
@@ -218,22 +223,22 @@ impl Archive {
         self.seal_delay = delay;
     }
 
-    /// Whether the archive is checking a received snapshot.
+    /// Whether the snapshot store is checking a received snapshot.
     pub(super) fn is_sealing(&self) -> bool {
-        matches!(self.work.front(), Some(Job::Work(ArchiveWork::Seal)))
+        matches!(self.work.front(), Some(Job::Work(SnapshotStoreWork::Seal)))
     }
 
-    /// Returns the index of the received snapshot that the archive is checking, if there is one.
+    /// Returns the index of the received snapshot that the snapshot store is checking, if there is one.
     pub(super) fn sealed_index(&self) -> Option<LogIndex> {
         self.is_sealing().then(|| self.kept.receiving())?.map(|info| info.index)
     }
 
-    /// Returns the checkpoint whose tables the archive is giving up, if there is one.
+    /// Returns the checkpoint whose tables the snapshot store is giving up, if there is one.
     pub(super) fn discarded(&self) -> Option<SnapshotInfo> {
-        matches!(self.work.front(), Some(Job::Work(ArchiveWork::DiscardTables))).then(|| self.checkpoint())?
+        matches!(self.work.front(), Some(Job::Work(SnapshotStoreWork::DiscardTables))).then(|| self.checkpoint())?
     }
 
-    /// Whether the archive is taking a snapshot or a checkpoint.
+    /// Whether the snapshot store is taking a snapshot or a checkpoint.
     pub(super) fn is_taking(&self) -> bool {
         matches!(self.work.front(), Some(Job::Take(..) | Job::Save(..)))
     }
@@ -248,7 +253,7 @@ impl Archive {
         self.kept.open(info.id)
     }
 
-    /// Returns the term of the last entry in the snapshot of this index, if the archive has that
+    /// Returns the term of the last entry in the snapshot of this index, if the snapshot store has that
     /// snapshot.
     pub(super) fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.kept.list().into_iter().chain(self.checkpoint()).find(|info| info.index == index).map(|info| info.term)

@@ -1,4 +1,4 @@
-//! The archive thread: it writes snapshots, reads them for other nodes and stores received ones
+//! The snapshot thread: it writes snapshots, reads them for other nodes and stores received ones
 //! (protocol.md §7.4).
 //!
 //! It does one job at a time. The node core limits the number of waiting jobs, because it has only
@@ -23,14 +23,15 @@ use hovercraft_core::applier::{Applier, Frozen, RestoreError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{
-    Archive, ArchiveEvent, ArchiveWork, MemoryArchive, Opened, Received, SnapshotInfo, SnapshotWanted, keep,
+    MemorySnapshotStore, Opened, Received, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotStoreWork,
+    SnapshotWanted, keep,
 };
 use hovercraft_core::storage::{Journal, MemoryJournal, StorageError};
 use hovercraft_core::table::carry_out;
 use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::Waker;
 
-use crate::metrics::{ArchiveCounters, ArchiveGauges, of_part};
+use crate::metrics::{SnapshotStoreCounters, SnapshotStoreGauges, of_part};
 use crate::node::NodeError;
 use crate::node::failure::Failure;
 use crate::storage::{DiskJournal, Tables};
@@ -38,10 +39,10 @@ use crate::storage::{DiskJournal, Tables};
 /// Number of bytes of a snapshot after which the node core learns of the progress.
 const REPORT_EVERY: u64 = 4 << 20;
 
-/// The network thread's side of the archive thread.
-pub(super) struct ArchiveThread {
-    handle: ArchiveHandle,
-    events: Receiver<ArchiveEvent>,
+/// The network thread's side of the snapshot thread.
+pub(super) struct SnapshotThread {
+    handle: SnapshotStoreHandle,
+    events: Receiver<SnapshotStoreEvent>,
     node: NodeId,
     /// The thread, until it has been joined.
     thread: Option<JoinHandle<()>>,
@@ -51,20 +52,20 @@ pub(super) struct ArchiveThread {
     saver: Option<JoinHandle<()>>,
 }
 
-/// A sender of jobs to the archive thread. The network thread and the thread that executes requests
+/// A sender of jobs to the snapshot thread. The network thread and the thread that executes requests
 /// each have one.
 #[derive(Clone)]
-pub(super) struct ArchiveHandle {
+pub(super) struct SnapshotStoreHandle {
     jobs: Sender<Job>,
     checkpoints: Sender<Job>,
     tables: Option<Tables>,
-    to_network: Sender<ArchiveEvent>,
+    to_network: Sender<SnapshotStoreEvent>,
     waker: Waker,
     shared: Arc<Shared>,
 }
 
 enum Job {
-    Work(ArchiveWork),
+    Work(SnapshotStoreWork),
     Take(SnapshotWanted, Box<Frozen>),
     Save(SnapshotWanted, Box<Frozen>),
     /// Opens a snapshot and passes it to a function that reads it.
@@ -87,9 +88,9 @@ struct Shared {
     refused: AtomicU64,
 }
 
-impl ArchiveThread {
+impl SnapshotThread {
     pub(super) fn spawn(
-        archive: Box<dyn Archive>,
+        snapshot_store: Box<dyn SnapshotStore>,
         durable: Option<(DiskJournal, Tables)>,
         waker: Waker,
         node: NodeId,
@@ -98,28 +99,28 @@ impl ArchiveThread {
         let (to_network, events) = unbounded();
         let ((journal, tables), (checkpoints, to_save)) = (durable.unzip(), unbounded());
         let handle =
-            ArchiveHandle { jobs, checkpoints, tables, to_network, waker, shared: Arc::new(Shared::default()) };
-        let thread = handle.spawn(format!("{node}-archive"), archive, MemoryJournal::default(), to_do)?;
+            SnapshotStoreHandle { jobs, checkpoints, tables, to_network, waker, shared: Arc::new(Shared::default()) };
+        let thread = handle.spawn(format!("{node}-snapshots"), snapshot_store, MemoryJournal::default(), to_do)?;
         let mut spawned = Self { handle, events, node, thread: Some(thread), reader: None, saver: None };
         if let Some(journal) = journal {
             let (jobs, to_do) = unbounded();
-            let (name, no_archive) = (format!("{node}-reader"), Box::new(MemoryArchive::new()));
-            spawned.reader = Some((spawned.handle.spawn(name, no_archive, journal, to_do)?, jobs));
-            let (name, no_archive) = (format!("{node}-checkpoint"), Box::new(MemoryArchive::new()));
-            spawned.saver = Some(spawned.handle.spawn(name, no_archive, MemoryJournal::default(), to_save)?);
+            let (name, no_snapshot_store) = (format!("{node}-reader"), Box::new(MemorySnapshotStore::new()));
+            spawned.reader = Some((spawned.handle.spawn(name, no_snapshot_store, journal, to_do)?, jobs));
+            let (name, no_snapshot_store) = (format!("{node}-checkpoint"), Box::new(MemorySnapshotStore::new()));
+            spawned.saver = Some(spawned.handle.spawn(name, no_snapshot_store, MemoryJournal::default(), to_save)?);
         }
         Ok(spawned)
     }
 
     /// Returns a handle for the code that executes requests.
-    pub(super) fn handle(&self) -> ArchiveHandle {
+    pub(super) fn handle(&self) -> SnapshotStoreHandle {
         self.handle.clone()
     }
 
     /// Queues work of the node core.
-    pub(super) fn push(&self, work: ArchiveWork) {
+    pub(super) fn push(&self, work: SnapshotStoreWork) {
         match (&work, &self.reader) {
-            (ArchiveWork::ReadJournal { .. } | ArchiveWork::ScrubJournal, Some((_, jobs))) => {
+            (SnapshotStoreWork::ReadJournal { .. } | SnapshotStoreWork::ScrubJournal, Some((_, jobs))) => {
                 self.handle.push_to(jobs, Job::Work(work));
             }
             _ => self.handle.push(Job::Work(work)),
@@ -129,10 +130,10 @@ impl ArchiveThread {
     /// Returns the next event.
     ///
     /// # Errors
-    /// The archive thread has failed.
-    pub(super) fn next_event(&mut self) -> Result<Option<ArchiveEvent>, StorageError> {
+    /// The snapshot thread has failed.
+    pub(super) fn next_event(&mut self) -> Result<Option<SnapshotStoreEvent>, StorageError> {
         self.handle.check_tables()?;
-        self.handle.shared.failure.check("archive")?;
+        self.handle.shared.failure.check("snapshot")?;
         Ok(self.events.try_recv().ok())
     }
 
@@ -145,34 +146,36 @@ impl ArchiveThread {
         let reader = self.reader.take().map(|(thread, _)| thread);
         let joined = [self.thread.take(), reader, self.saver.take()]
             .map(|thread| thread.is_none_or(|thread| thread.join().is_ok()));
-        if joined.contains(&false) { Err(NodeError::Panicked { node: self.node, thread: "archive" }) } else { Ok(()) }
+        if joined.contains(&false) { Err(NodeError::Panicked { node: self.node, thread: "snapshot" }) } else { Ok(()) }
     }
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
         let shared = &self.handle.shared;
         let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let counters = ArchiveCounters {
+        let counters = SnapshotStoreCounters {
             snapshots_taken: value(&shared.taken),
             snapshots_installed: value(&shared.installed),
             snapshot_chunks_read: value(&shared.read),
             snapshot_chunks_received: value(&shared.received),
             snapshot_chunks_refused: value(&shared.refused),
         };
-        let gauges = ArchiveGauges { jobs_waiting: value(&shared.pushed).saturating_sub(value(&shared.done)) };
+        let gauges = SnapshotStoreGauges { jobs_waiting: value(&shared.pushed).saturating_sub(value(&shared.done)) };
         let tables = self.handle.tables.as_ref().map(Tables::counters).unwrap_or_default();
-        of_part("archive", counters.iter().chain(gauges.iter())).chain(of_part("tables", tables.iter())).collect()
+        of_part("snapshot_store", counters.iter().chain(gauges.iter()))
+            .chain(of_part("tables", tables.iter()))
+            .collect()
     }
 }
 
-impl Drop for ArchiveThread {
-    /// Joins the thread if [`ArchiveThread::finish`] was not called, because the network thread
+impl Drop for SnapshotThread {
+    /// Joins the thread if [`SnapshotThread::finish`] was not called, because the network thread
     /// panicked or never started.
     fn drop(&mut self) {
         let _ = self.finish();
     }
 }
 
-impl ArchiveHandle {
+impl SnapshotStoreHandle {
     /// Stores a snapshot of the frozen state.
     pub(super) fn take(&self, wanted: SnapshotWanted, frozen: Frozen) {
         self.push(Job::Take(wanted, Box::new(frozen)));
@@ -188,7 +191,7 @@ impl ArchiveHandle {
         self.tables.as_ref().map_or(Ok(()), |tables| tables.store().check())
     }
 
-    /// Opens a snapshot. The channel stays empty if the archive fails or the node stops; the
+    /// Opens a snapshot. The channel stays empty if the snapshot store fails or the node stops; the
     /// network thread notices both.
     pub(super) fn open(&self, info: SnapshotInfo) -> Receiver<Opened> {
         let (give, opened) = bounded(1);
@@ -196,8 +199,8 @@ impl ArchiveHandle {
         opened
     }
 
-    /// Restores an applier from a snapshot on the archive thread and returns it through the
-    /// channel. The channel stays empty if the archive fails or the node stops.
+    /// Restores an applier from a snapshot on the snapshot thread and returns it through the
+    /// channel. The channel stays empty if the snapshot store fails or the node stops.
     pub(super) fn install(&self, info: SnapshotInfo, mut applier: Applier) -> Receiver<Result<Applier, RestoreError>> {
         let (give, installed) = bounded(1);
         let handle = self.clone();
@@ -223,7 +226,7 @@ impl ArchiveHandle {
         }
         restored?;
         self.shared.installed.fetch_add(1, Ordering::Relaxed);
-        self.report(ArchiveEvent::Installed(opened.info));
+        self.report(SnapshotStoreEvent::Installed(opened.info));
         Ok(true)
     }
 
@@ -241,12 +244,12 @@ impl ArchiveHandle {
     fn spawn(
         &self,
         name: String,
-        archive: Box<dyn Archive>,
+        snapshot_store: Box<dyn SnapshotStore>,
         mut journal: impl Journal + 'static,
         jobs: Receiver<Job>,
     ) -> io::Result<JoinHandle<()>> {
         let own = self.clone();
-        let work = move || own.shared.failure.watch(&own.waker, || run_jobs(archive, &mut journal, &jobs, &own));
+        let work = move || own.shared.failure.watch(&own.waker, || run_jobs(snapshot_store, &mut journal, &jobs, &own));
         crate::node::service_thread(name).spawn(work)
     }
 
@@ -260,17 +263,17 @@ impl ArchiveHandle {
         _ = jobs.send(job);
     }
 
-    fn report(&self, event: ArchiveEvent) {
+    fn report(&self, event: SnapshotStoreEvent) {
         _ = self.to_network.send(event);
         self.waker.wake();
     }
 }
 
 fn run_jobs(
-    mut archive: Box<dyn Archive>,
+    mut snapshot_store: Box<dyn SnapshotStore>,
     journal: &mut dyn Journal,
     jobs: &Receiver<Job>,
-    handle: &ArchiveHandle,
+    handle: &SnapshotStoreHandle,
 ) -> Result<(), StorageError> {
     while let Ok(job) = jobs.recv() {
         if handle.is_stopping() {
@@ -281,9 +284,9 @@ fn run_jobs(
         let event = match job {
             Job::Take(wanted, view) => {
                 let view = Interruptible { view, handle: handle.clone() };
-                with_low_priority(|| keep(&mut *archive, &wanted, Box::new(view))).map(Some)
+                with_low_priority(|| keep(&mut *snapshot_store, &wanted, Box::new(view))).map(Some)
             }
-            Job::Work(work) => carry_out(&mut *archive, (journal, store), work),
+            Job::Work(work) => carry_out(&mut *snapshot_store, (journal, store), work),
             Job::Save(wanted, frozen) => frozen.save(durable(), &wanted).map(Some),
             Job::Open(info, give) if handle.is_in_store(&info) => {
                 give(Opened { info, meta: Bytes::new(), state: Box::new(io::empty()) });
@@ -291,7 +294,7 @@ fn run_jobs(
             }
             Job::Open(info, give) => {
                 let missing = || StorageError::Damaged(format!("the snapshot of entry {} is missing", info.index));
-                archive.open(info.id).and_then(|opened| opened.ok_or_else(missing)).map(|opened| {
+                snapshot_store.open(info.id).and_then(|opened| opened.ok_or_else(missing)).map(|opened| {
                     give(opened);
                     None
                 })
@@ -305,10 +308,10 @@ fn run_jobs(
         shared.done.fetch_add(1, Ordering::Relaxed);
         if let Some(event) = event? {
             let counter = match &event {
-                ArchiveEvent::Taken(_) => Some(&shared.taken),
-                ArchiveEvent::Read { .. } => Some(&shared.read),
-                ArchiveEvent::Received { received: Received::Refused(_), .. } => Some(&shared.refused),
-                ArchiveEvent::Received { .. } => Some(&shared.received),
+                SnapshotStoreEvent::Taken(_) => Some(&shared.taken),
+                SnapshotStoreEvent::Read { .. } => Some(&shared.read),
+                SnapshotStoreEvent::Received { received: Received::Refused(_), .. } => Some(&shared.refused),
+                SnapshotStoreEvent::Received { .. } => Some(&shared.received),
                 _ => None,
             };
             counter.map(|counter| counter.fetch_add(1, Ordering::Relaxed));
@@ -316,10 +319,10 @@ fn run_jobs(
         }
     }
     // A partly received snapshot is useless after the node has stopped.
-    archive.abandon()
+    snapshot_store.abandon()
 }
 
-/// Runs `job` with a low priority, on a new thread that ends with the job. The archive thread
+/// Runs `job` with a low priority, on a new thread that ends with the job. The snapshot thread
 /// cannot do this itself: a thread cannot raise its priority again, and a killed process keeps its
 /// ports and connections until its last thread has run.
 fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
@@ -340,7 +343,7 @@ fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
 /// A view of the state whose writing is cancelled when the node stops.
 struct Interruptible {
     view: Box<dyn SnapshotView>,
-    handle: ArchiveHandle,
+    handle: SnapshotStoreHandle,
 }
 
 impl SnapshotView for Interruptible {
@@ -352,7 +355,7 @@ impl SnapshotView for Interruptible {
 /// A reader or writer that fails once the node stops. A writer reports its progress.
 struct Interrupted<'a, T> {
     inner: T,
-    handle: &'a ArchiveHandle,
+    handle: &'a SnapshotStoreHandle,
     /// Number of bytes written.
     len: u64,
 }
@@ -376,7 +379,7 @@ impl<T: Write> Write for Interrupted<'_, T> {
         let (before, written) = (self.len, self.inner.write(bytes)?);
         self.len += written as u64;
         if before / REPORT_EVERY < self.len / REPORT_EVERY {
-            self.handle.report(ArchiveEvent::Taking(self.len));
+            self.handle.report(SnapshotStoreEvent::Taking(self.len));
         }
         Ok(written)
     }
@@ -394,7 +397,7 @@ mod tests {
     use crate::node::loopback_datapath;
     use hovercraft_core::applier::ApplierConfig;
     use hovercraft_core::service::{BoxError, Class, Context, QueryContext, Reply, StateMachine};
-    use hovercraft_core::snapshot::MemoryArchive;
+    use hovercraft_core::snapshot::MemorySnapshotStore;
 
     struct EmptyService;
 
@@ -421,16 +424,16 @@ mod tests {
     #[test]
     fn a_restore_cancelled_by_a_stopping_node_is_not_an_error() {
         let datapath = loopback_datapath(Clock::new());
-        let mut archive =
-            ArchiveThread::spawn(Box::new(MemoryArchive::new()), None, datapath.waker(), NodeId(1)).unwrap();
-        let handle = archive.handle();
+        let mut snapshot_store =
+            SnapshotThread::spawn(Box::new(MemorySnapshotStore::new()), None, datapath.waker(), NodeId(1)).unwrap();
+        let handle = snapshot_store.handle();
         let mut applier = Applier::new(EmptyService, ApplierConfig::new(NodeId(1)));
         let info = SnapshotInfo { id: 1, index: 9, term: 1, len: 100 };
         let opened = || Opened { info, meta: Bytes::new(), state: Box::new(io::empty()) };
         let broken = handle.restore(opened(), &mut applier);
         assert!(matches!(broken, Err(RestoreError::Snapshot(_))), "{broken:?}");
 
-        archive.finish().unwrap();
+        snapshot_store.finish().unwrap();
         assert!(matches!(handle.restore(opened(), &mut applier), Ok(false)));
         assert_eq!(handle.shared.installed.load(Ordering::Relaxed), 0);
     }
