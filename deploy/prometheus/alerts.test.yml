@@ -269,9 +269,9 @@ tests:
   - name: WrongKey
     interval: 1m
     input_series:
-      - series: 'hovercraft_guard_packets_refused_total{job="hovercraft", node="1", reason="copies"}'
+      - series: 'hovercraft_protector_packets_refused_total{job="hovercraft", node="1", reason="copies"}'
         values: 0+5x40
-      - series: 'hovercraft_guard_packets_refused_total{job="hovercraft", node="1", reason="forged"}'
+      - series: 'hovercraft_protector_packets_refused_total{job="hovercraft", node="1", reason="forged"}'
         values: 0+0x19 5+5x20
     promql_expr_test:
       - *quiet

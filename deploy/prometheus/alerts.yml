@@ -184,7 +184,7 @@ groups:
       - alert: HovercraftWrongKey
         expr: |
           sum without (reason) (
-            rate(hovercraft_guard_packets_refused_total{reason=~"forged|unknown_key|expired"}[3m])
+            rate(hovercraft_protector_packets_refused_total{reason=~"forged|unknown_key|expired"}[3m])
           ) > 0
         for: 5m
         labels: {severity: warning}

@@ -648,7 +648,7 @@ impl Phase<'_> {
 fn recorded(flight: &Flight<'_>) -> Option<Recorded> {
     let (from, to) = match (flight.from, flight.to) {
         // The ports of these datagrams do not follow from their parties.
-        _ if flight.what == "guard" => return None,
+        _ if flight.what == "protector" => return None,
         (Party::Node(from), Party::Node(to)) => (peer_address(from), peer_address(to)),
         (Party::Node(from), Party::Client(to)) if to < CLIENTS => (request_address(from), client_address(to)),
         (Party::Client(from), Party::Node(to)) if from < CLIENTS => (client_address(from), request_address(to)),

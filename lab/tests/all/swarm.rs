@@ -135,7 +135,7 @@ fn recent_seeds_are_clean() {
         602_853_889_633,
         // A follower in step got the entries from the leader's journal one read for each timeout.
         193_870_509_926,
-        // False alarm: 126 messages overtook an answer, and a guard's window had only 64 packets.
+        // False alarm: 126 messages overtook an answer, and a packet protector's window had only 64 packets.
         249_459_186_776,
         // False alarm: a replier needed a snapshot, and had asked a dead node for it.
         18_442_242_590_492_043_160,

@@ -279,7 +279,7 @@ fn a_peer_with_another_message_version_is_reported_once() {
     let config = NodeConfig::new(member(1), membership);
     let mut node = Node::new(Instant::ZERO, config, Registers::classify_in);
     let warnings = Arc::new(AtomicU64::new(0));
-    let guard = tracing::subscriber::set_default(Warnings(Arc::clone(&warnings)));
+    let protector = tracing::subscriber::set_default(Warnings(Arc::clone(&warnings)));
     let mut said = Vec::new();
     for (from, version) in [(2, 98), (2, 98), (3, 98), (2, 98), (3, 99), (9, 98)] {
         let envelope = Envelope::new(GroupId(0), member(from), 1, 1);
@@ -293,7 +293,7 @@ fn a_peer_with_another_message_version_is_reported_once() {
         .expect("the message fits one packet");
         said.push(warnings.load(Ordering::Relaxed));
     }
-    drop(guard);
+    drop(protector);
     assert_eq!(said, [1, 1, 2, 2, 3, 3], "n9 is not a member, so it causes no warning");
     let counters = node.counters();
     assert_eq!((counters.peer_messages_ignored_other_version, counters.peer_messages_ignored_malformed), (6, 0));

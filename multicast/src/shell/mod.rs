@@ -13,9 +13,9 @@ use prost::Message as _;
 use r2p2::server::write_response;
 use r2p2::wire::{BASE_PACKET_MAX, Extensions, HEADER_LEN, Header, MessageType, Packet, SEAL_LEN};
 use r2p2::{Address, Instant};
-use r2p2_seal::{Guard, GuardConfig};
+use r2p2_seal::{PacketProtector, ProtectorConfig};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
-use r2p2_udp::{Clock, Guarded, Provider, Queues, Setup, SetupError, SocketOptions, Waker};
+use r2p2_udp::{Clock, Protected, Provider, Queues, Setup, SetupError, SocketOptions, Waker};
 
 use crate::message::MEMBERS_MAX;
 use crate::{CounterValue, Output, Role, RoleStatus};
@@ -47,7 +47,7 @@ pub struct RoleOptions {
     pub send_as_clients: bool,
     /// Opens and seals the packets of the role; `None` if nothing is authenticated. Its sockets are
     /// the role's own socket and those of `joined`, in this order.
-    pub guard: Option<GuardConfig>,
+    pub protector: Option<ProtectorConfig>,
     /// Returns counters of the whole process for the status report, such as dropped log lines.
     pub process_counters: fn() -> Vec<(String, u64)>,
 }
@@ -61,7 +61,7 @@ impl Default for RoleOptions {
             spin: Duration::from_micros(20),
             socket: SocketOptions::default(),
             send_as_clients: false,
-            guard: None,
+            protector: None,
             process_counters: Vec::new,
         }
     }
@@ -87,7 +87,7 @@ pub fn start<R: Role>(
     setup.set_spin(options.spin);
     assert_eq!(setup.add_socket(own, options.socket), OWN);
     let joined: Vec<SocketId> = joined.into_iter().map(|socket| setup.add_socket(socket, options.socket)).collect();
-    let guard = options.guard.map(|config| new_guard(config, &joined));
+    let protector = options.protector.map(|config| new_protector(config, &joined));
     let raw = match options.send_as_clients {
         true => {
             let socket = raw_socket().map_err(|source| RoleStartError::Raw { role: R::NAME, source })?;
@@ -102,15 +102,15 @@ pub fn start<R: Role>(
     let (address, waker) = (datapath.local_address(OWN), datapath.waker());
     let asked = Arc::new(AtomicBool::new(false));
     let (relocator, locations) = mpsc::sync_channel(1);
-    let (rekeyer, guards) = mpsc::sync_channel(1);
+    let (rekeyer, protectors) = mpsc::sync_channel(1);
     let shell = Shell {
         locations,
         addresses: None,
-        guards,
+        protectors,
         joined,
         core,
         clock,
-        datapath: Guarded::new(datapath, guard),
+        datapath: Protected::new(datapath, protector),
         raw,
         group: options.group,
         process_counters: options.process_counters,
@@ -133,10 +133,10 @@ pub fn start<R: Role>(
     })
 }
 
-fn new_guard(config: GuardConfig, joined: &[SocketId]) -> Guard {
-    let mut guard = Guard::new(config);
-    joined.iter().for_each(|socket| guard.set_audience(socket.0, MEMBERS_MAX + 1));
-    guard
+fn new_protector(config: ProtectorConfig, joined: &[SocketId]) -> PacketProtector {
+    let mut protector = PacketProtector::new(config);
+    joined.iter().for_each(|socket| protector.set_audience(socket.0, MEMBERS_MAX + 1));
+    protector
 }
 
 /// Where other processes reach a role whose socket is bound to another address, such as `0.0.0.0`.
@@ -155,7 +155,7 @@ pub struct RunningRole {
     name: &'static str,
     address: Address,
     relocator: mpsc::SyncSender<Location>,
-    rekeyer: mpsc::SyncSender<GuardConfig>,
+    rekeyer: mpsc::SyncSender<ProtectorConfig>,
     stopper: RoleStopper,
     /// The thread, until it has been joined.
     thread: Option<JoinHandle<Result<(), RoleError>>>,
@@ -178,9 +178,9 @@ impl RunningRole {
         self.relocator.clone()
     }
 
-    /// Returns a function that gives the role a guard with other keys. The role adopts it before it
+    /// Returns a function that gives the role a packet protector with other keys. The role adopts it before it
     /// reads the next packets, and senders prove themselves again as after a restart.
-    pub fn rekeyer(&self) -> impl Fn(GuardConfig) + Send + use<> {
+    pub fn rekeyer(&self) -> impl Fn(ProtectorConfig) + Send + use<> {
         let (rekeyer, waker) = (self.rekeyer.clone(), self.stopper.waker.clone());
         move |config| {
             // Sending fails only if the role has stopped.
@@ -284,16 +284,16 @@ pub enum RoleError {
 struct Shell<R> {
     core: R,
     clock: Clock,
-    datapath: Guarded<Box<dyn Datapath>>,
+    datapath: Protected<Box<dyn Datapath>>,
     /// Socket for packets with other sender addresses. It receives nothing, and is the last socket.
     raw: Option<SocketId>,
     group: u32,
     process_counters: fn() -> Vec<(String, u64)>,
     stop: Arc<AtomicBool>,
     locations: mpsc::Receiver<Location>,
-    /// The addresses of the last location, which a new guard needs too.
+    /// The addresses of the last location, which a new packet protector needs too.
     addresses: Option<Vec<Address>>,
-    guards: mpsc::Receiver<GuardConfig>,
+    protectors: mpsc::Receiver<ProtectorConfig>,
     /// The sockets that receive for multicast groups.
     joined: Vec<SocketId>,
     /// Time of the core's next timeout.
@@ -336,14 +336,14 @@ impl<R: Role> Shell<R> {
             self.counters.iterations += 1;
             if let Ok(Location { addresses, source }) = self.locations.try_recv() {
                 self.datapath.inner().sender().set_source(OWN, source);
-                if let Some(guard) = self.datapath.guard_mut() {
-                    guard.set_addresses(OWN.0, &addresses);
+                if let Some(protector) = self.datapath.protector_mut() {
+                    protector.set_addresses(OWN.0, &addresses);
                 }
                 self.addresses = Some(addresses);
             }
-            if let (Ok(config), Some(guard)) = (self.guards.try_recv(), self.datapath.guard_mut()) {
-                *guard = new_guard(config, &self.joined);
-                self.addresses.iter().for_each(|addresses| guard.set_addresses(OWN.0, addresses));
+            if let (Ok(config), Some(protector)) = (self.protectors.try_recv(), self.datapath.protector_mut()) {
+                *protector = new_protector(config, &self.joined);
+                self.addresses.iter().for_each(|addresses| protector.set_addresses(OWN.0, addresses));
             }
             let mut more = false;
             for socket in (0..=self.joined.len()).map(SocketId) {
@@ -430,13 +430,13 @@ impl<R: Role> Shell<R> {
             let counters = self.datapath.inner().measured(SocketId(index));
             counters.map(move |(name, value)| (format!("socket.{name}.{part}"), value))
         });
-        let guard = self.datapath.guard().into_iter().flat_map(|guard| guard.counters().iter());
-        let guard = guard.map(|(name, value)| (format!("guard.{name}"), value));
+        let protector = self.datapath.protector().into_iter().flat_map(|protector| protector.counters().iter());
+        let protector = protector.map(|(name, value)| (format!("protector.{name}"), value));
         let process = (self.process_counters)();
         let value = |(name, value)| CounterValue { name, value };
         RoleStatus {
             role: R::NAME.to_owned(),
-            counters: core.chain(runtime).chain(sockets).chain(guard).chain(process).map(value).collect(),
+            counters: core.chain(runtime).chain(sockets).chain(protector).chain(process).map(value).collect(),
             group: self.group,
             gauges: gauges.map(value).collect(),
             address: self.datapath.inner().local_address(OWN).to_string(),

@@ -243,7 +243,7 @@ fn clock(node: &Activity) -> Option<Finding> {
 
 fn wrong_key(node: &Activity) -> Option<Finding> {
     let reasons = ["forged", "unknown_key", "expired"];
-    let refused = reasons.iter().map(|reason| node.increase(&format!("guard.packets_refused_{reason}"))).sum();
+    let refused = reasons.iter().map(|reason| node.increase(&format!("protector.packets_refused_{reason}"))).sum();
     let what = format!("n{} has refused {} with a wrong or expired key", node.now.node, counted(refused, "packet"));
     let todo = "Compare the key files of all nodes and clients. Give each cluster multicast addresses of its own.";
     (refused > 0).then(|| Warning.of("WrongKey", what).todo(todo))

@@ -198,7 +198,7 @@ mutations! {
     IntroductionIgnored "introduction-ignored" "§3.3" "A node executes the requests of a client of another service";
     // Seals.
     NumbersBeforeProofAccepted "numbers-before-proof-accepted" "§3.5"
-        "A guard accepts packets that their sender has sealed before its proof";
+        "A packet protector accepts packets that their sender has sealed before its proof";
     ReceiverUnnamed "receiver-unnamed" "§3.5" "A packet for one node does not name that node";
     AddressUnproved "address-unproved" "§3.5" "A node accepts requests without the token of their address";
     // The replacement of keys.

@@ -10,7 +10,7 @@ use hovercraft_multicast::gateway::Gateway;
 use hovercraft_multicast::router::Router;
 use hovercraft_multicast::shell::{self, RoleError, RoleOptions, RoleStopper, RunningRole};
 use r2p2::Address;
-use r2p2_seal::{GuardConfig, SocketRole};
+use r2p2_seal::{ProtectorConfig, SocketRole};
 use r2p2_udp::{Clock, Provider, SocketOptions};
 
 use crate::config::{ClusterConfig, ConfigError, FanOut};
@@ -116,7 +116,7 @@ pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let socket = at.bind("gateway.address", "gateway.listen")?;
     config.request_fan_out().configure_sender(&socket, config.ttl)?;
     let (address, permits_plain) = (section.address, config.sessionless_clients);
-    let guard = move |keys: &Keys| keys.gateway(address, permits_plain);
+    let protector = move |keys: &Keys| keys.gateway(address, permits_plain);
     let options = options(config, 0);
     let attached = vec![Attachment::new(&config.request_fan_out(), &socket, Some(config.ttl))];
     start(
@@ -125,7 +125,7 @@ pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
         RoleSockets { own: socket, at, joined: Vec::new() },
         section.metrics,
         options,
-        guard,
+        protector,
     )?
     .keep(attached)
 }
@@ -142,7 +142,7 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let socket = at.bind("router.address", "router.listen")?;
     let send_as_clients = !router.servers.is_empty();
     let (address, permits_plain) = (section.address, config.sessionless_clients);
-    let guard = move |keys: &Keys| keys.gateway(address, permits_plain);
+    let protector = move |keys: &Keys| keys.gateway(address, permits_plain);
     let options = RoleOptions { send_as_clients, ..options(config, 0) };
     start(
         config,
@@ -150,7 +150,7 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
         RoleSockets { own: socket, at, joined: Vec::new() },
         section.metrics,
         options,
-        guard,
+        protector,
     )
 }
 
@@ -217,10 +217,10 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
     // All sockets receive for the aggregator's own address, and that socket answers.
     let own = SocketRole { address: first.aggregator.address, answers: 0 };
     let sockets = vec![own; joined.len() + 1];
-    let guard = move |keys: &Keys| keys.aggregator(sockets.clone());
+    let protector = move |keys: &Keys| keys.aggregator(sockets.clone());
     let group = if configs.len() == 1 { first.group } else { 0 };
     let options = RoleOptions { group, ..options(first, datagram_max) };
-    start(first, core, RoleSockets { own: socket, at, joined }, first.aggregator.metrics, options, guard)?
+    start(first, core, RoleSockets { own: socket, at, joined }, first.aggregator.metrics, options, protector)?
         .keep(attached)
 }
 
@@ -248,7 +248,7 @@ struct RoleSockets {
     joined: Vec<UdpSocket>,
 }
 
-/// Starts a role. `guard` derives the role's guard from the keys, and is called again whenever the
+/// Starts a role. `protector` derives the role's packet protector from the keys, and is called again whenever the
 /// key file is replaced.
 fn start<R: Role>(
     config: &ClusterConfig,
@@ -256,15 +256,17 @@ fn start<R: Role>(
     RoleSockets { own, at, joined }: RoleSockets,
     metrics: Option<Address>,
     options: RoleOptions,
-    guard: impl Fn(&Keys) -> Result<GuardConfig, KeyError> + Send + 'static,
+    protector: impl Fn(&Keys) -> Result<ProtectorConfig, KeyError> + Send + 'static,
 ) -> Result<StartedRole, RoleStartError> {
     let (watch, keys) = keys(config)?.unzip();
     let datapath = Provider::named(&config.datapath).map_err(ConfigError::from)?;
-    let options = RoleOptions { datapath, guard: keys.as_ref().map(&guard).transpose()?, ..options };
+    let options = RoleOptions { datapath, protector: keys.as_ref().map(&protector).transpose()?, ..options };
     let running = shell::start(core, Clock::new(), own, joined, options)?;
     let rekey = running.rekeyer();
     let follow = |mut watch: KeyWatch| {
-        Periodic::spawn("keys".to_owned(), move || watch.replaced(&guard).into_iter().for_each(|(_, new)| rekey(new)))
+        Periodic::spawn("keys".to_owned(), move || {
+            watch.replaced(&protector).into_iter().for_each(|(_, new)| rekey(new))
+        })
     };
     let _keys = watch.map(follow).transpose().map_err(shell::RoleStartError::Thread)?;
     let subject = Subject::Role(at.internal());

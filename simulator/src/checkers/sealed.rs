@@ -1,17 +1,17 @@
-//! The promises of the guards (protocol.md §3.5), checked for each packet that a guard seals or
+//! The promises of the protectors (protocol.md §3.5), checked for each packet that a protector seals or
 //! passes on:
 //!
 //! - No two packets have the same key, salt and number, and no body is readable.
-//! - A guard passes on only packets that a guard has sealed, and only unaltered.
+//! - A protector passes on only packets that a protector has sealed, and only unaltered.
 //! - It passes on each request, announcement and message of a member at most once.
 //! - It passes on none of these from before its own start, or for another receiver.
-//! - The guard of a node passes on a request only if its answer goes to its sender, or is short.
+//! - The protector of a node passes on a request only if its answer goes to its sender, or is short.
 //!   An attacker who reads the packets to another host can also bring that host's token to the
 //!   sender. The token then proves all that it can.
 //! - During a replacement of keys, a node or a network role knows the key of each packet for it.
 //!   After the last step it accepts no packet under an old key.
 //!
-//! The checker reads seals by the layout in the document, without the code of the guards.
+//! The checker reads seals by the layout in the document, without the code of the protectors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ use super::{Result, Violation};
 use crate::flight::Party;
 use crate::world::client_address;
 
-/// Lead of a sender's clock up to which a guard recognises packets from before its start, in
+/// Lead of a sender's clock up to which a protector recognises packets from before its start, in
 /// microseconds.
 const CLOCK_TOLERANCE: WallTime = 1_000_000;
 /// Length of a body from which its encrypted form does not equal it by chance.
@@ -35,14 +35,14 @@ const FORWARDED: u8 = 6;
 /// Offset of the address token in a seal.
 const TOKEN_AT: usize = 36;
 
-/// Number of a guard in its run.
+/// Number of a protector in its run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct GuardId(usize);
+pub struct ProtectorId(usize);
 
-/// All guards of a run, and all packets that they have sealed.
+/// All protectors of a run, and all packets that they have sealed.
 #[derive(Debug, Default)]
 pub struct SealedPackets {
-    guards: Vec<GuardRecord>,
+    protectors: Vec<ProtectorRecord>,
     packets: BTreeMap<PacketName, PacketRecord>,
     /// Each address token that a node has issued, with the host to which it has sent the token.
     tokens: BTreeSet<(Token, IpAddr)>,
@@ -52,13 +52,13 @@ pub struct SealedPackets {
 type Token = [u8; 8];
 
 #[derive(Debug)]
-struct GuardRecord {
+struct ProtectorRecord {
     party: Party,
-    /// Time on the guard's clock at its start.
+    /// Time on the protector's clock at its start.
     started: WallTime,
-    /// Number of packets that all guards had sealed before this one started.
+    /// Number of packets that all protectors had sealed before this one started.
     packets_before: usize,
-    /// Highest time at which the guard has sealed a packet. None of its salts is later.
+    /// Highest time at which the protector has sealed a packet. None of its salts is later.
     latest: WallTime,
     /// Number of steps of replacements that its key file has taken.
     steps: u32,
@@ -69,14 +69,14 @@ struct PacketRecord {
     sender: Party,
     /// The only party for which the packet is, if it has one.
     receiver: Option<Party>,
-    /// Number of packets that all guards had sealed before this one.
+    /// Number of packets that all protectors had sealed before this one.
     position: usize,
     /// Upper bound on the time of the packet's salt.
     salt_time_max: WallTime,
     /// Number of the secret that its sender uses, from 0. An answer may be under an earlier one.
     secret: u32,
     wire: Bytes,
-    passed_by: Vec<GuardId>,
+    passed_by: Vec<ProtectorId>,
 }
 
 /// Name of the key, salt and number of a packet: the start of its seal, without the flags.
@@ -96,25 +96,31 @@ impl PacketName {
 }
 
 impl SealedPackets {
-    /// Records that a guard of `party` starts, at the time `now` on its clock.
-    pub fn started(&mut self, party: Party, now: WallTime) -> GuardId {
-        self.guards.push(GuardRecord { party, started: now, packets_before: self.packets.len(), latest: 0, steps: 0 });
-        GuardId(self.guards.len() - 1)
+    /// Records that a protector of `party` starts, at the time `now` on its clock.
+    pub fn started(&mut self, party: Party, now: WallTime) -> ProtectorId {
+        self.protectors.push(ProtectorRecord {
+            party,
+            started: now,
+            packets_before: self.packets.len(),
+            latest: 0,
+            steps: 0,
+        });
+        ProtectorId(self.protectors.len() - 1)
     }
 
-    /// Records that the key file of a guard has taken so many steps of replacements. Three steps
+    /// Records that the key file of a protector has taken so many steps of replacements. Three steps
     /// replace one secret.
-    pub fn has_keys_after(&mut self, guard: GuardId, steps: u32) {
-        self.guards[guard.0].steps = steps;
+    pub fn has_keys_after(&mut self, protector: ProtectorId, steps: u32) {
+        self.protectors[protector.0].steps = steps;
     }
 
-    /// Checks a packet whose key a guard does not know. The check needs a world in which each packet
+    /// Checks a packet whose key a protector does not know. The check needs a world in which each packet
     /// arrives only where it was sent.
     ///
     /// # Errors
     /// A replacement of keys has locked the sender out too early.
-    pub fn lacks_key(&self, id: GuardId, wire: &[u8]) -> Result {
-        let GuardRecord { party, steps, .. } = self.guards[id.0];
+    pub fn lacks_key(&self, id: ProtectorId, wire: &[u8]) -> Result {
+        let ProtectorRecord { party, steps, .. } = self.protectors[id.0];
         let Some((name, packet)) = PacketName::of(wire).and_then(|name| Some((name, self.packets.get(&name)?))) else {
             return Ok(());
         };
@@ -131,22 +137,22 @@ impl SealedPackets {
         Ok(())
     }
 
-    /// Checks a packet that a guard has sealed at the time `now` on its clock. `plain` is the packet
-    /// without its seal, unless the guard has written it. `receiver` is set if there is only one.
+    /// Checks a packet that a protector has sealed at the time `now` on its clock. `plain` is the packet
+    /// without its seal, unless the protector has written it. `receiver` is set if there is only one.
     ///
     /// # Errors
     /// The packet repeats a number, or its body is readable.
     pub fn sealed(
         &mut self,
-        guard: GuardId,
+        protector: ProtectorId,
         now: WallTime,
         receiver: Option<Party>,
         plain: Option<&[u8]>,
         wire: &Bytes,
     ) -> Result {
-        let guard = &mut self.guards[guard.0];
-        guard.latest = guard.latest.max(now);
-        let (sender, salt_time_max, position) = (guard.party, guard.latest, self.packets.len());
+        let protector = &mut self.protectors[protector.0];
+        protector.latest = protector.latest.max(now);
+        let (sender, salt_time_max, position) = (protector.party, protector.latest, self.packets.len());
         let broken = |what: &str| Err(Violation::SealBroken { party: sender, what: what.to_owned() });
         let Some(name) = PacketName::of(wire) else { return broken("sends a packet without a seal") };
         let is_readable =
@@ -154,7 +160,7 @@ impl SealedPackets {
         if plain.and_then(|plain| plain.get(usize::from(*plain.get(1)?)..)).is_some_and(is_readable) {
             return broken("sends a body that is not encrypted");
         }
-        let secret = (guard.steps + 1) / 3;
+        let secret = (protector.steps + 1) / 3;
         let record = PacketRecord {
             sender,
             receiver,
@@ -178,25 +184,25 @@ impl SealedPackets {
         }
     }
 
-    /// Checks a packet that a guard has passed on to its process, in the form in which it has
+    /// Checks a packet that a protector has passed on to its process, in the form in which it has
     /// arrived from the address `from`.
     ///
     /// # Errors
-    /// The guard had to refuse the packet.
-    pub fn passed(&mut self, id: GuardId, from: Address, wire: &[u8]) -> Result {
-        let guard = &self.guards[id.0];
-        let broken = |what| Err(Violation::SealBroken { party: guard.party, what });
+    /// The protector had to refuse the packet.
+    pub fn passed(&mut self, id: ProtectorId, from: Address, wire: &[u8]) -> Result {
+        let protector = &self.protectors[id.0];
+        let broken = |what| Err(Violation::SealBroken { party: protector.party, what });
         let Some((name, packet)) = PacketName::of(wire).and_then(|name| Some((name, self.packets.get_mut(&name)?)))
         else {
-            return broken("accepts a packet that no guard has sealed".to_owned());
+            return broken("accepts a packet that no protector has sealed".to_owned());
         };
         let sender = packet.sender;
         // A gateway or router has no key for requests. It checks only their seals.
-        let is_unopened = guard.party == Party::Gateway && name.has(&[Purpose::Request]);
+        let is_unopened = protector.party == Party::Gateway && name.has(&[Purpose::Request]);
         if !is_unopened && protected(wire) != protected(&packet.wire) {
             return broken(format!("accepts a packet of {sender} that was altered"));
         }
-        if packet.secret < guard.steps / 3 {
+        if packet.secret < protector.steps / 3 {
             return broken(format!("accepts a packet of {sender} under a key that was dropped"));
         }
         // The cores recognise old answers and old FEEDBACK by their names (rules 9 and 15).
@@ -208,11 +214,11 @@ impl SealedPackets {
         }
         packet.passed_by.push(id);
         // A packet from a clock that is ahead can be delivered again when its time has come.
-        if packet.position < guard.packets_before && packet.salt_time_max <= guard.started + CLOCK_TOLERANCE {
-            return broken(format!("accepts a packet that {sender} has sealed before the start of this guard"));
+        if packet.position < protector.packets_before && packet.salt_time_max <= protector.started + CLOCK_TOLERANCE {
+            return broken(format!("accepts a packet that {sender} has sealed before the start of this protector"));
         }
         let has_token_for = |at: Address| token_of(wire).is_some_and(|token| self.tokens.contains(&(token, at.ip())));
-        if let (Party::Node(_), Party::Client(number)) = (guard.party, sender)
+        if let (Party::Node(_), Party::Client(number)) = (protector.party, sender)
             && let Some(at) = answered_at(wire, from).filter(|at| at.ip() != client_address(number).ip())
             && (!has_token_for(at) || has_token_for(client_address(number)))
         {
@@ -220,9 +226,9 @@ impl SealedPackets {
         }
         match packet.receiver {
             // All aggregators have one address.
-            Some(Party::Aggregator(_)) if matches!(guard.party, Party::Aggregator(_)) => Ok(()),
+            Some(Party::Aggregator(_)) if matches!(protector.party, Party::Aggregator(_)) => Ok(()),
             // A gateway or router passes packets on to the nodes.
-            Some(receiver) if receiver != guard.party && receiver != Party::Gateway => {
+            Some(receiver) if receiver != protector.party && receiver != Party::Gateway => {
                 broken(format!("accepts a packet that {sender} has sent to {receiver} alone"))
             }
             _ => Ok(()),
@@ -277,7 +283,7 @@ mod tests {
         let mut checker = SealedPackets::default();
         let [one, two, three] = [N1, N2, Party::Node(3)].map(|party| checker.started(party, NOW));
         let packet = wire(Purpose::Members, 1);
-        assert!(checker.passed(two, client_address(0), &packet).is_err(), "no guard has sealed it");
+        assert!(checker.passed(two, client_address(0), &packet).is_err(), "no protector has sealed it");
         assert_eq!(checker.sealed(one, NOW, Some(N2), None, &packet), Ok(()));
         assert!(checker.passed(two, client_address(0), &packet[..packet.len() - 1]).is_err());
         assert_eq!(checker.passed(two, client_address(0), &packet), Ok(()));

@@ -34,7 +34,7 @@ pub enum Violation {
     #[error("traffic stays within its budget: {what}")]
     TooMuchTraffic { what: String },
     /// See [`super::sealed`].
-    #[error("seals hold (protocol.md §3.5): the guard of {party} {what}")]
+    #[error("seals hold (protocol.md §3.5): the packet protector of {party} {what}")]
     SealBroken { party: Party, what: String },
     /// An invalid message has changed its receiver, or was not counted.
     #[error("invalid messages have no effect (protocol.md §4): {receiver} accepts a message with {what}")]

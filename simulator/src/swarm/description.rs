@@ -136,7 +136,7 @@ impl fmt::Display for Options {
             ("neighbour", self.neighbour && self.names_cluster()),
             ("seals", self.seals),
             ("replays", self.seals && self.replays),
-            ("guard-clocks", self.seals && self.guard_clocks),
+            ("protector-clocks", self.seals && self.protector_clocks),
             ("key-reloads", self.seals && self.key_reloads),
             ("stragglers", self.stragglers),
             ("loopback", self.loopback),

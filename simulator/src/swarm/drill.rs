@@ -97,7 +97,7 @@ impl Drill<'_> {
         if let Some(gateway) = &self.options.gateway {
             // A new gateway refuses the FEEDBACK of a node with a wrong clock until that node has
             // announced itself (protocol.md §3.5).
-            if self.options.seals && self.options.guard_clocks {
+            if self.options.seals && self.options.protector_clocks {
                 world.run_for(ANNOUNCED_EVERY);
             }
             // A late packet of a long request takes a credit, which only its deadline returns.
@@ -371,8 +371,8 @@ fn lose_retransmissions(world: &mut World) -> u64 {
 
 /// Counts, for each host, the events after which a client may have to retransmit. A replier that
 /// needs a snapshot never executes its entries. A lasting fault may cause a leader transfer, which
-/// drops old requests. A guard refuses a sender that has yet to prove itself, and the guard of that
-/// sender does not always repeat the packet (protocol.md §3.5). A client's guard with a small window
+/// drops old requests. A packet protector refuses a sender that has yet to prove itself, and the packet protector of that
+/// sender does not always repeat the packet (protocol.md §3.5). A client's packet protector with a small window
 /// takes an answer for a copy if a burst of the service's messages has overtaken it.
 fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let count = |node: &Node| {
@@ -381,8 +381,8 @@ fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
         counters.snapshots_offered + counters.snapshots_received + transfers
     };
     let unproved = |party| Some(world.seals()?.counters(party)?.packets_refused_unproved);
-    let guarded = (1..=world.hosts()).map(Party::Node).chain([Party::Gateway]);
-    let refused = guarded.map(|party| unproved(party).unwrap_or(0));
+    let protected = (1..=world.hosts()).map(Party::Node).chain([Party::Gateway]);
+    let refused = protected.map(|party| unproved(party).unwrap_or(0));
     let copies = |client| Some(world.seals()?.counters(Party::Client(client))?.packets_refused_copies);
     let clients = 0..world.config().seal_window_max.map_or(0, |_| world.clients().count());
     let overtaken = clients.map(|client| copies(client).unwrap_or(0));

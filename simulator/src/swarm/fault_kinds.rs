@@ -85,8 +85,8 @@ pub enum FaultKind {
     Forgery,
     /// An attacker without a key sends recorded datagrams again.
     Replay,
-    /// The clock of one machine's guards jumps, or time passes for all guards.
-    GuardClock,
+    /// The clock of one machine's packet protectors jumps, or time passes for all packet protectors.
+    ProtectorClock,
     /// A client or a network role reads its key file again.
     KeyReload,
     /// The data of a node is replaced by an old copy.
@@ -190,7 +190,7 @@ pub(super) const PROFILES: &[Profile] =
         kind(FaultKind::GatewayCut, "gatewaycut", (6, 5), |o| any(o.gateway_cuts && o.has_frontend())),
         kind(FaultKind::Forgery, "forgery", (1, 0), |o| any(o.forgeries)),
         kind(FaultKind::Replay, "replay", (1, 0), |o| any(o.seals && o.replays)),
-        kind(FaultKind::GuardClock, "guardclock", (2, 2), |o| any(o.seals && o.guard_clocks)),
+        kind(FaultKind::ProtectorClock, "guardclock", (2, 2), |o| any(o.seals && o.protector_clocks)),
         kind(FaultKind::KeyReload, "keyreload", (4, 0), |o| any(o.seals && o.key_reloads)),
         kind(FaultKind::Rollback, "rollback", (2, 0), |o| any(o.rolls_back())),
         kind(FaultKind::Setting, "setting", (2, 0), |o| any(o.settings)),

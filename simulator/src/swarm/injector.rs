@@ -371,7 +371,7 @@ impl Injector {
             }
             FaultKind::Forgery => self.forger.forge(world, options.keys, rng),
             FaultKind::Replay => world.replay(rng),
-            FaultKind::GuardClock => self.seals.jump(world, fault.id, rng)?,
+            FaultKind::ProtectorClock => self.seals.jump(world, fault.id, rng)?,
             FaultKind::KeyReload => seal_faults::reload(world, rng)?,
             FaultKind::Move | FaultKind::NoMulticast | FaultKind::Nat => {
                 let id = victim(world, rng)?;

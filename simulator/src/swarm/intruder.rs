@@ -2,7 +2,7 @@
 //!
 //! It writes, uses the sessions of other clients, and gives commands. An operator revokes its key
 //! now and then, and takes that back. The checkers of entries see whether any attempt succeeds. Its
-//! packets name the key without a seal, like those that a guard has opened.
+//! packets name the key without a seal, like those that a packet protector has opened.
 //!
 //! It also opens sessions of its own, which a revocation must end. There it uses seqs at both ends
 //! of the window, as no honest client does.

@@ -55,12 +55,12 @@ pub struct Options {
     pub forgeries: bool,
     /// Whether the nodes have keys. The forger has then captured the aggregator.
     pub keys: bool,
-    /// Whether all processes seal their datagrams with real guards.
+    /// Whether all processes seal their datagrams with real packet protectors.
     pub seals: bool,
     /// Whether an attacker sends recorded datagrams again. Only with seals.
     pub replays: bool,
-    /// Whether the clocks of guards jump. Only with seals.
-    pub guard_clocks: bool,
+    /// Whether the clocks of packet protectors jump. Only with seals.
+    pub protector_clocks: bool,
     /// Whether clients and network roles read their key files again. Only with seals.
     pub key_reloads: bool,
     /// Whether nodes get other addresses.
@@ -621,7 +621,7 @@ impl Options {
             keys: draw.chance("keys", 0.3),
             seals: draw.chance("seals", 0.15),
             replays: draw.chance("replays", 0.8),
-            guard_clocks: draw.chance("guard clocks", 0.7),
+            protector_clocks: draw.chance("guard clocks", 0.7),
             key_reloads: draw.chance("key reloads", 0.4),
             forgeries: draw.chance("forgeries", if mode == Mode::Unreplicated || has_gateway { 0.7 } else { 0.2 }),
             imposters: if draw.chance("imposters", 0.4) { 0.03 } else { 0.0 },

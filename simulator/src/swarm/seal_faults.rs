@@ -1,4 +1,4 @@
-//! Faults of the guards in a run with seals: clocks that jump, and new guards in running processes.
+//! Faults of the packet protectors in a run with seals: clocks that jump, and new packet protectors in running processes.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use rand::seq::IndexedRandom;
 use super::fault_kinds::FaultId;
 use crate::{Party, World};
 
-/// Maximum jumps of a clock, in seconds. Guards tolerate 1 s, renew a salt after 30 s, and forget it
+/// Maximum jumps of a clock, in seconds. Packet protectors tolerate 1 s, renew a salt after 30 s, and forget it
 /// after 40 s.
 const JUMPS: [i64; 6] = [3, 3, 35, 100, 100, 3600];
 
@@ -18,7 +18,7 @@ const JUMPS: [i64; 6] = [3, 3, 35, 100, 100, 3600];
 pub(super) struct SealFaults(BTreeMap<FaultId, (Party, i64)>);
 
 impl SealFaults {
-    /// Lets time pass for all guards, or makes the clock of one machine jump in either direction.
+    /// Lets time pass for all packet protectors, or makes the clock of one machine jump in either direction.
     /// Half of these clocks stay wrong for the rest of the run.
     pub(super) fn jump(&mut self, world: &mut World, id: FaultId, rng: &mut SmallRng) -> Option<()> {
         let (parties, most) = (parties(world), JUMPS.choose(rng)? * 1_000_000);
@@ -44,7 +44,7 @@ impl SealFaults {
     }
 }
 
-/// Makes a client or a network role read its key file again, which gives it a new guard.
+/// Makes a client or a network role read its key file again, which gives it a new packet protector.
 pub(super) fn reload(world: &mut World, rng: &mut SmallRng) -> Option<()> {
     let mut parties = parties(world);
     parties.retain(|party| !matches!(party, Party::Node(_)));

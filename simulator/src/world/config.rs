@@ -84,7 +84,7 @@ pub struct WorldConfig {
     pub unicast: bool,
     /// Whether all processes seal and open their datagrams; see [`Seals`](super::Seals).
     pub seals: bool,
-    /// A lower limit than usual for the windows of guards, in packets.
+    /// A lower limit than usual for the windows of packet protectors, in packets.
     pub seal_window_max: Option<u64>,
     /// A lower limit than usual for the packets under one salt.
     pub salt_packets_max: Option<u32>,

@@ -10,7 +10,7 @@
 //! | [`Host`] | the machine of a node: its `Starter` or `Process`, `Backlog`, `Timer`, `Traces` and [`Volume`] |
 //! | `ClientHost` | a client, its NAT and its results |
 //! | `RoleHost` | an aggregator, the gateway or the router |
-//! | [`Seals`], `Eavesdropper` | the keys and guards of all processes; recorded datagrams |
+//! | [`Seals`], `Eavesdropper` | the keys and packet protectors of all processes; recorded datagrams |
 //! | `Outside`, `Imposter` | mail for raw clients and other worlds; invalid messages |
 //! | [`Checkers`], `Observer` | the invariants; the record of the run, with its first violation |
 
@@ -257,7 +257,7 @@ impl World {
             world.start_aggregator(0);
         }
         world.start_gateway();
-        (0..world.clients.len()).for_each(|number| world.start_guards(Party::Client(number)));
+        (0..world.clients.len()).for_each(|number| world.start_protectors(Party::Client(number)));
         if !world.config.waits_for_init {
             world.permit_cluster();
             for id in 1..=world.config.nodes {
@@ -424,7 +424,7 @@ impl World {
         totals.insert("snapshots_interleaved", self.checkers[0].snapshots().interleavings());
         // The counters of aggregators have their names also in a world without any.
         tally::add_aggregator(&mut totals, &Default::default());
-        tally::add_guard(&mut totals, &Default::default());
+        tally::add_protector(&mut totals, &Default::default());
         self.seals.iter().for_each(|seals| seals.add_counters(&mut totals));
         for core in self.aggregators.iter().filter_map(RoleHost::core) {
             tally::add_aggregator(&mut totals, core.totals());
@@ -574,7 +574,7 @@ impl World {
         let launch = Launch { join: launch.join || id > self.config.nodes, ..launch };
         let hosts: Vec<_> = self.hosts.iter().map(Host::addresses).collect();
         self.hosts[slot(id)].launch(self.timeline.now(), launch, &hosts, &self.config, &self.programs);
-        self.start_guards(Party::Node(id));
+        self.start_protectors(Party::Node(id));
         if !launch.is_prompt {
             self.record(EventKind::Start(id, "is launched"));
         }
@@ -715,7 +715,7 @@ impl World {
         }
         self.checkers[group].started(me, started.remembers);
         self.record(EventKind::Started(id));
-        self.start_guards(Party::Node(id));
+        self.start_protectors(Party::Node(id));
         if let Some(node) = self.hosts[slot(id)].node_mut() {
             let others = (1..).zip(&self.published).filter(|(of, _)| *of != id);
             others.for_each(|(of, addresses)| node.handle_address(NodeId(of), &[*addresses]));
@@ -1029,7 +1029,7 @@ impl World {
         if datagram.address.port() == START_PORT {
             return self.hand_to_starter(id, None, datagram);
         }
-        // With seals, a waiting process has only the guard of its operator here.
+        // With seals, a waiting process has only the packet protector of its operator here.
         if self.is_starting(id) && self.seals.is_none() {
             match (datagram.address.port(), datagram.via) {
                 (PEER_PORT, _) => return self.hand_to_starter(id, Some(Socket::Peers), datagram),
@@ -1422,7 +1422,7 @@ impl World {
     pub(crate) fn begin_command(&mut self, operator: usize, name: &'static str, node: Option<u16>) -> Endpoint {
         self.count("operator_commands");
         self.record(EventKind::Command { client: self.operator_client(operator), name, node });
-        self.start_guards(Party::Client(self.operator_client(operator)));
+        self.start_protectors(Party::Client(self.operator_client(operator)));
         self.end_command(operator)
     }
 
@@ -1553,7 +1553,7 @@ impl World {
         let core = Aggregator::new(self.config.aggregator(rng.random()));
         host.start(core, Clock::start(self.timeline.now(), self.config.clocks, &mut rng));
         self.checkers[0].aggregator_started(number);
-        self.start_guards(Party::Aggregator(number));
+        self.start_protectors(Party::Aggregator(number));
         self.record(EventKind::Aggregator(number, "starts"));
     }
 
@@ -1652,7 +1652,7 @@ impl World {
         let mut rng = stream(self.config.seed, "gateway", self.gateway.starts());
         let Some(core) = Forwarder::new(&self.config, &nodes, &mut rng) else { return };
         self.gateway.start(core, Clock::start(self.now(), self.config.clocks, &mut rng));
-        self.start_guards(Party::Gateway);
+        self.start_protectors(Party::Gateway);
         self.record(EventKind::Gateway("starts"));
     }
 
@@ -1789,12 +1789,12 @@ impl World {
 
     // Seals (protocol.md §3.5).
 
-    /// Returns the keys and guards, if the world has [seals](WorldConfig::seals).
+    /// Returns the keys and packet protectors, if the world has [seals](WorldConfig::seals).
     pub fn seals(&self) -> Option<&Seals> {
         self.seals.as_ref()
     }
 
-    /// Returns the keys and guards, to replace keys or to make clocks wrong.
+    /// Returns the keys and packet protectors, to replace keys or to make clocks wrong.
     pub fn seals_mut(&mut self) -> Option<&mut Seals> {
         self.seals.as_mut()
     }
@@ -1806,7 +1806,7 @@ impl World {
         self.reload_keys(party);
     }
 
-    /// Makes a client or a network role read its key file again, which gives it a new guard. If the
+    /// Makes a client or a network role read its key file again, which gives it a new packet protector. If the
     /// key of a client has changed, its operations in flight get time to complete.
     pub fn reload_keys(&mut self, party: Party) {
         match (party, &mut self.seals) {
@@ -1814,7 +1814,7 @@ impl World {
                 seals.begin_key_change(number);
                 self.drive_client(number);
             }
-            (Party::Aggregator(_) | Party::Gateway, Some(_)) => self.start_guards(party),
+            (Party::Aggregator(_) | Party::Gateway, Some(_)) => self.start_protectors(party),
             _ => {}
         }
     }
@@ -1835,8 +1835,8 @@ impl World {
         date.as_nanos() / 1000
     }
 
-    /// Gives a process new guards, if the world has seals.
-    fn start_guards(&mut self, party: Party) {
+    /// Gives a process new packet protectors, if the world has seals.
+    fn start_protectors(&mut self, party: Party) {
         let addresses = match party {
             Party::Node(id) if !self.is_starting(id) => Some(self.host(id).addresses()),
             _ => None,
@@ -1855,8 +1855,8 @@ impl World {
         datagrams.into_iter().for_each(|datagram| self.launch(sender, datagram));
     }
 
-    /// Returns a datagram as its receiver's core sees it, or `None` if the guard keeps it. Sends the
-    /// guard's own reaction.
+    /// Returns a datagram as its receiver's core sees it, or `None` if the packet protector keeps it. Sends the
+    /// packet protector's own reaction.
     fn open(&mut self, datagram: Datagram) -> Option<Datagram> {
         let (now, me, date) = (self.now(), datagram.to, self.date(datagram.to));
         let Some(seals) = &mut self.seals else { return Some(datagram) };
@@ -1877,7 +1877,7 @@ impl World {
         while let Some((to, packet, found)) = self.seals.as_mut().and_then(|seals| seals.poll_control(me, date)) {
             self.judge(found);
             let control = Datagram::new(now, (me, source), (self.party(to), to), Via::Unicast, packet.clone());
-            self.launch(me, Datagram { what: "guard", sealed: Some(Box::new(packet)), ..control });
+            self.launch(me, Datagram { what: "protector", sealed: Some(Box::new(packet)), ..control });
         }
         opened
     }

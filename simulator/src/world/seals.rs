@@ -1,13 +1,13 @@
-//! The guards of all processes in a world with seals, and the key files of their machines
+//! The protectors of all processes in a world with seals, and the key files of their machines
 //! (protocol.md §3.5).
 //!
-//! Each process has the real [`Guard`], configured as in a real cluster. A node has one for its
+//! Each process has the real [`PacketProtector`], configured as in a real cluster. A node has one for its
 //! network thread, and in half of its processes another one for its apply thread. Clients with an
 //! even number own the cluster's key file, and so do operators. Each other client has a key of its
 //! own.
 //!
-//! A guard reads the time of day of its machine, plus an error that only the guards of that machine
-//! see. So a run can reach the times after which guards renew and forget salts.
+//! A protector reads the time of day of its machine, plus an error that only the protectors of that machine
+//! see. So a run can reach the times after which protectors renew and forget salts.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,8 @@ use r2p2::server::Via;
 use r2p2::wire::ClientKey;
 use r2p2::{Address, Instant};
 use r2p2_seal::{
-    AggregatedMessages, Batch, ClientKeys, ClusterSecrets, Guard, GuardConfig, GuardCounters, Outbound, Rotation,
-    Secret, SocketRole, WallTime,
+    AggregatedMessages, Batch, ClientKeys, ClusterSecrets, Outbound, PacketProtector, ProtectorConfig,
+    ProtectorCounters, Rotation, Secret, SocketRole, WallTime,
 };
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -30,7 +30,7 @@ use super::config::WorldConfig;
 use super::tally::CounterTotals;
 use super::transit::Datagram;
 use crate::checkers;
-use crate::checkers::sealed::{GuardId, SealedPackets};
+use crate::checkers::sealed::{ProtectorId, SealedPackets};
 use crate::flight::{Party, describe};
 use crate::streams::stream;
 
@@ -51,7 +51,7 @@ pub(super) enum Thread {
     Apply,
 }
 
-/// The keys and guards of a world.
+/// The keys and protectors of a world.
 #[derive(Debug)]
 pub struct Seals {
     /// The operator's key file.
@@ -74,7 +74,7 @@ pub struct Seals {
     /// Datagrams that wait to be sealed together.
     outbox: Vec<Datagram>,
     checker: SealedPackets,
-    /// Counters of the guards that have been replaced.
+    /// Counters of the protectors that have been replaced.
     ended: CounterTotals,
 }
 
@@ -86,10 +86,10 @@ struct Machine {
     steps: u32,
     /// The same number for the file that the current or last process has read.
     steps_read: u32,
-    /// Error of the time that its guards read, in microseconds.
+    /// Error of the time that its protectors read, in microseconds.
     clock_error: i64,
-    /// The guards of the current or last process. The first is that of the network thread.
-    guards: Vec<(GuardId, Guard)>,
+    /// The protectors of the current or last process. The first is that of the network thread.
+    protectors: Vec<(ProtectorId, PacketProtector)>,
     /// Number of the key with which a client seals.
     client_key: u32,
     /// The change of a client to the key in its replaced file.
@@ -142,21 +142,21 @@ impl Seals {
         (machine.file, machine.steps) = (None, 0);
     }
 
-    /// Moves the clock that the guards of a machine read, by so many microseconds.
+    /// Moves the clock that the protectors of a machine read, by so many microseconds.
     pub fn shift_clock(&mut self, party: Party, micros: i64) {
         self.machines.entry(party).or_default().clock_error += micros;
     }
 
-    /// Returns the counters of the guard that receives for the current or last process of a party.
-    pub fn counters(&self, party: Party) -> Option<&GuardCounters> {
-        Some(self.machines.get(&party)?.guards.first()?.1.counters())
+    /// Returns the counters of the protector that receives for the current or last process of a party.
+    pub fn counters(&self, party: Party) -> Option<&ProtectorCounters> {
+        Some(self.machines.get(&party)?.protectors.first()?.1.counters())
     }
 
-    /// Adds the most useful counters of all guards to `totals`.
+    /// Adds the most useful counters of all protectors to `totals`.
     pub(super) fn add_counters(&self, totals: &mut CounterTotals) {
         self.ended.iter().for_each(|(name, count)| *totals.entry(name).or_default() += count);
-        let guards = self.machines.values().flat_map(|machine| &machine.guards);
-        guards.for_each(|(_, guard)| super::tally::add_guard(totals, guard.counters()));
+        let protectors = self.machines.values().flat_map(|machine| &machine.protectors);
+        protectors.for_each(|(_, protector)| super::tally::add_protector(totals, protector.counters()));
     }
 
     /// Gives a machine its part of the operator's key file.
@@ -170,41 +170,44 @@ impl Seals {
         self.machines.entry(Party::Client(client)).or_default().change.get_or_insert_default();
     }
 
-    /// Gives a process new guards with the keys of its machine. `addresses` are those of a running node, and
+    /// Gives a process new protectors with the keys of its machine. `addresses` are those of a running node, and
     /// `date` is the time of day of the machine.
     pub(super) fn start(&mut self, party: Party, addresses: Option<Addresses>, date: WallTime) {
         let machine = self.machines.entry(party).or_default();
         let (secrets, now) = (machine.file.as_ref().unwrap_or(&self.first), machine.time(date));
-        machine.guards.drain(..).for_each(|(_, guard)| super::tally::add_guard(&mut self.ended, guard.counters()));
+        machine
+            .protectors
+            .drain(..)
+            .for_each(|(_, protector)| super::tally::add_protector(&mut self.ended, protector.counters()));
         for _ in 0..if addresses.is_some() { self.rng.random_range(1..=2) } else { 1 } {
-            let mut blank = GuardConfig::new(Secret::new(self.rng.random()), now);
+            let mut blank = ProtectorConfig::new(Secret::new(self.rng.random()), now);
             blank.window_max = self.window_max.unwrap_or(blank.window_max);
             blank.salt_packets_max = self.salt_packets_max.unwrap_or(blank.salt_packets_max);
-            let mut guard = Guard::new(match (party, addresses) {
+            let mut protector = PacketProtector::new(match (party, addresses) {
                 (_, Some(Addresses { peers, requests, .. })) => {
                     let [requests, peers] = [(requests, REQUESTS), (peers, PEERS)]
                         .map(|(address, answers)| SocketRole { address, answers });
-                    secrets.guard(blank, vec![requests, requests, peers, peers], AGGREGATED)
+                    secrets.protector(blank, vec![requests, requests, peers, peers], AGGREGATED)
                 }
                 (Party::Client(number), _) => {
                     let keys = client_keys(secrets, number, self.first_operator);
                     machine.client_key = keys.request.name.number();
-                    keys.guard(blank, self.frontend)
+                    keys.protector(blank, self.frontend)
                 }
                 // A node that does not run yet asks the members as an operator does.
-                (Party::Node(_), None) => secrets.owner().guard(blank, self.frontend),
+                (Party::Node(_), None) => secrets.owner().protector(blank, self.frontend),
                 (Party::Aggregator(_), _) => {
                     let own = SocketRole { address: aggregator_address(), answers: 0 };
-                    secrets.aggregator().guard(blank, vec![own; 2], AGGREGATED)
+                    secrets.aggregator().protector(blank, vec![own; 2], AGGREGATED)
                 }
-                _ => secrets.gateway().guard(blank, gateway_address()),
+                _ => secrets.gateway().protector(blank, gateway_address()),
             });
             if let Party::Aggregator(_) = party {
-                guard.set_audience(1, MEMBERS_MAX + 1);
+                protector.set_audience(1, MEMBERS_MAX + 1);
             }
             let id = self.checker.started(party, now);
             self.checker.has_keys_after(id, machine.steps);
-            machine.guards.push((id, guard));
+            machine.protectors.push((id, protector));
         }
         machine.steps_read = machine.steps;
     }
@@ -232,26 +235,26 @@ impl Seals {
         Instant::FAR_FUTURE
     }
 
-    /// Tells the guard of a node its present addresses.
+    /// Tells the protector of a node its present addresses.
     pub(super) fn set_addresses(&mut self, id: u16, addresses: Addresses) {
-        if let Some(guard) = self.guard_of(id) {
-            guard.set_addresses(REQUESTS, [addresses.requests]);
-            guard.set_addresses(REQUESTS + 1, [addresses.requests]);
-            guard.set_addresses(PEERS, [addresses.peers]);
+        if let Some(protector) = self.protector_of(id) {
+            protector.set_addresses(REQUESTS, [addresses.requests]);
+            protector.set_addresses(REQUESTS + 1, [addresses.requests]);
+            protector.set_addresses(PEERS, [addresses.peers]);
         }
     }
 
-    /// Tells the guard of a node how many members its group has.
+    /// Tells the protector of a node how many members its group has.
     pub(super) fn set_members(&mut self, id: u16, count: usize) {
-        if let Some(guard) = self.guard_of(id) {
-            guard.set_audience(REQUESTS + 1, count);
+        if let Some(protector) = self.protector_of(id) {
+            protector.set_audience(REQUESTS + 1, count);
             // An aggregator may listen too.
-            guard.set_audience(PEERS + 1, count + 1);
+            protector.set_audience(PEERS + 1, count + 1);
         }
     }
 
-    fn guard_of(&mut self, node: u16) -> Option<&mut Guard> {
-        Some(&mut self.machines.get_mut(&Party::Node(node))?.guards.first_mut()?.1)
+    fn protector_of(&mut self, node: u16) -> Option<&mut PacketProtector> {
+        Some(&mut self.machines.get_mut(&Party::Node(node))?.protectors.first_mut()?.1)
     }
 
     /// Keeps a datagram for the next call of [`seal`](Self::seal).
@@ -266,9 +269,10 @@ impl Seals {
             return (datagrams, Ok(()));
         };
         let batch = Batch { now: machine.time(date), random: self.rng.random() };
-        let guard = if thread == Thread::Apply { machine.guards.last_mut() } else { machine.guards.first_mut() };
-        let (id, guard) = guard.expect("a process that sends has a guard");
-        guard.seal_all(batch, &mut datagrams);
+        let protector =
+            if thread == Thread::Apply { machine.protectors.last_mut() } else { machine.protectors.first_mut() };
+        let (id, protector) = protector.expect("a process that sends has a protector");
+        protector.seal_all(batch, &mut datagrams);
         // A gateway or router forwards requests with the seals of their clients.
         let own = datagrams.chunk_by(|a, b| is_same(a.wire(), b.wire()));
         let found =
@@ -281,8 +285,8 @@ impl Seals {
         (datagrams, found)
     }
 
-    /// Lets the guard of its receiver open a datagram. Returns the datagram without its seal, unless
-    /// the guard keeps it from the process, and the verdict of the checker.
+    /// Lets the protector of its receiver open a datagram. Returns the datagram without its seal, unless
+    /// the protector keeps it from the process, and the verdict of the checker.
     pub(super) fn open(
         &mut self,
         now: Instant,
@@ -295,12 +299,12 @@ impl Seals {
             Party::Node(_) | Party::Aggregator(_) => is_multicast,
             _ => 0,
         };
-        let machine = self.machines.get_mut(&sealed.to).expect("a process that receives has a guard");
+        let machine = self.machines.get_mut(&sealed.to).expect("a process that receives has a protector");
         let (time, mut bytes) = (machine.time(date), sealed.wire().to_vec());
-        let (id, guard) = &mut machine.guards[0];
-        let unknown_keys = guard.counters().packets_refused_unknown_key;
-        let Some(range) = guard.open(time, socket, sealed.from, &mut bytes) else {
-            let lacks_key = guard.counters().packets_refused_unknown_key > unknown_keys && !sealed.is_corrupt;
+        let (id, protector) = &mut machine.protectors[0];
+        let unknown_keys = protector.counters().packets_refused_unknown_key;
+        let Some(range) = protector.open(time, socket, sealed.from, &mut bytes) else {
+            let lacks_key = protector.counters().packets_refused_unknown_key > unknown_keys && !sealed.is_corrupt;
             return (None, if lacks_key { self.checker.lacks_key(*id, sealed.wire()) } else { Ok(()) });
         };
         let packet = Bytes::from(bytes).slice(range);
@@ -308,13 +312,13 @@ impl Seals {
         (Some(Datagram { what, packet, sealed: None, ..*sealed }), self.checker.passed(*id, sealed.from, sealed.wire()))
     }
 
-    /// Returns the next message of a guard to another: its destination, the packet, and the verdict
-    /// of the checker. The guard sends it from the port at which the last datagram has arrived.
+    /// Returns the next message of a protector to another: its destination, the packet, and the verdict
+    /// of the checker. The protector sends it from the port at which the last datagram has arrived.
     pub(super) fn poll_control(&mut self, party: Party, date: WallTime) -> Option<(Address, Bytes, checkers::Result)> {
         let machine = self.machines.get_mut(&party)?;
         let now = machine.time(date);
-        let (id, guard) = machine.guards.first_mut().filter(|(_, guard)| guard.has_control())?;
-        let (_, to, packet) = guard.poll_control(Batch { now, random: self.rng.random() })?;
+        let (id, protector) = machine.protectors.first_mut().filter(|(_, protector)| protector.has_control())?;
+        let (_, to, packet) = protector.poll_control(Batch { now, random: self.rng.random() })?;
         self.checker.addressed(&packet, to);
         let found = self.checker.sealed(*id, now, None, None, &packet);
         Some((to, packet, found))
@@ -322,7 +326,7 @@ impl Seals {
 }
 
 impl Machine {
-    /// Returns the time that the guards read when the machine's time of day is `date`.
+    /// Returns the time that the protectors read when the machine's time of day is `date`.
     fn time(&self, date: WallTime) -> WallTime {
         date.saturating_add_signed(self.clock_error)
     }

@@ -6,7 +6,7 @@ use hovercraft_core::Node;
 use hovercraft_core::applier::Applier;
 use hovercraft_multicast::aggregator::Counters;
 use r2p2::client::ClientCounters;
-use r2p2_seal::GuardCounters;
+use r2p2_seal::ProtectorCounters;
 
 use crate::twin::Twin;
 
@@ -50,15 +50,15 @@ pub(super) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
     }
 }
 
-/// Adds the counters of a guard that show what it has refused, with names that start with `guard_`.
-pub(super) fn add_guard(totals: &mut CounterTotals, counters: &GuardCounters) {
+/// Adds the counters of a packet protector that show what it has refused, with names that start with `protector_`.
+pub(super) fn add_protector(totals: &mut CounterTotals, counters: &ProtectorCounters) {
     for (name, count) in [
-        ("guard_opened", counters.packets_opened),
-        ("guard_refused_copies", counters.packets_refused_copies),
-        ("guard_refused_forged", counters.packets_refused_forged),
-        ("guard_refused_other_receiver", counters.packets_refused_other_receiver),
-        ("guard_refused_unknown_key", counters.packets_refused_unknown_key),
-        ("guard_challenges_answered", counters.challenges_answered),
+        ("protector_opened", counters.packets_opened),
+        ("protector_refused_copies", counters.packets_refused_copies),
+        ("protector_refused_forged", counters.packets_refused_forged),
+        ("protector_refused_other_receiver", counters.packets_refused_other_receiver),
+        ("protector_refused_unknown_key", counters.packets_refused_unknown_key),
+        ("protector_challenges_answered", counters.challenges_answered),
     ] {
         *totals.entry(name).or_default() += count;
     }

@@ -16,7 +16,7 @@ use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use hovercraft_runtime::keys::{KeySource, Keys};
 use r2p2::Address;
 use r2p2::wire::{Header, Packet};
-use r2p2_seal::{Guard, GuardConfig, SocketRole};
+use r2p2_seal::{PacketProtector, ProtectorConfig, SocketRole};
 use serde_json::Value;
 use system_tests::{Scratch, Up, finish, root, run};
 
@@ -135,8 +135,10 @@ fn describe(layer: &str, bytes: &Bytes, scratch: &Scratch) -> String {
         "sealed" => {
             let address: Address = "127.0.0.1:7400".parse().unwrap();
             let config = keys(scratch, "cluster.key").node(vec![SocketRole { address, answers: 0 }], false).unwrap();
-            let (mut guard, mut packet) = (Guard::new(GuardConfig { started: 0, ..config }), bytes.to_vec());
-            let opened = guard.open(NOW, 0, address, &mut packet).unwrap_or_else(|| panic!("{:?}", guard.counters()));
+            let (mut protector, mut packet) =
+                (PacketProtector::new(ProtectorConfig { started: 0, ..config }), bytes.to_vec());
+            let opened =
+                protector.open(NOW, 0, address, &mut packet).unwrap_or_else(|| panic!("{:?}", protector.counters()));
             (format!("{:?}", Bytes::copy_from_slice(&packet[opened])), bytes.clone())
         }
         other => panic!("there is no layer `{other}`"),

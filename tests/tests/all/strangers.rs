@@ -114,7 +114,7 @@ fn a_stranger_changes_nothing_and_gets_no_answer() {
     assert_eq!(terms(&up), before, "no election took place");
     assert!(up.ids().into_iter().all(|id| alive(up.pid(id))));
     let status = up.status();
-    assert!(up.ids().into_iter().all(|id| counter(&status, id, "guard.packets_refused_unsealed") > 100));
+    assert!(up.ids().into_iter().all(|id| counter(&status, id, "protector.packets_refused_unsealed") > 100));
 }
 
 /// Every process of a machine can join a multicast group.

@@ -126,7 +126,7 @@ fn garbage_at_every_port_is_counted_and_ignored() {
                 }
             }
             let status = up.status();
-            up.ids().into_iter().all(|id| counter(&status, id, "guard.packets_refused_unsealed") > ENOUGH)
+            up.ids().into_iter().all(|id| counter(&status, id, "protector.packets_refused_unsealed") > ENOUGH)
         });
         assert_eq!(up.kv(&["get", "before"]).good(), "1");
         up.kv(&["set", "after", "2"]).good();

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use divan::{Bencher, black_box};
 use r2p2::Address;
 use r2p2::wire::ClientKey;
-use r2p2_seal::{Accepted, Batch, Guard, GuardConfig, KeyName, Purpose, Secret, SocketRole, Source};
+use r2p2_seal::{Accepted, Batch, KeyName, PacketProtector, ProtectorConfig, Purpose, Secret, SocketRole, Source};
 
 const NOW: u64 = 1_800_000_000_000_000;
 const BATCH: Batch = Batch { now: NOW, random: 0 };
@@ -17,18 +17,20 @@ fn main() {
     divan::main();
 }
 
-fn guards() -> (Guard, Guard) {
+fn protectors() -> (PacketProtector, PacketProtector) {
     let source = Source::new(&Secret::new([7; 32]));
     let client = Some(ClientKey { number: 1 << 28 | 1, rights: 1 });
     let name = KeyName { client, purpose: Purpose::Request, epoch: 1, expiry: 0 };
-    let sender =
-        GuardConfig { requests: Some(source.key(name)), ..GuardConfig::new(Secret::new([1; 32]), NOW - 10_000_000) };
-    let receiver = GuardConfig {
+    let sender = ProtectorConfig {
+        requests: Some(source.key(name)),
+        ..ProtectorConfig::new(Secret::new([1; 32]), NOW - 10_000_000)
+    };
+    let receiver = ProtectorConfig {
         accepted: vec![Accepted::Of(Purpose::Request, 1, source)],
         sockets: vec![SocketRole { address: NODE, answers: 0 }],
-        ..GuardConfig::new(Secret::new([2; 32]), NOW - 10_000_000)
+        ..ProtectorConfig::new(Secret::new([2; 32]), NOW - 10_000_000)
     };
-    (Guard::new(sender), Guard::new(receiver))
+    (PacketProtector::new(sender), PacketProtector::new(receiver))
 }
 
 fn packet(len: usize) -> Bytes {
@@ -39,13 +41,13 @@ fn packet(len: usize) -> Bytes {
 
 #[divan::bench(args = [64, 1390])]
 fn seal(bencher: Bencher<'_, '_>, len: usize) {
-    let ((mut sender, _), packet) = (guards(), packet(len));
+    let ((mut sender, _), packet) = (protectors(), packet(len));
     bencher.bench_local(|| sender.seal(BATCH, 0, NODE, black_box(&packet), true));
 }
 
 #[divan::bench(args = [64, 1390])]
 fn seal_and_open(bencher: Bencher<'_, '_>, len: usize) {
-    let ((mut sender, mut receiver), packet) = (guards(), packet(len));
+    let ((mut sender, mut receiver), packet) = (protectors(), packet(len));
     let mut arrived = Vec::new();
     bencher.bench_local(|| {
         let sealed = sender.seal(BATCH, 0, NODE, black_box(&packet), true).expect("the sender has a key");
@@ -58,7 +60,7 @@ fn seal_and_open(bencher: Bencher<'_, '_>, len: usize) {
 /// A datagram of a stranger: the right format, and a random salt.
 #[divan::bench(args = [64, 1390])]
 fn refuse_forged(bencher: Bencher<'_, '_>, len: usize) {
-    let ((mut sender, mut receiver), packet) = (guards(), packet(len));
+    let ((mut sender, mut receiver), packet) = (protectors(), packet(len));
     let mut sealed = sender.seal(BATCH, 0, NODE, &packet, true).expect("the sender has a key").to_vec();
     let mut salt = 0_u32;
     bencher.bench_local(|| {

@@ -29,9 +29,9 @@ const _: () = assert!(GATE + 4 == SEALED_KEY_LEN);
 
 /// The client has sent the packet to a gateway or router.
 pub(crate) const FORWARDABLE: u8 = 0x01;
-/// A guard demands a proof from another.
+/// A protector demands a proof from another.
 pub(crate) const CHALLENGE: u8 = 0x02;
-/// A guard returns a challenge, in place of the token.
+/// A protector returns a challenge, in place of the token.
 pub(crate) const PROOF: u8 = 0x04;
 
 /// Names a salt together with its key. The salt alone is visible on the network, so another client
@@ -42,7 +42,7 @@ pub(crate) type SaltId = (u128, u64);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Seal([u8; SEALED_KEY_LEN]);
 
-/// The fields of a seal that a guard chooses for each packet.
+/// The fields of a seal that a protector chooses for each packet.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Options {
     pub(crate) flags: u8,

@@ -1,16 +1,16 @@
 //! The secrets of a cluster, the keys that each kind of process gets from them, and the
-//! configuration of its guard (protocol.md §3.5).
+//! configuration of its protector (protocol.md §3.5).
 //!
 //! Only nodes and operators have the [`ClusterSecrets`]. The secrets cannot be computed from
 //! [`ClientKeys`], [`GatewayKeys`] or [`AggregatorKeys`].
 //!
-//! Each method that configures a guard completes a `blank` one from [`GuardConfig::new`].
+//! Each method that configures a protector completes a `blank` one from [`ProtectorConfig::new`].
 
 use r2p2::wire::ClientKey;
 use r2p2::{Address, DigestKey};
 
-use crate::guard::{Accepted, Aggregation, GuardConfig, SocketRole};
 use crate::key::{Gates, Key, KeyName, Purpose, Secret, Source};
+use crate::protector::{Accepted, Aggregation, ProtectorConfig, SocketRole};
 
 /// Secrets with their epochs. The first is in use, and all are accepted.
 pub type Epochs<T = Secret> = Vec<(u8, T)>;
@@ -140,8 +140,13 @@ impl ClusterSecrets {
         AggregatorKeys { roles: derive(&self.members, ROLES), aggregation: derive(&self.members, AGGREGATION) }
     }
 
-    /// Configures the guard for one thread of a node. `sockets` are the node's sockets, by index.
-    pub fn guard(&self, blank: GuardConfig, sockets: Vec<SocketRole>, messages: AggregatedMessages) -> GuardConfig {
+    /// Configures the protector for one thread of a node. `sockets` are the node's sockets, by index.
+    pub fn protector(
+        &self,
+        blank: ProtectorConfig,
+        sockets: Vec<SocketRole>,
+        messages: AggregatedMessages,
+    ) -> ProtectorConfig {
         let (feedback, aggregation) = (derive(&self.members, FEEDBACK), derive(&self.members, AGGREGATION));
         let accepted = [
             accept(Purpose::Members, &self.members),
@@ -150,7 +155,7 @@ impl ClusterSecrets {
             accept(Purpose::Announcement, &feedback),
         ];
         let AggregatedMessages { reads: seals, writes: opens } = messages;
-        GuardConfig {
+        ProtectorConfig {
             sockets,
             accepted: accepted.concat(),
             aggregation: in_use(Purpose::Aggregation, &aggregation).map(|key| Aggregation { key, seals, opens }),
@@ -177,10 +182,10 @@ pub struct ClientKeys {
 }
 
 impl ClientKeys {
-    /// Configures the guard of a client. `frontend` is the gateway or router to which it sends.
-    pub fn guard(&self, blank: GuardConfig, frontend: Option<Address>) -> GuardConfig {
+    /// Configures the protector of a client. `frontend` is the gateway or router to which it sends.
+    pub fn protector(&self, blank: ProtectorConfig, frontend: Option<Address>) -> ProtectorConfig {
         let accepted = [&self.answer, &self.refusal].map(|key| Accepted::Key(Box::new(key.clone()))).to_vec();
-        GuardConfig { accepted, requests: Some(self.request.clone()), frontend, ..blank }
+        ProtectorConfig { accepted, requests: Some(self.request.clone()), frontend, ..blank }
     }
 }
 
@@ -198,14 +203,14 @@ pub struct GatewayKeys {
 }
 
 impl GatewayKeys {
-    /// Configures the guard of a gateway or router at this address.
-    pub fn guard(&self, blank: GuardConfig, address: Address) -> GuardConfig {
+    /// Configures the protector of a gateway or router at this address.
+    pub fn protector(&self, blank: ProtectorConfig, address: Address) -> ProtectorConfig {
         let requests = self.gates.iter().map(|&(epoch, gates)| Accepted::Unopened(Purpose::Request, epoch, gates));
         let mut config = role(blank, &self.roles);
         config.accepted.extend(requests);
         config.accepted.extend(accept(Purpose::Feedback, &self.feedback));
         config.accepted.extend(accept(Purpose::Announcement, &self.feedback));
-        GuardConfig {
+        ProtectorConfig {
             sockets: vec![SocketRole { address, answers: 0 }],
             announcements: in_use(Purpose::Announcement, &self.feedback),
             clients: Some((Purpose::Refusal, sources(&self.refusals))),
@@ -224,19 +229,24 @@ pub struct AggregatorKeys {
 }
 
 impl AggregatorKeys {
-    /// Configures the guard of an aggregator. `sockets` are its sockets, by index.
-    pub fn guard(&self, blank: GuardConfig, sockets: Vec<SocketRole>, messages: AggregatedMessages) -> GuardConfig {
+    /// Configures the protector of an aggregator. `sockets` are its sockets, by index.
+    pub fn protector(
+        &self,
+        blank: ProtectorConfig,
+        sockets: Vec<SocketRole>,
+        messages: AggregatedMessages,
+    ) -> ProtectorConfig {
         let mut config = role(blank, &self.roles);
         config.accepted.extend(accept(Purpose::Aggregation, &self.aggregation));
         let rules = |key| Aggregation { key, seals: |_| true, opens: messages.reads };
-        GuardConfig { sockets, aggregation: in_use(Purpose::Aggregation, &self.aggregation).map(rules), ..config }
+        ProtectorConfig { sockets, aggregation: in_use(Purpose::Aggregation, &self.aggregation).map(rules), ..config }
     }
 }
 
-/// Configures the guard of an operator who asks a network role for its status. `roles` are the
+/// Configures the protector of an operator who asks a network role for its status. `roles` are the
 /// secrets of that name in the keys of any role.
-pub fn status_guard(blank: GuardConfig, roles: &[(u8, Secret)]) -> GuardConfig {
-    GuardConfig { accepted: accept(Purpose::Roles, roles), requests: in_use(Purpose::Roles, roles), ..blank }
+pub fn status_protector(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
+    ProtectorConfig { accepted: accept(Purpose::Roles, roles), requests: in_use(Purpose::Roles, roles), ..blank }
 }
 
 // Labels of derived secrets.
@@ -245,11 +255,16 @@ const FEEDBACK: &str = "feedback";
 const AGGREGATION: &str = "aggregation";
 const REFUSALS: &str = "refusals";
 
-/// Configures a guard that sends the status of a network role to addresses that have proved
+/// Configures a protector that sends the status of a network role to addresses that have proved
 /// themselves.
-fn role(blank: GuardConfig, roles: &[(u8, Secret)]) -> GuardConfig {
+fn role(blank: ProtectorConfig, roles: &[(u8, Secret)]) -> ProtectorConfig {
     let addresses = Some(blank.seed.derive("addresses"));
-    GuardConfig { accepted: accept(Purpose::Roles, roles), answers: in_use(Purpose::Roles, roles), addresses, ..blank }
+    ProtectorConfig {
+        accepted: accept(Purpose::Roles, roles),
+        answers: in_use(Purpose::Roles, roles),
+        addresses,
+        ..blank
+    }
 }
 
 fn derive(secrets: &[(u8, Secret)], label: &str) -> Epochs {

@@ -5,11 +5,11 @@
 mod clock;
 pub mod datapath;
 pub mod fault;
-mod guarded;
 #[cfg(target_os = "linux")]
 mod linux;
 mod losses;
 mod portable;
+mod protected;
 mod provider;
 mod queues;
 mod random;
@@ -21,7 +21,7 @@ pub use datapath::{
     Buffer, DATAGRAM_MAX, Datapath, Outgoing, ReceiveBatch, Received, Sender, Setup, SetupError, SocketCounters,
     SocketId, SocketOptions, TransmitBatch, Wake, Waker,
 };
-pub use guarded::{Guarded, wall_time};
+pub use protected::{Protected, wall_time};
 pub use provider::{Provider, UnknownDatapath};
 pub use queues::Queues;
 pub use raw::write_datagram;

@@ -9,7 +9,7 @@ use hovercraft_core::client::{Endpoint, EndpointOutput, Obstacle, Recipient};
 use hovercraft_runtime::client::{Completion, ConnectError, Kind, NotExecuted, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
-use r2p2_udp::{Guarded, Provider, Queues, Setup, SetupError, SocketOptions};
+use r2p2_udp::{Protected, Provider, Queues, Setup, SetupError, SocketOptions};
 
 use super::{Counts, Ended, GeneratorError, PROGRESS, Requests, Shared};
 use crate::measure::load::{End, InFlight, Load, Part, Plan};
@@ -34,7 +34,7 @@ pub(super) struct Worker<'a> {
     shared: &'a Shared<'a>,
     load: Load,
     clients: Vec<LogicalClient>,
-    datapath: Guarded<Box<dyn Datapath>>,
+    datapath: Protected<Box<dyn Datapath>>,
     received: ReceiveBatch,
     transmit: TransmitBatch,
     replies: BTreeMap<Address, u64>,
@@ -133,8 +133,13 @@ impl<'a> Worker<'a> {
             setup.add_socket(socket, SocketOptions::default());
             own.push(LogicalClient { core, timeout: Instant::FAR_FUTURE, touched: false, waiting: Ring::default() });
         }
-        let guard =
-            options.target.cluster().map(|client| client.guard()).transpose().map_err(ConnectError::from)?.flatten();
+        let protector = options
+            .target
+            .cluster()
+            .map(|client| client.protector())
+            .transpose()
+            .map_err(ConnectError::from)?
+            .flatten();
         let name = options.target.cluster().map_or(Provider::AUTO, |client| &client.datapath);
         let provider = Provider::named(name).map_err(SetupError::from)?;
         let plan = Plan {
@@ -151,7 +156,7 @@ impl<'a> Worker<'a> {
             shared,
             load: Load::new(plan, shared.start),
             clients: own,
-            datapath: Guarded::new(provider.open(setup)?, guard),
+            datapath: Protected::new(provider.open(setup)?, protector),
             received: ReceiveBatch::new(),
             transmit: TransmitBatch::new(),
             replies: BTreeMap::new(),

@@ -11,7 +11,7 @@ use hovercraft_core::message::{Envelope, Message};
 use hovercraft_multicast::message::{is_for_aggregator, may_come_from_aggregator};
 use lab::Scenario;
 use r2p2::DigestKey;
-use r2p2_seal::{Accepted, Batch, Guard, GuardConfig, KeyName, Purpose, Secret, Source};
+use r2p2_seal::{Accepted, Batch, KeyName, PacketProtector, ProtectorConfig, Purpose, Secret, Source};
 use simulator::Party;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::{aggregator_address, peer_address};
@@ -41,9 +41,9 @@ fn forge(packet: &Bytes, change: impl FnOnce(&mut Envelope, &mut Message)) -> By
     [&packet[..header_len], &message.emit(&envelope)[..]].concat().into()
 }
 
-/// Returns what a guard passes on if a forger flips those bits of the ciphertext in which `forged`
+/// Returns what a packet protector passes on if a forger flips those bits of the ciphertext in which `forged`
 /// differs. With a stream cipher alone, that would be `forged`.
-fn through_guards([sender, receiver]: &mut [Guard; 2], genuine: &Bytes, forged: &[u8]) -> Option<Bytes> {
+fn through_protectors([sender, receiver]: &mut [PacketProtector; 2], genuine: &Bytes, forged: &[u8]) -> Option<Bytes> {
     let (batch, at) = (Batch { now: 1 << 50, random: 0 }, peer_address(1));
     let mut sealed = sender.seal(batch, 0, at, genuine, true)?.to_vec();
     let (body, differences) = (usize::from(sealed[1]), genuine.iter().zip(forged).skip(genuine[1].into()));
@@ -54,11 +54,11 @@ fn through_guards([sender, receiver]: &mut [Guard; 2], genuine: &Bytes, forged: 
 /// Whether a forger of such messages breaks an invariant or deposes a leader.
 fn does_harm(what: &'static str, has_keys: bool, seed: u64) -> bool {
     let source = Source::new(&Secret::new([7; 32]));
-    let mut guards = [1, 2].map(|thread| {
-        Guard::new(GuardConfig {
+    let mut protectors = [1, 2].map(|thread| {
+        PacketProtector::new(ProtectorConfig {
             messages: Some(source.key(KeyName::shared(Purpose::Members, 1))),
             accepted: vec![Accepted::Of(Purpose::Members, 1, source.clone())],
-            ..GuardConfig::new(Secret::new([thread; 32]), 0)
+            ..ProtectorConfig::new(Secret::new([thread; 32]), 0)
         })
     });
     let mut s = Scenario::cluster(5).seed(seed).with(|config| config.collect = true).registers();
@@ -77,8 +77,8 @@ fn does_harm(what: &'static str, has_keys: bool, seed: u64) -> bool {
             Message::Vote(vote) => (envelope.term, vote.pre, vote.transfer) = (term + 5, false, true),
             _ => envelope.term = term + 5,
         });
-        assert_eq!(through_guards(&mut guards, &genuine, &genuine).as_ref(), Some(&genuine));
-        let arriving = if has_keys { through_guards(&mut guards, &genuine, &forged) } else { Some(forged) };
+        assert_eq!(through_protectors(&mut protectors, &genuine, &genuine).as_ref(), Some(&genuine));
+        let arriving = if has_keys { through_protectors(&mut protectors, &genuine, &forged) } else { Some(forged) };
         if let Some(packet) = arriving.filter(|_| what != "append" || to == reached) {
             s.send_raw(peer_address(from), peer_address(to), packet);
         }
@@ -188,7 +188,7 @@ fn a_captured_aggregator_commits_nothing() {
     assert_eq!([leader, reached].map(|node| s.commit(node)), [last - 2; 2]);
     assert!([leader, reached].iter().all(|node| s.counters(*node).agg_commit_indexes_ignored_unproved >= 4));
 
-    // The guard of a node refuses these under the aggregator's key.
+    // The packet protector of a node refuses these under the aggregator's key.
     let without_digest = [&[append[0], 8], &append[2..8], &append[usize::from(append[1])..]].concat();
     assert!(is_for_aggregator(&without_digest) && !may_come_from_aggregator(&without_digest));
     assert!(!may_come_from_aggregator(&newest(&acks)));

@@ -1,4 +1,4 @@
-//! Clusters in which every process has real guards (protocol.md §3.5).
+//! Clusters in which every process has real protectors (protocol.md §3.5).
 
 use std::time::Duration;
 
@@ -45,6 +45,6 @@ fn a_client_is_served_during_a_replacement_of_keys_only_if_it_gets_a_new_key() {
     take(&mut world, Rotation::Drop);
     world.submit(0, Kind::Write, Request::Add(0, 100).encode());
     world.run_for(Duration::from_millis(300));
-    assert!(!world.has_completions_of(0) && world.counter_totals()["guard_refused_unknown_key"] > 0);
+    assert!(!world.has_completions_of(0) && world.counter_totals()["protector_refused_unknown_key"] > 0);
     assert_eq!(call(&mut world, 1, Request::Add(0, 1)), 4);
 }

@@ -31,7 +31,7 @@ impl KeyChange {
         self.drained_at.unwrap_or(Instant::FAR_FUTURE)
     }
 
-    /// Returns whether the session of the old key may end now. The caller then replaces its guard,
+    /// Returns whether the session of the old key may end now. The caller then replaces its packet protector,
     /// and calls [`Endpoint::end_key_change`].
     ///
     /// With `keeps_session`, the change does not begin while the session is alive.

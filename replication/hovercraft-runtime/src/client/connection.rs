@@ -9,9 +9,9 @@ use hovercraft_core::client::{Endpoint, EndpointOutput, Obstacle, Recipient};
 use hovercraft_core::operator::Transport;
 use r2p2::client::{Completion, Event, Kind, SubmitError, Ticket};
 use r2p2::{Address, Instant};
-use r2p2_seal::Guard;
+use r2p2_seal::PacketProtector;
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
-use r2p2_udp::{Clock, Guarded, Provider, Queues, Setup, SetupError, SocketOptions, Waker};
+use r2p2_udp::{Clock, Protected, Provider, Queues, Setup, SetupError, SocketOptions, Waker};
 
 use super::key::ClientKey;
 use super::network_changes::NetworkChanges;
@@ -34,10 +34,10 @@ const SOCKET: SocketId = SocketId(0);
 #[derive(Debug)]
 pub struct Connection {
     core: Endpoint,
-    datapath: Guarded<Box<dyn Datapath>>,
+    datapath: Protected<Box<dyn Datapath>>,
     clock: Clock,
     network_changes: NetworkChanges,
-    /// The client's key file. `None` if nothing is authenticated, or if the guard is not that of a
+    /// The client's key file. `None` if nothing is authenticated, or if the packet protector is not that of a
     /// client.
     key: Option<ClientKey>,
     /// Time at which the core needs its next timeout.
@@ -53,13 +53,16 @@ pub struct Connection {
 impl Connection {
     /// Opens a socket and sends nothing yet.
     pub fn open(options: &ClientOptions) -> Result<Self, ConnectError> {
-        let (key, guard) = ClientKey::load(options)?.unzip();
-        Ok(Self { key, ..Self::with_guard(options, guard)? })
+        let (key, protector) = ClientKey::load(options)?.unzip();
+        Ok(Self { key, ..Self::with_protector(options, protector)? })
     }
 
-    /// Opens a socket that `guard` protects instead of the guard of the client's key, and sends
+    /// Opens a socket that `protector` protects instead of the packet protector of the client's key, and sends
     /// nothing yet.
-    pub(super) fn with_guard(options: &ClientOptions, guard: Option<Guard>) -> Result<Self, ConnectError> {
+    pub(super) fn with_protector(
+        options: &ClientOptions,
+        protector: Option<PacketProtector>,
+    ) -> Result<Self, ConnectError> {
         let clock = Clock::new();
         let mut setup = Setup::new(clock);
         setup.set_spin(options.spin);
@@ -69,7 +72,10 @@ impl Connection {
         assert_eq!(setup.add_socket(socket, SocketOptions::default()), SOCKET);
         Ok(Self {
             core: options.endpoint(options.seed.unwrap_or_else(entropy::draw)),
-            datapath: Guarded::new(Provider::named(&options.datapath).map_err(SetupError::from)?.open(setup)?, guard),
+            datapath: Protected::new(
+                Provider::named(&options.datapath).map_err(SetupError::from)?.open(setup)?,
+                protector,
+            ),
             network_changes,
             key: None,
             clock,
@@ -270,9 +276,9 @@ impl Connection {
             self.core.handle_timeout(now);
         }
         if let Some(frontend) = self.network_changes.follow(now, &mut self.core)
-            && let Some(guard) = self.datapath.guard_mut()
+            && let Some(protector) = self.datapath.protector_mut()
         {
-            guard.set_frontend(frontend);
+            protector.set_frontend(frontend);
             self.key.iter_mut().for_each(|key| key.set_frontend(frontend));
         }
         self.drain(now)?;
@@ -282,9 +288,9 @@ impl Connection {
     /// Follows the expiry of the key, and the replacement of its file.
     fn follow_key(&mut self, now: Instant) {
         if let Some(new) = self.key.as_mut().and_then(|key| key.follow(now, &mut self.core))
-            && let Some(guard) = self.datapath.guard_mut()
+            && let Some(protector) = self.datapath.protector_mut()
         {
-            *guard = new;
+            *protector = new;
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hovercraft_core::client::{Endpoint, KeyChange};
 use r2p2::client::KeyRefusal;
 use r2p2::{Address, Instant};
-use r2p2_seal::Guard;
+use r2p2_seal::PacketProtector;
 
 use super::ClientOptions;
 use crate::keys::{KeyError, KeyWatch, Keys};
@@ -29,15 +29,15 @@ pub(super) struct ClientKey {
 }
 
 impl ClientKey {
-    /// Reads the key file, and returns the first guard too. `None` if nothing is authenticated.
-    pub(super) fn load(options: &ClientOptions) -> Result<Option<(Self, Guard)>, KeyError> {
+    /// Reads the key file, and returns the first packet protector too. `None` if nothing is authenticated.
+    pub(super) fn load(options: &ClientOptions) -> Result<Option<(Self, PacketProtector)>, KeyError> {
         let Some((watch, keys)) = KeyWatch::load(&options.keys)? else { return Ok(None) };
         let (frontend, keeps_session) = (options.frontend_address(), options.keeps_session);
-        let guard = Guard::new(keys.client(frontend)?);
+        let protector = PacketProtector::new(keys.client(frontend)?);
         let (next, change, next_look) = (None, KeyChange::default(), Instant::ZERO);
         let key = Self { watch, keys, next, change, has_expired: false, keeps_session, frontend, next_look };
         key.warn();
-        Ok(Some((key, guard)))
+        Ok(Some((key, protector)))
     }
 
     pub(super) const fn set_frontend(&mut self, frontend: Address) {
@@ -51,18 +51,18 @@ impl ClientKey {
         self.change.due()
     }
 
-    /// Tells the core about an expired or replaced key. Returns the guard of a key that takes effect
+    /// Tells the core about an expired or replaced key. Returns the packet protector of a key that takes effect
     /// now.
-    pub(super) fn follow(&mut self, now: Instant, core: &mut Endpoint) -> Option<Guard> {
+    pub(super) fn follow(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
         if now >= self.next_look {
             self.next_look = now + INTERVAL;
             self.look();
         }
-        let guard = self.change(now, core);
+        let protector = self.change(now, core);
         if self.has_expired && !self.change.has_begun() {
             core.refuse_key(KeyRefusal::Expired);
         }
-        guard
+        protector
     }
 
     fn look(&mut self) {
@@ -81,7 +81,7 @@ impl ClientKey {
 
     /// Switches to the keys of the replaced file, unless the session or operations in flight still
     /// need the old ones.
-    fn change(&mut self, now: Instant, core: &mut Endpoint) -> Option<Guard> {
+    fn change(&mut self, now: Instant, core: &mut Endpoint) -> Option<PacketProtector> {
         let owns_session = self.next.as_ref()?.client_number() == self.keys.client_number();
         if !owns_session && !self.has_expired && !self.change.is_drained(now, core, self.keeps_session) {
             return None;
@@ -89,6 +89,6 @@ impl ClientKey {
         (self.keys, self.change, self.has_expired) = (self.next.take()?, KeyChange::default(), false);
         core.end_key_change(owns_session);
         // If the key has expired since it was read, the next look notices that.
-        self.keys.client(self.frontend).ok().map(Guard::new)
+        self.keys.client(self.frontend).ok().map(PacketProtector::new)
     }
 }

@@ -38,7 +38,7 @@ use std::time::Duration;
 use hovercraft_multicast::fan_out::{Group, SenderError};
 use r2p2::Address;
 use r2p2::client::{ClientConfig, Route};
-use r2p2_seal::Guard;
+use r2p2_seal::PacketProtector;
 use r2p2_udp::SetupError;
 
 pub use blocking::Client;
@@ -198,13 +198,13 @@ impl ClientOptions {
         Ok(socket)
     }
 
-    /// Returns the guard for the sockets of a thread with client cores.
+    /// Returns the packet protector for the sockets of a thread with client cores.
     ///
     /// # Errors
     /// Why the key file cannot be used.
     #[doc(hidden)]
-    pub fn guard(&self) -> Result<Option<Guard>, KeyError> {
-        self.keys.load()?.map(|keys| keys.client(self.frontend_address()).map(Guard::new)).transpose()
+    pub fn protector(&self) -> Result<Option<PacketProtector>, KeyError> {
+        self.keys.load()?.map(|keys| keys.client(self.frontend_address()).map(PacketProtector::new)).transpose()
     }
 
     /// Address of the gateway or router, if the client sends to one.

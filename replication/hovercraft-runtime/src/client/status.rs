@@ -10,7 +10,7 @@ use hovercraft_multicast::RoleStatus;
 use prost::Message as _;
 use r2p2::Address;
 use r2p2::client::{Outcome, SubmitError};
-use r2p2_seal::Guard;
+use r2p2_seal::PacketProtector;
 
 use super::connection::Connection;
 use super::{ClientOptions, ConnectError};
@@ -40,8 +40,8 @@ pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, Sta
 /// Why no status was received, and what to do about it.
 pub fn role_status(options: &ClientOptions, address: Address) -> Result<RoleStatus, StatusError> {
     let keys = options.keys.load().map_err(ConnectError::from)?;
-    let guard = keys.map(|keys| keys.role_status()).transpose().map_err(ConnectError::from)?;
-    let client = Connection::with_guard(&options.for_reports(), guard.map(Guard::new))?;
+    let protector = keys.map(|keys| keys.role_status()).transpose().map_err(ConnectError::from)?;
+    let client = Connection::with_protector(&options.for_reports(), protector.map(PacketProtector::new))?;
     match ask(client, options, address)? {
         Outcome::Ok(report) => RoleStatus::decode(report).map_err(|_| StatusError::UnreadableRole { address }),
         Outcome::Unknown => Err(StatusError::Silent { address }),

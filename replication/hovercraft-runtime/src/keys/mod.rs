@@ -1,5 +1,5 @@
 //! Keys of a cluster: where they are stored, what is derived from them, and the
-//! [guards](r2p2_seal::Guard) that use them (protocol.md §3.5).
+//! [packet protectors](r2p2_seal::PacketProtector) that use them (protocol.md §3.5).
 //!
 //! The key file of a cluster has three secrets. [`ClusterSecrets`] derives all other keys.
 //!
@@ -27,8 +27,8 @@ use hovercraft_multicast::message::{is_for_aggregator, may_come_from_aggregator}
 use r2p2::wire::ClientKey;
 use r2p2::{Address, DigestKey};
 use r2p2_seal::{
-    AggregatedMessages, AggregatorKeys, ClientKeys, ClusterSecrets, Epochs, Gates, GatewayKeys, GuardConfig, Key,
-    Secret, SocketRole, status_guard,
+    AggregatedMessages, AggregatorKeys, ClientKeys, ClusterSecrets, Epochs, Gates, GatewayKeys, Key, ProtectorConfig,
+    Secret, SocketRole, status_protector,
 };
 use r2p2_udp::wall_time;
 
@@ -179,25 +179,25 @@ impl Keys {
         KeyError::WrongKind { has: self.owner.name(), is, remedy }
     }
 
-    /// Configuration of the guard for one thread of a node. `sockets` are the node's sockets, by
+    /// Configuration of the packet protector for one thread of a node. `sockets` are the node's sockets, by
     /// index.
     ///
     /// # Errors
     /// If the key file is not that of the cluster.
-    pub fn node(&self, sockets: Vec<SocketRole>, permits_plain: bool) -> Result<GuardConfig, KeyError> {
+    pub fn node(&self, sockets: Vec<SocketRole>, permits_plain: bool) -> Result<ProtectorConfig, KeyError> {
         let cluster = self.cluster.as_ref().ok_or_else(|| self.wrong("node", "the key file of the cluster"))?;
-        Ok(cluster.guard(GuardConfig { permits_plain, ..new_guard() }, sockets, AGGREGATED))
+        Ok(cluster.protector(ProtectorConfig { permits_plain, ..new_protector() }, sockets, AGGREGATED))
     }
 
-    /// Configuration of the guard of a client. `frontend` is the gateway or router to which it
+    /// Configuration of the packet protector of a client. `frontend` is the gateway or router to which it
     /// sends.
     ///
     /// # Errors
     /// If the key file is that of a gateway, or if the key has expired.
-    pub fn client(&self, frontend: Option<Address>) -> Result<GuardConfig, KeyError> {
+    pub fn client(&self, frontend: Option<Address>) -> Result<ProtectorConfig, KeyError> {
         self.check_expiry()?;
         let missing = || self.wrong("client", "a key file from `hovercraft key client`");
-        Ok(self.client.as_ref().ok_or_else(missing)?.guard(new_guard(), frontend))
+        Ok(self.client.as_ref().ok_or_else(missing)?.protector(new_protector(), frontend))
     }
 
     /// Number of the key for requests, to which sessions belong. `None` for a network role.
@@ -241,32 +241,36 @@ impl Keys {
         self.warning()
     }
 
-    /// Configuration of the guard of an operator who asks a gateway, router or aggregator for its
+    /// Configuration of the packet protector of an operator who asks a gateway, router or aggregator for its
     /// status.
     ///
     /// # Errors
     /// If the key file is that of a client.
-    pub fn role_status(&self) -> Result<GuardConfig, KeyError> {
+    pub fn role_status(&self) -> Result<ProtectorConfig, KeyError> {
         let missing = || self.wrong("operator", "the key file of the cluster, or one from `hovercraft key gateway`");
-        Ok(status_guard(new_guard(), self.roles().ok_or_else(missing)?))
+        Ok(status_protector(new_protector(), self.roles().ok_or_else(missing)?))
     }
 
-    /// Configuration of the guard of a gateway or router at this address.
+    /// Configuration of the packet protector of a gateway or router at this address.
     ///
     /// # Errors
     /// If the key file is that of a client.
-    pub fn gateway(&self, address: Address, permits_plain: bool) -> Result<GuardConfig, KeyError> {
+    pub fn gateway(&self, address: Address, permits_plain: bool) -> Result<ProtectorConfig, KeyError> {
         let missing = || self.wrong("gateway or router", "a key file from `hovercraft key gateway`");
-        Ok(self.gateway.as_ref().ok_or_else(missing)?.guard(GuardConfig { permits_plain, ..new_guard() }, address))
+        Ok(self
+            .gateway
+            .as_ref()
+            .ok_or_else(missing)?
+            .protector(ProtectorConfig { permits_plain, ..new_protector() }, address))
     }
 
-    /// Configuration of the guard of an aggregator. `sockets` are its sockets, by index.
+    /// Configuration of the packet protector of an aggregator. `sockets` are its sockets, by index.
     ///
     /// # Errors
     /// If the key file is that of a client or a gateway.
-    pub fn aggregator(&self, sockets: Vec<SocketRole>) -> Result<GuardConfig, KeyError> {
+    pub fn aggregator(&self, sockets: Vec<SocketRole>) -> Result<ProtectorConfig, KeyError> {
         let missing = || self.wrong("aggregator", "a key file from `hovercraft key aggregator`");
-        Ok(self.aggregator.as_ref().ok_or_else(missing)?.guard(new_guard(), sockets, AGGREGATED))
+        Ok(self.aggregator.as_ref().ok_or_else(missing)?.protector(new_protector(), sockets, AGGREGATED))
     }
 
     /// The secrets for the status of network roles. `None` for the key file of a client.
@@ -337,7 +341,7 @@ impl Keys {
     }
 }
 
-/// A guard without keys, with a seed of its own.
-fn new_guard() -> GuardConfig {
-    GuardConfig::new(Secret::new(entropy::secret()), wall_time())
+/// A packet protector without keys, with a seed of its own.
+fn new_protector() -> ProtectorConfig {
+    ProtectorConfig::new(Secret::new(entropy::secret()), wall_time())
 }

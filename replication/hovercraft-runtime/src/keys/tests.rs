@@ -2,7 +2,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use r2p2_seal::{Batch, Guard, KeyName, Purpose, Source};
+use r2p2_seal::{Batch, KeyName, PacketProtector, Purpose, Source};
 
 use super::*;
 
@@ -110,11 +110,12 @@ fn only_neighbouring_steps_of_a_replacement_understand_each_other() {
     let path = directory.join("key");
     create_cluster(&path).unwrap();
     let (at, now): (Address, _) = ("127.0.0.1:1".parse().unwrap(), wall_time());
-    let guard = |keys: &Keys| GuardConfig { started: 0, ..keys.node(Vec::new(), false).unwrap() };
+    let protector = |keys: &Keys| ProtectorConfig { started: 0, ..keys.node(Vec::new(), false).unwrap() };
     let reaches = |from: &Keys, to: &Keys| {
         let message = bytes::Bytes::from_static(&[0xcc, 8, 0x71, 0xc0, 0, 0, 0, 1]);
-        let sealed = Guard::new(guard(from)).seal(Batch { now, random: 0 }, 0, at, &message, true).unwrap();
-        Guard::new(guard(to)).open(now, 0, at, &mut sealed.to_vec()).is_some()
+        let sealed =
+            PacketProtector::new(protector(from)).seal(Batch { now, random: 0 }, 0, at, &message, true).unwrap();
+        PacketProtector::new(protector(to)).open(now, 0, at, &mut sealed.to_vec()).is_some()
     };
     for _ in 0..16 {
         let removed = Keys::read(&path).unwrap();
@@ -123,7 +124,7 @@ fn only_neighbouring_steps_of_a_replacement_understand_each_other() {
             rotate(&path, step).unwrap();
             let after = Keys::read(&path).unwrap();
             assert!(reaches(&before, &after) && reaches(&after, &before), "{step:?}");
-            assert_eq!(guard(&before).addresses, guard(&after).addresses, "tokens stay valid");
+            assert_eq!(protector(&before).addresses, protector(&after).addresses, "tokens stay valid");
             assert_eq!(reaches(&removed, &after), step != Rotation::Drop);
         }
     }
@@ -139,10 +140,10 @@ fn an_aggregator_cannot_send_feedback() {
     create_aggregator(&cluster, &aggregator).unwrap();
     let [cluster, gateway, aggregator] = [cluster, gateway, aggregator].map(|path| Keys::read(&path).unwrap());
     let (at, now): (Address, _) = ("127.0.0.1:1".parse().unwrap(), wall_time());
-    let reaches = |from: GuardConfig| {
+    let reaches = |from: ProtectorConfig| {
         let members = r2p2::wire::write_nodes(1, u64::MAX, 0, std::iter::empty());
-        let sealed = Guard::new(from).seal(Batch { now, random: 0 }, 0, at, &members, false).unwrap();
-        let mut to = Guard::new(GuardConfig { started: 0, ..gateway.gateway(at, false).unwrap() });
+        let sealed = PacketProtector::new(from).seal(Batch { now, random: 0 }, 0, at, &members, false).unwrap();
+        let mut to = PacketProtector::new(ProtectorConfig { started: 0, ..gateway.gateway(at, false).unwrap() });
         to.open(now, 0, at, &mut sealed.to_vec()).is_some()
     };
     assert!(reaches(cluster.node(Vec::new(), false).unwrap()));
@@ -151,7 +152,7 @@ fn an_aggregator_cannot_send_feedback() {
     for (epoch, secret) in roles.iter().chain(&aggregation) {
         for purpose in [Purpose::Roles, Purpose::Aggregation, Purpose::Feedback, Purpose::Announcement] {
             let key = Source::new(secret).key(KeyName::shared(purpose, *epoch));
-            assert!(!reaches(GuardConfig { announcements: Some(key), ..new_guard() }));
+            assert!(!reaches(ProtectorConfig { announcements: Some(key), ..new_protector() }));
         }
     }
     fs::remove_dir_all(&directory).unwrap();

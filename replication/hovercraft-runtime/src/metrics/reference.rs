@@ -15,7 +15,7 @@ use hovercraft_multicast::router::{RouterCounters, RouterGauges, WorkerGauges};
 use hovercraft_multicast::{aggregator, shell};
 use r2p2::feedback::InboxCounters;
 use r2p2::server::ServerCounters;
-use r2p2_seal::GuardCounters;
+use r2p2_seal::ProtectorCounters;
 use r2p2_udp::SocketCounters;
 use r2p2_udp::fault::FaultCounters;
 
@@ -94,7 +94,7 @@ const EXPORTED: &[&str] = &[
     "hovercraft_gateway_in_flight_requests",
     "hovercraft_gateway_requests_admitted_total",
     "hovercraft_gateway_requests_refused_total",
-    "hovercraft_guard_packets_refused_total",
+    "hovercraft_protector_packets_refused_total",
     "hovercraft_node_bodies_fetched_total",
     "hovercraft_node_clock_refused",
     "hovercraft_node_diverged",
@@ -191,7 +191,7 @@ fn declared() -> Reference {
     all.add("log", Kind::Counter, None, LogCounters::describe());
     all.add("runtime", Kind::Counter, None, shell::ShellCounters::describe());
     all.add("socket", Kind::Counter, Some("socket"), SocketCounters::describe());
-    all.add("guard", Kind::Counter, None, GuardCounters::describe());
+    all.add("protector", Kind::Counter, None, ProtectorCounters::describe());
     all.add("faults", Kind::Counter, Some("socket"), FaultCounters::describe());
     all.add("gateway", Kind::Counter, None, GatewayCounters::describe());
     all.add("gateway", Kind::Counter, None, CreditsCounters::describe().chain(InboxCounters::describe()));

@@ -153,7 +153,7 @@ fn invalid_datagrams_are_counted_and_ignored() {
         cluster.statuses().iter().all(|status| {
             counter(status, "socket.datagrams_dropped_too_long.requests") == 1
                 && counter(status, "socket.datagrams_dropped_too_long.group_requests") == 1
-                && counter(status, "guard.packets_refused_unsealed") >= 15
+                && counter(status, "protector.packets_refused_unsealed") >= 15
         })
     });
 }

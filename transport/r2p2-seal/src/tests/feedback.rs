@@ -8,7 +8,7 @@ use super::*;
 #[test]
 fn a_restarted_gateway_ignores_recorded_announcements() {
     for announcement in [write_nodes(9, 1, 0, std::iter::empty()), answered(true)] {
-        let (mut node, mut gateway) = (guard(1, START), guard(2, NOW));
+        let (mut node, mut gateway) = (protector(1, START), protector(2, NOW));
         let recorded = node.seal(at(NOW), 0, GATEWAY, &announcement, false).unwrap();
         assert_eq!(open(&mut gateway, NOW, 0, CLIENT, &recorded), None);
         assert_eq!(round_trip(&mut node, (&mut gateway, GATEWAY), NOW), [announcement], "the node proves itself");
@@ -20,7 +20,7 @@ fn a_restarted_gateway_ignores_recorded_announcements() {
 
 #[test]
 fn a_challenge_from_another_address_gets_no_announcement() {
-    let (mut node, mut gateway) = (guard(1, START), guard(2, NOW));
+    let (mut node, mut gateway) = (protector(1, START), protector(2, NOW));
     open(&mut gateway, NOW, 0, CLIENT, &node.seal(at(NOW), 0, GATEWAY, &answered(true), false).unwrap());
     open(&mut node, NOW, 0, VICTIM, &gateway.poll_control(at(NOW)).unwrap().2);
     assert!(!node.has_control());
@@ -28,7 +28,7 @@ fn a_challenge_from_another_address_gets_no_announcement() {
 
 #[test]
 fn recorded_feedback_returns_no_credit() {
-    let (mut node, mut gateway) = (guard(1, START), guard(2, START));
+    let (mut node, mut gateway) = (protector(1, START), protector(2, START));
     let recorded = node.seal(at(NOW), 0, GATEWAY, &answered(false), false).unwrap();
     let passes = (0..100).filter(|age| open(&mut gateway, NOW + age * SECOND, 0, CLIENT, &recorded).is_some());
     assert_eq!(passes.collect::<Vec<_>>(), [0]);
@@ -37,7 +37,7 @@ fn recorded_feedback_returns_no_credit() {
 #[test]
 fn a_node_with_a_wrong_clock_returns_credits() {
     for wrong in [NOW - 3600 * SECOND, NOW + 3600 * SECOND] {
-        let (mut node, mut gateway) = (guard(1, wrong), guard(2, START));
+        let (mut node, mut gateway) = (protector(1, wrong), protector(2, START));
         for _ in 0..3 {
             let sealed = node.seal(at(wrong), 0, GATEWAY, &answered(true), false).unwrap();
             open(&mut gateway, NOW, 0, CLIENT, &sealed);
@@ -56,7 +56,7 @@ fn a_node_with_a_wrong_clock_returns_credits() {
 #[test]
 fn credits_return_after_a_step_of_a_clock_that_no_announcement_shows() {
     for (of_node, of_gateway) in [(NOW + 5 * SECOND, NOW), (NOW, NOW - 5 * SECOND), (NOW, NOW + 38 * SECOND)] {
-        let (mut node, mut gateway) = (guard(1, START), guard(2, START));
+        let (mut node, mut gateway) = (protector(1, START), protector(2, START));
         let announcement = node.seal(at(NOW), 0, GATEWAY, &answered(true), false).unwrap();
         assert!(open(&mut gateway, NOW, 0, CLIENT, &announcement).is_some());
         let sealed = node.seal(at(of_node), 0, GATEWAY, &answered(false), false).unwrap();
@@ -64,11 +64,16 @@ fn credits_return_after_a_step_of_a_clock_that_no_announcement_shows() {
     }
 }
 
-fn guard(thread: u64, started: WallTime) -> Guard {
+fn protector(thread: u64, started: WallTime) -> PacketProtector {
     let (source, purposes) = (Source::new(&secret("feedback")), [Purpose::Feedback, Purpose::Announcement]);
     let [feedback, announcements] = purposes.map(|purpose| Some(source.key(KeyName::shared(purpose, 1))));
     let accepted = purposes.map(|purpose| Accepted::Of(purpose, 1, source.clone())).to_vec();
-    Guard::new(GuardConfig { accepted, feedback, announcements, ..GuardConfig::new(seed(thread), started) })
+    PacketProtector::new(ProtectorConfig {
+        accepted,
+        feedback,
+        announcements,
+        ..ProtectorConfig::new(seed(thread), started)
+    })
 }
 
 fn answered(leaves: bool) -> Bytes {

@@ -1,4 +1,4 @@
-//! Attacks on guards. Each test is about one way to break a promise of the [contract](crate).
+//! Attacks on protectors. Each test is about one way to break a promise of the [contract](crate).
 
 mod feedback;
 mod recordings;
@@ -17,7 +17,8 @@ use r2p2::wire::{
 
 use crate::windows::CLIENT_SALTS_MAX;
 use crate::{
-    Accepted, Aggregation, Batch, Guard, GuardConfig, Key, KeyName, Purpose, Secret, SocketRole, Source, WallTime,
+    Accepted, Aggregation, Batch, Key, KeyName, PacketProtector, ProtectorConfig, Purpose, Secret, SocketRole, Source,
+    WallTime,
 };
 
 const SECOND: WallTime = 1_000_000;
@@ -54,9 +55,9 @@ fn seed(thread: u64) -> Secret {
     secret("seeds").derive(&thread.to_string())
 }
 
-/// The guard of a node that starts at this time.
-fn node(number: u8, thread: u64, started: WallTime) -> Guard {
-    Guard::new(GuardConfig {
+/// The protector of a node that starts at this time.
+fn node(number: u8, thread: u64, started: WallTime) -> PacketProtector {
+    PacketProtector::new(ProtectorConfig {
         sockets: [REQUESTS, PEERS]
             .map(|socket| SocketRole { address: node_address(number, socket), answers: socket })
             .to_vec(),
@@ -64,7 +65,7 @@ fn node(number: u8, thread: u64, started: WallTime) -> Guard {
         messages: Some(members().key(KeyName::shared(Purpose::Members, 1))),
         clients: Some((Purpose::Answer, vec![(1, clients())])),
         addresses: Some(secret("addresses")),
-        ..GuardConfig::new(seed(thread), started)
+        ..ProtectorConfig::new(seed(thread), started)
     })
 }
 
@@ -73,24 +74,24 @@ const fn name(number: u32, rights: u8) -> KeyName {
     KeyName { client, purpose: Purpose::Request, epoch: 1, expiry: 0 }
 }
 
-/// The guard of a client that has the key with this name.
-fn client_with(name: KeyName, thread: u64) -> Guard {
+/// The protector of a client that has the key with this name.
+fn client_with(name: KeyName, thread: u64) -> PacketProtector {
     let number = name.client.expect("clients have a number").number;
     let accepted = |purpose| Accepted::Key(Box::new(clients().key(KeyName::to_client(purpose, 1, number))));
-    Guard::new(GuardConfig {
+    PacketProtector::new(ProtectorConfig {
         accepted: [Purpose::Answer, Purpose::Refusal].map(accepted).to_vec(),
         requests: Some(clients().key(name)),
         frontend: Some(GATEWAY),
-        ..GuardConfig::new(seed(thread), START)
+        ..ProtectorConfig::new(seed(thread), START)
     })
 }
 
-fn client(number: u32) -> Guard {
+fn client(number: u32) -> PacketProtector {
     client_with(name(number, ALL), u64::from(number) + 1000)
 }
 
 /// A client that has an address token of the nodes already.
-fn settled_client(number: u32, node: &mut Guard) -> Guard {
+fn settled_client(number: u32, node: &mut PacketProtector) -> PacketProtector {
     let mut client = client(number);
     let opening = request(Some(0), b"");
     let (sealed, _) = carry(&mut client, CLIENT, node, &opening);
@@ -123,21 +124,26 @@ fn message(body: &[u8]) -> Bytes {
 
 /// Sends a packet of a client to a node. Returns the sealed packet, and what the core of the node
 /// receives.
-fn carry(from: &mut Guard, address: Address, to: &mut Guard, packet: &Bytes) -> (Option<Bytes>, Bytes) {
+fn carry(
+    from: &mut PacketProtector,
+    address: Address,
+    to: &mut PacketProtector,
+    packet: &Bytes,
+) -> (Option<Bytes>, Bytes) {
     let sealed = from.seal(at(NOW), 0, node_address(1, REQUESTS), packet, true).expect("the client has a key");
     let opened = open(to, NOW, REQUESTS, address, &sealed);
     (opened, sealed)
 }
 
-fn open(guard: &mut Guard, now: WallTime, socket: usize, from: Address, sealed: &[u8]) -> Option<Bytes> {
+fn open(protector: &mut PacketProtector, now: WallTime, socket: usize, from: Address, sealed: &[u8]) -> Option<Bytes> {
     let mut bytes = sealed.to_vec();
-    let range = guard.open(now, socket, from, &mut bytes)?;
+    let range = protector.open(now, socket, from, &mut bytes)?;
     Some(Bytes::copy_from_slice(&bytes[range]))
 }
 
-/// Delivers everything that the guards of a client and a node have to say to each other. Returns
+/// Delivers everything that the protectors of a client and a node have to say to each other. Returns
 /// what the core of the node receives.
-fn settle(client: &mut Guard, node: &mut Guard, now: WallTime) -> Vec<Bytes> {
+fn settle(client: &mut PacketProtector, node: &mut PacketProtector, now: WallTime) -> Vec<Bytes> {
     let (mut received, server) = (Vec::new(), node_address(1, REQUESTS));
     for _ in 0..10 {
         received.extend(round_trip(client, (node, server), now));
@@ -150,9 +156,9 @@ const fn at(now: WallTime) -> Batch {
     Batch { now, random: 0 }
 }
 
-fn gateway(started: WallTime) -> Guard {
+fn gateway(started: WallTime) -> PacketProtector {
     let roles = Source::new(&secret("roles"));
-    Guard::new(GuardConfig {
+    PacketProtector::new(ProtectorConfig {
         sockets: vec![SocketRole { address: GATEWAY, answers: 0 }],
         answers: Some(roles.key(KeyName::shared(Purpose::Roles, 1))),
         accepted: vec![
@@ -162,12 +168,16 @@ fn gateway(started: WallTime) -> Guard {
         clients: Some((Purpose::Refusal, vec![(1, clients())])),
         addresses: Some(seed(started + 1)),
         permits_plain: true,
-        ..GuardConfig::new(seed(started), started)
+        ..ProtectorConfig::new(seed(started), started)
     })
 }
 
 /// One step of [`settle`], with a server at any address.
-fn round_trip(client: &mut Guard, (server, address): (&mut Guard, Address), now: WallTime) -> Vec<Bytes> {
+fn round_trip(
+    client: &mut PacketProtector,
+    (server, address): (&mut PacketProtector, Address),
+    now: WallTime,
+) -> Vec<Bytes> {
     while let Some((_, to, packet)) = server.poll_control(at(now)) {
         assert_eq!((to, open(client, now, 0, address, &packet)), (CLIENT, None));
     }

@@ -59,7 +59,7 @@ fn a_running_client_proves_itself_to_a_restarted_node() {
 
 /// A new client is served although its node has only just started.
 #[test]
-fn the_first_question_of_a_client_is_repeated_by_its_guard() {
+fn the_first_question_of_a_client_is_repeated_by_its_protector() {
     for (now, needs_proof) in [(START + SECOND / 2, true), (NOW, false)] {
         let mut node = node(1, 1, START);
         let admin = Extensions { admin: true, ..Extensions::default() };
@@ -78,10 +78,10 @@ fn the_first_question_of_a_client_is_repeated_by_its_guard() {
 }
 
 /// Sends each packet from the stranger's address. Returns the number of bytes that come back.
-fn replay(guard: &mut Guard, now: WallTime, recorded: &[Bytes]) -> usize {
+fn replay(protector: &mut PacketProtector, now: WallTime, recorded: &[Bytes]) -> usize {
     let returned = recorded.iter().map(|packet| {
-        assert_eq!(open(guard, now, REQUESTS, VICTIM, packet), None);
-        guard.poll_control(at(now)).map_or(0, |(.., challenge)| challenge.len())
+        assert_eq!(open(protector, now, REQUESTS, VICTIM, packet), None);
+        protector.poll_control(at(now)).map_or(0, |(.., challenge)| challenge.len())
     });
     returned.sum()
 }
@@ -193,7 +193,8 @@ fn a_gateway_passes_no_recorded_seal() {
 fn a_network_role_sends_its_status_only_to_a_proved_address() {
     let key = Source::new(&secret("roles")).key(KeyName::shared(Purpose::Roles, 1));
     let accepted = vec![Accepted::Key(Box::new(key.clone()))];
-    let mut operator = Guard::new(GuardConfig { accepted, requests: Some(key), ..GuardConfig::new(seed(1), START) });
+    let mut operator =
+        PacketProtector::new(ProtectorConfig { accepted, requests: Some(key), ..ProtectorConfig::new(seed(1), START) });
     let mut gateway = gateway(START);
     let status = packet(MessageType::Request, Extensions { admin: true, ..Extensions::default() }, b"status");
     let sealed = operator.seal(at(NOW), 0, GATEWAY, &status, false).unwrap();

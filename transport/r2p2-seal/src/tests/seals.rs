@@ -45,12 +45,13 @@ fn only_members_can_write_messages_of_members() {
     let vote = message(b"vote for me");
     assert_eq!(open(&mut node, NOW, PEERS, VICTIM, &vote), None, "without a seal");
     let foreign = Source::new(&secret("another cluster")).key(KeyName::shared(Purpose::Members, 1));
-    let mut stranger = Guard::new(GuardConfig { messages: Some(foreign), ..GuardConfig::new(seed(2), START) });
+    let mut stranger =
+        PacketProtector::new(ProtectorConfig { messages: Some(foreign), ..ProtectorConfig::new(seed(2), START) });
     let sealed = stranger.seal(at(NOW), 0, node_address(1, PEERS), &vote, false).unwrap();
     assert_eq!(open(&mut node, NOW, PEERS, VICTIM, &sealed), None, "under another secret");
     // The client seals a message of a member with its own key.
-    let own = GuardConfig { messages: Some(clients().key(name(5, ALL))), ..GuardConfig::new(seed(3), START) };
-    let sealed = Guard::new(own).seal(at(NOW), 0, node_address(1, PEERS), &vote, false).unwrap();
+    let own = ProtectorConfig { messages: Some(clients().key(name(5, ALL))), ..ProtectorConfig::new(seed(3), START) };
+    let sealed = PacketProtector::new(own).seal(at(NOW), 0, node_address(1, PEERS), &vote, false).unwrap();
     assert_eq!(open(&mut node, NOW, PEERS, CLIENT, &sealed), None, "under the key of a client");
     let counters = node.counters();
     assert_eq!(
@@ -229,7 +230,7 @@ fn a_gateway_passes_requests_on_that_it_cannot_read() {
     let refusal = gateway.seal(at(NOW), 0, CLIENT, &refusal, false).unwrap();
     let with = |key| {
         let accepted = vec![Accepted::Key(Box::new(key))];
-        Guard::new(GuardConfig { accepted, ..GuardConfig::new(seed(4), START) })
+        PacketProtector::new(ProtectorConfig { accepted, ..ProtectorConfig::new(seed(4), START) })
     };
     assert!(open(&mut with(key(Purpose::Refusal)), NOW, 0, GATEWAY, &refusal).is_some());
     assert_eq!(open(&mut with(key(Purpose::Answer)), NOW, 0, GATEWAY, &refusal), None);
@@ -284,14 +285,14 @@ fn the_key_of_the_aggregator_counts_only_for_its_messages() {
     let source = Source::new(&secret("aggregation"));
     let key = source.key(KeyName::shared(Purpose::Aggregation, 1));
     let [mut aggregator, mut node] = [1, 2].map(|thread| {
-        Guard::new(GuardConfig {
+        PacketProtector::new(ProtectorConfig {
             aggregation: Some(Aggregation {
                 key: key.clone(),
                 seals: |_| true,
                 opens: |packet| packet.ends_with(b"commit"),
             }),
             accepted: vec![Accepted::Of(Purpose::Aggregation, 1, source.clone())],
-            ..GuardConfig::new(seed(thread), START)
+            ..ProtectorConfig::new(seed(thread), START)
         })
     });
     for (body, counts) in [(&b"commit"[..], true), (b"vote", false)] {

@@ -186,7 +186,7 @@ fn faults_apply_to_real_sockets() {
     use crate::fault::{Faults, Faulty};
 
     let Pair { left, right, a, b } = pair(SocketOptions::default());
-    let (to, guard) = (right.local_address(b), right.clock.now() + GUARD);
+    let (to, protector) = (right.local_address(b), right.clock.now() + GUARD);
     let mut left = Faulty::new(left.sender(), 1, Faults { transmit_duplication: 1.0, ..Faults::NONE });
     let mut right = Faulty::<Box<dyn Datapath>>::new(Box::new(right), 2, Faults { receive_loss: 0.5, ..Faults::NONE });
     let mut batch = TransmitBatch::new();
@@ -196,7 +196,7 @@ fn faults_apply_to_real_sockets() {
     let mut received = ReceiveBatch::new();
     let mut taken = 0;
     while taken < 200 {
-        assert_eq!(right.inner_mut().wait(Some(guard)).expect("the sockets can be polled"), Wake::Readable);
+        assert_eq!(right.inner_mut().wait(Some(protector)).expect("the sockets can be polled"), Wake::Readable);
         taken += right.receive(b, 30, &mut received).expect("the socket is usable");
     }
     let lost = right.fault_counters(b).received_datagrams_lost;
@@ -248,8 +248,8 @@ fn send(datapath: &mut impl Datapath, socket: SocketId, to: Address, count: usiz
 }
 
 fn wait_readable(datapath: &mut Linux) {
-    let guard = datapath.clock.now() + GUARD;
-    assert_eq!(datapath.wait(Some(guard)).expect("the sockets can be polled"), Wake::Readable);
+    let protector = datapath.clock.now() + GUARD;
+    assert_eq!(datapath.wait(Some(protector)).expect("the sockets can be polled"), Wake::Readable);
 }
 
 /// Receives until `batch` has `count` datagrams, and checks that there are no more.

@@ -19,12 +19,12 @@ use hovercraft_core::storage::{Persist, StorageError};
 use hovercraft_multicast::fan_out::Attachment;
 use r2p2::wire::Mark;
 use r2p2::{Address, DigestKey, Instant};
-use r2p2_seal::{GuardConfig, Secret};
+use r2p2_seal::{ProtectorConfig, Secret};
 use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch, Wake};
 use r2p2_udp::{Clock, Waker};
 
 pub(super) use network_changes::NetworkChange;
-pub(super) use sockets::{Answers, REQUESTS, Sockets, guards, open as open_sockets};
+pub(super) use sockets::{Answers, REQUESTS, Sockets, open as open_sockets, protectors};
 pub(super) use waiting::WaitingSockets;
 
 use arrivals::Arrivals;
@@ -56,8 +56,8 @@ pub(super) struct Endpoint {
     sockets: Sockets,
     /// The multicast sockets, which have to follow their interface.
     attached: Vec<Attachment>,
-    /// The guard for the answers that an apply thread sends, until that thread takes it.
-    answers_guard: Option<GuardConfig>,
+    /// The packet protector for the answers that an apply thread sends, until that thread takes it.
+    answers_protector: Option<ProtectorConfig>,
 }
 
 impl Endpoint {
@@ -72,12 +72,12 @@ impl Endpoint {
                  read and change everything"
             );
         }
-        let [guard, answers_guard] = match &keys {
-            Some(keys) => guards(config, &entry, keys)?.map(Some),
+        let [protector, answers_protector] = match &keys {
+            Some(keys) => protectors(config, &entry, keys)?.map(Some),
             None => [None, None],
         };
-        let (sockets, attached) = open_sockets(config, &entry, clock, guard)?;
-        Ok(Self { entry, keys, sockets, attached, answers_guard })
+        let (sockets, attached) = open_sockets(config, &entry, clock, protector)?;
+        Ok(Self { entry, keys, sockets, attached, answers_protector })
     }
 
     /// The clock of the process. All its threads measure time from the same start.
@@ -107,7 +107,7 @@ impl Endpoint {
 
     /// Returns the sender with which the one apply thread answers clients.
     pub(super) fn take_answers(&mut self, config: &ClusterConfig) -> Answers {
-        self.sockets.answers(config, &self.entry, self.answers_guard.take())
+        self.sockets.answers(config, &self.entry, self.answers_protector.take())
     }
 }
 

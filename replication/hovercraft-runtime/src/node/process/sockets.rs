@@ -7,10 +7,10 @@ use std::sync::Arc;
 use hovercraft_core::membership::Addresses;
 use hovercraft_multicast::fan_out::{Attachment, SenderError};
 use r2p2::{Address, Instant};
-use r2p2_seal::{Guard, GuardConfig, SocketRole};
+use r2p2_seal::{PacketProtector, ProtectorConfig, SocketRole};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch, Wake};
 use r2p2_udp::fault::{Faults, Faulty};
-use r2p2_udp::{Clock, Guarded, Provider, Queues, Sender, Setup, SetupError, SocketOptions, Waker};
+use r2p2_udp::{Clock, Protected, Provider, Queues, Sender, Setup, SetupError, SocketOptions, Waker};
 use socket2::{Domain, Socket, Type};
 
 use crate::config::{ClusterConfig, FanOut, NodeEntry};
@@ -38,7 +38,7 @@ const NAMES: [&str; 4] = ["requests", "group_requests", "peers", "peer_group"];
 /// The datapath of a node. It opens and seals all datagrams, unless the configuration is insecure.
 #[derive(Debug)]
 pub(crate) struct Sockets {
-    queues: Guarded<Network<Box<dyn Datapath>>>,
+    queues: Protected<Network<Box<dyn Datapath>>>,
     sender: Arc<dyn Sender>,
     /// Name of the datapath.
     name: &'static str,
@@ -56,8 +56,12 @@ enum Network<D> {
     Faulty(Box<Faulty<D>>),
 }
 
-/// The configuration of the guards of a node: of its network thread, and of its apply thread.
-pub(crate) fn guards(config: &ClusterConfig, entry: &NodeEntry, keys: &Keys) -> Result<[GuardConfig; 2], KeyError> {
+/// The configuration of the protectors of a node: of its network thread, and of its apply thread.
+pub(crate) fn protectors(
+    config: &ClusterConfig,
+    entry: &NodeEntry,
+    keys: &Keys,
+) -> Result<[ProtectorConfig; 2], KeyError> {
     let group_requests = match config.fan_out {
         FanOut::Auto => entry.requests,
         FanOut::Unicast => entry.group_requests.unwrap_or(entry.requests),
@@ -68,8 +72,8 @@ pub(crate) fn guards(config: &ClusterConfig, entry: &NodeEntry, keys: &Keys) -> 
         SocketRole { address: entry.peers, answers: PEERS.0 },
         SocketRole { address: entry.peers, answers: PEERS.0 },
     ];
-    let guard = || keys.node(sockets.to_vec(), config.sessionless_clients);
-    Ok([guard()?, guard()?])
+    let protector = || keys.node(sockets.to_vec(), config.sessionless_clients);
+    Ok([protector()?, protector()?])
 }
 
 /// Opens all sockets of a node. Also returns the multicast attachments, which have to be renewed
@@ -78,7 +82,7 @@ pub(crate) fn open(
     config: &ClusterConfig,
     entry: &NodeEntry,
     clock: Clock,
-    guard: Option<GuardConfig>,
+    protector: Option<ProtectorConfig>,
 ) -> Result<(Sockets, Vec<Attachment>), StartError> {
     let in_field = |field| move |error| StartError::Join { field, error };
     let sender = |field| move |error: SenderError| StartError::Sender { field, error };
@@ -128,7 +132,8 @@ pub(crate) fn open(
         tracing::warn!(node = entry.id, "{advice}");
     }
     let sender = datapath.sender();
-    let queues = Guarded::new(Network::new(datapath, config, u64::from(entry.id)), guard.map(Guard::new));
+    let queues =
+        Protected::new(Network::new(datapath, config, u64::from(entry.id)), protector.map(PacketProtector::new));
     Ok((Sockets { queues, sender, name: provider.name(), clock, count, is_marked: false }, attached))
 }
 
@@ -163,10 +168,10 @@ impl<D> Network<D> {
 }
 
 impl Sockets {
-    /// One socket without faults and without a guard.
+    /// One socket without faults and without a protector.
     #[cfg(test)]
     pub(crate) fn plain(datapath: Box<dyn Datapath>, clock: Clock) -> Self {
-        let (sender, queues) = (datapath.sender(), Guarded::new(Network::Plain(datapath), None));
+        let (sender, queues) = (datapath.sender(), Protected::new(Network::Plain(datapath), None));
         Self { queues, sender, name: "", clock, count: 1, is_marked: false }
     }
 
@@ -190,7 +195,7 @@ impl Sockets {
         self.queues.inner_mut().inner_mut().wait(deadline)
     }
 
-    /// Tells the guard at which addresses other processes reach this node: at `advertised`, and at
+    /// Tells the protector at which addresses other processes reach this node: at `advertised`, and at
     /// all of `ips` if the sockets are bound to a wildcard. Also chooses the source addresses of
     /// such sockets.
     pub(super) fn set_addresses(&mut self, advertised: &[Addresses], ips: &[IpAddr]) {
@@ -212,22 +217,22 @@ impl Sockets {
             // another node.
             let own = ips.iter().filter(|ip| !ip.is_loopback() || socket != PEERS);
             let mut all: Vec<_> = own.map(|ip| Address::new(*ip, local.port())).collect();
-            // The guard takes the first one for the source.
+            // The protector takes the first one for the source.
             all.sort_by_key(|at| Some(at.ip()) != source);
             all.extend(stated);
-            if let Some(guard) = self.queues.guard_mut() {
-                guard.set_addresses(socket.0, all);
+            if let Some(protector) = self.queues.protector_mut() {
+                protector.set_addresses(socket.0, all);
             }
         }
     }
 
-    /// Tells the guard how many members receive the multicast of this group.
+    /// Tells the protector how many members receive the multicast of this group.
     pub(super) fn set_members(&mut self, count: usize) {
         let has_multicast = self.has(PEER_GROUP);
-        if let Some(guard) = self.queues.guard_mut().filter(|_| has_multicast) {
-            guard.set_audience(GROUP_REQUESTS.0, count);
+        if let Some(protector) = self.queues.protector_mut().filter(|_| has_multicast) {
+            protector.set_audience(GROUP_REQUESTS.0, count);
             // An aggregator may listen too.
-            guard.set_audience(PEER_GROUP.0, count + 1);
+            protector.set_audience(PEER_GROUP.0, count + 1);
         }
     }
 
@@ -263,13 +268,18 @@ impl Sockets {
     }
 
     /// Returns a second sender of answers for the apply thread. It uses the same socket, has the
-    /// same faults, and a guard of its own.
-    pub(crate) fn answers(&self, config: &ClusterConfig, entry: &NodeEntry, guard: Option<GuardConfig>) -> Answers {
+    /// same faults, and a protector of its own.
+    pub(crate) fn answers(
+        &self,
+        config: &ClusterConfig,
+        entry: &NodeEntry,
+        protector: Option<ProtectorConfig>,
+    ) -> Answers {
         let network = Network::new(Arc::clone(&self.sender), config, u64::from(entry.id) | 1 << 32);
-        Answers { datapath: Guarded::new(network, guard.map(Guard::new)) }
+        Answers { datapath: Protected::new(network, protector.map(PacketProtector::new)) }
     }
 
-    /// Returns the names and values of all counters of the sockets and of the guard.
+    /// Returns the names and values of all counters of the sockets and of the protector.
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
         let mut all = Vec::new();
         for (index, name) in NAMES.into_iter().enumerate().take(self.count) {
@@ -279,7 +289,9 @@ impl Sockets {
                 all.extend(of_socket("faults", name, faulty.fault_counters(socket).iter()));
             }
         }
-        all.extend(self.queues.guard().into_iter().flat_map(|guard| of_part("guard", guard.counters().iter())));
+        all.extend(
+            self.queues.protector().into_iter().flat_map(|protector| of_part("protector", protector.counters().iter())),
+        );
         all
     }
 }
@@ -312,7 +324,7 @@ impl<D: Queues> Queues for Network<D> {
 /// The sender of answers that the apply thread uses.
 #[derive(Debug)]
 pub(crate) struct Answers {
-    datapath: Guarded<Network<Arc<dyn Sender>>>,
+    datapath: Protected<Network<Arc<dyn Sender>>>,
 }
 
 impl Answers {

@@ -22,7 +22,7 @@ use crate::config::{ClusterConfig, Durability, NodeEntry};
 use crate::metrics::MetricsListener;
 use crate::node::StartError;
 use crate::node::on_service_stack;
-use crate::node::process::{guards, open_sockets};
+use crate::node::process::{open_sockets, protectors};
 use crate::storage::snapshot_store::FileSnapshotStore;
 use crate::storage::{DiskStorage, Tables, data_in, files};
 use crate::trusted;
@@ -204,7 +204,7 @@ pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<Start
 }
 
 fn keys(config: &ClusterConfig, entry: &NodeEntry) -> Result<(), StartError> {
-    config.key_source().peek()?.map(|keys| guards(config, entry, &keys)).transpose()?;
+    config.key_source().peek()?.map(|keys| protectors(config, entry, &keys)).transpose()?;
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! The guard of one thread.
+//! The protector of one thread.
 
 mod config;
 mod counters;
@@ -22,22 +22,22 @@ use crate::sealer::{Batch, ClientSealer, Sealer};
 use crate::tokens::Tokens;
 use crate::windows::Windows;
 
-pub use config::{Accepted, Aggregation, GuardConfig, SocketRole};
-pub use counters::GuardCounters;
+pub use config::{Accepted, Aggregation, ProtectorConfig, SocketRole};
+pub use counters::ProtectorCounters;
 
 /// Size of the table of [`Attempts`] in a server, and in a client.
 const ATTEMPTS: (usize, usize) = (1024, 32);
 
 /// Seals and opens the packets of one thread. See the [contract](crate).
 #[derive(Debug)]
-pub struct Guard {
-    config: GuardConfig,
+pub struct PacketProtector {
+    config: ProtectorConfig,
     sockets: Vec<Socket>,
     messages: Option<Sealer>,
     aggregation: Option<Sealer>,
     feedback: Option<Sealer>,
     announcements: Option<Sealer>,
-    /// The gateway or router of this node, and the last announcement to it. The guard sends that
+    /// The gateway or router of this node, and the last announcement to it. The protector sends that
     /// announcement again after it has answered a challenge.
     announced: Option<(Option<Address>, Bytes)>,
     requests: Option<Sealer>,
@@ -57,7 +57,7 @@ pub struct Guard {
     /// The last address that a seal has named, with its [`receiver`]. A follower names only its leader.
     last_receiver: (Address, u32),
     control: VecDeque<Control>,
-    counters: GuardCounters,
+    counters: ProtectorCounters,
 }
 
 /// When, where and from where a packet has arrived.
@@ -84,9 +84,9 @@ impl Socket {
     }
 }
 
-impl Guard {
-    /// Creates a guard.
-    pub fn new(config: GuardConfig) -> Self {
+impl PacketProtector {
+    /// Creates a protector.
+    pub fn new(config: ProtectorConfig) -> Self {
         let seed = &config.seed;
         let random = |label: &str| u64::from_be_bytes(seed.expand(&[b"salt ", label.as_bytes()]));
         let hash: [u8; 32] = seed.expand(&[b"hash"]);
@@ -115,7 +115,7 @@ impl Guard {
             unsure_since: None,
             last_receiver: (Address::NONE, receiver(Address::NONE)),
             control: VecDeque::new(),
-            counters: GuardCounters::default(),
+            counters: ProtectorCounters::default(),
             config,
         }
     }
@@ -144,11 +144,11 @@ impl Guard {
     }
 
     /// Returns the counters.
-    pub const fn counters(&self) -> &GuardCounters {
+    pub const fn counters(&self) -> &ProtectorCounters {
         &self.counters
     }
 
-    /// Returns the number of salts that this guard remembers.
+    /// Returns the number of salts that this protector remembers.
     pub fn salts(&self) -> usize {
         self.windows.len()
     }
@@ -197,7 +197,7 @@ struct Recent {
     socket: usize,
     to: Address,
     packet: Bytes,
-    /// 0 unless the guard itself has repeated the request.
+    /// 0 unless the protector itself has repeated the request.
     repetition: u8,
 }
 
@@ -214,7 +214,7 @@ pub trait Outbound {
 }
 
 /// Which key seals which packet.
-impl Guard {
+impl PacketProtector {
     /// Seals all datagrams, and removes those for which this process has no key. Adjacent datagrams
     /// that share their payload stay equal, so that the kernel can send them together, and the work
     /// is done once.
@@ -341,9 +341,9 @@ fn refuse<T>(counter: &mut u64) -> Option<T> {
     None
 }
 
-/// Which packets a guard passes on. The cheap checks come first, and a packet uses up its number
+/// Which packets a protector passes on. The cheap checks come first, and a packet uses up its number
 /// only after all of them. So a copy that a stranger delivers first does not displace the original.
-impl Guard {
+impl PacketProtector {
     /// Opens a packet that `socket` has received, in place. Returns the range that now has the
     /// packet without its seal, or `None` if the packet has to be ignored. Any bytes are safe.
     pub fn open(&mut self, now: WallTime, socket: usize, from: Address, packet: &mut [u8]) -> Option<Range<usize>> {
@@ -534,11 +534,11 @@ fn is_plain_request(packet: &[u8]) -> bool {
     is_plain && packet.get(2).is_some_and(|kind| kind >> 4 == MessageType::Request as u8)
 }
 
-/// Limit on the messages that wait for [`Guard::poll_control`].
+/// Limit on the messages that wait for [`PacketProtector::poll_control`].
 const CONTROL_MAX: usize = 1024;
 /// Time for which a challenge can be returned. A challenge of the period before is valid too.
 const PERIOD: WallTime = 10 * SECOND;
-/// Number of times that a guard repeats one request: for a gateway, a node, and a clock that is
+/// Number of times that a protector repeats one request: for a gateway, a node, and a clock that is
 /// ahead.
 const REPETITIONS_MAX: u8 = 3;
 /// Header of challenges and proofs. Its type is ACK, on which no other process acts.
@@ -602,15 +602,15 @@ impl Challenges {
     }
 }
 
-/// Messages between guards: a challenge, the proof that returns it, and the repetition of the
+/// Messages between protectors: a challenge, the proof that returns it, and the repetition of the
 /// request that it was about.
-impl Guard {
+impl PacketProtector {
     /// Returns whether [`Self::poll_control`] has anything to do.
     pub fn has_control(&self) -> bool {
         !self.control.is_empty()
     }
 
-    /// Returns the next message of this guard to another: the socket that sends it, its receiver,
+    /// Returns the next message of this protector to another: the socket that sends it, its receiver,
     /// and the packet.
     pub fn poll_control(&mut self, batch: Batch) -> Option<(usize, Address, Bytes)> {
         loop {
@@ -654,7 +654,7 @@ impl Guard {
         sealed
     }
 
-    /// Reacts to the body of a message of another guard. That of a proof is empty.
+    /// Reacts to the body of a message of another protector. That of a proof is empty.
     fn answer_challenge(&mut self, arrival: Arrival, sealed: &Sealed, body: &[u8]) -> Option<()> {
         let (Arrival { socket, from, .. }, purpose) = (arrival, sealed.name.purpose);
         // The answer is longer than the challenge, so it must not go to a victim.

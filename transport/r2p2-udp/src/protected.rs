@@ -4,26 +4,26 @@ use std::io;
 
 use bytes::Bytes;
 use r2p2::Address;
-use r2p2_seal::{Batch, Guard, Outbound, WallTime};
+use r2p2_seal::{Batch, Outbound, PacketProtector, WallTime};
 
 use crate::datapath::{Outgoing, ReceiveBatch, SocketId, TransmitBatch};
 use crate::{Queues, random};
 
-/// Seals and opens all datagrams of a datapath. Without a guard, it changes nothing.
+/// Seals and opens all datagrams of a datapath. Without a protector, it changes nothing.
 ///
 /// [`Queues::receive`] leaves only datagrams of senders with a key, and without their seals. It
-/// also sends what the guard has to say to other guards.
+/// also sends what the protector has to say to other protectors.
 #[derive(Debug)]
-pub struct Guarded<D> {
+pub struct Protected<D> {
     inner: D,
-    guard: Option<Box<Guard>>,
+    protector: Option<Box<PacketProtector>>,
     control: TransmitBatch,
 }
 
-impl<D> Guarded<D> {
+impl<D> Protected<D> {
     /// Wraps `inner`.
-    pub fn new(inner: D, guard: Option<Guard>) -> Self {
-        Self { inner, guard: guard.map(Box::new), control: TransmitBatch::new() }
+    pub fn new(inner: D, protector: Option<PacketProtector>) -> Self {
+        Self { inner, protector: protector.map(Box::new), control: TransmitBatch::new() }
     }
 
     /// Returns the wrapped datapath.
@@ -36,28 +36,28 @@ impl<D> Guarded<D> {
         &mut self.inner
     }
 
-    /// Returns the guard, if there is one.
-    pub fn guard(&self) -> Option<&Guard> {
-        self.guard.as_deref()
+    /// Returns the protector, if there is one.
+    pub fn protector(&self) -> Option<&PacketProtector> {
+        self.protector.as_deref()
     }
 
-    /// Returns the guard for modification, if there is one.
-    pub fn guard_mut(&mut self) -> Option<&mut Guard> {
-        self.guard.as_deref_mut()
+    /// Returns the protector for modification, if there is one.
+    pub fn protector_mut(&mut self) -> Option<&mut PacketProtector> {
+        self.protector.as_deref_mut()
     }
 }
 
-impl<D: Queues> Queues for Guarded<D> {
+impl<D: Queues> Queues for Protected<D> {
     fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
         let first = batch.len();
         // A datapath may fail after it has appended datagrams. They must not stay there unchecked.
         let taken = self.inner.receive(socket, budget, batch).inspect_err(|_| batch.filter(first, |_, _, _| None))?;
-        let Some(guard) = self.guard.as_mut().filter(|_| batch.len() > first) else { return Ok(taken) };
+        let Some(protector) = self.protector.as_mut().filter(|_| batch.len() > first) else { return Ok(taken) };
         let now = batch.time_of_day().unwrap_or_else(wall_time);
-        batch.filter(first, |socket, from, bytes| guard.open(now, socket.0, from, bytes));
-        if guard.has_control() {
+        batch.filter(first, |socket, from, bytes| protector.open(now, socket.0, from, bytes));
+        if protector.has_control() {
             let together = Batch { now, random: random::draw() };
-            while let Some((socket, to, packet)) = guard.poll_control(together) {
+            while let Some((socket, to, packet)) = protector.poll_control(together) {
                 self.control.push(SocketId(socket), to, packet);
             }
             self.inner.transmit(&mut self.control)?;
@@ -66,8 +66,8 @@ impl<D: Queues> Queues for Guarded<D> {
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
-        if let Some(guard) = self.guard.as_mut().filter(|_| !batch.is_empty()) {
-            guard.seal_all(Batch { now: wall_time(), random: random::draw() }, batch.datagrams_mut());
+        if let Some(protector) = self.protector.as_mut().filter(|_| !batch.is_empty()) {
+            protector.seal_all(Batch { now: wall_time(), random: random::draw() }, batch.datagrams_mut());
         }
         self.inner.transmit(batch)
     }
@@ -112,7 +112,7 @@ mod tests {
         }
         let mut batch = ReceiveBatch::new();
         batch.push(SocketId(0), Address::NONE, b"checked");
-        assert!(Guarded::new(Failing, None).receive(SocketId(0), 1, &mut batch).is_err());
+        assert!(Protected::new(Failing, None).receive(SocketId(0), 1, &mut batch).is_err());
         assert!(batch.iter().map(|received| received.bytes).eq([b"checked"]));
     }
 }

@@ -1,4 +1,4 @@
-//! Configuration of a guard: which keys open and seal which packets.
+//! Configuration of a protector: which keys open and seal which packets.
 
 use r2p2::Address;
 
@@ -52,23 +52,23 @@ pub struct Aggregation {
     pub opens: fn(&[u8]) -> bool,
 }
 
-/// A socket of the guarded thread.
+/// A socket of the protected thread.
 #[derive(Clone, Copy, Debug)]
 pub struct SocketRole {
     /// The address to which peers send if they mean this receiver alone.
     pub address: Address,
-    /// Index of the socket that sends the guard's own messages to the senders.
+    /// Index of the socket that sends the protector's own messages to the senders.
     pub answers: usize,
 }
 
-/// Configuration of a [`Guard`](crate::Guard).
+/// Configuration of a [`PacketProtector`](crate::PacketProtector).
 #[derive(Clone, Debug)]
-pub struct GuardConfig {
+pub struct ProtectorConfig {
     /// 32 new random bytes.
     pub seed: Secret,
     /// Time at which the thread has started.
     pub started: WallTime,
-    /// The sockets, by index. Only a guard that opens requests or messages of members needs them.
+    /// The sockets, by index. Only a protector that opens requests or messages of members needs them.
     pub sockets: Vec<SocketRole>,
     /// Rules for received packets. Packets that match none are refused.
     pub accepted: Vec<Accepted>,
@@ -86,7 +86,7 @@ pub struct GuardConfig {
     pub answers: Option<Key>,
     /// Secrets for packets to clients, by epoch, and the purpose of these packets.
     pub clients: Option<(Purpose, Vec<(u8, Source)>)>,
-    /// Secret for address tokens. With it, a guard opens only requests from proved addresses.
+    /// Secret for address tokens. With it, a protector opens only requests from proved addresses.
     pub addresses: Option<Secret>,
     /// Gateway or router to which this client sends. It forwards requests, so they are not for it
     /// alone.
@@ -101,8 +101,8 @@ pub struct GuardConfig {
     pub salt_packets_max: u32,
 }
 
-impl GuardConfig {
-    /// A guard that neither opens nor seals anything.
+impl ProtectorConfig {
+    /// A protector that neither opens nor seals anything.
     pub const fn new(seed: Secret, started: WallTime) -> Self {
         Self {
             seed,

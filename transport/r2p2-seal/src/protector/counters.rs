@@ -1,8 +1,8 @@
-//! Counters of a guard.
+//! Counters of a protector.
 
 r2p2::counters! {
-    /// Counters of a guard, in packets unless stated otherwise.
-    pub struct GuardCounters;
+    /// Counters of a protector, in packets unless stated otherwise.
+    pub struct ProtectorCounters;
 
     /// Packets opened.
     packets_opened,
