@@ -26,7 +26,7 @@ struct Locks {
 struct Lock {
     /// The holder, and behind it the waiting clients.
     queue: VecDeque<ClientId>,
-    /// The holder's token. `None` while the first client waits for an earlier history.
+    /// The holder's token. `None` while the first client waits for an earlier timeline.
     token: Option<u64>,
 }
 
@@ -53,7 +53,7 @@ impl Locks {
             return;
         };
         // After a restore or an empty start, the state may not know of the last holder.
-        let free_at = context.history().earlier_leases_end(LEASE);
+        let free_at = context.timeline().earlier_leases_end(LEASE);
         if context.now() < free_at {
             lock.token = None;
             return context.set_timer(number.into(), free_at).expect("there are more timers than locks");

@@ -11,7 +11,7 @@
 //!   resource that remembers the greatest token it has seen can refuse a former holder, such as one
 //!   whose machine was suspended. This also holds after the cluster was restored, recovered or
 //!   started empty.
-//! - *New history.* After these events the service may not know of a holder. So a claim gets no
+//! - *New timeline.* After these events the service may not know of a holder. So a claim gets no
 //!   lock until the length of its own lease has passed since then. Claims that it does know are
 //!   never granted or renewed again, and block their lock for one more lease.
 //! - *Sessions.* When a session ends, the client leaves all queues. The locks that it holds stay
@@ -166,7 +166,7 @@ pub struct Locks {
     queues: BTreeMap<String, BTreeSet<u64>>,
     /// Token of each client's claim to a lock.
     clients: BTreeMap<(ClientId, String), u64>,
-    /// Claims that are first in their queues, and wait for the leases of an earlier history to end.
+    /// Claims that are first in their queues, and wait for the leases of an earlier timeline to end.
     delayed: BTreeSet<u64>,
 }
 
@@ -230,11 +230,11 @@ impl Service for Locks {
         let all = (client, String::new())..(ClientId(client.0 + 1), String::new());
         let tokens: Vec<u64> = self.clients.range(all).map(|(_, token)| *token).collect();
         for token in tokens {
-            if token < context.history().first_token() {
-                // In the lost end of the earlier history, this claim may have been renewed or have
+            if token < context.timeline().first_token() {
+                // In the lost end of the earlier timeline, this claim may have been renewed or have
                 // got the lock.
                 self.delayed.remove(&token);
-                let end = context.history().earlier_leases_end(self.claims[&token].lease);
+                let end = context.timeline().earlier_leases_end(self.claims[&token].lease);
                 context.set_timer(token, end).expect("there are fewer claims than timers");
             } else if reason == SessionEnd::Closed || !self.holds(token) {
                 self.end(token, context);
@@ -342,8 +342,8 @@ impl Locks {
             self.queues.remove(&name);
         }
         self.clients.remove(&(client, name));
-        // A claim of an earlier history only waits for its end.
-        if let Some(next) = next.filter(|next| was_first && *next >= context.history().first_token()) {
+        // A claim of an earlier timeline only waits for its end.
+        if let Some(next) = next.filter(|next| was_first && *next >= context.timeline().first_token()) {
             self.pass_to(next, context);
         }
     }
@@ -360,8 +360,8 @@ impl Locks {
     }
 }
 
-/// Time for which a claim with this lease cannot get a lock, because a holder of an earlier history
+/// Time for which a claim with this lease cannot get a lock, because a holder of an earlier timeline
 /// may still rely on it.
 fn delay(lease: Duration, context: &QueryContext) -> Option<Duration> {
-    Some(context.history().earlier_leases_end(lease).since(context.now())).filter(|left| !left.is_zero())
+    Some(context.timeline().earlier_leases_end(lease).since(context.now())).filter(|left| !left.is_zero())
 }

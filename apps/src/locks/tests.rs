@@ -1,4 +1,4 @@
-use hovercraft::service::{Effects, History, decode};
+use hovercraft::service::{Effects, Timeline, decode};
 use hovercraft::{Instant, UnixTime};
 use proptest::prelude::*;
 
@@ -96,9 +96,9 @@ fn the_end_of_a_session_ends_the_wait_and_only_a_closed_one_gives_back_locks() {
 }
 
 #[test]
-fn the_first_claim_of_a_history_waits_for_the_length_of_its_lease() {
+fn the_first_claim_of_a_timeline_waits_for_the_length_of_its_lease() {
     let mut group = Group::default();
-    group.begin_history(&[]);
+    group.begin_timeline(&[]);
     group.sleep(LEASE / 4);
     let left = LEASE * 3 / 4;
     let impatient = Request::Claim { name: "a".into(), owner: String::new(), lease: LEASE, wait: false };
@@ -115,17 +115,17 @@ fn the_first_claim_of_a_history_waits_for_the_length_of_its_lease() {
     group.sleep(Duration::from_nanos(1));
     assert!(matches!(group.messages()[..], [(ClientId(2), Event::Granted { .. })]));
     assert_eq!(group.ask(1, impatient), Reply::Busy);
-    assert!(group.hold(1, "b") > group.history.first_token());
+    assert!(group.hold(1, "b") > group.timeline.first_token());
 }
 
 #[test]
 fn a_longer_wait_delays_waiting_claims_and_takes_no_lock_away() {
     let mut group = Group::default();
-    group.begin_history(&[]);
+    group.begin_timeline(&[]);
     group.sleep(LEASE);
     let token = group.hold(1, "a");
     group.ask(2, Request::Claim { name: "b".into(), owner: String::new(), lease: 2 * LEASE, wait: true });
-    group.history = group.history.with_lease_wait_s(3 * LEASE.as_secs());
+    group.timeline = group.timeline.with_lease_wait_s(3 * LEASE.as_secs());
     assert_eq!(group.ask(1, renew("a")), Reply::Held { token });
     group.sleep(LEASE);
     assert_eq!((group.messages(), group.ask(2, renew("b"))), (vec![], Reply::Delayed { left: LEASE }));
@@ -142,13 +142,13 @@ fn claims_of_a_backup_block_their_lock_for_a_whole_lease_and_never_get_it() {
     group.hold(1, "a");
     group.ask(2, with(2 * LEASE));
     group.sleep(LEASE / 2);
-    group.begin_history(&[1, 2]);
+    group.begin_timeline(&[1, 2]);
     group.ask(3, with(LEASE_MIN));
     group.sleep(LEASE);
     group.sleep(LEASE - Duration::from_nanos(1));
     assert_eq!(group.messages(), []);
     group.sleep(Duration::from_nanos(1));
-    let first = group.history.first_token();
+    let first = group.timeline.first_token();
     assert!(matches!(group.messages()[..], [(ClientId(3), Event::Granted { token, .. })] if token > first));
 }
 
@@ -264,14 +264,14 @@ struct Group {
     effects: Effects,
     index: u64,
     now: Instant,
-    history: History,
+    timeline: Timeline,
 }
 
 impl Group {
     /// Context of the next entry. Timers that are due fire before the entry is executed.
     fn next_entry(&mut self) -> QueryContext {
         self.index += 1;
-        let context = QueryContext::at(self.index).with_time(self.now).with_history(self.history);
+        let context = QueryContext::at(self.index).with_time(self.now).with_timeline(self.timeline);
         while let Some(timer) = self.effects.timers.take_due(self.now) {
             self.locks.timer(timer, &mut Context::new(context, &mut self.effects));
         }
@@ -298,10 +298,10 @@ impl Group {
         self.locks.session_closed(ClientId(client), reason, &mut Context::new(context, &mut self.effects));
     }
 
-    /// Begins a new history with this state. The sessions of these clients end with its first entry.
-    fn begin_history(&mut self, clients: &[u64]) {
+    /// Begins a new timeline with this state. The sessions of these clients end with its first entry.
+    fn begin_timeline(&mut self, clients: &[u64]) {
         let date = UnixTime::EPOCH + Duration::from_secs(1_800_000_000) + self.now.since(Instant::ZERO);
-        self.history = self.history.next(self.index + 1, self.now, date);
+        self.timeline = self.timeline.next(self.index + 1, self.now, date);
         clients.iter().for_each(|client| self.close(*client, SessionEnd::Evicted));
     }
 

@@ -1,16 +1,16 @@
-//! The service of the phase of [histories](super::histories), and the audit of what its clients learn.
+//! The service of the phase of [timelines](super::timelines), and the audit of what its clients learn.
 //!
 //! A [`Ledger`] appends the number of each write to a list. The [`Audit`] compares the receipts of the
 //! clients with the lists of backups and replicas. It checks the promises of protocol.md §3.7:
 //!
-//! - A restored history begins with the list of its backup. A recovered one begins with each
+//! - A restored timeline begins with the list of its backup. A recovered one begins with each
 //!   acknowledged write that its survivor had.
-//! - Behind that, a history has exactly the writes that it has acknowledged. So no write of a replaced
+//! - Behind that, a timeline has exactly the writes that it has acknowledged. So no write of a replaced
 //!   cluster takes effect in its successor.
 //! - A replaced cluster acknowledges only writes that one of its own nodes has executed.
-//! - A client learns that its session has ended, before another history answers it.
-//! - All tokens of a history are above those of earlier ones.
-//! - A history lets no lease begin while one of the previous history may last.
+//! - A client learns that its session has ended, before another timeline answers it.
+//! - All tokens of a timeline are above those of earlier ones.
+//! - A timeline lets no lease begin while one of the previous timeline may last.
 //! - The agreed time of day keeps pace with log time, unless an operator takes it back.
 
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ struct Receipt {
     #[serde(skip)]
     index: LogIndex,
     token: u64,
-    /// The first token of the history, which tells it from the others.
+    /// The first token of the timeline, which tells it from the others.
     first_token: u64,
     /// Time until a lease of the length [`LEASE`] may begin.
     lease_wait: Duration,
@@ -74,14 +74,14 @@ impl StateMachine for Ledger {
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let Ok(write) = decode::<u64>(request) else { return };
-        let (token, history) = (context.token(), context.history());
+        let (token, timeline) = (context.token(), context.timeline());
         reply.write(&encode(&Receipt {
             write,
             position: self.lines.len(),
             index: 0,
             token,
-            first_token: history.first_token(),
-            lease_wait: history.earlier_leases_end(LEASE).since(context.now()),
+            first_token: timeline.first_token(),
+            lease_wait: timeline.earlier_leases_end(LEASE).since(context.now()),
             offset: Duration::from_nanos(context.wall_clock().as_nanos().saturating_sub(context.now().as_nanos())),
         }));
         self.lines.push((write, token));
@@ -108,21 +108,21 @@ impl StateMachine for Ledger {
 /// All that the clients have learnt. See the [module](self).
 #[derive(Debug)]
 pub(super) struct Audit {
-    /// All histories so far. The last one is the present one.
-    histories: Vec<History>,
+    /// All timelines so far. The last one is the present one.
+    timelines: Vec<Timeline>,
     clients: Vec<Client>,
-    /// The last entry that a node of the previous history has executed.
+    /// The last entry that a node of the previous timeline has executed.
     previous_end: LogIndex,
 }
 
 #[derive(Debug, Default)]
-struct History {
+struct Timeline {
     /// The writes with which the ledger begins.
     inherited: Vec<u64>,
     /// The writes behind these that a recovery must keep, by position. It may keep further ones.
-    /// `None` if the history has no further writes of earlier ones.
+    /// `None` if the timeline has no further writes of earlier ones.
     recovered: Option<BTreeMap<usize, u64>>,
-    /// Time at which the previous history has ended.
+    /// Time at which the previous timeline has ended.
     follows_at: Instant,
     /// Its receipts, by position.
     receipts: BTreeMap<usize, Receipt>,
@@ -132,48 +132,48 @@ struct History {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Client {
-    /// Number of the history that has answered it last.
-    history: Option<usize>,
+    /// Number of the timeline that has answered it last.
+    timeline: Option<usize>,
     /// Whether its session has ended since.
     is_told: bool,
 }
 
 impl Audit {
-    /// Creates the audit of a first history with so many clients.
+    /// Creates the audit of a first timeline with so many clients.
     pub(super) fn new(clients: usize) -> Self {
-        Self { histories: vec![History::default()], clients: vec![Client::default(); clients], previous_end: 0 }
+        Self { timelines: vec![Timeline::default()], clients: vec![Client::default(); clients], previous_end: 0 }
     }
 
-    /// Returns the number of the present history, from 0.
+    /// Returns the number of the present timeline, from 0.
     pub(super) fn present(&self) -> usize {
-        self.histories.len() - 1
+        self.timelines.len() - 1
     }
 
-    /// Returns whether the present history has answered a client.
+    /// Returns whether the present timeline has answered a client.
     pub(super) fn has_answered(&self, client: usize) -> bool {
-        self.clients[client].history == Some(self.present())
+        self.clients[client].timeline == Some(self.present())
     }
 
-    /// Returns the number of writes up to the last one that the present history has acknowledged.
+    /// Returns the number of writes up to the last one that the present timeline has acknowledged.
     pub(super) fn acknowledged(&self) -> usize {
-        self.histories[self.present()].receipts.last_key_value().map_or(0, |(position, _)| position + 1)
+        self.timelines[self.present()].receipts.last_key_value().map_or(0, |(position, _)| position + 1)
     }
 
-    /// Ends the present history, and begins one from a backup of `writes`.
+    /// Ends the present timeline, and begins one from a backup of `writes`.
     pub(super) fn restore(&mut self, now: Instant, writes: Vec<u64>) {
-        self.histories.push(History { inherited: writes, follows_at: now, ..History::default() });
+        self.timelines.push(Timeline { inherited: writes, follows_at: now, ..Timeline::default() });
     }
 
-    /// Ends the present history, and begins one from a survivor that has the entries up to `kept`.
+    /// Ends the present timeline, and begins one from a survivor that has the entries up to `kept`.
     pub(super) fn recover(&mut self, now: Instant, kept: LogIndex) {
-        let History { inherited, receipts, .. } = &self.histories[self.present()];
+        let Timeline { inherited, receipts, .. } = &self.timelines[self.present()];
         let kept = receipts.values().filter(|receipt| receipt.index <= kept);
         let recovered = kept.map(|receipt| (receipt.position, receipt.write)).collect();
         self.restore(now, inherited.clone());
         self.present_mut().recovered = Some(recovered);
     }
 
-    /// Records the last entry that a node of the previous history has executed. A node that was left
+    /// Records the last entry that a node of the previous timeline has executed. A node that was left
     /// behind may still learn from a late datagram that an entry is committed.
     pub(super) fn set_previous_end(&mut self, last: LogIndex) {
         self.previous_end = last;
@@ -198,31 +198,31 @@ impl Audit {
         };
         let receipt = receipt.ok_or_else(|| format!("write {write} has ended as {:?}", completion.outcome))?;
         let receipt = Receipt { index: completion.entry_index.unwrap_or(LogIndex::MAX), ..receipt };
-        let is_its = |history: &History| history.first_token() == Some(receipt.first_token);
-        let number = self.histories.iter().position(is_its).unwrap_or(self.present());
-        let before = std::mem::replace(&mut self.clients[client], Client { history: Some(number), is_told: false });
-        if before.history.is_some_and(|history| history > number || history < number && !before.is_told) {
-            return Err(format!("history {number} answers client {client}, which takes it for {:?}", before.history));
+        let is_its = |timeline: &Timeline| timeline.first_token() == Some(receipt.first_token);
+        let number = self.timelines.iter().position(is_its).unwrap_or(self.present());
+        let before = std::mem::replace(&mut self.clients[client], Client { timeline: Some(number), is_told: false });
+        if before.timeline.is_some_and(|timeline| timeline > number || timeline < number && !before.is_told) {
+            return Err(format!("timeline {number} answers client {client}, which takes it for {:?}", before.timeline));
         }
         if number < self.present() && receipt.index > self.previous_end {
-            return Err(format!("history {number} acknowledges entry {}, which it has not executed", receipt.index));
+            return Err(format!("timeline {number} acknowledges entry {}, which it has not executed", receipt.index));
         }
-        self.histories[number].add(now, receipt).map_err(|what| format!("history {number} {what}"))?;
-        let tokens: Vec<_> = self.histories.iter().filter_map(History::tokens).collect();
+        self.timelines[number].add(now, receipt).map_err(|what| format!("timeline {number} {what}"))?;
+        let tokens: Vec<_> = self.timelines.iter().filter_map(Timeline::tokens).collect();
         match tokens.windows(2).find(|two| two[1].0 <= two[0].1) {
-            Some(two) => Err(format!("a history has the token {}, but an earlier one had {}", two[1].0, two[0].1)),
+            Some(two) => Err(format!("a timeline has the token {}, but an earlier one had {}", two[1].0, two[0].1)),
             None => Ok(()),
         }
     }
 
-    /// Checks the writes in a backup of the present history, of which `promised` were acknowledged
+    /// Checks the writes in a backup of the present timeline, of which `promised` were acknowledged
     /// when the backup began.
     pub(super) fn check_backup(&self, writes: &[u64], promised: usize) -> Checked {
-        let history = &self.histories[self.present()];
+        let timeline = &self.timelines[self.present()];
         let differs = |(position, receipt): (&usize, &Receipt)| writes[*position] != receipt.write;
         if writes.len() < promised
-            || !writes.starts_with(&history.inherited)
-            || history.receipts.range(..writes.len()).any(differs)
+            || !writes.starts_with(&timeline.inherited)
+            || timeline.receipts.range(..writes.len()).any(differs)
         {
             return Err(format!("a backup has the writes {writes:?}, but must have the first {promised} acknowledged"));
         }
@@ -231,32 +231,32 @@ impl Audit {
 
     /// Checks the ledger of a replica that has caught up, while no write is in flight.
     pub(super) fn check_replica(&mut self, ledger: &Ledger) -> Checked {
-        let (writes, number, history) = (ledger.writes(), self.present(), self.present_mut());
-        if let Some(kept) = history.recovered.take() {
-            let first_token = history.first_token().unwrap_or(u64::MAX);
+        let (writes, number, timeline) = (ledger.writes(), self.present(), self.present_mut());
+        if let Some(kept) = timeline.recovered.take() {
+            let first_token = timeline.first_token().unwrap_or(u64::MAX);
             let earlier = &writes[..ledger.lines.partition_point(|(_, token)| *token < first_token)];
             let is_lost = |(position, write): (&usize, &u64)| earlier.get(*position) != Some(write);
-            if !earlier.starts_with(&history.inherited) || kept.iter().any(is_lost) {
-                return Err(format!("history {number} begins with {earlier:?}, but its survivor had {kept:?}"));
+            if !earlier.starts_with(&timeline.inherited) || kept.iter().any(is_lost) {
+                return Err(format!("timeline {number} begins with {earlier:?}, but its survivor had {kept:?}"));
             }
-            history.inherited = earlier.to_vec();
+            timeline.inherited = earlier.to_vec();
         }
-        let own = history.receipts.values().map(|receipt| receipt.write);
-        let expected: Vec<u64> = history.inherited.iter().copied().chain(own).collect();
+        let own = timeline.receipts.values().map(|receipt| receipt.write);
+        let expected: Vec<u64> = timeline.inherited.iter().copied().chain(own).collect();
         if writes == expected {
             Ok(())
         } else {
-            Err(format!("history {number} has {writes:?} instead of {expected:?}"))
+            Err(format!("timeline {number} has {writes:?} instead of {expected:?}"))
         }
     }
 
-    fn present_mut(&mut self) -> &mut History {
-        self.histories.last_mut().expect("there is a first history")
+    fn present_mut(&mut self) -> &mut Timeline {
+        self.timelines.last_mut().expect("there is a first timeline")
     }
 }
 
-impl History {
-    /// Returns the first token, if the history has answered a client.
+impl Timeline {
+    /// Returns the first token, if the timeline has answered a client.
     fn first_token(&self) -> Option<u64> {
         Some(self.receipts.first_key_value()?.1.first_token)
     }

@@ -2,11 +2,10 @@
 //!
 //! After a clean run, some seeds overload a second cluster ([`Overload`]), let a follower of one catch
 //! up ([`CatchUp`]), or end and start its nodes in all ways ([`Starts`]). Others restore or recover one
-//! ([`Histories`]), or replace its keys ([`Rekeying`]). Some compare appliers with and
+//! ([`Timelines`]), or replace its keys ([`Rekeying`]). Some compare appliers with and
 //! without workers on [random logs](crate::workers::logs).
 
 mod catch_up;
-mod histories;
 mod ledger;
 pub mod model;
 mod overload;
@@ -16,17 +15,18 @@ mod rekeying;
 mod reminders;
 mod rows;
 mod starts;
+mod timelines;
 mod typed;
 mod witness;
 
 use simulator::swarm::{Case, Report};
 
 pub use catch_up::{CatchUp, Missed};
-pub use histories::Histories;
 pub use overload::{Bottleneck, Overload};
 pub use registers::{LongRegisters, check_of, registers};
 pub use rekeying::Rekeying;
 pub use starts::Starts;
+pub use timelines::Timelines;
 
 /// Executes the run of a seed.
 pub fn run(seed: u64) -> Report {

@@ -11,10 +11,10 @@ use simulator::swarm::{Case, FurtherPhases, Options, Report, Verdict};
 use simulator::{World, panics};
 
 use super::catch_up::CatchUp;
-use super::histories::Histories;
 use super::overload::Overload;
 use super::rekeying::Rekeying;
 use super::starts::Starts;
+use super::timelines::Timelines;
 use crate::overload::Experiment;
 use crate::workers::logs::{self, Flaw};
 
@@ -32,11 +32,11 @@ const FEATURES: &[Feature] = &[
     ("starts", |p| p.starts = None),
     ("lost-votes", |p| p.starts.iter_mut().for_each(|starts| starts.loses_votes = false)),
     ("wiped-disks", |p| p.starts.iter_mut().for_each(|starts| starts.wipes = false)),
-    ("histories", |p| p.histories = None),
-    ("recoveries", |p| p.histories.iter_mut().for_each(|histories| histories.recovers = false)),
-    ("restore-crashes", |p| p.histories.iter_mut().for_each(|histories| histories.crashes = false)),
-    ("remnants", |p| p.histories.iter_mut().for_each(|histories| histories.has_remnants = false)),
-    ("early-clocks", |p| p.histories.iter_mut().for_each(|histories| histories.begins_ahead = false)),
+    ("timelines", |p| p.timelines = None),
+    ("recoveries", |p| p.timelines.iter_mut().for_each(|timelines| timelines.recovers = false)),
+    ("restore-crashes", |p| p.timelines.iter_mut().for_each(|timelines| timelines.crashes = false)),
+    ("remnants", |p| p.timelines.iter_mut().for_each(|timelines| timelines.has_remnants = false)),
+    ("early-clocks", |p| p.timelines.iter_mut().for_each(|timelines| timelines.begins_ahead = false)),
     ("rekeying", |p| p.rekeying = None),
     ("catch-up", |p| p.catch_up = None),
     ("logs", |p| p.has_logs = false),
@@ -51,7 +51,7 @@ struct Phases {
     overload: Option<Overload>,
     catch_up: Option<CatchUp>,
     starts: Option<Starts>,
-    histories: Option<Histories>,
+    timelines: Option<Timelines>,
     rekeying: Option<Rekeying>,
     has_logs: bool,
 }
@@ -64,7 +64,7 @@ impl Phases {
             overload: Overload::draw(draw),
             catch_up: CatchUp::draw(draw),
             starts: Starts::draw(draw),
-            histories: Histories::draw(draw),
+            timelines: Timelines::draw(draw),
             rekeying: Rekeying::draw(draw),
             has_logs: draw.chance("logs", LOGS_SHARE),
         };
@@ -93,7 +93,7 @@ impl FurtherPhases for OwnPhases {
             phases.overload.map(|overload| format!("\noverload   {overload}")),
             phases.catch_up.map(|catch_up| format!("\ncatch-up   {catch_up}")),
             phases.starts.map(|starts| format!("\nstarts     {starts}")),
-            phases.histories.map(|histories| format!("\nhistories  {histories}")),
+            phases.timelines.map(|timelines| format!("\ntimelines  {timelines}")),
             phases.rekeying.map(|rekeying| format!("\nrekeying   {rekeying}")),
             phases.has_logs.then(|| format!("\nlogs       {LOGS} random ones, with and without workers")),
         ];
@@ -117,8 +117,8 @@ impl FurtherPhases for OwnPhases {
         if let Some(starts) = phases.starts.filter(|_| !report.has_failed()) {
             failure = run_apart(report, |slot| starts.run(options, recording, slot), |world| world);
         }
-        if let Some(histories) = phases.histories.filter(|_| !report.has_failed()) {
-            failure = run_apart(report, |slot| histories.run(options, recording, slot), |world| world);
+        if let Some(timelines) = phases.timelines.filter(|_| !report.has_failed()) {
+            failure = run_apart(report, |slot| timelines.run(options, recording, slot), |world| world);
         }
         if let Some(rekeying) = phases.rekeying.filter(|_| !report.has_failed()) {
             failure = run_apart(report, |slot| rekeying.run(options, recording, slot), |world| world);

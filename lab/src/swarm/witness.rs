@@ -82,7 +82,7 @@ impl Witness {
             context.version().into(),
             context.now().as_nanos(),
             context.wall_clock().as_nanos(),
-            context.history().earlier_leases_end(Duration::ZERO).as_nanos(),
+            context.timeline().earlier_leases_end(Duration::ZERO).as_nanos(),
             context.client().map_or(0, |client| client.0),
         ];
         inputs.into_iter().fold(self.hash, |hash, input| scramble(hash ^ input))

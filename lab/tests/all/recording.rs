@@ -26,7 +26,7 @@ fn recording_does_not_change_a_run() {
     for number in 0..6 {
         // A clean phase with a cluster of its own is not recorded.
         let seed = swarm::seed_of(3, number);
-        let without = format!("--seed {seed} --without overload,catch-up,starts,histories,rekeying,logs");
+        let without = format!("--seed {seed} --without overload,catch-up,starts,timelines,rekeying,logs");
         let case = Case::parse(&registers(), &without).unwrap();
         let run = |recording| registers().run_options(&case, &case.options(), recording);
         let (report, recording) = run(Some(config()));

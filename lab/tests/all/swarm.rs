@@ -49,7 +49,7 @@ fn a_logged_error_fails_the_run_at_once() {
 fn the_log_order_proves_histories_linearizable() {
     let simulation = registers().without_search();
     for number in 0..10 {
-        let without = "schemas,overload,catch-up,starts,histories,rekeying,logs";
+        let without = "schemas,overload,catch-up,starts,timelines,rekeying,logs";
         let case = Case::parse(&simulation, &format!("--seed {} --without {without}", seed_of(2, number))).unwrap();
         assert_eq!(simulation.run(&case).verdict, Verdict::Clean, "{case}");
     }
@@ -70,7 +70,7 @@ fn every_feature_changes_some_run() {
 #[test]
 fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
     let case = "--seed 1084722218079 --mode hovercraft --with nodes=5,pipeline=16 --without bundles,catch-up,drill,\
-                histories,idle,kills,logs,overload,rekeying,restarts,seals,small-limits,starts,upgrades";
+                timelines,idle,kills,logs,overload,rekeying,restarts,seals,small-limits,starts,upgrades";
     assert_eq!(registers().run(&Case::parse(&registers(), case).unwrap()).verdict, Verdict::Clean);
 }
 

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use hovercraft_core::service::{
-    AgreedClock, BoxError, History, Reply, SessionEnd, StateMachine, UnixTime, decode, encode,
+    AgreedClock, BoxError, Reply, SessionEnd, StateMachine, Timeline, UnixTime, decode, encode,
 };
 use hovercraft_core::{Class, ClientId, Context, QueryContext};
 use r2p2::Instant;
@@ -29,19 +29,19 @@ pub(super) struct Place {
     client: Option<ClientId>,
     /// The two values of an [`AgreedClock`].
     clock: (UnixTime, UnixTime),
-    history: History,
+    timeline: Timeline,
 }
 
 impl Place {
     fn of(at: &QueryContext) -> Self {
         let clock = (at.clock().zero, at.clock().floor);
         let (index, now, version, seed) = (at.index(), at.now().as_nanos(), at.version(), at.seed());
-        Self { index, now, version, seed, client: at.client(), clock, history: at.history() }
+        Self { index, now, version, seed, client: at.client(), clock, timeline: at.timeline() }
     }
 
     pub(super) fn context(self) -> QueryContext {
         let (zero, floor) = self.clock;
-        let at = QueryContext::at(self.index).with_time(Instant::from_nanos(self.now)).with_history(self.history);
+        let at = QueryContext::at(self.index).with_time(Instant::from_nanos(self.now)).with_timeline(self.timeline);
         let at = at.with_version(self.version).with_seed(self.seed).with_clock(AgreedClock { zero, floor });
         self.client.map_or(at, |client| at.with_client(client))
     }

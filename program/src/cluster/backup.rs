@@ -87,7 +87,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     match Backup::list(&files(), &args.directory) {
         Ok(all) if latest(&all).len() > 1 => tell(
-            "note: the directory also has backups of another cluster or history, so `cluster restore` will ask which \
+            "note: the directory also has backups of another cluster or timeline, so `cluster restore` will ask which \
              one you mean",
         ),
         Ok(_) => {}

@@ -119,7 +119,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Chooses the latest backup. If the backups belong to several histories, it fails unless the
+/// Chooses the latest backup. If the backups belong to several timelines, it fails unless the
 /// operator has passed `--latest` (`takes_last`).
 pub(super) fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failure> {
     match backups::choose(all, takes_last) {
@@ -129,9 +129,9 @@ pub(super) fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failur
             let has_times = candidates.iter().all(|backup| backup.label.is_some());
             let lines: Vec<String> = candidates.iter().map(|backup| describe(backup)).collect();
             let or = if has_times { ", or take the last of them with --latest" } else { "" };
-            Err(Failure::new("the directory has backups of different clusters or histories, so nothing was restored")
+            Err(Failure::new("the directory has backups of different clusters or timelines, so nothing was restored")
                 .means(format!(
-                    "A restore, a recovery and an empty start each begin a new history. The latest backup of each is:\n{}",
+                    "A restore, a recovery and an empty start each begin a new timeline. The latest backup of each is:\n{}",
                     lines.join("\n")
                 ))
                 .todo(format!("Name one of these files in place of the directory{or}.")))

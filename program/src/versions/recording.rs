@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use hovercraft_core::service::{AgreedClock, Descriptor, History, SessionEnd, UnixTime};
+use hovercraft_core::service::{AgreedClock, Descriptor, SessionEnd, Timeline, UnixTime};
 use hovercraft_core::{ClientId, QueryContext};
 use r2p2::Instant;
 
@@ -92,7 +92,7 @@ impl Step {
         let at = QueryContext::at(self.index).with_time(self.now).with_version(version);
         let at = at.with_seed(hash(&self.index.to_le_bytes()));
         let at = at.with_clock(AgreedClock { zero: FOUNDED, floor: FOUNDED });
-        let at = at.with_history(History::default().next(1, Instant::ZERO, FOUNDED));
+        let at = at.with_timeline(Timeline::default().next(1, Instant::ZERO, FOUNDED));
         self.client.map_or(at, |client| at.with_client(client))
     }
 

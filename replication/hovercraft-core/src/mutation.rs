@@ -79,7 +79,7 @@ mutations! {
     AnyIdentityTaken "any-identity-taken" "§7.5"
         "A node without data takes an identity that the membership reserves for another process";
     BackupsOrderedByIndex "backups-ordered-by-index" "§3.7"
-        "A restore takes the backup with the highest index, whichever history it belongs to";
+        "A restore takes the backup with the highest index, whichever timeline it belongs to";
     RecoveryKeepsCluster "recovery-keeps-cluster" "§3.4" "A node that continues alone keeps the id of its cluster";
     SessionCarriedOver "session-carried-over" "§3.4"
         "A client sends the operations of its old session to the cluster that has replaced its own";
@@ -162,8 +162,8 @@ mutations! {
         "The agreed time of day goes back when it is corrected";
     RecoveredTailAnswered "recovered-tail-answered" "§3.7" "A node that continues alone answers uncommitted entries";
     EarlierLeasesForgotten "earlier-leases-forgotten" "§3.7"
-        "A new history tells services that no earlier lease can be running";
-    SessionsOutliveHistory "sessions-outlive-history" "§3.7" "The sessions of an earlier history stay open";
+        "A new timeline tells services that no earlier lease can be running";
+    SessionsOutliveTimeline "sessions-outlive-timeline" "§3.7" "The sessions of an earlier timeline stay open";
     // Internal messages that must be refused.
     AnyGroupAccepted "any-group-accepted" "§4" "A node accepts messages of other groups";
     AnyAddressAccepted "any-address-accepted" "§4"

@@ -115,7 +115,7 @@ fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageEr
     label.map(Some).ok_or_else(|| StorageError::Damaged(format!("the label {} cannot be parsed", path.display())))
 }
 
-/// The latest backup of each history, ordered by the time at which they were written; see
+/// The latest backup of each timeline, ordered by the time at which they were written; see
 /// [`restore::latest`].
 pub fn latest(all: &[Backup]) -> Vec<&Backup> {
     restore::latest(all, Backup::place)
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_orders_backups_only_within_one_history() {
+    fn an_index_orders_backups_only_within_one_timeline() {
         assert_eq!(latest_of(&[(7, 5, 0), (7, 9, 1), (7, 30, 2)]), [2]);
         assert_eq!(latest_of(&[(7, 5, 0), (7, 9, 0)]), [1], "without labels");
         assert_eq!(latest_of(&[(7, 5, 2), (7, 5, 1)]), [0], "the same entry from two nodes");

@@ -68,7 +68,7 @@ impl Trial<'_> {
             copies.iter_mut().try_for_each(|copy| copy.advance(call, &Executed::default()).ok())?;
             let at = call.context;
             let context = QueryContext::at(at.index()).with_time(at.now()).with_version(at.version());
-            let context = context.with_clock(at.clock()).with_history(at.history()).with_seed(at.seed());
+            let context = context.with_clock(at.clock()).with_timeline(at.timeline()).with_seed(at.seed());
             let callback = |action| Call { action, context, reply_max: 0 };
             while let Some(id) = copies[0].due_timer(at.now()).filter(|_| !matches!(call.action, Action::Read(_))) {
                 if self.execute(&mut copies, &callback(Action::Timer(id)), &mut lines)? {

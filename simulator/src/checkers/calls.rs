@@ -20,7 +20,7 @@ use super::{Place, Result, Violation};
 use crate::check::executed::Action;
 use crate::check::observed::Made;
 
-/// Length of a lease for which the checker asks when those of earlier histories are over. It lies
+/// Length of a lease for which the checker asks when those of earlier timelines are over. It lies
 /// between the values that operators give to `timing.lease_wait_s`.
 const LEASE: Duration = Duration::from_secs(30);
 
@@ -45,9 +45,9 @@ pub struct Calls {
     /// The last place that was checked; `None` until the account has begun.
     executed: Option<Place>,
     clock: AgreedClock,
-    /// Index and log time of the entry that has begun the history.
+    /// Index and log time of the entry that has begun the timeline.
     began: Option<(LogIndex, Instant)>,
-    /// Difference between the token and the number of each operation of this history.
+    /// Difference between the token and the number of each operation of this timeline.
     token_offset: Option<u64>,
     /// Time and id of the timer that fires next.
     timer: Option<(Instant, u64)>,
@@ -65,10 +65,10 @@ impl Calls {
         if self.executed.is_some_and(|executed| place <= executed) || !sessions.is_after(place) {
             return Ok(());
         }
-        if applier.settings().history.begins_at(index) {
+        if applier.settings().timeline.begins_at(index) {
             (self.began, self.token_offset) = (Some((index, sessions.time())), None);
         }
-        // The checker knows nothing of the state that a history inherits, so it begins behind the
+        // The checker knows nothing of the state that a timeline inherits, so it begins behind the
         // first entry.
         if self.executed.replace(place).is_none() {
             (self.clock, self.timer) = (execution.agenda.clock, applier.timers().iter().next());
@@ -150,15 +150,15 @@ impl Calls {
         invariant!(context.wall_clock() == self.time_of_day(now), "the service sees the agreed time of day");
         // The calls of a settings entry see the former settings or the new ones.
         let Some((first, began)) = self.began.filter(|_| entry.kind != EntryKind::Settings) else { return Ok(()) };
-        let (history, token) = (applier.settings().history, context.token());
+        let (timeline, token) = (applier.settings().timeline, context.token());
         invariant!(context.version() == applier.settings().service_version(), "the service sees the version in force");
         let offset = token.wrapping_sub(context.index());
         invariant!(*self.token_offset.get_or_insert(offset) == offset, "each operation takes one token");
-        let is_counted = token == history.first_token() + (index - first) + agenda.token_surplus;
+        let is_counted = token == timeline.first_token() + (index - first) + agenda.token_surplus;
         invariant!(is_counted || !part.is_last, "the leader learns how far the tokens have come");
-        let end = began + LEASE.max(Duration::from_secs(history.lease_wait_s()));
-        let found = context.history().earlier_leases_end(LEASE);
-        invariant!(found == end, "the leases of earlier histories end at {end:?}, not at {found:?}");
+        let end = began + LEASE.max(Duration::from_secs(timeline.lease_wait_s()));
+        let found = context.timeline().earlier_leases_end(LEASE);
+        invariant!(found == end, "the leases of earlier timelines end at {end:?}, not at {found:?}");
         Ok(())
     }
 

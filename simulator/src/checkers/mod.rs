@@ -49,7 +49,7 @@
 //! | 3.3 | a client reports only the outcomes that its packets justify | [`outcomes`] |
 //! | 3.3, 5.11 | a client's seqs, fences and leases fit its packets | [`session_use`] |
 //! | 3.5 | packet protectors pass on no copy and no altered packet, and repeat no nonce | [`sealed`] |
-//! | 3.6, 3.7 | the service sees the agreed time of day, and the tokens of its history | [`calls`] |
+//! | 3.6, 3.7 | the service sees the agreed time of day, and the tokens of its timeline | [`calls`] |
 //! | 3.8 | a node executes the operations that a bundle holds, each with its own number | [`bundled`] |
 //! | 3.8 | a client keeps the deadline, the kind and the end of each operation | [`own_fate`] |
 //! | 4 | no two processes answer each other for ever | [`exchanges`] |

@@ -35,7 +35,7 @@ pub struct SessionModel {
     sessions: BTreeMap<u64, Session>,
     /// The version of the service in force.
     service: Arc<Descriptor>,
-    /// Whether the sessions are those of an earlier history, which the model does not know.
+    /// Whether the sessions are those of an earlier timeline, which the model does not know.
     is_inherited: bool,
     /// The callbacks of the last entry. The first `expired` of them precede its timers.
     callbacks: Vec<Action>,
@@ -80,7 +80,7 @@ impl Session {
 
 impl SessionModel {
     /// Creates the model for a cluster that inherits the entries up to `last`. It predicts nothing
-    /// until a later entry begins a history, and so ends all sessions.
+    /// until a later entry begins a timeline, and so ends all sessions.
     pub fn after(last: LogIndex) -> Self {
         Self { executed: (last, u8::MAX), is_inherited: true, ..Self::default() }
     }
@@ -135,7 +135,7 @@ impl SessionModel {
             return Ok(());
         }
         self.executed = place;
-        let begins = || hovercraft_core::Settings::parse(body).is_some_and(|new| new.history.begins_at(index));
+        let begins = || hovercraft_core::Settings::parse(body).is_some_and(|new| new.timeline.begins_at(index));
         self.is_inherited = self.is_inherited && !(entry.kind == EntryKind::Settings && begins());
         if self.is_inherited {
             return Ok(());
@@ -211,10 +211,10 @@ impl SessionModel {
                     self.end_all(SessionEnd::Evicted, |id, _| Some(id) == oldest);
                 }
                 self.end_all(SessionEnd::Expired, |_, session| time.since(session.used.1) >= limits.session_expiry);
-                let hovercraft_core::Settings { revoked, history, service, .. } =
+                let hovercraft_core::Settings { revoked, timeline, service, .. } =
                     hovercraft_core::Settings::parse(body).unwrap_or_default();
                 self.end_all(SessionEnd::Evicted, |_, session| {
-                    revoked.contains(&session.owner) || history.begins_at(index)
+                    revoked.contains(&session.owner) || timeline.begins_at(index)
                 });
                 self.change_version(service);
                 return Ok(());

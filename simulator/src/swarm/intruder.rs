@@ -39,7 +39,7 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
     let leader = world.leader()?;
     let node = world.node(leader).filter(|node| node.cluster().is_complete())?;
     let (log, cluster) = (node.consensus().log(), Some(node.cluster().0));
-    if log.settings().history.lease_wait_s() == LEASE_WAIT_S {
+    if log.settings().timeline.lease_wait_s() == LEASE_WAIT_S {
         world.report(Violation::WrongSettings { what: "a client without that right has changed one".to_owned() });
         return None;
     }

@@ -72,7 +72,7 @@ fn draw(options: &Options, settings: &mut Settings, rng: &mut SmallRng) -> (&'st
         "limits.sessions_max" => settings.sessions.sessions_max = value as usize,
         "limits.reply_cache_bytes_max" => settings.sessions.cache_bytes_max = value as usize,
         "timing.session_expiry_s" => settings.sessions.session_expiry = std::time::Duration::from_secs(value),
-        "timing.lease_wait_s" => settings.history = settings.history.with_lease_wait_s(value),
+        "timing.lease_wait_s" => settings.timeline = settings.timeline.with_lease_wait_s(value),
         "seed" => settings.seed = value,
         _ => panic!("the swarm does not know the setting {name}; add its values here"),
     }

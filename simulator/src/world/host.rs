@@ -25,11 +25,11 @@ use super::backlog::{Backlog, Notice};
 use super::clock::{Clock, true_time_of_day};
 use super::config::WorldConfig;
 use super::drive::DataCopy;
+use super::event_queue::{EventQueue, ScheduledEvent};
 use super::process::{Drained, End, Process};
 use super::program::Program;
 use super::snapshot_store::{Job, Step};
 use super::starter::{Launch, Starter};
-use super::timeline::{ScheduledEvent, Timeline};
 use super::timer::Timer;
 use super::traces::Traces;
 use super::transit::Datagram;
@@ -551,12 +551,12 @@ impl Host {
     /// Ends a sync or a snapshot store job that the process with the number `started` has requested, and
     /// schedules the end of the next one. Returns whether the node has learnt of it, which it does not
     /// if it is paused or if that process has ended.
-    pub(super) fn end_storage_work(&mut self, notice: Notice, started: u64, timeline: &mut Timeline) -> bool {
+    pub(super) fn end_storage_work(&mut self, notice: Notice, started: u64, event_queue: &mut EventQueue) -> bool {
         let Some(process) = &mut self.process else { return false };
         if started != self.starts || self.backlog.defer(notice) {
             return false;
         }
-        let now = self.timer.local(timeline.now());
+        let now = self.timer.local(event_queue.now());
         let next = match notice {
             Notice::Synced => self.volume.end_sync().map(|(number, next)| {
                 process.handle_persisted(now, number);
@@ -568,25 +568,25 @@ impl Host {
             }),
         };
         match next {
-            Ok(next) => self.schedule_storage_work(notice, next, timeline),
+            Ok(next) => self.schedule_storage_work(notice, next, event_queue),
             Err(error) => process.node_mut().handle_storage_error(error),
         }
         true
     }
 
     /// Schedules the end of a sync or a snapshot store job that takes the time `wait`, if one has begun.
-    pub(super) fn schedule_storage_work(&self, notice: Notice, wait: Option<Duration>, timeline: &mut Timeline) {
+    pub(super) fn schedule_storage_work(&self, notice: Notice, wait: Option<Duration>, event_queue: &mut EventQueue) {
         if let Some(wait) = wait {
-            timeline.schedule_after(wait, ScheduledEvent::Stored { id: self.id, process: self.starts, notice });
+            event_queue.schedule_after(wait, ScheduledEvent::Stored { id: self.id, process: self.starts, notice });
         }
     }
 
     /// Schedules the report of a slow service, if the node lacks one.
-    pub(super) fn schedule_report(&mut self, timeline: &mut Timeline) {
+    pub(super) fn schedule_report(&mut self, event_queue: &mut EventQueue) {
         let delay = self.settings.service_delay;
         if !delay.is_zero() && !self.is_report_pending && self.process.as_ref().is_some_and(Process::owes_report) {
             self.is_report_pending = true;
-            timeline.schedule_after(delay, ScheduledEvent::Applied { id: self.id });
+            event_queue.schedule_after(delay, ScheduledEvent::Applied { id: self.id });
         }
     }
 
@@ -815,6 +815,9 @@ mod tests {
         assert!(!start(&mut host, &world).remembers);
         host.end_process(None);
         assert!(start(&mut host, &world).remembers && !host.is_gone());
-        assert!(!host.end_storage_work(Notice::Synced, 2, &mut Timeline::default()), "the sync of an earlier process");
+        assert!(
+            !host.end_storage_work(Notice::Synced, 2, &mut EventQueue::default()),
+            "the sync of an earlier process"
+        );
     }
 }

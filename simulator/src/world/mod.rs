@@ -5,7 +5,7 @@
 //!
 //! | part | state |
 //! |---|---|
-//! | `Timeline` | the time, and the scheduled events |
+//! | `EventQueue` | the time, and the scheduled events |
 //! | [`Transit`] | the network, with its rules and partitions |
 //! | [`Host`] | the machine of a node: its `Starter` or `Process`, `Backlog`, `Timer`, `Traces` and [`Volume`] |
 //! | `ClientHost` | a client, its NAT and its results |
@@ -22,6 +22,7 @@ mod config;
 mod disk;
 mod drive;
 mod eavesdropper;
+mod event_queue;
 mod exits;
 mod gateway;
 mod host;
@@ -38,7 +39,6 @@ mod small_disk;
 mod snapshot_store;
 mod starter;
 mod tally;
-mod timeline;
 mod timer;
 mod traces;
 mod traffic;
@@ -102,6 +102,7 @@ use backlog::Notice;
 use client_host::ClientHost;
 use clock::Clock;
 use eavesdropper::Eavesdropper;
+use event_queue::{EventQueue, ScheduledEvent};
 use exits::Failovers;
 use gateway::Forwarder;
 use imposter::Imposter;
@@ -111,7 +112,6 @@ use process::{End, Process};
 use role_host::RoleHost;
 use seals::Thread;
 use starter::{Action, Crashed, Decision};
-use timeline::{ScheduledEvent, Timeline};
 use timer::Timer;
 use transit::Datagram;
 
@@ -165,7 +165,7 @@ const RESTART_WITHIN: Duration = Duration::from_millis(10);
 pub struct World {
     config: WorldConfig,
     programs: Vec<Program>,
-    timeline: Timeline,
+    event_queue: EventQueue,
     transit: Transit,
     hosts: Vec<Host>,
     clients: Vec<ClientHost>,
@@ -223,7 +223,7 @@ impl World {
         let seals = config.seals.then(|| Seals::new(&config));
         config.node.digest_key = seals.as_ref().map_or(config.node.digest_key, |seals| seals.secrets().digest_key());
         let mut world = Self {
-            timeline: Timeline::default(),
+            event_queue: EventQueue::default(),
             transit: Transit::new(&config),
             hosts: (1..=config.hosts()).map(|id| Host::new(id, &config)).collect(),
             clients: (0..config.clients).map(|number| ClientHost::new(number, &config)).collect(),
@@ -291,7 +291,7 @@ impl World {
 
     /// Returns the virtual time.
     pub fn now(&self) -> Instant {
-        self.timeline.now()
+        self.event_queue.now()
     }
 
     /// Runs until `done` returns true, or until `limit` of virtual time has passed. Returns whether
@@ -339,11 +339,11 @@ impl World {
         if self.observer.violation().is_some() {
             return false;
         }
-        let Some(event) = self.timeline.advance(end) else { return false };
+        let Some(event) = self.event_queue.advance(end) else { return false };
         let now = self.now();
         match event {
             ScheduledEvent::Arrive(datagram) => match self.transit.arrive(now, &datagram) {
-                Some(at) => self.timeline.schedule(at, ScheduledEvent::Deliver(datagram)),
+                Some(at) => self.event_queue.schedule(at, ScheduledEvent::Deliver(datagram)),
                 None => self.overflowed(&datagram),
             },
             ScheduledEvent::Deliver(datagram) => self.deliver(datagram),
@@ -372,12 +372,12 @@ impl World {
     /// Completes the present work of all disks and services now. Its duration was fixed when it
     /// began, so a repaired disk would still hang.
     pub fn end_hangs(&mut self) {
-        self.timeline.end_hangs();
+        self.event_queue.end_hangs();
     }
 
     /// Returns when the last datagram or exit notice arrives that is on its way now.
     pub fn last_arrival(&self) -> Instant {
-        self.timeline.last_arrival()
+        self.event_queue.last_arrival()
     }
 
     // Results.
@@ -573,7 +573,7 @@ impl World {
     pub fn start_with(&mut self, id: u16, launch: Launch) {
         let launch = Launch { join: launch.join || id > self.config.nodes, ..launch };
         let hosts: Vec<_> = self.hosts.iter().map(Host::addresses).collect();
-        self.hosts[slot(id)].launch(self.timeline.now(), launch, &hosts, &self.config, &self.programs);
+        self.hosts[slot(id)].launch(self.event_queue.now(), launch, &hosts, &self.config, &self.programs);
         self.start_protectors(Party::Node(id));
         if !launch.is_prompt {
             self.record(EventKind::Start(id, "is launched"));
@@ -611,7 +611,7 @@ impl World {
                 }
                 Action::Write(write) => self.write_at_start(id, write),
                 Action::Wait(None) => return,
-                Action::Wait(Some(at)) => return self.timeline.schedule(at, ScheduledEvent::Start { id }),
+                Action::Wait(Some(at)) => return self.event_queue.schedule(at, ScheduledEvent::Start { id }),
                 Action::End(decision) => return self.end_start(id, decision),
             }
         }
@@ -700,7 +700,7 @@ impl World {
         if startup.old_copy.is_some() {
             self.count("starts_with_old_copy");
         }
-        let started = self.hosts[slot(id)].start(self.timeline.now(), startup, &self.config, &self.programs);
+        let started = self.hosts[slot(id)].start(self.event_queue.now(), startup, &self.config, &self.programs);
         self.observer.faults_mut().restarts += u64::from(started.has_data);
         if started.has_other_program {
             *self.ended_totals.entry("programs_replaced").or_default() += 1;
@@ -730,7 +730,7 @@ impl World {
         let host = &self.hosts[slot(id)];
         if host.node().is_some() {
             self.observer.faults_mut().kills += 1;
-            self.observer.record_with(self.timeline.now(), EventKind::Killed(id), || host.progress());
+            self.observer.record_with(self.event_queue.now(), EventKind::Killed(id), || host.progress());
         }
         self.end_process(id, None);
     }
@@ -750,7 +750,7 @@ impl World {
         for host in self.hosts.iter().filter(|host| host.id() != id) {
             if let Some(delay) = self.config.ends.draw_delay(&mut self.exit_delays) {
                 let (to, process) = (host.id(), host.starts());
-                self.timeline.schedule_after(delay, ScheduledEvent::ProcessExit { to, process, member, boot_id });
+                self.event_queue.schedule_after(delay, ScheduledEvent::ProcessExit { to, process, member, boot_id });
             }
         }
     }
@@ -760,7 +760,7 @@ impl World {
         let host = &mut self.hosts[slot(id)];
         if host.node().is_some() && host.backlog().pause() {
             self.observer.faults_mut().pauses += 1;
-            self.observer.record_with(self.timeline.now(), EventKind::Paused(id), || host.progress());
+            self.observer.record_with(self.event_queue.now(), EventKind::Paused(id), || host.progress());
         }
     }
 
@@ -1011,7 +1011,7 @@ impl World {
     }
 
     fn wake_node(&mut self, id: u16) {
-        self.hosts[slot(id)].take_left_report(self.timeline.now());
+        self.hosts[slot(id)].take_left_report(self.event_queue.now());
         self.call_node(id, |node, now| {
             node.handle_timeout(now);
             node.probe_paths(now);
@@ -1019,7 +1019,7 @@ impl World {
     }
 
     fn end_storage_work(&mut self, id: u16, process: u64, notice: Notice) {
-        if self.hosts[slot(id)].end_storage_work(notice, process, &mut self.timeline) {
+        if self.hosts[slot(id)].end_storage_work(notice, process, &mut self.event_queue) {
             self.drive_node(id);
         }
     }
@@ -1038,7 +1038,7 @@ impl World {
             }
         }
         let NetworkConfig { processing, socket_max, .. } = *self.transit.config();
-        let (now, host) = (self.timeline.now(), self.host_mut(id));
+        let (now, host) = (self.event_queue.now(), self.host_mut(id));
         if host.node().is_none() || host.reads_at_once(processing) && host.backlog().is_idle() {
             self.hand_to_node(id, datagram, now, true);
             return self.drive_node(id);
@@ -1054,8 +1054,8 @@ impl World {
         let host = &mut self.hosts[slot(id)];
         if let Some(generation) = host.backlog().begin_read() {
             let wait = host.processing(self.transit.config().processing);
-            let begins = host.backlog().busy_until().max(self.timeline.now());
-            self.timeline.schedule(begins + wait, ScheduledEvent::Read { node: id, generation });
+            let begins = host.backlog().busy_until().max(self.event_queue.now());
+            self.event_queue.schedule(begins + wait, ScheduledEvent::Read { node: id, generation });
         }
     }
 
@@ -1066,7 +1066,7 @@ impl World {
         }
         let before = self.host(id).packets();
         for number in 0..self.config.read_at_once {
-            let (now, host) = (self.timeline.now(), &mut self.hosts[slot(id)]);
+            let (now, host) = (self.event_queue.now(), &mut self.hosts[slot(id)]);
             let Some((datagram, arrived)) = host.backlog().pop() else { break };
             if number > 0 {
                 self.observer.judge(now, host.check_state(false, &mut self.checkers[self.config.group_of(id)]));
@@ -1074,7 +1074,7 @@ impl World {
             self.hand_to_node(id, datagram, arrived, number == 0);
         }
         self.drive_node(id);
-        self.hosts[slot(id)].charge(self.timeline.now(), before);
+        self.hosts[slot(id)].charge(self.event_queue.now(), before);
         self.begin_read(id);
     }
 
@@ -1083,14 +1083,14 @@ impl World {
         let is_running = self.node(id).is_some();
         let sender = self.record_delivery(&datagram, is_running);
         let Some(datagram) = &is_running.then(|| self.open(datagram)).flatten() else { return };
-        self.hosts[slot(id)].take_left_report(self.timeline.now());
+        self.hosts[slot(id)].take_left_report(self.event_queue.now());
         if sender != Party::Raw
             && Checkers::inspects(datagram.what)
             && let Some((envelope, message)) = message(&datagram.packet)
         {
             self.checkers[self.config.group_of(id)].received(NodeId(id), &envelope, &message);
         }
-        let (now, host) = (self.timeline.now(), &mut self.hosts[slot(id)]);
+        let (now, host) = (self.event_queue.now(), &mut self.hosts[slot(id)]);
         // An earlier datagram of the batch may have stopped the node, which then counts nothing.
         if let Some(imposter) = &mut self.imposter
             && datagram.address.port() == PEER_PORT
@@ -1104,7 +1104,7 @@ impl World {
 
     /// Executes all outputs of a node, and schedules its next timeout.
     fn drive_node(&mut self, id: u16) {
-        let (now, host) = (self.timeline.now(), &mut self.hosts[slot(id)]);
+        let (now, host) = (self.event_queue.now(), &mut self.hosts[slot(id)]);
         if host.node().is_none() {
             return;
         }
@@ -1128,8 +1128,8 @@ impl World {
             self.observer.record(now, change);
         }
         let host = &mut self.hosts[slot(id)];
-        host.schedule_storage_work(Notice::Synced, drained.sync, &mut self.timeline);
-        host.schedule_storage_work(Notice::SnapshotStoreDone, drained.snapshot_store, &mut self.timeline);
+        host.schedule_storage_work(Notice::Synced, drained.sync, &mut self.event_queue);
+        host.schedule_storage_work(Notice::SnapshotStoreDone, drained.snapshot_store, &mut self.event_queue);
         let (local, load) = (host.timer().local(now), host.node().map(Node::load).unwrap_or_default());
         let replies = drained.replies.into_iter().map(|(to, packet)| (to, r2p2::wire::stamp(local, load, packet)));
         drained.sends.into_iter().for_each(|output| self.send(id, output));
@@ -1154,7 +1154,7 @@ impl World {
             }
             End::Waits(timeout) => {
                 self.set_alarm(Party::Node(id), timeout);
-                self.hosts[slot(id)].schedule_report(&mut self.timeline);
+                self.hosts[slot(id)].schedule_report(&mut self.event_queue);
             }
         }
     }
@@ -1244,7 +1244,7 @@ impl World {
                 host.own_fate().submitted(ticket, kind, body.clone(), since + self.config.client.give_up);
             }
             if let Some(recording) = self.observer.recording() {
-                recording.invoked(self.timeline.now(), client, ticket, kind, body);
+                recording.invoked(self.event_queue.now(), client, ticket, kind, body);
             }
             self.record(EventKind::Invoked { client, ticket });
         }
@@ -1470,7 +1470,7 @@ impl World {
         applier
     }
 
-    // Restores and recoveries (protocol.md §3.7). Each begins a history with checkers of its own.
+    // Restores and recoveries (protocol.md §3.7). Each begins a timeline with checkers of its own.
 
     /// Gives up the stopped `cluster`, because another one is to start from a backup at `index`.
     pub fn begin_restore(&mut self, cluster: ClusterId, index: LogIndex) {
@@ -1551,7 +1551,7 @@ impl World {
         }
         let mut rng = stream(self.config.seed, "aggregator", u64::from(number) << 32 | host.starts());
         let core = Aggregator::new(self.config.aggregator(rng.random()));
-        host.start(core, Clock::start(self.timeline.now(), self.config.clocks, &mut rng));
+        host.start(core, Clock::start(self.event_queue.now(), self.config.clocks, &mut rng));
         self.checkers[0].aggregator_started(number);
         self.start_protectors(Party::Aggregator(number));
         self.record(EventKind::Aggregator(number, "starts"));
@@ -1593,7 +1593,7 @@ impl World {
         let (local, sender) = (self.local_now(Party::Aggregator(number)), self.party(from));
         let Some(core) = self.aggregators[usize::from(number)].active() else { return };
         if let Some(imposter) = &mut self.imposter {
-            self.observer.judge(self.timeline.now(), imposter.deceive_aggregator(local, number, core, from, packet));
+            self.observer.judge(self.event_queue.now(), imposter.deceive_aggregator(local, number, core, from, packet));
         }
         // Addresses outside the world are no members, so their messages acknowledge nothing.
         if sender != Party::Raw {
@@ -1609,7 +1609,7 @@ impl World {
         while let Some(core) = self.aggregators[usize::from(number)].active() {
             match core.poll_output(now) {
                 RoleOutput::Send { to, packet } => {
-                    self.observer.judge(self.timeline.now(), self.checkers[0].aggregator_sent(number, &packet));
+                    self.observer.judge(self.event_queue.now(), self.checkers[0].aggregator_sent(number, &packet));
                     if matches!(to, To::One(PEER_GROUP)) {
                         self.multicast((me, address), PEER_GROUP, packet);
                     } else {
@@ -1621,7 +1621,7 @@ impl World {
                 RoleOutput::SendAs { .. } => unreachable!("an aggregator sends only from its own address"),
                 RoleOutput::Timeout(at) => {
                     // The state of an aggregator is small enough for a check at each step.
-                    self.observer.judge(self.timeline.now(), checkers::self_check::judge(me, || core.check()));
+                    self.observer.judge(self.event_queue.now(), checkers::self_check::judge(me, || core.check()));
                     self.flush(me, Thread::Network);
                     return self.set_alarm(me, at);
                 }
@@ -1705,7 +1705,7 @@ impl World {
                 }
                 RoleOutput::SendAs { from, to, packet } => self.transmit((me, from), to, Via::Unicast, packet),
                 RoleOutput::Timeout(at) => {
-                    self.observer.judge(self.timeline.now(), core.check(now, handled, &said));
+                    self.observer.judge(self.event_queue.now(), core.check(now, handled, &said));
                     self.flush(me, Thread::Network);
                     return self.set_alarm(me, at);
                 }
@@ -1824,7 +1824,7 @@ impl World {
         for datagram in self.eavesdropper.attack(rng) {
             self.observer.faults_mut().replayed += 1;
             self.checkers[0].attacker_sends(datagram.from, &datagram.packet);
-            self.transit.bypass(self.party(datagram.from), datagram, &mut self.timeline, &mut self.observer);
+            self.transit.bypass(self.party(datagram.from), datagram, &mut self.event_queue, &mut self.observer);
         }
     }
 
@@ -2000,7 +2000,14 @@ impl World {
         };
         self.eavesdropper.record(&datagram);
         let has_left = matches!(datagram.to, Party::Node(id) if self.host(id).has_left(datagram.address));
-        self.transit.cross(departed, sender, datagram, passes_nat && !has_left, &mut self.timeline, &mut self.observer);
+        self.transit.cross(
+            departed,
+            sender,
+            datagram,
+            passes_nat && !has_left,
+            &mut self.event_queue,
+            &mut self.observer,
+        );
     }
 
     /// Lets a datagram that a rule has held back arrive now. It has crossed the network already.
@@ -2009,7 +2016,7 @@ impl World {
         let sender = self.party(from);
         let datagram = Datagram::new(self.now(), (sender, from), (self.party(address), address), Via::Unicast, packet);
         let datagram = Datagram { sealed: self.config.seals.then(|| Box::new(wire)), ..datagram };
-        self.transit.bypass(sender, datagram, &mut self.timeline, &mut self.observer);
+        self.transit.bypass(sender, datagram, &mut self.event_queue, &mut self.observer);
     }
 
     /// Handles a datagram that reaches its receiver.
@@ -2025,7 +2032,7 @@ impl World {
                     return self.call_client(number, |endpoint, now| endpoint.handle_datagram(now, from, &packet));
                 }
                 let local = self.local_now(Party::Client(number));
-                self.observer.judge(self.timeline.now(), self.clients[number].receive_checked(local, from, &packet));
+                self.observer.judge(self.event_queue.now(), self.clients[number].receive_checked(local, from, &packet));
                 self.drive_client(number);
             }
             Party::Aggregator(number) => {
@@ -2059,7 +2066,7 @@ impl World {
 
     /// Records that the receiver's queue or socket had no room for a datagram.
     fn overflowed(&mut self, datagram: &Datagram) {
-        self.transit.overflowed(self.timeline.now(), self.party(datagram.from), datagram, &mut self.observer);
+        self.transit.overflowed(self.event_queue.now(), self.party(datagram.from), datagram, &mut self.observer);
     }
 
     // Clocks and alarms.
@@ -2113,21 +2120,21 @@ impl World {
     fn change_clock(&mut self, party: Party, change: impl FnOnce(&mut Clock, Instant)) {
         let now = self.now();
         let wake_up = self.timer_mut(party).and_then(|timer| timer.change_clock(now, change));
-        self.timeline.schedule_wake_up(party, wake_up);
+        self.event_queue.schedule_wake_up(party, wake_up);
     }
 
     /// Schedules the next wake-up of a party, at a time on its own clock.
     fn set_alarm(&mut self, party: Party, deadline: Instant) {
         let now = self.now();
         let wake_up = self.timer_mut(party).and_then(|timer| timer.set(deadline, now));
-        self.timeline.schedule_wake_up(party, wake_up);
+        self.event_queue.schedule_wake_up(party, wake_up);
     }
 
     /// Handles the event `number` of a party's alarm, which wakes the party if its deadline has come.
     fn ring(&mut self, party: Party, number: u64) {
         let now = self.now();
         let Some((is_due, wake_up)) = self.timer_mut(party).map(|timer| timer.fired(number, now)) else { return };
-        self.timeline.schedule_wake_up(party, wake_up);
+        self.event_queue.schedule_wake_up(party, wake_up);
         match party {
             _ if !is_due => {}
             // A paused node wakes up when it resumes.

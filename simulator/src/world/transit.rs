@@ -12,8 +12,8 @@ use rand::rngs::SmallRng;
 
 use super::config::WorldConfig;
 use super::eavesdropper::alter;
+use super::event_queue::{EventQueue, ScheduledEvent};
 use super::observer::Observer;
-use super::timeline::{ScheduledEvent, Timeline};
 use super::traffic::{self, Traffic};
 use crate::event::EventKind;
 use crate::flight::{Flight, Party, describe, internal};
@@ -205,10 +205,10 @@ impl Transit {
         from: Party,
         mut datagram: Datagram,
         is_reachable: bool,
-        timeline: &mut Timeline,
+        event_queue: &mut EventQueue,
         observer: &mut Observer,
     ) {
-        let (now, kind, corrupt) = (timeline.now(), datagram.what, self.network.config().corrupt);
+        let (now, kind, corrupt) = (event_queue.now(), datagram.what, self.network.config().corrupt);
         self.traffic.of(kind).sent += 1;
         if corrupt > 0.0 && self.corruption.random_bool(corrupt) {
             observer.faults_mut().corrupted += 1;
@@ -253,18 +253,24 @@ impl Transit {
             observer.faults_mut().duplicated += 1;
             self.traffic.of(kind).duplicated += 1;
             let id = self.number(&flight, [source, address], Sent { copy_of: Some(id), ..how }, observer);
-            timeline.schedule(copy_at, event(Datagram { id, ..datagram.copy_for(to, address) }));
+            event_queue.schedule(copy_at, event(Datagram { id, ..datagram.copy_for(to, address) }));
         }
-        timeline.schedule(at, event(Datagram { id, ..datagram }));
+        event_queue.schedule(at, event(Datagram { id, ..datagram }));
     }
 
     /// Schedules the delivery of a datagram for now, without any fault.
-    pub(super) fn bypass(&mut self, from: Party, datagram: Datagram, timeline: &mut Timeline, observer: &mut Observer) {
+    pub(super) fn bypass(
+        &mut self,
+        from: Party,
+        datagram: Datagram,
+        event_queue: &mut EventQueue,
+        observer: &mut Observer,
+    ) {
         let Datagram { to, via, what, ref packet, .. } = datagram;
-        let flight = Flight { at: timeline.now(), from, to, via, what, packet, wire: datagram.wire() };
+        let flight = Flight { at: event_queue.now(), from, to, via, what, packet, wire: datagram.wire() };
         let id = self.number(&flight, [datagram.from, datagram.address], Sent::default(), observer);
         self.traffic.of(what).sent += 1;
-        timeline.schedule(timeline.now(), ScheduledEvent::Deliver(Datagram { id, ..datagram }));
+        event_queue.schedule(event_queue.now(), ScheduledEvent::Deliver(Datagram { id, ..datagram }));
     }
 
     /// Returns when a datagram has passed the link of its receiver, or `None` if the queue is full.
@@ -358,9 +364,9 @@ mod tests {
 
     /// Returns the time at which a datagram from `A` reaches `B`, if it does.
     fn arrival(transit: &mut Transit, is_reachable: bool) -> Option<Instant> {
-        let (mut timeline, mut observer) = (Timeline::default(), Observer::new(&WorldConfig::new(0, 2)));
-        transit.cross(Some(Instant::ZERO), A, datagram("a"), is_reachable, &mut timeline, &mut observer);
-        timeline.advance(Instant::FAR_FUTURE).map(|_| timeline.now())
+        let (mut event_queue, mut observer) = (EventQueue::default(), Observer::new(&WorldConfig::new(0, 2)));
+        transit.cross(Some(Instant::ZERO), A, datagram("a"), is_reachable, &mut event_queue, &mut observer);
+        event_queue.advance(Instant::FAR_FUTURE).map(|_| event_queue.now())
     }
 
     #[test]

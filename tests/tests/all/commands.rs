@@ -89,7 +89,7 @@ fn commands_outlast_the_leader_and_the_nodes_of_their_configuration() {
 }
 
 #[test]
-fn restore_chooses_no_history_by_itself_and_writes_nothing_that_cannot_be_loaded() {
+fn restore_chooses_no_timeline_by_itself_and_writes_nothing_that_cannot_be_loaded() {
     let mut cluster = Nodes::new(config(1, Durability::Os));
     let (path, data) = (cluster.path(), cluster.config.data_dir.clone().unwrap());
     let backups = cluster.directory().join("backups").to_str().unwrap().to_owned();

@@ -115,7 +115,7 @@ impl Service for Desk {
             Request::Token(lease) => {
                 return Answer::Token(
                     context.token(),
-                    context.history().earlier_leases_end(lease).since(context.now()),
+                    context.timeline().earlier_leases_end(lease).since(context.now()),
                 );
             }
         }

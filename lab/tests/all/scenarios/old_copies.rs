@@ -343,7 +343,7 @@ fn after_a_power_failure_an_operator_decides() {
     assert_eq!([oldest, older, newest].map(|id| is_outdated(&s, id)), [true, true, false]);
     assert_eq!(s.leader(), None);
     s.recover(newest).unwrap();
-    // The sessions end with the earlier history.
+    // The sessions end with the earlier timeline.
     assert_eq!(s.client(0).call(Get(1)), r2p2::client::Outcome::Expired);
     assert_eq!(s.client(0).value(Get(1)), 3);
 }

@@ -1,4 +1,4 @@
-//! The start of a node over the network (protocol.md §7.5), and the backups of several histories.
+//! The start of a node over the network (protocol.md §7.5), and the backups of several timelines.
 
 use std::time::Duration;
 
@@ -170,7 +170,7 @@ fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
 
 /// §3.7 [a restore takes a backup from before an earlier restore, because its index is higher]
 #[test]
-fn a_restore_does_not_choose_between_the_backups_of_two_histories() {
+fn a_restore_does_not_choose_between_the_backups_of_two_timelines() {
     let backup = |s: &mut Scenario| {
         let leader = s.elect();
         let (node, written_us) = (s.node(leader).unwrap(), Some(s.now().as_nanos() / 1000));

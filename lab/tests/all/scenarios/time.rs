@@ -195,7 +195,7 @@ fn a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back() {
 }
 
 #[test]
-fn a_new_history_has_greater_tokens_than_a_lost_end_can_have() {
+fn a_new_timeline_has_greater_tokens_than_a_lost_end_can_have() {
     let mut world = started(9, 0);
     let before = token(&mut world, 0).0;
     world.run_for(2 * SECOND);
@@ -221,7 +221,7 @@ fn tokens_of_a_wrong_time_still_rise_after_it_was_taken_back() {
 }
 
 #[test]
-fn tokens_rise_behind_bundles_although_the_clocks_of_a_new_history_are_behind() {
+fn tokens_rise_behind_bundles_although_the_clocks_of_a_new_timeline_are_behind() {
     let mut world =
         office(13, |config| (config.node.durable, config.clients, config.client.bundle_max) = (true, 2, 32));
     token(&mut world, 0);
@@ -247,7 +247,7 @@ fn one_wrong_clock_does_not_decide_the_first_token() {
 }
 
 #[test]
-fn a_new_history_waits_for_earlier_leases_and_a_restart_does_not() {
+fn a_new_timeline_waits_for_earlier_leases_and_a_restart_does_not() {
     let mut world = started(13, 0);
     assert!(token(&mut world, 0).1 > 4 * SECOND);
     world.run_for(5 * SECOND);
@@ -261,7 +261,7 @@ fn a_new_history_waits_for_earlier_leases_and_a_restart_does_not() {
 }
 
 #[test]
-fn a_new_history_ends_all_sessions() {
+fn a_new_timeline_ends_all_sessions() {
     let mut world = started(14, 0);
     submit(&mut world, 1, &Request::Time);
     world.run_for(100 * MS);

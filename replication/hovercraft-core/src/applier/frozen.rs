@@ -8,7 +8,7 @@
 //!    is [`SessionTable::snapshot`]. Kind 3 has the agreed time of day, the timers and the
 //!    unacknowledged messages. Kind 4 has the hash of all replies to writes u64, and the service
 //!    version of the program u32 with its complement. Kind 5 exists only after a bundle. It has
-//!    the number of the last operation, and number and token of the first one in the history, as
+//!    the number of the last operation, and number and token of the first one in the timeline, as
 //!    u64. Kind 0 ends the sections, without a length.
 //! 3. Service: blocks of length u32 and as many bytes. The last block is empty.
 //!
@@ -169,7 +169,7 @@ impl Head {
         write_section(to, SECTION_PENDING, &sections.emit_pending())?;
         let hashes = [&sections.replies_hash.to_be_bytes()[..], &program.to_be_bytes(), &(!program).to_be_bytes()];
         write_section(to, SECTION_HASHES, &hashes.concat())?;
-        if sections.numbering != Numbering::plain(sections.applied, sections.settings.history) {
+        if sections.numbering != Numbering::plain(sections.applied, sections.settings.timeline) {
             write_section(to, SECTION_NUMBERING, sections.numbering.to_numbers().map(u64::to_be_bytes).as_flattened())?;
         }
         to.write_all(&SECTION_END.to_be_bytes())
@@ -210,14 +210,15 @@ impl Head {
         if program != !complement {
             return Err(Bad::Damaged("the version of the program cannot be read").into());
         }
-        let (mut numbering, mut kind) = (Numbering::plain(applied, settings.history), u16::from_be_bytes(array(from)?));
+        let (mut numbering, mut kind) =
+            (Numbering::plain(applied, settings.timeline), u16::from_be_bytes(array(from)?));
         if kind == SECTION_NUMBERING {
             let [len, last, first, token] =
                 [array(from)?, array(from)?, array(from)?, array(from)?].map(u64::from_be_bytes);
             if len != 24 || !(applied..NUMBER_MAX).contains(&last) {
                 return Err(Bad::Damaged("the number of the last operation cannot be read").into());
             }
-            numbering = Numbering::from_numbers([last, first, token], settings.history);
+            numbering = Numbering::from_numbers([last, first, token], settings.timeline);
             kind = u16::from_be_bytes(array(from)?);
         }
         if kind != SECTION_END {
@@ -232,7 +233,7 @@ impl Sections {
     /// The state before the first log entry.
     pub(super) fn empty(settings: Settings) -> Self {
         let (sessions, (clock, timers, unacknowledged)) = (SessionTable::new(settings.sessions), Default::default());
-        let numbering = Numbering::plain(0, settings.history);
+        let numbering = Numbering::plain(0, settings.timeline);
         Self { applied: 0, numbering, settings, sessions, clock, timers, unacknowledged, replies_hash: 0 }
     }
 

@@ -1,7 +1,7 @@
 //! The numbers and tokens that a service sees: [`Numbering`] (protocol.md §3.8).
 
 use crate::id::LogIndex;
-use crate::service::History;
+use crate::service::Timeline;
 
 /// Gives each operation a number and a token of its own, although a bundle has only one log index.
 ///
@@ -12,14 +12,14 @@ use crate::service::History;
 pub(super) struct Numbering {
     /// Number of the last executed operation or entry.
     last: u64,
-    /// The history of the settings, but by numbers in place of indices.
-    history: History,
+    /// The timeline of the settings, but by numbers in place of indices.
+    timeline: Timeline,
 }
 
 impl Numbering {
     /// The numbering of a log without bundles, after the entry at `applied`.
-    pub(super) const fn plain(applied: LogIndex, history: History) -> Self {
-        Self { last: applied, history }
+    pub(super) const fn plain(applied: LogIndex, timeline: Timeline) -> Self {
+        Self { last: applied, timeline }
     }
 
     #[inline]
@@ -28,8 +28,8 @@ impl Numbering {
     }
 
     #[inline]
-    pub(super) const fn history(&self) -> History {
-        self.history
+    pub(super) const fn timeline(&self) -> Timeline {
+        self.timeline
     }
 
     /// Counts an operation as executed.
@@ -38,34 +38,34 @@ impl Numbering {
         self.last += 1;
     }
 
-    /// Follows a change of the settings' history from `former` to `next`, behind the entry at
-    /// `applied`. The leader has chosen the first token of a new history from indices, so the tokens
+    /// Follows a change of the settings' timeline from `former` to `next`, behind the entry at
+    /// `applied`. The leader has chosen the first token of a new timeline from indices, so the tokens
     /// here may be further already.
-    pub(super) fn follow(&mut self, applied: LogIndex, former: History, next: History) {
-        self.history = if next.beginning() == former.beginning() {
-            next.with_beginning(self.history.beginning())
+    pub(super) fn follow(&mut self, applied: LogIndex, former: Timeline, next: Timeline) {
+        self.timeline = if next.beginning() == former.beginning() {
+            next.with_beginning(self.timeline.beginning())
         } else {
             let (index, token) = next.beginning();
             let number = index + (self.last - applied);
-            let reached = if self.history == former && number == index { 0 } else { self.history.token(number) };
+            let reached = if self.timeline == former && number == index { 0 } else { self.timeline.token(number) };
             next.with_beginning((number, token.max(reached)))
         };
     }
 
     /// By how much the tokens exceed those that `of_settings` gives for indices, at `applied`.
-    pub(super) const fn token_surplus(&self, applied: LogIndex, of_settings: History) -> u64 {
-        self.history.token(self.last).saturating_sub(of_settings.token(applied))
+    pub(super) const fn token_surplus(&self, applied: LogIndex, of_settings: Timeline) -> u64 {
+        self.timeline.token(self.last).saturating_sub(of_settings.token(applied))
     }
 
-    /// The numbers that a snapshot needs beside the history of its settings.
+    /// The numbers that a snapshot needs beside the timeline of its settings.
     pub(super) const fn to_numbers(self) -> [u64; 3] {
-        let (first, token) = self.history.beginning();
+        let (first, token) = self.timeline.beginning();
         [self.last, first, token]
     }
 
     /// The inverse of [`to_numbers`](Self::to_numbers).
-    pub(super) const fn from_numbers([last, first, token]: [u64; 3], of_settings: History) -> Self {
-        Self { last, history: of_settings.with_beginning((first, token)) }
+    pub(super) const fn from_numbers([last, first, token]: [u64; 3], of_settings: Timeline) -> Self {
+        Self { last, timeline: of_settings.with_beginning((first, token)) }
     }
 }
 
@@ -77,22 +77,22 @@ mod tests {
     use crate::service::UnixTime;
 
     #[test]
-    fn tokens_rise_into_a_history_whose_leader_has_counted_only_entries() {
-        let begin = |former: History, index, micros: u64| {
+    fn tokens_rise_into_a_timeline_whose_leader_has_counted_only_entries() {
+        let begin = |former: Timeline, index, micros: u64| {
             former.next(index, Instant::ZERO, UnixTime::from_nanos(1000 * micros))
         };
-        let first = begin(History::default(), 1, 100);
-        let mut numbering = Numbering::plain(0, History::default());
-        numbering.follow(0, History::default(), first);
+        let first = begin(Timeline::default(), 1, 100);
+        let mut numbering = Numbering::plain(0, Timeline::default());
+        numbering.follow(0, Timeline::default(), first);
         // Entry 1, and a bundle of 30 operations.
         (0..31).for_each(|_| numbering.advance());
-        assert_eq!((numbering.history().token(31), numbering.token_surplus(2, first)), (130, 29));
+        assert_eq!((numbering.timeline().token(31), numbering.token_surplus(2, first)), (130, 29));
         for (clock, token) in [(110, 131), (500, 500)] {
             let (mut numbering, second) = (numbering, begin(first, 3, clock));
             numbering.follow(2, first, second);
-            assert!(numbering.history().begins_at(32) && numbering.history().token(32) == token);
+            assert!(numbering.timeline().begins_at(32) && numbering.timeline().token(32) == token);
             numbering.follow(2, second, second.with_lease_wait_s(7));
-            assert_eq!((numbering.history().token(32), numbering.history().lease_wait_s()), (token, 7));
+            assert_eq!((numbering.timeline().token(32), numbering.timeline().lease_wait_s()), (token, 7));
             assert_eq!(Numbering::from_numbers(numbering.to_numbers(), second.with_lease_wait_s(7)), numbering);
         }
     }

@@ -135,7 +135,7 @@ impl Replicated {
             format,
             service,
             applied: 0,
-            numbering: Numbering::plain(0, settings.history),
+            numbering: Numbering::plain(0, settings.timeline),
             is_in_bundle: false,
             sessions: SessionTable::new(settings.sessions),
             settings,
@@ -203,7 +203,7 @@ impl Replicated {
             clock: self.clock,
             has_messages: self.unacknowledged.is_awaiting(),
             has_timers: !self.effects.timers.is_empty(),
-            token_surplus: self.numbering.token_surplus(self.applied, self.settings.history),
+            token_surplus: self.numbering.token_surplus(self.applied, self.settings.timeline),
             is_cold: false,
             table_growth: 0,
         }
@@ -215,7 +215,15 @@ impl Replicated {
         // Without a log (mode `unreplicated`) the version of the program is in force.
         let version = if self.has_log() { self.settings.service_version() } else { self.program };
         let seed = Seed::OfCluster(self.settings.seed);
-        QueryContext { index: number, now, version, seed, caller, clock: self.clock, history: self.numbering.history() }
+        QueryContext {
+            index: number,
+            now,
+            version,
+            seed,
+            caller,
+            clock: self.clock,
+            timeline: self.numbering.timeline(),
+        }
     }
 
     /// Whether a log entry has set the settings.
@@ -337,26 +345,26 @@ impl Replicated {
 
     /// Corrects the agreed time of day. `zero` is the time of day at log time 0.
     pub(super) fn correct_clock(&mut self, turn: Turn, zero: UnixTime, goes_back: bool) {
-        // Mode `unreplicated` has no settings in a log. Its history begins with its process.
+        // Mode `unreplicated` has no settings in a log. Its timeline begins with its process.
         if !self.has_log() && !self.clock.is_set() {
-            let next = self.settings.history.next(turn.index, Instant::ZERO, zero);
-            self.numbering.follow(self.applied, std::mem::replace(&mut self.settings.history, next), next);
+            let next = self.settings.timeline.next(turn.index, Instant::ZERO, zero);
+            self.numbering.follow(self.applied, std::mem::replace(&mut self.settings.timeline, next), next);
         }
         self.clock.correct(turn.time, zero, goes_back);
     }
 
     /// Executes the entry at `index`, which sets the settings. Sessions end if they exceed the new
-    /// limits, belong to a revoked key, or belong to an earlier history.
+    /// limits, belong to a revoked key, or belong to an earlier timeline.
     pub(super) fn change_settings(&mut self, index: LogIndex, settings: Settings) -> Result<(), Panic> {
         self.change_version(&settings.service).map_err(|message| Panic { cause: Cause::Upgrade, message })?;
         if !mutated!(SettingsOfConfig) {
             self.sessions.set_limits(settings.sessions);
         }
         settings.revoked.iter().for_each(|key| self.sessions.revoke(*key));
-        if settings.history.begins_at(index) && !mutated!(SessionsOutliveHistory) {
+        if settings.timeline.begins_at(index) && !mutated!(SessionsOutliveTimeline) {
             self.sessions.end_all();
         }
-        self.numbering.follow(self.applied, self.settings.history, settings.history);
+        self.numbering.follow(self.applied, self.settings.timeline, settings.timeline);
         self.adopt(settings);
         Ok(())
     }
@@ -538,7 +546,7 @@ impl Replicated {
     fn hash_without_service(&self) -> u64 {
         let clock = [self.clock.zero, self.clock.floor].map(UnixTime::as_nanos);
         let pending = mix(&[self.effects.timers.hash(), self.unacknowledged.hash(), clock[0], clock[1]]);
-        let surplus = self.numbering.token_surplus(self.applied, self.settings.history);
+        let surplus = self.numbering.token_surplus(self.applied, self.settings.timeline);
         mix(&[
             self.sessions.hash(),
             self.number(),

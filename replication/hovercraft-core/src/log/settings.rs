@@ -10,7 +10,7 @@ use prost::Message as _;
 use r2p2::wire::{BUNDLE_MAX, ClientKey};
 
 use crate::id::{ClusterId, LogIndex};
-use crate::service::{DESCRIPTOR_LEN_MAX, Descriptor, History};
+use crate::service::{DESCRIPTOR_LEN_MAX, Descriptor, Timeline};
 pub use crate::storage::MESSAGE_LEN_MAX;
 
 /// Maximum number of skipped entries.
@@ -85,8 +85,8 @@ pub struct Settings {
     pub skipped: BTreeMap<LogIndex, Skip>,
     /// Numbers of the revoked client keys, in ascending order (protocol.md §3.5).
     pub revoked: Vec<u32>,
-    /// Where the history of this cluster begins (protocol.md §3.7).
-    pub history: History,
+    /// Where the timeline of this cluster begins (protocol.md §3.7).
+    pub timeline: Timeline,
 }
 
 /// The parts of one entry that no node executes (protocol.md §7.9). The default is none.
@@ -134,7 +134,7 @@ impl Default for Settings {
             seed: 0,
             skipped: BTreeMap::new(),
             revoked: Vec::new(),
-            history: History::default(),
+            timeline: Timeline::default(),
         }
     }
 }
@@ -161,7 +161,7 @@ impl Settings {
     /// Encodes the settings as protobuf. Equal settings give equal bytes.
     pub fn emit(&self) -> Bytes {
         let SessionLimits { sessions_max, session_expiry, seq_window, cache_bytes_max } = self.sessions;
-        let [first_index, first_token, began_ns, token_lead, lease_wait_s] = self.history.to_numbers();
+        let [first_index, first_token, began_ns, token_lead, lease_wait_s] = self.timeline.to_numbers();
         let has_parts = self.skipped.values().any(|skip| ![Skip::FIRST, Skip::CALLBACKS].contains(skip));
         let message = SettingsMessage {
             cluster: self.cluster.0,
@@ -223,7 +223,7 @@ impl Settings {
             seed: message.seed,
             skipped: skipped.iter().enumerate().map(skip).collect(),
             revoked: message.revoked,
-            history: History::from_numbers([
+            timeline: Timeline::from_numbers([
                 message.first_index,
                 message.first_token,
                 message.began_ns,
@@ -399,8 +399,8 @@ const KEYS: [Key; 7] = [
         name: "timing.lease_wait_s",
         min: 0,
         max: LEASE_WAIT_S_MAX,
-        get: |settings| settings.history.lease_wait_s(),
-        set: |settings, value| settings.history = settings.history.with_lease_wait_s(value),
+        get: |settings| settings.timeline.lease_wait_s(),
+        set: |settings, value| settings.timeline = settings.timeline.with_lease_wait_s(value),
     },
     Key {
         name: "seed",
@@ -475,7 +475,7 @@ mod tests {
             version_since: 7,
             is_upgrade_held: true,
             skipped: [(3, Skip::FIRST), (5, Skip::CALLBACKS)].into(),
-            history: History::from_numbers([1, 2, 3, 4, 5]),
+            timeline: Timeline::from_numbers([1, 2, 3, 4, 5]),
             ..Settings::default()
         }
     }

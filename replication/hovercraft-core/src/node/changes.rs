@@ -419,8 +419,8 @@ impl Changes<'_> {
         };
         let (time, date) = time.time_of_founding(self.now, leader, self.raft())?;
         // The operator may have raised the lease wait after the backup was taken.
-        let wait = next.history.lease_wait_s().max(self.config.settings.history.lease_wait_s());
-        next.history = next.history.next(self.raft().log().last() + 1, time, date).with_lease_wait_s(wait);
+        let wait = next.timeline.lease_wait_s().max(self.config.settings.timeline.lease_wait_s());
+        next.timeline = next.timeline.next(self.raft().log().last() + 1, time, date).with_lease_wait_s(wait);
         Some(Change::Propose(self.settings_entry(&next, leader)))
     }
 

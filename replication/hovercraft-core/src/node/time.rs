@@ -53,7 +53,7 @@ const SEEN_MAX: usize = 4096;
 const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 
 /// Time for which a leader waits for newer readings of the clocks, before it reports that it
-/// refuses their median or begins a history with a tie.
+/// refuses their median or begins a timeline with a tie.
 const READINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum log time without an entry in a durable cluster, while a timer is pending.
@@ -312,7 +312,7 @@ impl Timekeeper {
         self.proposed.is_some() || self.is_checked
     }
 
-    /// As the leader, returns the log time and the time of day with which a history can begin now.
+    /// As the leader, returns the log time and the time of day with which a timeline can begin now.
     pub(super) fn time_of_founding(
         &self,
         now: Instant,
@@ -357,10 +357,10 @@ impl Timekeeper {
                  agreed time runs on; correct the clocks, or if they are right, run `hovercraft cluster accept-time`"
             );
         }
-        let history = is_confirmed.then(|| {
-            raft.settings().history.ahead_of(raft.log().last() + self.agenda.token_surplus, readings.median())
+        let timeline = is_confirmed.then(|| {
+            raft.settings().timeline.ahead_of(raft.log().last() + self.agenda.token_surplus, readings.median())
         })??;
-        Some(Settings { history, ..raft.settings().clone() })
+        Some(Settings { timeline, ..raft.settings().clone() })
     }
 
     /// The agreed time of day as the leader knows it.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::audit::{self, Mistake};
 use super::codec::encode_event;
-use super::history::History;
+use super::timeline::Timeline;
 use super::timers::{MIGRATION_TIMER, SavedTimer, Timers, TooManyTimers};
 use super::wall_clock::{AgreedClock, UnixTime};
 use crate::mixing::mix;
@@ -63,7 +63,7 @@ pub struct QueryContext {
     pub(crate) seed: Seed,
     pub(crate) caller: Caller,
     pub(crate) clock: AgreedClock,
-    pub(crate) history: History,
+    pub(crate) timeline: Timeline,
 }
 
 impl QueryContext {
@@ -77,7 +77,7 @@ impl QueryContext {
             seed: Seed::Fixed(0),
             caller: Caller::NONE,
             clock: AgreedClock { zero: UnixTime::EPOCH, floor: UnixTime::EPOCH },
-            history: History::from_numbers([0; 5]),
+            timeline: Timeline::from_numbers([0; 5]),
         }
     }
 
@@ -111,10 +111,10 @@ impl QueryContext {
         Self { clock, ..self }
     }
 
-    /// Replaces the history of the cluster, from which tokens derive.
+    /// Replaces the timeline of the cluster, from which tokens derive.
     #[must_use]
-    pub const fn with_history(self, history: History) -> Self {
-        Self { history, ..self }
+    pub const fn with_timeline(self, timeline: Timeline) -> Self {
+        Self { timeline, ..self }
     }
 
     /// Replaces the seed for random numbers.
@@ -138,15 +138,15 @@ impl QueryContext {
     /// backup, recovered, or started empty. Use it for fencing tokens, versions and ids.
     ///
     /// It is below 2^53 until the year 2255, so JSON keeps it exact. It needs roughly right clocks
-    /// when a [`History`] begins (protocol.md §3.7).
+    /// when a [`Timeline`] begins (protocol.md §3.7).
     pub const fn token(&self) -> u64 {
-        self.history.token(self.index)
+        self.timeline.token(self.index)
     }
 
-    /// The present history of the cluster. It tells a service that grants leases when the leases of
-    /// earlier histories are over.
-    pub const fn history(&self) -> History {
-        self.history
+    /// The present timeline of the cluster. It tells a service that grants leases when the leases of
+    /// earlier timelines are over.
+    pub const fn timeline(&self) -> Timeline {
+        self.timeline
     }
 
     /// Log time: when the leader ordered the request, in nanoseconds since the group was founded.
@@ -373,6 +373,6 @@ pub enum SessionEnd {
     /// The client may still run, and rely on its leases.
     Expired,
     /// There were too many sessions, an operator has revoked the client's key, or the session
-    /// belongs to an earlier [`History`].
+    /// belongs to an earlier [`Timeline`].
     Evicted,
 }

@@ -1,8 +1,8 @@
 //! The decisions of a restore: which backup it takes, and how a new group continues from it.
 //!
-//! A log index orders only the states of one history (protocol.md §3.7). A cluster that was
+//! A log index orders only the states of one timeline (protocol.md §3.7). A cluster that was
 //! restored, recovered or started empty is another cluster, and counts on from another index. Its
-//! later backup may even be the worthless one. So [`latest`] chooses only within one history.
+//! later backup may even be the worthless one. So [`latest`] chooses only within one timeline.
 
 use bytes::Bytes;
 use hovercraft_multicast::message::NUMBER_MAX;
@@ -12,7 +12,7 @@ use crate::membership::Membership;
 use crate::node::for_new_group;
 use crate::snapshot::SnapshotInfo;
 
-/// The place of a backup in the history of its cluster, and in time.
+/// The place of a backup in the timeline of its cluster, and in time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BackupPlace {
     /// The cluster that has taken the snapshot.
@@ -35,7 +35,7 @@ impl BackupPlace {
     }
 }
 
-/// Returns the latest backup of each history, ordered by the time at which they were written. If
+/// Returns the latest backup of each timeline, ordered by the time at which they were written. If
 /// there are several, the operator has to choose.
 pub fn latest<T>(all: &[T], place: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
     let places: Vec<BackupPlace> = all.iter().map(&place).collect();
@@ -51,11 +51,11 @@ pub fn latest<T>(all: &[T], place: impl Fn(&T) -> BackupPlace) -> Vec<&T> {
     latest
 }
 
-/// Chooses the backup that a restore takes: the latest one, if all are of one history. Otherwise it
+/// Chooses the backup that a restore takes: the latest one, if all are of one timeline. Otherwise it
 /// takes the one that was written last, if the operator has asked for that (`takes_last`).
 ///
 /// # Errors
-/// The latest backup of each history, among which the operator has to choose. The list is empty if
+/// The latest backup of each timeline, among which the operator has to choose. The list is empty if
 /// there is no backup.
 pub fn choose<T>(all: &[T], takes_last: bool, place: impl Fn(&T) -> BackupPlace) -> Result<&T, Vec<&T>> {
     let candidates = latest(all, &place);

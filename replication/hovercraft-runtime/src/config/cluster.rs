@@ -11,7 +11,7 @@ use hovercraft_core::id::{GroupId, MemberId, NodeId};
 use hovercraft_core::log::settings::Settings;
 use hovercraft_core::membership::Membership;
 use hovercraft_core::requests::repliers::ReplierChoice;
-use hovercraft_core::service::History;
+use hovercraft_core::service::Timeline;
 use hovercraft_core::session::SessionLimits;
 use hovercraft_multicast::aggregator;
 use hovercraft_multicast::fan_out::{Group, Interface, Route, TTL_DEFAULT};
@@ -841,7 +841,7 @@ impl ClusterConfig {
             reply_max: self.limits.reply_max,
             request_max: self.limits.request_max,
             seed: u64::from(self.group).rotate_left(32),
-            history: History::default().with_lease_wait_s(self.timing.lease_wait_s),
+            timeline: Timeline::default().with_lease_wait_s(self.timing.lease_wait_s),
             ..Settings::default()
         }
     }

@@ -23,7 +23,7 @@ mod excerpt;
 pub mod increments;
 pub mod kv;
 mod search;
-mod timeline;
+mod sequence;
 mod zones;
 
 use std::fmt;

@@ -35,7 +35,7 @@ use std::mem;
 use self::configuration::{Cursor, Freedom, Merit, Node};
 use super::Model;
 use super::bits::Bits;
-use super::timeline::{Event, Item, NONE, Timeline};
+use super::sequence::{Event, Item, NONE, Sequence};
 use super::zones;
 use crate::Operation;
 
@@ -69,13 +69,13 @@ pub(super) struct Stuck<S> {
 }
 
 pub(super) fn search<M: Model>(operations: &[&Operation<M::Op, M::Ret>], budget: u64) -> Found<M::State> {
-    let timeline = Timeline::<M>::new(operations);
-    if let Some(zones::Contradiction { at, because }) = zones::contradiction(&timeline) {
+    let sequence = Sequence::<M>::new(operations);
+    if let Some(zones::Contradiction { at, because }) = zones::contradiction(&sequence) {
         let because = because.into_iter().map(|index| index as usize).collect();
         let stuck = Stuck { at: at as usize, because, states: Vec::new() };
         return Found { outcome: Outcome::Stuck(stuck), explored: 0 };
     }
-    let mut search = Search::new(&timeline);
+    let mut search = Search::new(&sequence);
     let outcome = search.run(budget);
     Found { outcome, explored: search.explored }
 }
@@ -112,7 +112,7 @@ struct Step {
 }
 
 struct Search<'t, 'a, M: Model> {
-    timeline: &'t Timeline<'a, M>,
+    sequence: &'t Sequence<'a, M>,
     cursor: Cursor,
     /// Configurations already found, by event, state and `placed`. They need not be tried again.
     found: HashMap<(u32, Bits, M::State), Merits>,
@@ -134,10 +134,10 @@ struct Merits {
 }
 
 impl<'t, 'a, M: Model> Search<'t, 'a, M> {
-    fn new(timeline: &'t Timeline<'a, M>) -> Self {
-        let cursor = Cursor { event: 0, in_flight: vec![NONE; timeline.slots], offered: 0 };
+    fn new(sequence: &'t Sequence<'a, M>) -> Self {
+        let cursor = Cursor { event: 0, in_flight: vec![NONE; sequence.slots], offered: 0 };
         Self {
-            timeline,
+            sequence,
             cursor,
             found: HashMap::new(),
             steps: Vec::new(),
@@ -165,13 +165,13 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
             if self.explored > budget {
                 return Outcome::OutOfBudget(self.stuck());
             }
-            self.cursor.move_to(frame.event, self.timeline);
+            self.cursor.move_to(frame.event, self.sequence);
             let Some(node) = frame.nodes.front() else {
                 frames.pop();
                 continue;
             };
             let (event, awaited) = (frame.event, frame.awaited);
-            let item = self.timeline.item(awaited);
+            let item = self.sequence.item(awaited);
             if node.placed.contains(item.bit) || node.merit.seen.contains(item.bit) {
                 arrived = frame.nodes.pop_front().map(|node| (event, node));
                 continue;
@@ -202,20 +202,20 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     fn advance(&mut self, event: u32, mut node: Node<M::State>) -> Result<Option<Frame<M::State>>, Node<M::State>> {
         node.merit.freedom = Freedom::All;
         for event in event.. {
-            match self.timeline.events.get(event as usize) {
+            match self.sequence.events.get(event as usize) {
                 None => break,
                 Some(Event::Offer) => {}
                 Some(&Event::Call(index)) => {
-                    let item = self.timeline.item(index);
+                    let item = self.sequence.item(index);
                     if item.observes && self.is_legal(item, &node.state) {
                         node.merit.seen.insert(item.bit);
                         self.step(&mut node, index, false);
                     }
                 }
                 Some(&Event::Return(index)) => {
-                    let bit = self.timeline.item(index).bit;
+                    let bit = self.sequence.item(index).bit;
                     if !node.placed.remove(bit) && !node.merit.seen.remove(bit) {
-                        self.cursor.move_to(event, self.timeline);
+                        self.cursor.move_to(event, self.sequence);
                         if !self.is_new(&mut node) {
                             return Ok(None);
                         }
@@ -231,14 +231,14 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
 
     /// Adds every configuration with one more operation placed before the awaited one.
     fn expand(&mut self, awaited: u32, node: &Node<M::State>, nodes: &mut VecDeque<Node<M::State>>) {
-        let timeline = self.timeline;
+        let sequence = self.sequence;
         let may_follow = |item: &Item<'_, M>| !item.overwrites || node.merit.freedom != Freedom::Unseen;
         let candidates = self.cursor.in_flight.iter().filter(|&&index| index != NONE && index != awaited);
         let mut candidates: Vec<u32> = candidates.copied().collect();
         // An operation that returns earlier was more likely executed earlier.
-        candidates.sort_unstable_by_key(|&index| timeline.item(index).end);
+        candidates.sort_unstable_by_key(|&index| sequence.item(index).end);
         for index in candidates {
-            let item = timeline.item(index);
+            let item = sequence.item(index);
             // An operation that only observes gets its place as soon as it is legal. If it has
             // none, it is not legal here.
             if item.observes || node.placed.contains(item.bit) || !may_follow(item) {
@@ -251,12 +251,12 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
             }
         }
         for number in 0..self.cursor.offered {
-            let equal = timeline.equal_before[number as usize];
+            let equal = sequence.equal_before[number as usize];
             if node.merit.used.contains(number) || (equal != NONE && !node.merit.used.contains(equal)) {
                 continue;
             }
-            let index = timeline.unknown[number as usize];
-            let item = timeline.item(index);
+            let index = sequence.unknown[number as usize];
+            let item = sequence.item(index);
             if !may_follow(item) {
                 continue;
             }
@@ -274,7 +274,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     /// Returns the configuration after placing an operation at the end of the order, followed by
     /// all operations that only observe and are legal there.
     fn place(&mut self, index: u32, node: &Node<M::State>) -> Option<Node<M::State>> {
-        let item = self.timeline.item(index);
+        let item = self.sequence.item(index);
         if item.observes || (item.overwrites && node.merit.freedom == Freedom::Unseen) {
             return None;
         }
@@ -296,14 +296,14 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
             if index == NONE || child.merit.seen.contains(bit as u32) {
                 continue;
             }
-            let item = self.timeline.item(index);
+            let item = self.sequence.item(index);
             if item.observes && self.is_legal(item, &child.state) {
                 child.merit.seen.insert(bit as u32);
                 child.merit.freedom = Freedom::Started;
                 self.step(&mut child, index, false);
             }
         }
-        let left = self.timeline.needed.get(&node.state).filter(|_| child.state != node.state);
+        let left = self.sequence.needed.get(&node.state).filter(|_| child.state != node.state);
         if left.is_some_and(|&left| self.is_starved(left, &node.state, &child)) {
             return None;
         }
@@ -313,7 +313,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     /// Returns the configuration after placing a blind write in the past, directly before a later
     /// one.
     fn hide(&mut self, index: u32, node: &Node<M::State>) -> Option<Node<M::State>> {
-        let item = self.timeline.item(index);
+        let item = self.sequence.item(index);
         let is_possible = node.merit.freedom == Freedom::All && item.overwrites && item.call < node.merit.hidden_before;
         if !is_possible {
             return None;
@@ -321,7 +321,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         let mut child = node.clone();
         child.placed.insert(item.bit);
         self.step(&mut child, index, true);
-        if item.leaves != NONE && self.timeline.needed.get(&child.state) != Some(&item.leaves) {
+        if item.leaves != NONE && self.sequence.needed.get(&child.state) != Some(&item.leaves) {
             let state = M::step(&node.state, item.op, item.ret)?;
             if self.is_starved(item.leaves, &state, &child) {
                 return None;
@@ -341,8 +341,8 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     }
 
     fn starved(&self, number: u32, state: &M::State, node: &Node<M::State>) -> Option<u32> {
-        let (timeline, event) = (self.timeline, self.cursor.event);
-        let need = &timeline.needs[number as usize];
+        let (sequence, event) = (self.sequence, self.cursor.event);
+        let need = &sequence.needs[number as usize];
         if need.last_left >= event {
             return None;
         }
@@ -353,22 +353,22 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                 true
             } else {
                 let is_in_flight = self.cursor.in_flight[item.bit as usize];
-                let is_in_flight = is_in_flight != NONE && std::ptr::eq(timeline.item(is_in_flight), item);
+                let is_in_flight = is_in_flight != NONE && std::ptr::eq(sequence.item(is_in_flight), item);
                 is_in_flight && !node.placed.contains(item.bit) && !node.merit.seen.contains(item.bit)
             }
         };
         let in_flight = || {
             let in_flight = self.cursor.in_flight.iter().copied().filter(|&index| index != NONE);
-            in_flight.map(|index| (index, timeline.item(index))).filter(|(_, item)| is_open(item))
+            in_flight.map(|index| (index, sequence.item(index))).filter(|(_, item)| is_open(item))
         };
-        let later = match timeline.events[need.last_needed as usize] {
+        let later = match sequence.events[need.last_needed as usize] {
             Event::Call(index) if need.last_needed >= event => Some(index),
             _ => None,
         };
         let needed = later.or_else(|| in_flight().find(|(_, item)| item.needs == number).map(|(index, _)| index))?;
         let can_come = in_flight().any(|(_, item)| item.leaves == number)
-            || need.unknown.iter().any(|&index| is_open(timeline.item(index)))
-            || timeline.wild.iter().any(|&(index, is_possible)| is_possible(state) && is_open(timeline.item(index)));
+            || need.unknown.iter().any(|&index| is_open(sequence.item(index)))
+            || sequence.wild.iter().any(|&(index, is_possible)| is_possible(state) && is_open(sequence.item(index)));
         (!can_come).then_some(needed)
     }
 
@@ -396,7 +396,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
         // configurations equal.
         let in_flight = self.cursor.in_flight.iter().filter(|&&index| index != NONE);
         let hideable = in_flight
-            .map(|&index| self.timeline.item(index))
+            .map(|&index| self.sequence.item(index))
             .filter(|item| item.overwrites && item.call < node.merit.hidden_before && !node.placed.contains(item.bit));
         node.merit.hidden_before = hideable.map(|item| item.call + 1).max().unwrap_or(0);
 
@@ -432,7 +432,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
     }
 
     fn stuck(&mut self) -> Stuck<M::State> {
-        let awaited = match self.timeline.events.get(self.deepest as usize) {
+        let awaited = match self.sequence.events.get(self.deepest as usize) {
             Some(&(Event::Call(index) | Event::Return(index))) => index as usize,
             Some(Event::Offer) | None => 0,
         };
@@ -461,7 +461,7 @@ impl<'t, 'a, M: Model> Search<'t, 'a, M> {
                     hidden.push(step.index as usize);
                 }
                 None => {
-                    if self.timeline.item(step.index).overwrites {
+                    if self.sequence.item(step.index).overwrites {
                         last_overwrite = Some(groups.len());
                     }
                     groups.push((step.index as usize, Vec::new()));

@@ -8,7 +8,7 @@
 //! of them. That interval is the state's zone.
 
 use super::Model;
-use super::timeline::{NONE, Timeline};
+use super::sequence::{NONE, Sequence};
 
 /// The system was in one state from the event `from` to the event `to`.
 struct Zone {
@@ -42,14 +42,14 @@ impl Zone {
 }
 
 /// Finds operations that contradict each other. `None` does not prove that there are none.
-pub(super) fn contradiction<M: Model>(timeline: &Timeline<'_, M>) -> Option<Contradiction> {
-    let initial = timeline.needed.get(&M::init()).copied();
-    let mut is_predictable = vec![true; timeline.needs.len()];
-    for (state, &number) in timeline.needed_states() {
-        is_predictable[number as usize] = !timeline.wild.iter().any(|&(_, is_possible)| is_possible(state));
+pub(super) fn contradiction<M: Model>(sequence: &Sequence<'_, M>) -> Option<Contradiction> {
+    let initial = sequence.needed.get(&M::init()).copied();
+    let mut is_predictable = vec![true; sequence.needs.len()];
+    for (state, &number) in sequence.needed_states() {
+        is_predictable[number as usize] = !sequence.wild.iter().any(|&(_, is_possible)| is_possible(state));
     }
     let mut zones = Vec::new();
-    for (number, need) in (0_u32..).zip(&timeline.needs) {
+    for (number, need) in (0_u32..).zip(&sequence.needs) {
         let is_once = need.left_count + usize::from(initial == Some(number)) <= 1;
         if is_predictable[number as usize] && is_once {
             // An empty zone, which ends before it begins, until an operation extends it.
@@ -59,9 +59,9 @@ pub(super) fn contradiction<M: Model>(timeline: &Timeline<'_, M>) -> Option<Cont
             zones.push(Zone { from: NONE, to: 0, state: NONE, first: NONE, last: NONE });
         }
     }
-    for (index, item) in (0_u32..).zip(&timeline.items) {
+    for (index, item) in (0_u32..).zip(&sequence.items) {
         if item.needs != NONE && is_predictable[item.needs as usize] {
-            let is_possible = initial == Some(item.needs) || timeline.needs[item.needs as usize].first_left < item.end;
+            let is_possible = initial == Some(item.needs) || sequence.needs[item.needs as usize].first_left < item.end;
             if !is_possible {
                 return Some(Contradiction { at: index, because: Vec::new() });
             }
@@ -86,7 +86,7 @@ pub(super) fn contradiction<M: Model>(timeline: &Timeline<'_, M>) -> Option<Cont
         return Some(both[0].contradicts([both[1].first, both[1].last]));
     }
     // An operation lies within a zone but is impossible in the zone's state.
-    for (index, item) in (0_u32..).zip(&timeline.items).filter(|(_, item)| item.end != NONE) {
+    for (index, item) in (0_u32..).zip(&sequence.items).filter(|(_, item)| item.end != NONE) {
         let after = zones.partition_point(|zone| zone.from <= item.call);
         let Some(zone) = after.checked_sub(1).map(|at| &zones[at]) else { continue };
         let needs_other = item.needs != NONE && item.needs != zone.state;
@@ -108,7 +108,7 @@ mod tests {
     }
 
     fn found(operations: &[RegisterOperation]) -> Option<Contradiction> {
-        contradiction(&Timeline::<Register>::new(&operations.iter().collect::<Vec<_>>()))
+        contradiction(&Sequence::<Register>::new(&operations.iter().collect::<Vec<_>>()))
     }
 
     #[test]

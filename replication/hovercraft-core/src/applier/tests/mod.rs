@@ -2,12 +2,12 @@ mod answers;
 mod bundles;
 mod callbacks;
 mod execution;
-mod histories;
 mod introductions;
 mod pipeline;
 mod retransmissions;
 mod snapshots;
 mod streaming;
+mod timelines;
 mod workers;
 
 use std::net::Ipv4Addr;

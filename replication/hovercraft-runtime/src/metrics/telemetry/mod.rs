@@ -24,6 +24,6 @@ mod trace;
 
 pub(crate) use recorder::{OperationCounters, Recorder};
 pub use recorder::{STAGES, TOTAL, stage_name};
-pub(crate) use stopwatch::{Stopwatch, Timeline};
+pub(crate) use stopwatch::{StageTimes, Stopwatch};
 pub(crate) use trace::ClientTracer;
 pub use trace::TRACE_TARGET;

@@ -7,7 +7,7 @@ use hovercraft_core::node::Histogram;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::stopwatch::Timeline;
+use super::stopwatch::StageTimes;
 use super::trace::Trace;
 
 /// The stages of an operation, in their order.
@@ -38,7 +38,7 @@ pub(crate) struct Recorder {
     clock: Clock,
     slow_ns: u64,
     /// Executed operations whose replies are in the batch that the thread sends next.
-    unanswered: Vec<(Timeline, Instant)>,
+    unanswered: Vec<(StageTimes, Instant)>,
     stages: [Histogram; 4],
     total: Histogram,
     next_line: Instant,
@@ -61,38 +61,38 @@ impl Recorder {
 
     /// Notes that the applier has executed a piece of work.
     #[inline]
-    pub(crate) fn executed(&mut self, now: Instant, timeline: Option<Timeline>) {
-        if let Some(timeline) = timeline {
-            self.unanswered.push((timeline, now));
+    pub(crate) fn executed(&mut self, now: Instant, stage_times: Option<StageTimes>) {
+        if let Some(stage_times) = stage_times {
+            self.unanswered.push((stage_times, now));
         }
     }
 
     /// Notes that the replies of all executed work have left.
     pub(crate) fn answered(&mut self, now: Instant) {
-        for (timeline, executed) in &self.unanswered {
-            let times = [timeline.received, timeline.ordered, timeline.committed, *executed, now];
-            if timeline.is_traced {
-                let times = if timeline.is_replier { &times[..] } else { &times[..4] };
-                let trace = Trace::new(timeline.cluster, timeline.index, self.clock.now());
-                trace.node(self.node, (timeline.is_leader, timeline.is_replier), &STAGES, times);
+        for (stage_times, executed) in &self.unanswered {
+            let times = [stage_times.received, stage_times.ordered, stage_times.committed, *executed, now];
+            if stage_times.is_traced {
+                let times = if stage_times.is_replier { &times[..] } else { &times[..4] };
+                let trace = Trace::new(stage_times.cluster, stage_times.index, self.clock.now());
+                trace.node(self.node, (stage_times.is_leader, stage_times.is_replier), &STAGES, times);
             }
-            if !timeline.is_replier {
+            if !stage_times.is_replier {
                 continue;
             }
             let nanos = |from: usize, to: usize| times[to].as_nanos().saturating_sub(times[from].as_nanos());
             for (stage, histogram) in self.stages.iter_mut().enumerate() {
-                histogram.record_many(nanos(stage, stage + 1), timeline.operations);
+                histogram.record_many(nanos(stage, stage + 1), stage_times.operations);
             }
-            self.total.record_many(nanos(0, 4), timeline.operations);
+            self.total.record_many(nanos(0, 4), stage_times.operations);
             if nanos(0, 4) < self.slow_ns {
                 continue;
             }
-            self.counters.slow += u64::from(timeline.operations);
+            self.counters.slow += u64::from(stage_times.operations);
             if now >= self.next_line {
                 self.next_line = now + LOG_INTERVAL;
                 tracing::warn!(
                     node = %self.node,
-                    index = timeline.index,
+                    index = stage_times.index,
                     total_us = nanos(0, 4) / 1000,
                     order_us = nanos(0, 1) / 1000,
                     commit_us = nanos(1, 2) / 1000,
@@ -122,9 +122,9 @@ mod tests {
         for (slow_ms, slow) in [(15, 1), (16, 0)] {
             let mut recorder = Recorder::new(NodeId(1), Clock::new(), slow_ms);
             for is_replier in [true, false] {
-                let timeline =
-                    Timeline { received, ordered, committed, operations: 1, is_replier, ..Timeline::default() };
-                recorder.executed(executed, Some(timeline));
+                let stage_times =
+                    StageTimes { received, ordered, committed, operations: 1, is_replier, ..StageTimes::default() };
+                recorder.executed(executed, Some(stage_times));
                 recorder.answered(answered);
             }
             let sums: Vec<f64> = recorder.histograms().iter().map(|histogram| histogram.sum_ns / 1e6).collect();

@@ -17,7 +17,7 @@ const ENDS_MAX: usize = 4096;
 
 /// The times of an operation that is ready to be executed, or of all operations of a bundle.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Timeline {
+pub(crate) struct StageTimes {
     pub(super) received: Instant,
     pub(super) ordered: Instant,
     pub(super) committed: Instant,
@@ -31,7 +31,7 @@ pub(crate) struct Timeline {
     pub(super) is_leader: bool,
 }
 
-impl Timeline {
+impl StageTimes {
     /// Returns the times of one operation of the bundle. The index names a trace, so only the last
     /// operation has one.
     pub(crate) fn of_operation(self, is_last: bool) -> Self {
@@ -67,10 +67,10 @@ impl Stopwatch {
 
     /// Returns the times of work that the node core hands out, if this node answers or traces it.
     #[inline]
-    pub(crate) fn time(&mut self, now: Instant, node: &Node, work: &Work) -> Option<Timeline> {
-        let base = Timeline { committed: now, operations: 1, is_replier: true, ..Timeline::default() };
+    pub(crate) fn time(&mut self, now: Instant, node: &Node, work: &Work) -> Option<StageTimes> {
+        let base = StageTimes { committed: now, operations: 1, is_replier: true, ..StageTimes::default() };
         match *work {
-            Work::Query { received, .. } => Some(Timeline { received, ordered: received, ..base }),
+            Work::Query { received, .. } => Some(StageTimes { received, ordered: received, ..base }),
             Work::Apply(Committed { index, ref entry, replayed, .. }) => {
                 let ordered = self.ordered(index).unwrap_or(now);
                 let is_replier = entry.replier == node.me().node();
@@ -84,7 +84,7 @@ impl Stopwatch {
                 let (cluster, is_leader) =
                     if is_traced { (node.cluster().0, node.role() == Role::Leader) } else { (0, false) };
                 let operations = entry.request.operations();
-                Some(Timeline {
+                Some(StageTimes {
                     received,
                     ordered,
                     cluster,

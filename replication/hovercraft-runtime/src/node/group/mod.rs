@@ -333,8 +333,8 @@ impl Group {
                 }
                 Output::Client { to, packet } => process.answers().push(REQUESTS, to, packet),
                 Output::Apply(work) => {
-                    let timeline = self.stopwatch.time(now, &self.node, &work);
-                    self.execution.push((work, timeline));
+                    let stage_times = self.stopwatch.time(now, &self.node, &work);
+                    self.execution.push((work, stage_times));
                 }
                 Output::SnapshotStore(work) => self.snapshot_store.push(work),
                 Output::Admin(request) => {

@@ -32,7 +32,7 @@ pub enum RestoreNodeError {
          complete an interrupted one with `--resume`"
     )]
     Empty,
-    /// The snapshot store has several snapshots, which may be of different histories.
+    /// The snapshot store has several snapshots, which may be of different timelines.
     #[error("the snapshot store contains several backups; choose one with `backups::latest`")]
     Several,
     /// Another version of the program wrote the backup.

@@ -2,32 +2,32 @@
 
 use crate::linearizability::Model;
 use crate::linearizability::bits::Bits;
-use crate::linearizability::timeline::{Event, NONE, Timeline};
+use crate::linearizability::sequence::{Event, NONE, Sequence};
 
 /// The operations in flight directly before an event.
 pub(super) struct Cursor {
     pub(super) event: u32,
     /// The operation in flight for each bit, or `NONE`.
     pub(super) in_flight: Vec<u32>,
-    /// Number of operations of [`Timeline::unknown`] that have been invoked.
+    /// Number of operations of [`Sequence::unknown`] that have been invoked.
     pub(super) offered: u32,
 }
 
 impl Cursor {
-    pub(super) fn move_to<M: Model>(&mut self, event: u32, timeline: &Timeline<'_, M>) {
+    pub(super) fn move_to<M: Model>(&mut self, event: u32, sequence: &Sequence<'_, M>) {
         while self.event < event {
-            match timeline.events[self.event as usize] {
-                Event::Call(index) => self.in_flight[timeline.item(index).bit as usize] = index,
-                Event::Return(index) => self.in_flight[timeline.item(index).bit as usize] = NONE,
+            match sequence.events[self.event as usize] {
+                Event::Call(index) => self.in_flight[sequence.item(index).bit as usize] = index,
+                Event::Return(index) => self.in_flight[sequence.item(index).bit as usize] = NONE,
                 Event::Offer => self.offered += 1,
             }
             self.event += 1;
         }
         while self.event > event {
             self.event -= 1;
-            match timeline.events[self.event as usize] {
-                Event::Call(index) => self.in_flight[timeline.item(index).bit as usize] = NONE,
-                Event::Return(index) => self.in_flight[timeline.item(index).bit as usize] = index,
+            match sequence.events[self.event as usize] {
+                Event::Call(index) => self.in_flight[sequence.item(index).bit as usize] = NONE,
+                Event::Return(index) => self.in_flight[sequence.item(index).bit as usize] = index,
                 Event::Offer => self.offered -= 1,
             }
         }

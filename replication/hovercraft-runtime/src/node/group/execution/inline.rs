@@ -119,8 +119,8 @@ impl Execution for Inline {
                 continue;
             }
             let job = self.backlog.pop().expect("only work has another route");
-            let Some((work, timeline)) = self.workers.accept(applier, route, job) else { continue };
-            let mut timeline = timeline.filter(|_| applier.halted().is_none());
+            let Some((work, stage_times)) = self.workers.accept(applier, route, job) else { continue };
+            let mut stage_times = stage_times.filter(|_| applier.halted().is_none());
             end = end_min.max(begun + work.slice());
             match work {
                 Work::Snapshot(_) | Work::Checkpoint(_) if applier.halted().is_some() => {}
@@ -136,13 +136,13 @@ impl Execution for Inline {
                 work => {
                     applier.look_ahead(std::iter::once(&work).chain(self.backlog.iter()));
                     match execute(applier, work, (self.clock, begun), answers) {
-                        Ok(rest) => rest.into_iter().for_each(|rest| self.backlog.resume((rest, timeline.take()))),
+                        Ok(rest) => rest.into_iter().for_each(|rest| self.backlog.resume((rest, stage_times.take()))),
                         Err(panic) => self.on_panic.handle(panic)?,
                     }
                 }
             }
             now = self.clock.now();
-            self.recorder.executed(now, timeline);
+            self.recorder.executed(now, stage_times);
         }
         self.paused_at = (now >= end && !self.backlog.is_empty()).then_some(now);
         if let Slot::Ready(applier) = &mut self.applier {

@@ -20,21 +20,21 @@ pub(super) use threaded::Threaded;
 pub(super) use workers::default_count as default_workers;
 
 use super::snapshot_store::SnapshotStoreHandle;
-use crate::metrics::telemetry::{Recorder, Timeline};
+use crate::metrics::telemetry::{Recorder, StageTimes};
 use crate::metrics::{QueueCounters, QueueGauges, of_part};
 use crate::node::NodeError;
 use crate::node::process::REQUESTS;
 
 /// A piece of work, with its times if it is an operation that this node measures.
-pub(super) type Job = (Work, Option<Timeline>);
+pub(super) type Job = (Work, Option<StageTimes>);
 
 /// Replaces the bundle at the front of `jobs` by its operations.
 fn split_first(jobs: &mut VecDeque<Job>) {
-    let Some((Work::Apply(bundle), timeline)) = jobs.pop_front() else { unreachable!("only bundles are split") };
+    let Some((Work::Apply(bundle), stage_times)) = jobs.pop_front() else { unreachable!("only bundles are split") };
     let operations: Vec<_> = bundle.split().collect();
     for operation in operations.into_iter().rev() {
-        let timeline = timeline.map(|whole| whole.of_operation(operation.part.is_last));
-        jobs.push_front((Work::Apply(operation), timeline));
+        let stage_times = stage_times.map(|whole| whole.of_operation(operation.part.is_last));
+        jobs.push_front((Work::Apply(operation), stage_times));
     }
 }
 

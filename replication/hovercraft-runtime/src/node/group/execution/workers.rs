@@ -10,7 +10,7 @@ use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::{Clock, TransmitBatch};
 
 use super::OnPanic;
-use crate::metrics::telemetry::{Recorder, Timeline};
+use crate::metrics::telemetry::{Recorder, StageTimes};
 use crate::node::NodeError;
 use crate::node::handoff::JobQueue;
 use crate::node::process::REQUESTS;
@@ -61,7 +61,7 @@ pub(super) struct Workers {
     #[expect(clippy::vec_box, reason = "a job stays in one box from its start to its retirement")]
     finished: Vec<Box<Job>>,
     /// Times of the scheduled operations that are not executed yet.
-    timelines: BTreeMap<Ticket, Timeline>,
+    stage_times: BTreeMap<Ticket, StageTimes>,
 }
 
 impl Workers {
@@ -71,7 +71,7 @@ impl Workers {
         count_max: usize,
         wake: Arc<dyn Fn() + Send + Sync>,
     ) -> Self {
-        let (threads, queue, parked, finished, timelines) = Default::default();
+        let (threads, queue, parked, finished, stage_times) = Default::default();
         Self {
             node,
             on_panic,
@@ -85,7 +85,7 @@ impl Workers {
             views: 0,
             parked,
             finished,
-            timelines,
+            stage_times,
         }
     }
 
@@ -95,11 +95,11 @@ impl Workers {
         &mut self,
         applier: &mut Applier,
         route: Route,
-        (work, timeline): (Work, Option<Timeline>),
-    ) -> Option<(Work, Option<Timeline>)> {
-        let Route::Schedule(plan) = route else { return Some((work, timeline)) };
+        (work, stage_times): (Work, Option<StageTimes>),
+    ) -> Option<(Work, Option<StageTimes>)> {
+        let Route::Schedule(plan) = route else { return Some((work, stage_times)) };
         let ticket = applier.schedule(work, plan);
-        self.timelines.extend(timeline.map(|timeline| (ticket, timeline)));
+        self.stage_times.extend(stage_times.map(|stage_times| (ticket, stage_times)));
         None
     }
 
@@ -117,7 +117,7 @@ impl Workers {
             Ok(Some(Step::Retired)) => {}
             Ok(None) => return Ok(self.collect(applier, answers, recorder)),
             Err(panic) => {
-                self.timelines.clear();
+                self.stage_times.clear();
                 self.on_panic.handle(panic)?;
             }
         }
@@ -151,8 +151,8 @@ impl Workers {
     }
 
     fn record(&mut self, ticket: Ticket, recorder: &mut Recorder) {
-        if let Some(timeline) = self.timelines.remove(&ticket) {
-            recorder.executed(self.clock.now(), Some(timeline));
+        if let Some(stage_times) = self.stage_times.remove(&ticket) {
+            recorder.executed(self.clock.now(), Some(stage_times));
         }
     }
 

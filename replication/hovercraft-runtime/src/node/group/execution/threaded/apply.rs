@@ -232,8 +232,9 @@ impl ApplyThread {
 
     /// Executes one piece of work, and returns the rest of a bundle to `upcoming`. Returns false if the
     /// thread must end because the node stops.
-    fn execute(&mut self, (work, timeline): Job, upcoming: &mut VecDeque<Job>) -> Result<bool, NodeError> {
-        let (mut timeline, slice) = (timeline.filter(|_| self.applier.halted().is_none()), self.applier.slice(&work));
+    fn execute(&mut self, (work, stage_times): Job, upcoming: &mut VecDeque<Job>) -> Result<bool, NodeError> {
+        let (mut stage_times, slice) =
+            (stage_times.filter(|_| self.applier.halted().is_none()), self.applier.slice(&work));
         if !self.is_unflushed && slice > SLICE {
             // The thread may have slept since its last flush, which must not split the first answer.
             self.last_flush = self.clock.now();
@@ -252,12 +253,12 @@ impl ApplyThread {
                 }
             }
             work => match execute(&mut self.applier, work, (self.clock, self.last_flush), &mut self.batch) {
-                Ok(rest) => rest.into_iter().for_each(|rest| upcoming.push_front((rest, timeline.take()))),
+                Ok(rest) => rest.into_iter().for_each(|rest| upcoming.push_front((rest, stage_times.take()))),
                 Err(panic) => self.on_panic.handle(panic)?,
             },
         }
         let now = self.clock.now();
-        self.recorder.executed(now, timeline);
+        self.recorder.executed(now, stage_times);
         let is_lazy = self.applier.has_pipeline() && self.batch.is_empty() && !self.applier.has_waiting_answers();
         if now >= self.last_flush + if is_lazy { PUBLISH_AFTER } else { slice } {
             self.flush()?;

@@ -10,7 +10,7 @@ use crate::Operation;
 pub(super) const NONE: u32 = u32::MAX;
 
 /// A history as a sequence of events.
-pub(super) struct Timeline<'a, M: Model> {
+pub(super) struct Sequence<'a, M: Model> {
     pub(super) items: Vec<Item<'a, M>>,
     pub(super) events: Vec<Event>,
     /// Operations with an unknown outcome, in the order of invocation.
@@ -54,7 +54,7 @@ pub(super) struct Item<'a, M: Model> {
     /// Event of the return, or `NONE` if the outcome is unknown.
     pub(super) end: u32,
     /// Bit of the operation. It is a slot among the operations in flight, or for an unknown outcome
-    /// the position in [`Timeline::unknown`].
+    /// the position in [`Sequence::unknown`].
     pub(super) bit: u32,
     pub(super) unknown: bool,
     pub(super) observes: bool,
@@ -77,7 +77,7 @@ pub(super) enum Event {
     Offer,
 }
 
-impl<'a, M: Model> Timeline<'a, M> {
+impl<'a, M: Model> Sequence<'a, M> {
     pub(super) fn new(operations: &[&'a Operation<M::Op, M::Ret>]) -> Self {
         assert!(operations.len() < NONE as usize / 2, "the search numbers operations with 31 bits");
         let mut items = Vec::with_capacity(operations.len());
@@ -125,9 +125,9 @@ impl<'a, M: Model> Timeline<'a, M> {
             }
         }
         let (needed, needs, wild) = (HashMap::new(), Vec::new(), Vec::new());
-        let mut timeline = Self { items, events, unknown, equal_before, slots: slots as usize, needed, needs, wild };
-        timeline.find_needs();
-        timeline
+        let mut sequence = Self { items, events, unknown, equal_before, slots: slots as usize, needed, needs, wild };
+        sequence.find_needs();
+        sequence
     }
 
     fn find_needs(&mut self) {

@@ -1,7 +1,7 @@
 //! A further phase of some runs: a small durable cluster is lost, and its operator restores it from a
 //! backup or lets a survivor continue alone (operating/backups.md).
 //!
-//! The checkers of the other phases know one history. Here each restore and each recovery begins
+//! The checkers of the other phases know one timeline. Here each restore and each recovery begins
 //! another one (protocol.md §3.7), while the clients live on. An [`Audit`] checks what they learn.
 //!
 //! In each episode the operator takes backups during faults, and then the cluster is lost. The new
@@ -65,7 +65,7 @@ const LATE_MAX: usize = 96;
 
 /// The options of the phase.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Histories {
+pub struct Timelines {
     /// Whether some losses leave a survivor, which continues alone.
     pub recovers: bool,
     /// Whether `cluster restore` crashes at times, and the survivor in a recovery.
@@ -79,7 +79,7 @@ pub struct Histories {
     pub loss: f64,
 }
 
-impl Histories {
+impl Timelines {
     /// Draws the options, if the run has this phase.
     pub(super) fn draw(draw: Draw) -> Option<Self> {
         draw.chance("histories", SHARE).then(|| Self {
@@ -118,14 +118,14 @@ impl Histories {
         match (phase.world.violation(), stall) {
             (Some(violation), _) => Verdict::Safety(violation.clone()),
             (None, Some(what)) => {
-                Verdict::Liveness(format!("in history {} of its phase, {what}", phase.audit.present()))
+                Verdict::Liveness(format!("in timeline {} of its phase, {what}", phase.audit.present()))
             }
             (None, None) => Verdict::Clean,
         }
     }
 }
 
-impl fmt::Display for Histories {
+impl fmt::Display for Timelines {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { recovers, crashes, has_remnants, begins_ahead, loss } = self;
         write!(
@@ -143,7 +143,7 @@ type Step<T = ()> = Result<T, String>;
 #[derive(Clone, Debug)]
 struct Taken {
     path: PathBuf,
-    history: usize,
+    timeline: usize,
     index: LogIndex,
     writes: Vec<u64>,
 }
@@ -153,7 +153,7 @@ type Recorded = (Address, Address, Bytes, Bytes);
 
 /// The phase in progress.
 struct Phase<'a> {
-    options: Histories,
+    options: Timelines,
     world: &'a mut World,
     rng: SmallRng,
     audit: Audit,
@@ -167,7 +167,7 @@ struct Phase<'a> {
     pending: BTreeMap<(usize, Ticket), u64>,
     /// Number of writes so far.
     writes: u64,
-    /// Whether a client begins further writes after the present history has answered it.
+    /// Whether a client begins further writes after the present timeline has answered it.
     has_load: bool,
     /// The disk of the operator's machine.
     disk: SimulatedDisk,
@@ -181,7 +181,7 @@ struct Phase<'a> {
 
 /// The course of the phase.
 impl<'a> Phase<'a> {
-    fn new(options: Histories, world: &'a mut World, mut rng: SmallRng) -> Self {
+    fn new(options: Timelines, world: &'a mut World, mut rng: SmallRng) -> Self {
         let recent = Rc::new(RefCell::new(VecDeque::new()));
         let record = Rc::clone(&recent);
         world.lose_when(move |flight| {
@@ -489,7 +489,7 @@ impl Phase<'_> {
             let written_us = self.world.true_time_of_day().as_nanos() / 1000;
             let label = |mut all: Vec<Backup>| all[0].write_label(&files, SERVICE_NAME, written_us);
             self.judge(Backup::list(&files, &path).and_then(label).map_err(unreadable))?;
-            self.taken.push(Taken { path, history: self.audit.present(), index: info.index, writes });
+            self.taken.push(Taken { path, timeline: self.audit.present(), index: info.index, writes });
         }
         Ok(())
     }
@@ -508,11 +508,11 @@ impl Phase<'_> {
         let all = Backup::list(&self.disk.files(), Path::new(BACKUPS)).map_err(unreadable)?;
         let last = self.taken.last().expect("each episode takes a backup");
         // A deposed leader may have sent a backup that lacks only unacknowledged entries.
-        let is_ordered = self.taken.is_sorted_by_key(|taken| (taken.history, taken.index));
-        let has_one_history = self.taken[0].history == last.history;
+        let is_ordered = self.taken.is_sorted_by_key(|taken| (taken.timeline, taken.index));
+        let has_one_timeline = self.taken[0].timeline == last.timeline;
         let chosen = match choose(&all, false) {
-            Ok(_) if !has_one_history => return Err("`cluster restore` chooses among several histories".to_owned()),
-            Err(_) if has_one_history && is_ordered => return Err("`cluster restore` refuses one history".to_owned()),
+            Ok(_) if !has_one_timeline => return Err("`cluster restore` chooses among several timelines".to_owned()),
+            Err(_) if has_one_timeline && is_ordered => return Err("`cluster restore` refuses one timeline".to_owned()),
             Ok(chosen) => Some(chosen),
             Err(_) if self.rng.random() => return Ok(self.taken.choose(&mut self.rng).unwrap_or(last).clone()),
             Err(_) => choose(&all, true).ok(),

@@ -38,14 +38,14 @@ const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 
 /// The time of a world, and its future events.
 #[derive(Debug, Default)]
-pub(super) struct Timeline {
+pub(super) struct EventQueue {
     now: Instant,
     events: Schedule<ScheduledEvent>,
     /// Number of events taken at the current instant.
     events_now: u64,
 }
 
-impl Timeline {
+impl EventQueue {
     pub(super) fn now(&self) -> Instant {
         self.now
     }
@@ -104,23 +104,23 @@ mod tests {
 
     #[test]
     fn only_work_is_brought_forward() {
-        let mut timeline = Timeline::default();
-        timeline.schedule_wake_up(Party::Gateway, Some(WakeUp { at: Instant::from_nanos(200), number: 1 }));
-        timeline.schedule_after(Duration::from_nanos(300), ScheduledEvent::Applied { id: 1 });
-        assert!(timeline.advance(END).is_none());
-        timeline.end_hangs();
-        assert!(matches!(timeline.advance(END), Some(ScheduledEvent::Applied { id: 1 })));
-        assert!(timeline.advance(END).is_none());
-        assert_eq!((timeline.now(), timeline.last_arrival()), (END, END));
+        let mut event_queue = EventQueue::default();
+        event_queue.schedule_wake_up(Party::Gateway, Some(WakeUp { at: Instant::from_nanos(200), number: 1 }));
+        event_queue.schedule_after(Duration::from_nanos(300), ScheduledEvent::Applied { id: 1 });
+        assert!(event_queue.advance(END).is_none());
+        event_queue.end_hangs();
+        assert!(matches!(event_queue.advance(END), Some(ScheduledEvent::Applied { id: 1 })));
+        assert!(event_queue.advance(END).is_none());
+        assert_eq!((event_queue.now(), event_queue.last_arrival()), (END, END));
     }
 
     #[test]
     #[should_panic(expected = "virtual time does not advance")]
     fn endless_events_at_one_instant_are_found() {
-        let mut timeline = Timeline::default();
+        let mut event_queue = EventQueue::default();
         for _ in 0..EVENTS_PER_INSTANT_MAX {
-            timeline.schedule(Instant::ZERO, ScheduledEvent::Applied { id: 1 });
-            timeline.advance(END);
+            event_queue.schedule(Instant::ZERO, ScheduledEvent::Applied { id: 1 });
+            event_queue.advance(END);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The beginning of a cluster's history, and what follows from it for tokens and leases
+//! The beginning of a cluster's timeline, and what follows from it for tokens and leases
 //! (protocol.md §3.7).
 
 use std::time::Duration;
@@ -8,34 +8,34 @@ use serde::{Deserialize, Serialize};
 
 use super::UnixTime;
 
-/// Room that [`History::ahead_of`] leaves for the differences between clocks, in microseconds.
+/// Room that [`Timeline::ahead_of`] leaves for the differences between clocks, in microseconds.
 const LEAD_MARGIN: u64 = 1_000_000;
 
 /// The part of a log that one cluster has written.
 ///
-/// A history begins when a cluster starts empty, is restored from a backup, or is recovered from
-/// one node. The state may then lack the end of an earlier history, whose clients still have tokens
-/// and rely on leases. A cluster cannot know that it is the first one, so every history assumes
+/// A timeline begins when a cluster starts empty, is restored from a backup, or is recovered from
+/// one node. The state may then lack the end of an earlier timeline, whose clients still have tokens
+/// and rely on leases. A cluster cannot know that it is the first one, so every timeline assumes
 /// that there was an earlier one.
 ///
-/// The default is a history without a known beginning, for tests of a service. Its tokens are the
+/// The default is a timeline without a known beginning, for tests of a service. Its tokens are the
 /// indices of the log, and no lease has to wait.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct History {
+pub struct Timeline {
     /// Index of the first entry; 0 if the beginning is unknown.
     first_index: u64,
     first_token: u64,
     /// Log time of the first entry.
     began: Instant,
-    /// Microseconds by which tokens may be ahead of the time of day, because a history began while
+    /// Microseconds by which tokens may be ahead of the time of day, because a timeline began while
     /// the clocks were ahead.
     lead: u64,
     /// The operator's setting `timing.lease_wait_s`.
     lease_wait_s: u64,
 }
 
-impl History {
-    /// Returns the history that follows this one. It begins with the entry at `index`, at the log
+impl Timeline {
+    /// Returns the timeline that follows this one. It begins with the entry at `index`, at the log
     /// time `now` and the time of day `date`.
     ///
     /// Its first token is the time of day in microseconds. Tokens grow by one for each operation,
@@ -59,13 +59,13 @@ impl History {
         self.lease_wait_s
     }
 
-    /// The first [token](super::QueryContext::token) of this history. A smaller token in the state
-    /// is from an earlier history.
+    /// The first [token](super::QueryContext::token) of this timeline. A smaller token in the state
+    /// is from an earlier timeline.
     pub const fn first_token(&self) -> u64 {
         self.first_token
     }
 
-    /// Returns the log time at which all leases of earlier histories are over, if none of them was
+    /// Returns the log time at which all leases of earlier timelines are over, if none of them was
     /// longer than `lease` or than the setting `timing.lease_wait_s`.
     ///
     /// The state may not know of such leases. So grant no lease before this time.
@@ -76,7 +76,7 @@ impl History {
         self.began + lease.max(Duration::from_secs(self.lease_wait_s))
     }
 
-    /// Whether the entry at `index` is the first one of this history.
+    /// Whether the entry at `index` is the first one of this timeline.
     #[doc(hidden)]
     pub const fn begins_at(&self, index: u64) -> bool {
         self.first_index == index
@@ -98,7 +98,7 @@ impl History {
     }
 
     /// Records how far the token at `index` is ahead of the time of day `date`, so that the next
-    /// history begins above the tokens of this one. Returns `None` if the recorded lead suffices.
+    /// timeline begins above the tokens of this one. Returns `None` if the recorded lead suffices.
     pub(crate) fn ahead_of(self, index: u64, date: UnixTime) -> Option<Self> {
         let lead = self.token(index).saturating_sub(micros(date));
         (lead > self.lead).then_some(Self { lead: lead.saturating_add(LEAD_MARGIN), ..self })
@@ -129,42 +129,42 @@ mod tests {
         UnixTime::EPOCH + Duration::from_secs(1_800_000_000 + secs)
     }
 
-    fn begin(before: History, index: u64, secs: u64) -> History {
+    fn begin(before: Timeline, index: u64, secs: u64) -> Timeline {
         before.next(index, Instant::ZERO, date(secs))
     }
 
     #[test]
     fn tokens_rise_when_one_backup_is_restored_twice_and_after_an_empty_start() {
-        let first = begin(History::default(), 2, 0);
+        let first = begin(Timeline::default(), 2, 0);
         let (once, twice) = (begin(first, 100, 10), begin(first, 100, 20));
         assert!(once.token(100) > first.token(9_000_000));
         assert!(twice.token(100) > once.token(9_000_000));
-        assert!(begin(History::default(), 2, 30).token(2) > twice.token(9_000_000));
+        assert!(begin(Timeline::default(), 2, 30).token(2) > twice.token(9_000_000));
         assert!(begin(first, 100, 200 * YEAR).token(100) < 1 << 53, "JSON and shells keep such numbers exact");
     }
 
     #[test]
     fn a_clock_that_is_behind_repeats_no_token_of_the_state() {
-        let first = begin(History::default(), 2, YEAR);
+        let first = begin(Timeline::default(), 2, YEAR);
         assert!(begin(first, 100, 0).token(100) > first.token(99));
     }
 
     #[test]
     fn tokens_that_are_ahead_of_the_clocks_stay_ahead() {
-        let ahead = begin(History::default(), 2, YEAR);
+        let ahead = begin(Timeline::default(), 2, YEAR);
         let noted = ahead.ahead_of(50, date(5)).unwrap();
         assert_eq!((noted.token(60), noted.ahead_of(60, date(5))), (ahead.token(60), None));
         assert!(begin(noted, 100, 10).token(100) > noted.token(4_000_000));
-        assert_eq!(begin(History::default(), 2, 0).ahead_of(50, date(5)), None);
+        assert_eq!(begin(Timeline::default(), 2, 0).ahead_of(50, date(5)), None);
     }
 
     #[test]
     fn earlier_leases_last_as_long_as_the_new_one_or_the_setting() {
         let [short, began, long] = [2, 5, 60].map(Duration::from_secs);
-        let history = History::default().next(2, Instant::ZERO + began, date(0));
-        assert_eq!(history.earlier_leases_end(short), Instant::ZERO + began + short);
-        assert_eq!(history.with_lease_wait_s(60).earlier_leases_end(short), Instant::ZERO + began + long);
-        assert_eq!(history.with_lease_wait_s(2).earlier_leases_end(long), Instant::ZERO + began + long);
-        assert_eq!(History::default().earlier_leases_end(long), Instant::ZERO);
+        let timeline = Timeline::default().next(2, Instant::ZERO + began, date(0));
+        assert_eq!(timeline.earlier_leases_end(short), Instant::ZERO + began + short);
+        assert_eq!(timeline.with_lease_wait_s(60).earlier_leases_end(short), Instant::ZERO + began + long);
+        assert_eq!(timeline.with_lease_wait_s(2).earlier_leases_end(long), Instant::ZERO + began + long);
+        assert_eq!(Timeline::default().earlier_leases_end(long), Instant::ZERO);
     }
 }
