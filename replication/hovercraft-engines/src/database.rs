@@ -1,4 +1,4 @@
-//! The [`Database`] of a store's registers, in sled.
+//! The [`Database`] of a store's manifest, in sled.
 //!
 //! A flush of sled 0.34 ends with `sync_file_range`, which neither empties the disk's cache nor
 //! makes the length of the file safe. So [`Database::sync`] syncs sled's log itself. That would not

@@ -1,4 +1,4 @@
-//! The databases of a durable node: sled for its registers, and an LSM tree for its tables.
+//! The databases of a durable node: sled for its manifest, and an LSM tree for its tables.
 //!
 //! The runtime knows them only as [`Engines`]. The crate `hovercraft` calls [`install`] before it
 //! starts a node or runs a command.

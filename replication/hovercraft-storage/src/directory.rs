@@ -15,8 +15,8 @@ pub const SNAPSHOTS: &str = "snapshots";
 const SEGMENT_NAME: &str = "segment-";
 /// File of a removed segment, kept for the next one because its disk blocks are already allocated.
 const SPARE: &str = "spare";
-/// Directory of the registers.
-pub const REGISTERS: &str = "registers";
+/// Directory of the manifest.
+pub const MANIFEST: &str = "registers";
 
 /// Path of the segment `number` of the store in `path`.
 pub fn segment_path(path: &Path, number: u64) -> PathBuf {
@@ -27,8 +27,8 @@ pub(crate) fn spare_path(path: &Path) -> PathBuf {
     path.join(SPARE)
 }
 
-pub(crate) fn registers_path(path: &Path) -> PathBuf {
-    path.join(REGISTERS)
+pub(crate) fn manifest_path(path: &Path) -> PathBuf {
+    path.join(MANIFEST)
 }
 
 /// Returns the numbers of all segment files, in ascending order.

@@ -1,6 +1,6 @@
 //! A sparse index of the journal, which its writer shares with its readers.
 //!
-//! It contains only batches that are safe and segments that are in the registers. Its lock is never
+//! It contains only batches that are safe and segments that are in the manifest. Its lock is never
 //! held during a system call.
 //!
 //! A point names a batch with records. From there on, the batches of the same segment have the

@@ -16,7 +16,7 @@ pub(super) struct Replay {
     next: u64,
     /// The first lost batch whose changes are unknown, until a summary follows.
     unknown_since: Option<u64>,
-    /// The summary in the registers, and the number of the batch before which it belongs.
+    /// The summary in the manifest, and the number of the batch before which it belongs.
     registered: Option<(u64, Payload<'static>)>,
 }
 
@@ -80,7 +80,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Uses the summary in the registers, if it belongs before the batch `number`.
+    /// Uses the summary in the manifest, if it belongs before the batch `number`.
     fn apply_registered(&mut self, number: u64) {
         if let Some((at, summary)) = self.registered.take_if(|(at, _)| *at <= number) {
             self.contents.adopt(&summary);

@@ -18,7 +18,7 @@ use hovercraft_core::start::{Data, Identity};
 use hovercraft_core::storage::{Journal as _, Persist, Room, Storage, StorageError, Stored};
 use hovercraft_core::table::Store;
 use hovercraft_core::{GroupId, LogIndex, Membership, Node, NodeId};
-use hovercraft_storage::directory::{REGISTERS, SNAPSHOTS};
+use hovercraft_storage::directory::{MANIFEST, SNAPSHOTS};
 use hovercraft_storage::file_system::{Access, Kind};
 use hovercraft_storage::group_commit::commit;
 use hovercraft_storage::restore::{RestoreError, restore};
@@ -420,8 +420,8 @@ impl Drive {
         let (files, data) = (self.disk.files(), Path::new(DATA));
         let directories = match damage {
             StoreDamage::Journal => &[""][..],
-            StoreDamage::Registers => &[REGISTERS],
-            StoreDamage::Files => &["", REGISTERS, SNAPSHOTS],
+            StoreDamage::Registers => &[MANIFEST],
+            StoreDamage::Files => &["", MANIFEST, SNAPSHOTS],
         };
         for directory in directories.iter().map(|name| data.join(name)) {
             let paths = files.list(&directory).unwrap_or_default().into_iter().map(|name| directory.join(name));

@@ -12,7 +12,7 @@ use super::Activity;
 /// The engines of this process.
 static INSTALLED: OnceLock<&'static dyn Engines> = OnceLock::new();
 
-/// The databases in which a durable node keeps its registers and its tables.
+/// The databases in which a durable node keeps its manifest and its tables.
 ///
 /// The crate `hovercraft-engines` implements this trait. It is a crate of its own, so that a program
 /// whose nodes are in memory, such as the demo, does not compile any database.

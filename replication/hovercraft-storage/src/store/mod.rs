@@ -9,7 +9,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `segment-0000000001` and following | the journal (`segment.rs`) |
-//! | `registers` | identity of the store and numbers of its segments (`registers.rs`) |
+//! | `registers` | identity of the store and numbers of its segments (`manifest.rs`) |
 //! | `spare` | file of a removed segment, reused for the next one of the same process |
 //! | `bookmark` | the result of a replay up to one batch (`bookmark.rs`) |
 //! | `ballast` | room for a start on a full disk (`room.rs`) |
@@ -20,14 +20,14 @@
 //! segment can be removed once a safe batch has compacted all entries in it and all earlier segments
 //! are gone. A batch that starts afresh begins a new segment, so that a damaged one can be removed.
 //!
-//! A new segment is synced before the registers include it. A segment is removed from the registers
-//! before its file is deleted. So it is damage if a segment in the registers has no file, or if a
+//! A new segment is synced before the manifest includes it. A segment is removed from the manifest
+//! before its file is deleted. So it is damage if a segment in the manifest has no file, or if a
 //! batch is missing between two others.
 //!
 //! # Damage
 //! Loading skips lost batches. The next record tells which entries they have appended. If they have
 //! changed more, such as the vote, a later summary must tell that, or loading fails. So each such
-//! change is followed by summaries: two pages later, and in the registers when the store rests or is
+//! change is followed by summaries: two pages later, and in the manifest when the store rests or is
 //! closed. A page that cannot be read counts as damage, except at the end of the journal.
 //!
 //! # The end of the journal
@@ -61,13 +61,13 @@ use crate::config::derive;
 use crate::contents::Contents;
 use crate::cursor::Cursor;
 use crate::directory::{
-    SNAPSHOTS, create_directory, lock, names_in, registers_path, remove_file, remove_segment, segment_path,
-    segments_in, spare_path,
+    SNAPSHOTS, create_directory, lock, manifest_path, names_in, remove_file, remove_segment, segment_path, segments_in,
+    spare_path,
 };
 use crate::file_system::{Access, File, Files, PAGE};
 use crate::index::{Extent, IndexWriter};
+use crate::manifest::{Manifest, ManifestKey};
 use crate::record::{self, SAFETY_MARKER, SEGMENT_HEADER_LEN, SegmentHeader};
-use crate::registers::{Register, Registers};
 use crate::replay::Replay;
 use crate::segment::{self, Segment};
 use crate::task::Task;
@@ -85,10 +85,10 @@ pub struct DiskStorage {
     path: PathBuf,
     config: StoreConfig,
     identity: Identity,
-    registers: Registers,
-    /// Value of [`Register::Secret`], once the store is loaded.
+    manifest: Manifest,
+    /// Value of [`ManifestKey::Secret`], once the store is loaded.
     secret: u64,
-    /// The revision whose summary the registers have, and the first batch that they do not call
+    /// The revision whose summary the manifest has, and the first batch that it does not call
     /// safe.
     registered: (u32, u64),
     /// The segment that is being written, once the store has been loaded, and its number.
@@ -143,7 +143,7 @@ struct JournalEnd {
     is_torn: bool,
     /// Whether the beginning of a record follows, whose rest is missing or damaged.
     is_cut: bool,
-    /// Number of the first batch that was not safe, according to the registers.
+    /// Number of the first batch that was not safe, according to the manifest.
     safe: u64,
     /// Segments whose files are left over.
     unregistered: Vec<u64>,
@@ -157,9 +157,9 @@ impl DiskStorage {
     /// # Errors
     /// See [`StorageError`].
     pub fn open(path: &Path, group: GroupId, node: NodeId, config: &StoreConfig) -> Result<Option<Self>, StorageError> {
-        Self::open_with(path, group, node, config, |registers| {
+        Self::open_with(path, group, node, config, |manifest| {
             room::release(config.files(), path, config.segment_bytes())?;
-            Registers::open(config.files(), registers, config.safety())
+            Manifest::open(config.files(), manifest, config.safety())
         })
     }
 
@@ -197,7 +197,7 @@ impl DiskStorage {
     ) -> Result<Option<(Identity, Stored, DiskJournal)>, StorageError> {
         // The seed has no effect, because nothing is written.
         let config = StoreConfig::new(Arc::clone(files), Safety::Written, 0);
-        let of_copy = |registers: &Path| Registers::copy(files, registers);
+        let of_copy = |manifest: &Path| Manifest::copy(files, manifest);
         let Some(mut store) = Self::open_with(path, group, node, &config, of_copy)? else { return Ok(None) };
         store.read_journal()?;
         Ok(Some((store.identity.clone(), store.contents.stored().clone(), store.journal())))
@@ -208,7 +208,7 @@ impl DiskStorage {
         group: GroupId,
         node: NodeId,
         config: &StoreConfig,
-        open_registers: impl FnOnce(&Path) -> Result<Registers, StorageError>,
+        open_manifest: impl FnOnce(&Path) -> Result<Manifest, StorageError>,
     ) -> Result<Option<Self>, StorageError> {
         let files = config.files();
         // A listing reports its errors, so a transient one is not taken for a missing file.
@@ -217,8 +217,8 @@ impl DiskStorage {
             return Ok(None);
         }
         let has = |name: &str| names.iter().any(|found| found == name);
-        let (has_registers, segments) = (has(crate::directory::REGISTERS), segments_in(files, path)?);
-        if !has_registers && segments.is_empty() {
+        let (has_manifest, segments) = (has(crate::directory::MANIFEST), segments_in(files, path)?);
+        if !has_manifest && segments.is_empty() {
             let old = old_version(files, path)?;
             return Err(old.map_or(StorageError::NotAStore(path.to_owned()), |found| StorageError::Version {
                 found,
@@ -226,20 +226,19 @@ impl DiskStorage {
             }));
         }
         let lock = lock(files, path)?;
-        if has_registers {
-            let registers = open_registers(&registers_path(path))?;
-            if let Some(identity) = registers.identity()? {
+        if has_manifest {
+            let manifest = open_manifest(&manifest_path(path))?;
+            if let Some(identity) = manifest.identity()? {
                 check_owner(path, &identity, group, node)?;
-                return Ok(Some(Self::new(path, config, identity, registers, lock)));
+                return Ok(Some(Self::new(path, config, identity, manifest, lock)));
             }
         }
         // The store has no identity, so a process died while it created it. Then the journal can
         // contain nothing but the header and first batch of the first segment.
         let is_incomplete =
             segments.is_empty() || segments == [FIRST_SEGMENT] && !is_used(files, path, FIRST_SEGMENT, None)?;
-        let lost =
-            || StorageError::Damaged("the store's registers, which contain its identity, are missing".to_owned());
-        if !has_registers || !is_incomplete {
+        let lost = || StorageError::Damaged("the store's manifest, which contains its identity, is missing".to_owned());
+        if !has_manifest || !is_incomplete {
             return Err(lost());
         }
         let snapshots = path.join(SNAPSHOTS);
@@ -275,30 +274,30 @@ impl DiskStorage {
         // A node that has lost its whole directory could not continue from the data in it.
         create_directory(files, path, Safety::Synced)?;
         let lock = lock(files, path)?;
-        // The store exists once the registers contain its identity.
-        let registers = Registers::open(files, &registers_path(path), safety)?;
-        // A segment without the directory of the registers is damage.
+        // The store exists once the manifest contains its identity.
+        let manifest = Manifest::open(files, &manifest_path(path), safety)?;
+        // A segment without the directory of the manifest is damage.
         files.sync_directory(path)?;
         segments_in(files, path)?.into_iter().try_for_each(|number| remove_segment(files, path, number))?;
-        let mut store = Self::new(path, config, identity, registers, lock);
+        let mut store = Self::new(path, config, identity, manifest, lock);
         first.into_iter().for_each(|first| store.contents.apply(first));
         store.new_segment(FIRST_SEGMENT)?;
         files.sync_directory(path)?;
-        store.registers.initialize(
+        store.manifest.initialize(
             &store.identity,
             (FIRST_SEGMENT, store.secret),
             (store.next, &store.contents.summary(false)),
         )?;
-        files.sync_directory(&registers_path(path))?;
+        files.sync_directory(&manifest_path(path))?;
         Ok(store)
     }
 
     /// Reads and checks the journal, and changes no file.
     fn read_journal(&mut self) -> Result<JournalEnd, StorageError> {
         assert!(self.current.is_none(), "a store is loaded only once");
-        let (first, last) = (self.registers.number(Register::First)?, self.registers.number(Register::Last)?);
-        let registered = self.registers.safe()?;
-        self.secret = self.registers.number(Register::Secret)?;
+        let (first, last) = (self.manifest.number(ManifestKey::First)?, self.manifest.number(ManifestKey::Last)?);
+        let registered = self.manifest.safe()?;
+        self.secret = self.manifest.number(ManifestKey::Secret)?;
         let (safe, mut replay) = (registered.0, Replay::new(registered));
         let marked = self.follow_bookmark(first..=last, &mut replay);
         for number in marked.map_or(first, |marked| marked.header.number)..last {
@@ -475,15 +474,15 @@ impl DiskStorage {
         }
         let current = Segment::resume(&segment_path(&self.path, self.number), salt, at, is_torn, &self.config)?;
         verify!(self.has_batch_from(at, salt) != Ok(true), "no batch of an earlier process lies behind the end");
-        // A killed process may have changed the registers without syncing them. After a power loss
+        // A killed process may have changed the manifest without syncing it. After a power loss
         // they must not include a segment that is removed here.
-        self.registers.make_safe()?;
+        self.manifest.make_safe()?;
         unregistered.into_iter().try_for_each(|number| remove_segment(self.files(), &self.path, number))?;
         // A power loss without syncs may undo the renaming of the spare file, and keep the batches
         // that were written to it. They would have the salt of a segment that is yet to begin.
         remove_file(self.files(), &spare_path(&self.path))?;
         if self.safety() == Safety::Synced {
-            self.files().sync_directory(&registers_path(&self.path))?;
+            self.files().sync_directory(&manifest_path(&self.path))?;
         }
         // For the same reason, no power loss may bring a removed file back.
         self.files().sync_directory(&self.path)?;
@@ -503,7 +502,7 @@ impl DiskStorage {
         Ok(false)
     }
 
-    /// Numbers of the segments that are not in the registers. Those before the first segment were
+    /// Numbers of the segments that are not in the manifest. Those before the first segment were
     /// being removed, and those after the last one were only prepared.
     fn unregistered(&self, first: u64, last: u64) -> Result<Vec<u64>, StorageError> {
         let mut numbers = segments_in(self.files(), &self.path)?;
@@ -511,7 +510,7 @@ impl DiskStorage {
         for &number in &numbers {
             if number > last && is_used(self.files(), &self.path, number, Some(self.identity.boot_id))? {
                 return Err(StorageError::Damaged(format!(
-                    "segment {number} contains batches, but the registers do not include it"
+                    "segment {number} contains batches, but the manifest does not include it"
                 )));
             }
         }
@@ -525,14 +524,14 @@ impl DiskStorage {
         path: &Path,
         config: &StoreConfig,
         identity: Identity,
-        registers: Registers,
+        manifest: Manifest,
         lock: Box<dyn Debug + Send>,
     ) -> Self {
         Self {
             path: path.to_owned(),
             config: config.for_disk(path),
             identity,
-            registers,
+            manifest,
             secret: config.secret(),
             registered: (0, 0),
             current: None,
@@ -597,11 +596,11 @@ impl DiskStorage {
         contents.summary(false)
     }
 
-    /// Notes the end of the journal and a summary in the registers. All batches must be safe.
+    /// Notes the end of the journal and a summary in the manifest. All batches must be safe.
     fn register_summary(&mut self) -> Result<(), StorageError> {
-        verify!(self.safe == self.next, "the registers summarise only safe batches");
+        verify!(self.safe == self.next, "the manifest summarises only safe batches");
         self.registered = (self.contents.position().revision, self.safe);
-        self.registers.put_safe(self.safe, &self.contents.summary(false))
+        self.manifest.put_safe(self.safe, &self.contents.summary(false))
     }
 
     fn is_summary_due(&mut self) -> bool {
@@ -629,9 +628,9 @@ impl DiskStorage {
         self.current_mut().mark(safe, &marker)
     }
 
-    /// Brings the registers up to date, because a marker is lost with the last page of the journal.
+    /// Brings the manifest up to date, because a marker is lost with the last page of the journal.
     ///
-    /// Without syncs only a revision is worth that. The registers reach the disk before the
+    /// Without syncs only a revision is worth that. The manifest reaches the disk before the
     /// journal, so every power failure would otherwise look like damage.
     fn register_end(&mut self) -> Result<(), StorageError> {
         let (revision, safe) = self.registered;
@@ -672,9 +671,9 @@ impl DiskStorage {
         self.publish();
         self.follow_room()?;
         let (header, segment) = self.new_segment(self.number + 1)?;
-        verify!(segment.is_safe() && self.current_mut().is_safe(), "the registers include only safe segments");
+        verify!(segment.is_safe() && self.current_mut().is_safe(), "the manifest includes only safe segments");
         // From here on, the segment is part of the journal.
-        self.registers.put(Register::Last, self.number + 1)?;
+        self.manifest.put(ManifestKey::Last, self.number + 1)?;
         self.index.add_segment(header, segment.len());
         self.current = Some(segment);
         self.sealed.push_back(SealedSegment { number: self.number, highest: self.highest });
@@ -731,8 +730,8 @@ impl DiskStorage {
         );
         // An idle node has no later sync, so this removal cannot be left to one.
         let earlier = self.removing.take();
-        let (path, registers, config) = (self.path.clone(), self.registers.clone(), self.config.clone());
-        let removal = move || await_removal(earlier).and_then(|()| remove(&path, &registers, &numbers, &config));
+        let (path, manifest, config) = (self.path.clone(), self.manifest.clone(), self.config.clone());
+        let removal = move || await_removal(earlier).and_then(|()| remove(&path, &manifest, &numbers, &config));
         self.removing = Some(Task::spawn(self.files(), removal)?);
         Ok(())
     }
@@ -897,11 +896,11 @@ impl Drop for DiskStorage {
 }
 
 /// Removes the first segments of the journal. The last file is kept for a future segment, if there is room.
-fn remove(path: &Path, registers: &Registers, numbers: &[u64], config: &StoreConfig) -> Result<(), StorageError> {
+fn remove(path: &Path, manifest: &Manifest, numbers: &[u64], config: &StoreConfig) -> Result<(), StorageError> {
     let Some((last, others)) = numbers.split_last() else { return Ok(()) };
     let files = config.files();
     // From here on, they are not part of the journal.
-    registers.put(Register::First, last + 1)?;
+    manifest.put(ManifestKey::First, last + 1)?;
     others.iter().try_for_each(|number| remove_segment(files, path, *number))?;
     let file = segment_path(path, *last);
     let size = files.open(&file, Access::Read).and_then(|file| file.size());
@@ -919,7 +918,7 @@ fn await_removal(removing: Option<Task<()>>) -> Result<(), StorageError> {
     removing.map_or(Ok(()), Task::join)
 }
 
-/// Whether a segment that is not in the registers contains more than its first batch. Checks that
+/// Whether a segment that is not in the manifest contains more than its first batch. Checks that
 /// it belongs to the store with `boot_id`, if that is known.
 fn is_used(files: &Files, path: &Path, number: u64, boot_id: Option<u64>) -> Result<bool, StorageError> {
     let mut cursor = Cursor::open(files, path, number, 0..u64::MAX)?;

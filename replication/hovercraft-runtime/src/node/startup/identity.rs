@@ -17,7 +17,7 @@ use hovercraft_core::service::Versions;
 use hovercraft_core::start::{self, Data, Found, Host, Refusal, Socket, Start, StartConfig, Startup, Write};
 use hovercraft_core::storage::{Storage as _, StorageError, Stored, io_error};
 use hovercraft_platform::process::build_id;
-use hovercraft_storage::directory::REGISTERS;
+use hovercraft_storage::directory::MANIFEST;
 use r2p2::{Address, Instant};
 
 use super::old_copy;
@@ -88,8 +88,8 @@ impl Unidentified {
         let find = || DiskStorage::find(&path, group, node, &store_config(safety));
         let (data, store) = match find() {
             // sled cannot open a database whose creation was interrupted. No journal had been begun.
-            (Data::Damaged { .. }, _) if has_only_registers(&path) => {
-                std::fs::remove_dir_all(path.join(REGISTERS)).map_err(|error| io_error(&error))?;
+            (Data::Damaged { .. }, _) if has_only_manifest(&path) => {
+                std::fs::remove_dir_all(path.join(MANIFEST)).map_err(|error| io_error(&error))?;
                 find()
             }
             found => found,
@@ -110,7 +110,7 @@ impl Unidentified {
             Err(StorageError::Damaged(what)) => Found { data: Data::Damaged { owner: None, what }, mark: None },
             mark => Found { data, mark: mark? },
         };
-        let was_empty = !path.join(REGISTERS).exists();
+        let was_empty = !path.join(MANIFEST).exists();
         Ok(Self { start, found, files: Files { directory: Some((path, safety)), store, was_empty } })
     }
 
@@ -166,7 +166,7 @@ impl Files {
     /// Whether a store has appeared in the empty directory, by a restore or because a volume was
     /// mounted late.
     fn has_got_data(&self) -> bool {
-        self.was_empty && self.directory.as_ref().is_some_and(|(path, _)| path.join(REGISTERS).exists())
+        self.was_empty && self.directory.as_ref().is_some_and(|(path, _)| path.join(MANIFEST).exists())
     }
 
     fn write(&mut self, node: NodeId, write: Write) -> Result<(), StartError> {
@@ -196,10 +196,10 @@ impl Files {
     }
 }
 
-/// Whether the registers are the only entry of a data directory.
-fn has_only_registers(path: &Path) -> bool {
-    let is_registers = |entry: io::Result<std::fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == REGISTERS);
-    std::fs::read_dir(path).is_ok_and(|mut entries| entries.all(is_registers))
+/// Whether the manifest is the only entry of a data directory.
+fn has_only_manifest(path: &Path) -> bool {
+    let is_manifest = |entry: io::Result<std::fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == MANIFEST);
+    std::fs::read_dir(path).is_ok_and(|mut entries| entries.all(is_manifest))
 }
 
 /// The machine of a waiting node. Its futures block, so they are ready at the first poll.

@@ -110,8 +110,8 @@ pub(super) fn remove(directory: &Path) -> io::Result<()> {
 /// Moves the data of this incarnation into a directory of its own, where nothing uses it.
 pub(super) fn set_aside(directory: &Path, of: Incarnation, safety: Safety) -> Result<PathBuf, StorageError> {
     let mut names = data_in(directory)?;
-    // Without its registers, the rest of an interrupted move does not count as a store.
-    names.sort_by_key(|name| name != hovercraft_storage::directory::REGISTERS);
+    // Without its manifest, the rest of an interrupted move does not count as a store.
+    names.sort_by_key(|name| name != hovercraft_storage::directory::MANIFEST);
     let aside = |attempt: u32| directory.join(format!("{ASIDE}{}{}", of.0, "-again".repeat(attempt as usize)));
     // An earlier attempt may have been interrupted.
     let aside = (0..).map(aside).find(|path| !path.exists()).expect("there is always another name");

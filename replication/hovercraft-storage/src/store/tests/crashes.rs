@@ -18,7 +18,7 @@ fn a_partly_created_store_is_created_again() {
 }
 
 /// Without syncs, a power loss may keep what was written to a new segment, and undo both its name
-/// and its entry in the registers.
+/// and its entry in the manifest.
 #[test]
 fn batches_in_the_spare_file_never_return() {
     let (directory, other_life) = (TestStore::new(), TestStore::new());

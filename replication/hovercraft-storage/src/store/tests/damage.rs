@@ -133,7 +133,7 @@ fn entries_that_are_given_up_stay_away() {
     assert_eq!(terms(&directory.load().1), [1, 1, 4]);
 }
 
-/// Only the registers still state the end of a closed store.
+/// Only the manifest still states the end of a closed store.
 #[test]
 fn a_closed_store_knows_the_entries_of_a_lost_end() {
     let directory = TestStore::new();
@@ -144,7 +144,7 @@ fn a_closed_store_knows_the_entries_of_a_lost_end() {
 }
 
 #[test]
-fn missing_registers_are_damage() {
+fn a_missing_manifest_is_damage() {
     for segments in [1, 3] {
         let directory = TestStore::new();
         three_segments(&directory);
@@ -153,7 +153,7 @@ fn missing_registers_are_damage() {
         }
         directory.file("registers").remove();
         assert!(matches!(directory.try_load(), Err(StorageError::Damaged(_))));
-        directory.files().create_directory(&registers_path(data())).unwrap();
+        directory.files().create_directory(&manifest_path(data())).unwrap();
         assert!(matches!(directory.try_load(), Err(StorageError::Damaged(_))));
     }
 }
@@ -200,16 +200,16 @@ fn a_lost_batch_does_not_bring_back_the_entry_that_it_has_replaced() {
 
 /// Checks both a closed store, whose end is in a register, and one that was not closed.
 #[test]
-fn a_segment_with_batches_that_is_not_in_the_registers_is_damage() {
+fn a_segment_with_batches_that_is_not_in_the_manifest_is_damage() {
     let directory = TestStore::new();
     let mut open = three_segments(&directory);
     open.sync().unwrap();
     let copy = directory.copy();
     drop(open);
     for directory in [directory, copy] {
-        Registers::open(&directory.files(), &registers_path(data()), Safety::Synced)
+        Manifest::open(&directory.files(), &manifest_path(data()), Safety::Synced)
             .unwrap()
-            .put(Register::Last, 2)
+            .put(ManifestKey::Last, 2)
             .unwrap();
         assert!(matches!(directory.try_load(), Err(StorageError::Damaged(_))));
     }

@@ -152,7 +152,7 @@ impl TestStore {
     }
 
     fn database(&self) -> Arc<dyn crate::file_system::Database> {
-        self.files().open_database(&registers_path(data())).unwrap()
+        self.files().open_database(&manifest_path(data())).unwrap()
     }
 
     /// Copies the disk as it is now, as if the process had died.
@@ -319,7 +319,7 @@ fn an_endless_log_needs_limited_disk_space() {
         }
     }
     // Segments with the remaining entries, the current segment, a prepared one, a spare file and
-    // the registers.
+    // the manifest.
     assert!(most <= 11, "{most} files");
     assert!(store.number > 20);
     drop(store);

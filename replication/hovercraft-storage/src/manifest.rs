@@ -1,4 +1,4 @@
-//! Small values that are overwritten in place. They are in a [`Database`].
+//! The manifest of a store: small values that are overwritten in place. They are in a [`Database`].
 //!
 //! | key | value |
 //! |---|---|
@@ -24,7 +24,7 @@ const SAFE: &str = "safe";
 
 /// A register that contains a number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Register {
+pub(super) enum ManifestKey {
     /// Number of the first segment.
     First,
     /// Number of the last segment.
@@ -33,7 +33,7 @@ pub(super) enum Register {
     Secret,
 }
 
-impl Register {
+impl ManifestKey {
     pub(super) fn key(self) -> &'static str {
         match self {
             Self::First => "first",
@@ -43,20 +43,20 @@ impl Register {
     }
 }
 
-/// The registers of a store. See the [module](self).
+/// The manifest of a store. See the [module](self).
 #[derive(Clone, Debug)]
-pub(super) struct Registers {
+pub(super) struct Manifest {
     db: Arc<dyn Database>,
     safety: Safety,
 }
 
-impl Registers {
-    /// Opens the registers, or creates empty ones.
+impl Manifest {
+    /// Opens the manifest, or creates an empty one.
     pub(super) fn open(files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
         Ok(Self { db: files.open_database(path)?, safety })
     }
 
-    /// Opens a temporary copy of the registers.
+    /// Opens a temporary copy of the manifest.
     pub(super) fn copy(files: &Files, path: &Path) -> Result<Self, StorageError> {
         Ok(Self { db: files.copy_database(path)?, safety: Safety::Written })
     }
@@ -66,21 +66,22 @@ impl Registers {
         self.db.get(IDENTITY)?.map(|bytes| identity::parse(&bytes)).transpose()
     }
 
-    /// Writes all registers of a new store, which has only `segment`. From here on, the store exists.
+    /// Writes the whole manifest of a new store, which has only `segment`. From here on, the store exists.
     pub(super) fn initialize(
         &self,
         identity: &Identity,
         (segment, secret): (u64, u64),
         (safe, summary): (u64, &Payload<'_>),
     ) -> Result<(), StorageError> {
-        let [first, last] = [Register::First, Register::Last].map(|register| (register.key(), emit(segment, None)));
-        let secret = (Register::Secret.key(), emit(secret, None));
+        let [first, last] =
+            [ManifestKey::First, ManifestKey::Last].map(|register| (register.key(), emit(segment, None)));
+        let secret = (ManifestKey::Secret.key(), emit(secret, None));
         self.db.put(&[(IDENTITY, identity::emit(identity)), first, last, secret, (SAFE, emit(safe, Some(summary)))])?;
         self.make_safe()
     }
 
     /// Reads a number.
-    pub(super) fn number(&self, register: Register) -> Result<u64, StorageError> {
+    pub(super) fn number(&self, register: ManifestKey) -> Result<u64, StorageError> {
         Ok(self.get(register.key())?.0)
     }
 
@@ -107,7 +108,7 @@ impl Registers {
     }
 
     /// Overwrites a number. The new value is as safe as the policy requires.
-    pub(super) fn put(&self, register: Register, number: u64) -> Result<(), StorageError> {
+    pub(super) fn put(&self, register: ManifestKey, number: u64) -> Result<(), StorageError> {
         self.db.put(&[(register.key(), emit(number, None))])?;
         self.make_safe()
     }
