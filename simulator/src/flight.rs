@@ -29,7 +29,7 @@ pub const KINDS: [(&str, &[u8]); 37] = [
     ("timeout_now", &[7]),
     ("fetch", &[8]),
     ("bodies", &[9]),
-    ("hint", &[10]),
+    ("forward_ids", &[10]),
     ("refused", &[11]),
     ("members_query", &[12]),
     ("members", &[13]),

@@ -216,7 +216,7 @@ const KEPT: &[u64] = &[
     18442251034987038639,
     // A release left out a node, and a check waited for the next incarnation of that node.
     132687130523,
-    // The budget of the drill had no price for new state hashes, for Hints, and for a client's probe.
+    // The budget of the drill had no price for new state hashes, for ForwardIds, and for a client's probe.
     18442242661490377430,
     // Clients with direct reads starved at the busy leader, while other clients used the followers.
     679914930718,
@@ -286,7 +286,7 @@ const KEPT: &[u64] = &[
     18442244468547711493,
     // A lone client with long requests was slow for seconds after an overload.
     614451720907,
-    // A leader with a queue in its socket fetched hinted requests, and took itself for deaf.
+    // A leader with a queue in its socket fetched requests known by ForwardIds, and took itself for deaf.
     870301732297,
     // Long requests expired in the leader's queue, behind short ones that had passed them.
     259356065842,
@@ -343,7 +343,7 @@ const KEPT: &[u64] = &[
     // Keep-alives that a deaf leader did not answer held the only credit of a gateway.
     874926221200,
     387674790145,
-    // Hints of a follower that needed a snapshot moved the leader's log beyond each snapshot.
+    // ForwardIds messages of a follower that needed a snapshot moved the leader's log beyond each snapshot.
     713782715988,
     // Each snapshot was too old when the follower asked for it again.
     533216048786,
@@ -352,7 +352,7 @@ const KEPT: &[u64] = &[
     // Short bodies inside an Append stayed in the unordered set while its first entry lacked a long
     // one.
     171676150287,
-    // A deaf leader ignored Hints about an unanswered request that only its own log still had.
+    // A deaf leader ignored ForwardIds messages about an unanswered request that only its own log still had.
     20593402625,
     // The swarm waited for the uncommitted move of a node that was cut off from the leader for
     // good.

@@ -154,9 +154,9 @@ pub struct Timing {
     /// Maximum time before an unacknowledged Append is retransmitted, unless two round trips to the
     /// follower take longer.
     pub append_retry_max: Duration,
-    /// H: time for which a follower holds an unordered request before it sends the leader a hint.
-    pub hint_after: Duration,
-    /// D: interval over which the leader measures how many requests it received only through hints.
+    /// H: time for which a follower holds an unordered request before it sends the leader a ForwardIds message.
+    pub forward_ids_after: Duration,
+    /// D: interval over which the leader measures how many requests it received only through ForwardIds messages.
     /// A leader that misses the clients' multicast hands over leadership.
     pub deaf_window: Duration,
     /// Time after which a leader hands over leadership if it has committed entries to execute,
@@ -211,7 +211,7 @@ impl Default for Timing {
             fresh: Duration::from_millis(50),
             append_retry_min: Duration::from_millis(1),
             append_retry_max: Duration::from_millis(50),
-            hint_after: Duration::from_millis(25),
+            forward_ids_after: Duration::from_millis(25),
             deaf_window: Duration::from_millis(500),
             stuck_after: Duration::from_secs(1),
             order_age_max: Duration::from_secs(1),

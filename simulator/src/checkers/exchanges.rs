@@ -83,7 +83,7 @@ impl Exchanges {
 }
 
 /// Returns a number that changes when a node fetches, stores, commits or executes anything new, or
-/// gives a body up. A leader may do that for one hinted request after the other.
+/// gives a body up. A leader may do that for one forwarded id after the other.
 fn progress(node: &Node) -> u64 {
     let (consensus, counters) = (node.consensus(), node.counters());
     consensus.log().last()
@@ -91,7 +91,7 @@ fn progress(node: &Node) -> u64 {
         + node.applied()
         + counters.snapshot_chunks_received
         + counters.bodies_fetched
-        + counters.hinted_bodies_given_up
+        + counters.bodies_of_forward_ids_given_up
 }
 
 #[cfg(test)]

@@ -146,8 +146,8 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
                 _ => format!("delivers {}; does not have {}", list(found), list(missing)),
             }
         }
-        Message::Hint(hint) => {
-            format!("not ordered yet: {}", list(hint.identities.iter().copied().map(identity)))
+        Message::ForwardIds(forward_ids) => {
+            format!("not ordered yet: {}", list(forward_ids.identities.iter().copied().map(identity)))
         }
         Message::Refused(refused) => match refused.reason {
             Refusal::OtherProcess => "another process has used this node identity".to_owned(),

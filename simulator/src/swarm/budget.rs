@@ -68,8 +68,8 @@ pub struct Meter {
     messages: u64,
     /// Number of probes that each client has sent.
     probes: Vec<u64>,
-    /// The operations that were passed to [`Self::allow_hint`].
-    hinted: Vec<Lengths>,
+    /// The operations that were passed to [`Self::allow_forward_ids`].
+    by_forward_ids: Vec<Lengths>,
 }
 
 impl Meter {
@@ -77,13 +77,13 @@ impl Meter {
     pub fn start(world: &World) -> Self {
         let (sent, traffic) = (world.transit().sent(), world.transit().traffic().clone());
         let (last, messages, probes) = (last_index(world), messages(world), probes(world).collect());
-        Self { since: world.now(), sent, traffic, last, messages, probes, hinted: Vec::new() }
+        Self { since: world.now(), sent, traffic, last, messages, probes, by_forward_ids: Vec::new() }
     }
 
     /// Adds the traffic of an operation that the log needs, but that its client sends to one node
     /// only.
-    pub(super) fn allow_hint(&mut self, lengths: Lengths) {
-        self.hinted.push(lengths);
+    pub(super) fn allow_forward_ids(&mut self, lengths: Lengths) {
+        self.by_forward_ids.push(lengths);
     }
 
     /// Returns what all processes have sent since the start.
@@ -102,7 +102,7 @@ impl Meter {
         let probing = if operations.is_empty() { 0 } else { self.probing_clients(world) };
         let prices = Prices::of(world, is_impaired, probing);
         let mut work = operations.iter().fold(Cost::default(), |sum, lengths| sum + prices.operation(*lengths));
-        work = self.hinted.iter().fold(work, |sum, lengths| sum + prices.hint(*lengths));
+        work = self.by_forward_ids.iter().fold(work, |sum, lengths| sum + prices.forward_ids(*lengths));
         if prices.mode == Mode::Unreplicated || prices.members <= 1.0 {
             // Without followers, the price of an entry does not cover the request for a session.
             let others = last_index(world).saturating_sub(self.last + operations.len() as u64);
@@ -345,9 +345,9 @@ impl Prices {
         self.message(request) * (self.to_nodes + replicas) + (self.message(reply) + questions) * self.answers
     }
 
-    /// The further traffic of an operation whose request only one node has (§7.1): the Hint, and a
+    /// The further traffic of an operation whose request only one node has (§7.1): the ForwardIds, and a
     /// search in which each other node may ask all its peers. The client may send it again meanwhile.
-    fn hint(&self, lengths: Lengths) -> Cost {
+    fn forward_ids(&self, lengths: Lengths) -> Cost {
         let others = self.members - 1.0;
         let search = self.message(0) * 2.0 * others + self.message(lengths.0);
         self.message(0) + search * others + self.operation(lengths)

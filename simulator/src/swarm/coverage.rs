@@ -52,7 +52,7 @@ pub const STATES: &[(&str, &str)] = &[
     ("bodies missing when their entry arrived", "bodies_missing"),
     ("bodies fetched", "bodies_fetched"),
     ("fetches of unknown bodies", "bodies_unavailable"),
-    ("Hints received", "hints_received"),
+    ("ForwardIds messages received", "forward_ids_received"),
     ("leader transfers: client requests do not arrive", "leadership_transferred_multicast_lost"),
     ("leader transfers: disk or service hangs", "leadership_transferred_hang"),
     ("snapshots taken", "snapshots_taken"),

@@ -116,7 +116,7 @@ impl Drill<'_> {
             }
             world.run_for(REST);
         }
-        // A follower may have yet to fetch a request that a Hint has just brought to the leader.
+        // A follower may have yet to fetch a request that a ForwardIds message has just brought to the leader.
         // That traffic, and the reply, do not belong to the drill.
         let has_followers = self.is_healthy && self.options.mode != Mode::Unreplicated;
         if has_followers && lagging(world, |leader| leader.consensus().log().last()).is_some() {
@@ -170,8 +170,8 @@ impl Drill<'_> {
             _ => (operation.request.len(), 0),
         };
         let operations = &self.workload.operations[first..];
-        for operation in operations.iter().filter(|operation| self.needs_hint(operation)) {
-            meter.allow_hint(lengths(operation));
+        for operation in operations.iter().filter(|operation| self.needs_forward_ids(operation)) {
+            meter.allow_forward_ids(lengths(operation));
         }
         let operations: Vec<_> = operations.iter().map(lengths).collect();
         if let Err(violation) = meter.check(world, "a healthy cluster", &operations, false) {
@@ -180,8 +180,8 @@ impl Drill<'_> {
     }
 
     /// Whether an operation is a direct read for its client, but a write for the nodes. The leader
-    /// learns of it only by a Hint.
-    fn needs_hint(&self, operation: &Operation) -> bool {
+    /// learns of it only by a ForwardIds message.
+    fn needs_forward_ids(&self, operation: &Operation) -> bool {
         self.options.direct_reads && self.workload.is_ordered_read(operation)
     }
 
@@ -255,12 +255,13 @@ impl Drill<'_> {
                 Some(other) => return Err(format!("{} and received {other:?}", what())),
             }
         }
-        // A Hint takes longer than the shortest sessions last. A deaf leader learns of each request
+        // A ForwardIds message takes longer than the shortest sessions last. A deaf leader learns of each request
         // that way, and any leader of a direct read that is a write for the nodes.
-        let is_hinted = !self.is_healthy || self.workload.operations.last().is_some_and(|last| self.needs_hint(last));
+        let is_by_forward_ids =
+            !self.is_healthy || self.workload.operations.last().is_some_and(|last| self.needs_forward_ids(last));
         // The timeout of a direct read is longer too, and a client tries each dead member once.
         let is_repeated = self.options.direct_reads && kind == Kind::Read && has_waited_for_dead_node;
-        if (is_hinted || is_repeated) && self.options.session_expiry < REST * 2 {
+        if (is_by_forward_ids || is_repeated) && self.options.session_expiry < REST * 2 {
             return Ok(());
         }
         Err(format!("the session of client {client} expires again and again"))

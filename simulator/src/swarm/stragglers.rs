@@ -39,7 +39,7 @@ const KINDS: &[&[&str]] = &[
     &["heartbeat", "commit_notice", "agg_commit"],
     &["vote", "vote_reply", "timeout_now"],
     &["append", "append_ack"],
-    &["fetch", "bodies", "hint"],
+    &["fetch", "bodies", "forward_ids"],
     &["arm", "armed", "members", "members_query", "welcome", "refused", "state_hash"],
     &["behind", "snapshot_chunk", "snapshot_missing", "disk_report", "installed"],
 ];

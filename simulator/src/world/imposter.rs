@@ -143,7 +143,7 @@ fn for_node(
         message,
         Message::Fetch(_)
             | Message::Bodies(_)
-            | Message::Hint(_)
+            | Message::ForwardIds(_)
             | Message::Refused(_)
             | Message::MembersQuery(_)
             | Message::Members(_)

@@ -335,7 +335,7 @@ fn flip_a_bit(packet: Bytes, rng: &mut SmallRng) -> Bytes {
     if packet.len() < 8 {
         return packet;
     }
-    let fetched = packet[2] >> 4 == INTERNAL && matches!(internal(&packet), "fetch" | "bodies" | "hint");
+    let fetched = packet[2] >> 4 == INTERNAL && matches!(internal(&packet), "fetch" | "bodies" | "forward_ids");
     let bit = match rng.random_range(0..3) {
         0 if fetched && packet.len() * 8 > ENVELOPE_END => rng.random_range(ENVELOPE_END..packet.len() * 8),
         1 => rng.random_range(MAGIC),

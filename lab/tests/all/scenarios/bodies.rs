@@ -96,9 +96,9 @@ fn the_request_of_a_replaced_entry_is_ordered_again() {
 ///
 /// 1. A follower receives all requests, but no Appends, while the group executes 10 000 requests.
 /// 2. The follower catches up.
-/// 3. It must send no hints for these requests, or the leader would order them again.
+/// 3. It must send no ForwardIds messages for these requests, or the leader would order them again.
 #[test]
-fn a_follower_that_is_behind_sends_no_hints_for_old_requests() {
+fn a_follower_that_is_behind_sends_no_forward_ids_for_old_requests() {
     const MANY: u64 = 10_000;
     let mut s = Scenario::cluster(3).registers();
     let [leader, f, _] = s.cast();
@@ -109,7 +109,7 @@ fn a_follower_that_is_behind_sends_no_hints_for_old_requests() {
         s.client(0).begin_many(50, Add(1, 1));
         s.client(0).end(50);
     }
-    // Longer than the time after which a follower sends hints.
+    // Longer than the time after which a follower sends ForwardIds messages.
     s.run_for(Duration::from_millis(200));
     assert_eq!(s.leader(), Some(leader));
     assert_eq!(s.counters(leader).requests_ordered - before, MANY);
@@ -118,21 +118,21 @@ fn a_follower_that_is_behind_sends_no_hints_for_old_requests() {
     assert_eq!(s.counters(leader).requests_ordered - before, MANY);
 }
 
-/// §7.1 [its hints move the log on, so that each snapshot is too old]
+/// §7.1 [its ForwardIds messages move the log on, so that each snapshot is too old]
 ///
 /// 1. The leader keeps 10 entries. A follower receives 40 requests, and none of their entries.
-/// 2. The follower waits for a snapshot. Its hints would make the leader order the requests again
+/// 2. The follower waits for a snapshot. Its ForwardIds messages would make the leader order the requests again
 ///    and again.
 #[test]
-fn a_follower_behind_a_short_log_sends_no_hints() {
+fn a_follower_behind_a_short_log_sends_no_forward_ids() {
     let setup = Scenario::cluster(3).with(|config| {
         (config.node.limits.retention.entries_max, config.node.limits.snapshots.hold_entries_max) = (10, 10);
     });
     let mut s = setup.registers();
     let [leader, f, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    // The other follower may hint at a retransmission that arrives after its entry has left the log.
-    s.lose("hint").not_from(f);
+    // The other follower may forward the id of a retransmission that arrives after its entry has left the log.
+    s.lose("forward_ids").not_from(f);
     let appends = s.lose("append").to(f);
     s.client(0).begin_many(40, Add(1, 1));
     s.client(0).end(40);
@@ -146,14 +146,14 @@ fn a_follower_behind_a_short_log_sends_no_hints() {
     assert_eq!(s.node(f).map(|node| node.unordered().len()), Some(0));
 }
 
-/// §7.1 [outdated hints occupy all places in flight]
+/// §7.1 [outdated ForwardIds messages occupy all places in flight]
 #[test]
-fn outdated_hints_do_not_delay_a_deaf_leader() {
+fn outdated_forward_ids_do_not_delay_a_deaf_leader() {
     let mut s = Scenario::cluster(3).with(|config| config.node.limits.fetch.in_flight_max = 1).registers();
     let leader = s.elect();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.lose("request").to(leader);
-    let hints = s.hold("hint");
+    let forward_ids = s.hold("forward_ids");
     for _ in 0..10 {
         let ticket = s.submit(0, r2p2::client::Kind::Write, Add(1, 1).encode());
         s.cancel(0, ticket);
@@ -161,14 +161,14 @@ fn outdated_hints_do_not_delay_a_deaf_leader() {
     // Longer than requests stay in an unordered set.
     s.run_for(Duration::from_secs(4));
     s.completions(0);
-    s.release(&hints);
+    s.release(&forward_ids);
     let released = s.now();
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
     assert!(s.counters(leader).bodies_missing > 10);
     assert!(s.now().since(released) < Duration::from_millis(100), "{:?}", s.now().since(released));
 }
 
-/// §7.1 [each Hint moves the whole body]
+/// §7.1 [each ForwardIds message moves the whole body]
 ///
 /// 1. A follower learns of a write through a snapshot, so its log does not have the entry.
 /// 2. Much later it receives a copy of that write. The leader fetches it and answers from its
@@ -198,14 +198,14 @@ fn the_leader_fetches_a_copy_of_an_old_write_only_twice() {
     assert_eq!((bodies.hits(), s.counters(leader).requests_answered_from_cache - answered), (2, 2));
 }
 
-/// §7.1: the hints about a request have ended, but no body has reached the leader.
+/// §7.1: the ForwardIds messages about a request have ended, but no body has reached the leader.
 #[test]
-fn hints_begin_again_after_a_retransmission() {
+fn forward_ids_begin_again_after_a_retransmission() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, f, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.lose("request").not_to(f);
-    // The leader gives the body up when both its fetches and the hints have ended.
+    // The leader gives the body up when both its fetches and the ForwardIds messages have ended.
     let bodies = s.lose("bodies").to(leader);
     s.client(0).begin(Add(1, 1));
     s.run_for(Duration::from_millis(400));
@@ -217,7 +217,7 @@ fn hints_begin_again_after_a_retransmission() {
 
 /// §7.1: the same without a retransmission, when another node becomes the leader.
 #[test]
-fn hints_begin_again_for_a_new_leader() {
+fn forward_ids_begin_again_for_a_new_leader() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     let [leader, f, successor] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -234,11 +234,11 @@ fn hints_begin_again_for_a_new_leader() {
 /// The checker of exchanges must take it for progress that a leader gives a body up. The swarm
 /// raised a false alarm with seed 18442242497156279496.
 ///
-/// 1. Only one follower receives 200 requests. Its Hints arrive after it has forgotten them.
+/// 1. Only one follower receives 200 requests. Its ForwardIds messages arrive after it has forgotten them.
 /// 2. The leader asks for one body at a time, so each answer causes its next Fetch. An exchange may
 ///    have 76 datagrams here.
 #[test]
-fn a_leader_that_gives_up_one_hinted_body_after_the_other_is_in_no_endless_exchange() {
+fn a_leader_that_gives_up_one_forwarded_id_after_the_other_is_in_no_endless_exchange() {
     let setup = Scenario::cluster(3).patient_clients().with(|config| {
         (config.client.congestion_control, config.node.limits.fetch.in_flight_max) = (false, 1);
         (config.node.limits.request_max, config.node.limits.reply_max) = (3_000, 3_000);
@@ -249,11 +249,11 @@ fn a_leader_that_gives_up_one_hinted_body_after_the_other_is_in_no_endless_excha
     let [leader, follower, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.lose("request").not_to(follower);
-    let hints = s.hold("hint");
+    let forward_ids = s.hold("forward_ids");
     s.client(0).begin_many(200, Add(1, 1));
     s.run_for(Duration::from_secs(1));
-    s.release(&hints);
+    s.release(&forward_ids);
     s.run_for(Duration::from_millis(100));
-    let given_up = s.counters(leader).hinted_bodies_given_up;
+    let given_up = s.counters(leader).bodies_of_forward_ids_given_up;
     assert!(given_up >= 40, "{given_up} bodies are too few for a long exchange");
 }

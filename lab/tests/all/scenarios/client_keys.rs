@@ -228,7 +228,7 @@ fn one_client_cannot_change_the_leader() {
             }
             s.run_for(Duration::from_millis(5));
         }
-        assert!(s.counters(leader).requests_ordered_by_hint > 16);
+        assert!(s.counters(leader).requests_ordered_by_forward_ids > 16);
         assert_eq!(s.leader() != Some(leader), is_believed, "{numbers:?}");
     }
 }

@@ -12,7 +12,7 @@ use simulator::registers::Request::{Add, Get, Set};
 /// ordered.
 const SOON: Duration = Duration::from_millis(500);
 
-/// §7.1 [a leader deaf to client multicast]: it learns of the requests from hints of the followers.
+/// §7.1 [a leader deaf to client multicast]: it learns of the requests from ForwardIds messages of the followers.
 /// It must transfer leadership to a node that receives the requests itself.
 #[test]
 fn a_leader_deaf_to_client_multicast_transfers_leadership() {
@@ -33,7 +33,7 @@ fn a_leader_deaf_to_client_multicast_transfers_leadership() {
     assert_ne!(s.leader(), Some(deaf), "the deaf leader has transferred leadership");
     let counters = s.counters(deaf);
     assert!(
-        counters.requests_ordered_by_hint > 0 && counters.leadership_transferred_multicast_lost > 0,
+        counters.requests_ordered_by_forward_ids > 0 && counters.leadership_transferred_multicast_lost > 0,
         "{counters:?}"
     );
 }

@@ -64,10 +64,10 @@
 //!   `bodies::the_leader_orders_no_request_whose_body_followers_have_dropped`
 //! - §7.1, a leader does not receive client multicast:
 //!   `leaders::a_leader_deaf_to_client_multicast_transfers_leadership`
-//! - §7.1, a follower that is behind sends hints for requests ordered long ago:
-//!   `bodies::a_follower_that_is_behind_sends_no_hints_for_old_requests`
+//! - §7.1, a follower that is behind sends ForwardIds messages for requests ordered long ago:
+//!   `bodies::a_follower_that_is_behind_sends_no_forward_ids_for_old_requests`
 //! - §7.1, a follower was paused while its requests were ordered:
-//!   `overload::a_resumed_follower_sends_no_hints_for_old_requests`
+//!   `overload::a_resumed_follower_sends_no_forward_ids_for_old_requests`
 //! - §7.3, an overloaded machine elects leaders in place of living ones:
 //!   `overload::an_overloaded_machine_causes_few_elections`,
 //!   `overload::a_leader_stays_in_office_while_its_followers_do_not_run`

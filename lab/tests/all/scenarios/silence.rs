@@ -122,7 +122,7 @@ fn a_first_pause_of_33_ms_causes_no_suspicion() {
 #[test]
 fn requests_that_reach_only_followers_cause_no_suspicion() {
     let (mut s, [leader, ..]) = cluster(|_| {});
-    s.lose("request|hint").to(leader);
+    s.lose("request|forward_ids").to(leader);
     load(&mut s, 300);
     assert_eq!(suspicions(&s), 0);
 }
@@ -179,8 +179,8 @@ fn a_sudden_queue_causes_no_election() {
     }
 }
 
-/// Makes both followers send a Hint every 25 ms. The leader answers each with Fetches, in vain.
-fn exchange_hints(s: &mut Scenario, leader: u16) {
+/// Makes both followers send a ForwardIds message every 25 ms. The leader answers each with Fetches, in vain.
+fn exchange_forward_ids(s: &mut Scenario, leader: u16) {
     s.lose("request").to(leader);
     s.lose("bodies").to(leader);
 }
@@ -191,7 +191,7 @@ fn exchange_hints(s: &mut Scenario, leader: u16) {
 fn any_packet_of_the_leader_shows_that_it_lives() {
     // The leader repeats its Fetches so often that they leave no silence between them.
     let (mut s, [leader, cut, other]) = cluster(|config| config.node.limits.fetch.retry_max = 10 * MS);
-    exchange_hints(&mut s, leader);
+    exchange_forward_ids(&mut s, leader);
     load(&mut s, 50);
     s.block(Party::Node(leader), Party::Node(cut));
     let heartbeats = s.lose("heartbeat");
@@ -206,18 +206,18 @@ fn any_packet_of_the_leader_shows_that_it_lives() {
 #[test]
 fn other_packets_keep_a_leader_in_office_for_400_ms_at_most() {
     let (mut s, [old, ..]) = cluster(|config| config.node.timing.deaf_window = 10_000 * MS);
-    exchange_hints(&mut s, old);
+    exchange_forward_ids(&mut s, old);
     load(&mut s, 50);
     s.lose("heartbeat").from(old);
     load(&mut s, 410);
     assert!(s.leader().is_some_and(|leader| leader != old));
 }
 
-/// §7.7: the leader's link drops all acknowledgements for a while, but Hints arrive.
+/// §7.7: the leader's link drops all acknowledgements for a while, but ForwardIds messages arrive.
 #[test]
 fn any_packet_of_a_follower_shows_that_it_lives() {
     let (mut s, [leader, ..]) = cluster(|_| {});
-    exchange_hints(&mut s, leader);
+    exchange_forward_ids(&mut s, leader);
     s.lose("fetch");
     load(&mut s, 50);
     let acks = s.lose("append_ack");
@@ -270,10 +270,13 @@ fn flood_the_leader(time: Duration) -> (Experiment, u16) {
 
 /// §7.1 [the leader fetches the requests that it had no time to read]
 #[test]
-fn followers_add_no_hints_to_the_load_of_a_flooded_leader() {
+fn followers_add_no_forward_ids_to_the_load_of_a_flooded_leader() {
     let (experiment, leader) = flood_the_leader(600 * MS);
     let counters = experiment.world().node(leader).expect("the leader runs").counters();
-    assert!(counters.requests_marked > 100 && counters.hints_received + counters.hints_ignored <= 6, "{counters:?}");
+    assert!(
+        counters.requests_marked > 100 && counters.forward_ids_received + counters.forward_ids_ignored <= 6,
+        "{counters:?}"
+    );
     assert_eq!(experiment.elections(), 0);
 }
 

@@ -50,7 +50,7 @@ pub struct Retention {
     ///
     /// It is at least the number of entries that may wait for execution. An older request can only
     /// return as a client's retransmission, which the session table recognises. Followers send no
-    /// hints about requests that may be this old.
+    /// ForwardIds messages about requests that may be this old.
     pub requests_min: usize,
 }
 

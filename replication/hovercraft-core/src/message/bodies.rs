@@ -1,4 +1,4 @@
-//! Fetch, Bodies and Hint: recovery of request bodies that multicast has lost (protocol.md §7.1).
+//! Fetch, Bodies and ForwardIds: recovery of request bodies that multicast has lost (protocol.md §7.1).
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use crate::id::LogIndex;
 use crate::log::entry::{HEAD_LEN, RequestHead, head_bytes, parse_head};
 use crate::mixing::mix_bytes;
 
-/// Maximum number of items in one Fetch or Hint: 48 items of 28 bytes fit a datagram.
+/// Maximum number of items in one Fetch or ForwardIds: 48 items of 28 bytes fit a datagram.
 pub const ITEMS_MAX: usize = 48;
 
 /// Length in bytes of the pieces in which a body travels between nodes. The packets of a message
@@ -91,7 +91,7 @@ const CHECKSUM_LEN: usize = 8;
 /// Requests that have been unordered at a follower for too long. The leader may never have received
 /// them.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Hint {
+pub struct ForwardIds {
     /// Identities of the requests.
     pub identities: Vec<Digest>,
 }
@@ -150,7 +150,7 @@ impl Bodies {
     }
 }
 
-impl Hint {
+impl ForwardIds {
     pub(super) fn emit(&self, to: &mut Writer) {
         emit_identities(&self.identities, to);
     }

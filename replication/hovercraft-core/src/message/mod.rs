@@ -23,7 +23,7 @@ use r2p2::Instant;
 use r2p2::wire::Packet;
 
 pub use append::{Append, AppendEntries, AppendEntry, READ_INDEX_LEN, ReadIndex};
-pub use bodies::{Bodies, Fetch, FetchItem, Hint, ITEMS_MAX, PIECE_LEN, Piece};
+pub use bodies::{Bodies, Fetch, FetchItem, ForwardIds, ITEMS_MAX, PIECE_LEN, Piece};
 pub use hovercraft_multicast::message::{
     APPEND_LEN, AggCommit, AppendAck, Arm, ArmMember, Armed, ENVELOPE_LEN, Envelope, Figures, MessageError, NUMBER_MAX,
     Reject, VERSION,
@@ -63,7 +63,7 @@ pub enum Message {
     /// Answer to a Fetch.
     Bodies(Bodies),
     /// Requests that have been unordered at a follower for too long.
-    Hint(Hint),
+    ForwardIds(ForwardIds),
     /// Request for the current membership. It also introduces the sending process.
     MembersQuery(MembersQuery),
     /// The latest committed membership that the sender knows.
@@ -231,7 +231,7 @@ impl Message {
             Self::TimeoutNow => "timeout_now",
             Self::Fetch(_) => "fetch",
             Self::Bodies(_) => "bodies",
-            Self::Hint(_) => "hint",
+            Self::ForwardIds(_) => "forward_ids",
             Self::Refused(_) => "refused",
             Self::MembersQuery(_) => "members_query",
             Self::Members(_) => "members",
@@ -315,7 +315,7 @@ impl Message {
             }
             Self::Fetch(fetch) => fetch.emit(&mut to),
             Self::Bodies(bodies) => bodies.emit(&mut to),
-            Self::Hint(hint) => hint.emit(&mut to),
+            Self::ForwardIds(forward_ids) => forward_ids.emit(&mut to),
             Self::Refused(refused) => {
                 to.u8(refused.reason as u8);
                 to.u64(refused.boot_id);
@@ -379,7 +379,7 @@ impl Message {
                 kind,
                 kind::FETCH
                     | kind::BODIES
-                    | kind::HINT
+                    | kind::FORWARD_IDS
                     | kind::REFUSED
                     | kind::MEMBERS_QUERY
                     | kind::MEMBERS
@@ -431,7 +431,7 @@ impl Message {
             kind::TIMEOUT_NOW => Self::TimeoutNow,
             kind::FETCH => Self::Fetch(Fetch::parse(&mut from)?),
             kind::BODIES => Self::Bodies(Bodies::parse(bytes, &mut from)?),
-            kind::HINT => Self::Hint(Hint::parse(&mut from)?),
+            kind::FORWARD_IDS => Self::ForwardIds(ForwardIds::parse(&mut from)?),
             kind::REFUSED => {
                 let reason = match from.u8()? {
                     1 => Refusal::OtherProcess,
@@ -496,7 +496,7 @@ impl Message {
             Self::TimeoutNow => kind::TIMEOUT_NOW,
             Self::Fetch(_) => kind::FETCH,
             Self::Bodies(_) => kind::BODIES,
-            Self::Hint(_) => kind::HINT,
+            Self::ForwardIds(_) => kind::FORWARD_IDS,
             Self::Refused(_) => kind::REFUSED,
             Self::MembersQuery(_) => kind::MEMBERS_QUERY,
             Self::Members(_) => kind::MEMBERS,

@@ -82,8 +82,8 @@ fn an_append_with_an_index_but_no_term_before_it_is_refused() {
 #[test]
 fn items_at_the_limit_and_one_past_it() {
     for (count, good) in [(ITEMS_MAX, true), (ITEMS_MAX + 1, false)] {
-        let hint = Hint { identities: vec![Digest(1); count] };
-        let bytes = Bytes::from(Message::Hint(hint).emit(&envelope()));
+        let forward_ids = ForwardIds { identities: vec![Digest(1); count] };
+        let bytes = Bytes::from(Message::ForwardIds(forward_ids).emit(&envelope()));
         assert_eq!(Message::parse(&bytes).is_ok(), good, "{count}");
     }
 }
@@ -291,7 +291,7 @@ fn any_message() -> impl Strategy<Value = Message> {
         }),
         snapshot_messages(),
         prop::collection::vec(any::<u128>(), 0..5)
-            .prop_map(|ids| Message::Hint(Hint { identities: ids.into_iter().map(Digest).collect() })),
+            .prop_map(|ids| Message::ForwardIds(ForwardIds { identities: ids.into_iter().map(Digest).collect() })),
     ]
 }
 

@@ -29,7 +29,7 @@ use crate::log::entry::EntryKind;
 use crate::membership::Membership;
 use crate::message::pending_appends::PendingAppends;
 use crate::message::{
-    AggCommit, Append, AppendAck, AppendEntries, AppendEntry, Heartbeat, Hint, Installed, Message, Reject,
+    AggCommit, Append, AppendAck, AppendEntries, AppendEntry, ForwardIds, Heartbeat, Installed, Message, Reject,
 };
 use crate::requests::fetcher::{Missing, slowness};
 use crate::requests::repliers::QUEUE_MIN;
@@ -99,8 +99,8 @@ struct InTerm {
     unreported: usize,
     /// When the oldest reply was sent that the leader does not know of yet.
     unreported_since: Option<Instant>,
-    /// Time of the last Hint.
-    hinted: Option<Instant>,
+    /// Time of the last ForwardIds.
+    ids_forwarded_at: Option<Instant>,
     /// When this node last took entries.
     appended_at: Option<Instant>,
     /// Arm id under which acknowledgements go to the aggregator; 0 if they go to the leader.
@@ -322,7 +322,7 @@ impl Follower {
         if let Some(last) = prefix.entries.0.last() {
             self.term.appended_at = Some(now);
             // Under an overloaded leader, a request that waits is queued there or was dropped for
-            // lack of room. A Hint would only add to the load.
+            // lack of room. A ForwardIds message would only add to the load.
             if last.entry.mark != Mark::NONE {
                 self.term.marked_at = Some(now);
             }
@@ -533,7 +533,7 @@ impl Follower {
     }
 }
 
-/// Acknowledgements and hints.
+/// Acknowledgements and ForwardIds messages.
 impl Follower {
     /// Makes an acknowledgement due with the next batch.
     pub(super) fn owe_ack(&mut self) {
@@ -711,19 +711,19 @@ impl Follower {
     }
 
     /// Notes that the requests that arrive now may have been ordered long ago, without the
-    /// knowledge of this node. It sends no Hints about them.
+    /// knowledge of this node. It sends no ForwardIds messages about them.
     pub(super) fn note_behind(&mut self, now: Instant) {
         self.behind = Some(now);
     }
 
     /// Whether requests have lately waited long in this node's socket, or its log was far behind.
     pub(super) fn was_just_behind(&self, now: Instant) -> bool {
-        self.behind.is_some_and(|at| now < at + self.config.timing.hint_after)
+        self.behind.is_some_and(|at| now < at + self.config.timing.forward_ids_after)
     }
 
     /// Notes if this log is far behind the leader's, which reaches at least to `theirs`.
     fn note_lag(&mut self, now: Instant, theirs: LogIndex, raft: &Consensus) {
-        // A follower that is further behind sends no hints. A leader recognises at least twice as
+        // A follower that is further behind sends no ForwardIds messages. A leader recognises at least twice as
         // many of its newest entries by their requests.
         let lag_max = self.config.limits.retention.requests_min as u64 / 2;
         if theirs > raft.log().last() + lag_max {
@@ -764,27 +764,27 @@ impl Follower {
         (index > 0 && index <= raft.persisted()).then(|| (leader.node(), Message::Installed(Installed { index, term })))
     }
 
-    /// Sends the leader a Hint about requests that have waited too long to be ordered: the leader
+    /// Sends the leader a ForwardIds message about requests that have waited too long to be ordered: the leader
     /// may not have received them.
     ///
     /// Requests that came while this node was far behind, or late, are left out. They may have been
     /// ordered without its knowledge, and so long ago that the leader would not recognise them. The
     /// same holds for bodies that it has fetched for entries which a snapshot has covered since.
     ///
-    /// A leader that marks its entries as overloaded gets no Hints. Afterwards, it gets them for
+    /// A leader that marks its entries as overloaded gets no ForwardIds messages. Afterwards, it gets them for
     /// requests from that time only if their clients have retransmitted them.
     ///
     /// A request stays here if the leader fetches it and then answers from its cache, or refuses
-    /// it. Its hints must end all the same, because each of them moves the whole body.
-    pub(super) fn send_hint(&mut self, bodies: &Bodies, cx: &mut Context<'_>) {
+    /// it. Its ForwardIds messages must end all the same, because each of them moves the whole body.
+    pub(super) fn send_forward_ids(&mut self, bodies: &Bodies, cx: &mut Context<'_>) {
         let now = cx.now;
-        let after = self.config.timing.hint_after;
+        let after = self.config.timing.forward_ids_after;
         let behind = self.behind;
         let is_after_marks = |at| self.term.marked_at.is_none_or(|marked| at > marked + after);
         let Some(leader) = cx.raft.leader() else { return };
         if !self.config.mode.is_spread()
             || !is_after_marks(now)
-            || self.term.hinted.is_some_and(|at| now.since(at) < after)
+            || self.term.ids_forwarded_at.is_some_and(|at| now.since(at) < after)
         {
             return;
         }
@@ -803,9 +803,9 @@ impl Follower {
             .map(|waiting| waiting.head.identity)
             .collect();
         if !identities.is_empty() {
-            self.term.hinted = Some(now);
-            cx.counters().hints_sent += 1;
-            cx.send(leader.node(), &Message::Hint(Hint { identities }));
+            self.term.ids_forwarded_at = Some(now);
+            cx.counters().forward_ids_sent += 1;
+            cx.send(leader.node(), &Message::ForwardIds(ForwardIds { identities }));
         }
     }
 }
@@ -1026,32 +1026,32 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_names_requests_that_have_waited_unless_they_came_late() {
-        for (millis, is_late, hints) in [(24, false, 0), (25, false, 1), (25, true, 0)] {
+    fn a_forward_ids_message_names_requests_that_have_waited_unless_they_came_late() {
+        for (millis, is_late, forward_ids) in [(24, false, 0), (25, false, 1), (25, true, 0)] {
             let (mut parts, mut follower) = following(|_| {});
             parts.insert_request(1);
             if is_late {
                 follower.note_behind(START);
             }
-            follower.send_hint(&parts.bodies, context!(parts, at(millis)));
-            assert_eq!(parts.sent().len(), hints, "{millis} {is_late}");
+            follower.send_forward_ids(&parts.bodies, context!(parts, at(millis)));
+            assert_eq!(parts.sent().len(), forward_ids, "{millis} {is_late}");
         }
     }
 
     #[test]
-    fn a_hint_about_a_long_request_waits_for_the_repairs_of_its_client() {
-        for (millis, hints) in [(74, 0), (75, 1)] {
+    fn a_forward_ids_message_about_a_long_request_waits_for_the_repairs_of_its_client() {
+        for (millis, forward_ids) in [(74, 0), (75, 1)] {
             let (mut parts, mut follower) = following(|_| {});
             let head = crate::log::entry::RequestHead { body_len: 12_000, ..request(1).0 };
             parts.bodies.insert(START, crate::requests::unordered::Arrival::at(START), &head, vec![0; 12_000].into());
-            follower.send_hint(&parts.bodies, context!(parts, at(millis)));
-            assert_eq!(parts.sent().len(), hints, "{millis}");
+            follower.send_forward_ids(&parts.bodies, context!(parts, at(millis)));
+            assert_eq!(parts.sent().len(), forward_ids, "{millis}");
         }
     }
 
     #[test]
-    fn after_the_marks_have_ended_a_hint_names_retransmitted_requests() {
-        for (millis, is_repeated, hints) in [(25, true, 0), (26, false, 0), (26, true, 1)] {
+    fn after_the_marks_have_ended_a_forward_ids_message_names_retransmitted_requests() {
+        for (millis, is_repeated, forward_ids) in [(25, true, 0), (26, false, 0), (26, true, 1)] {
             let (mut parts, mut follower) = following(|_| {});
             parts.insert_request(1);
             parts.insert_request(2);
@@ -1061,8 +1061,8 @@ mod tests {
             if is_repeated {
                 parts.bodies.recognise(&request(1).0, context!(parts, at(10)));
             }
-            follower.send_hint(&parts.bodies, context!(parts, at(millis)));
-            assert_eq!(parts.out.counters().hints_sent, hints, "{millis} {is_repeated}");
+            follower.send_forward_ids(&parts.bodies, context!(parts, at(millis)));
+            assert_eq!(parts.out.counters().forward_ids_sent, forward_ids, "{millis} {is_repeated}");
         }
     }
 

@@ -68,7 +68,7 @@
 //!
 //! | part | owns |
 //! |---|---|
-//! | `follower` | Appends that wait, acknowledgements, commit notices, hints |
+//! | `follower` | Appends that wait, acknowledgements, commit notices, ForwardIds |
 //! | `time` | log time, the time of day, timers, session updates |
 //! | `leader` | ordering, replication, the aggregator; exists only while the node leads |
 //! | `election` | suspicion of the leader, and turns to stand for election |

@@ -65,8 +65,8 @@ const ROUNDS_MAX: usize = 8;
 /// Time for which a node that has lacked a body is not asked first. Often it lacks the next ones too.
 const PASSED_OVER_FOR: Duration = Duration::from_millis(500);
 
-/// Length in bytes that the window assumes for a body that is known only by a Hint.
-const HINTED_LEN: usize = 1024;
+/// Length in bytes that the window assumes for a body that is known only by a ForwardIds message.
+const ASSUMED_LEN: usize = 1024;
 
 /// Returns the factor by which the waits for a body of `len` bytes are longer. Its client may be
 /// repeating a few packets, and its pieces wait behind each other on a narrow link.
@@ -92,8 +92,8 @@ impl Missing {
         Self { identity: head.identity, index, len: Some(head.body_len as usize), ask_first: None }
     }
 
-    /// The body of a request at which the follower `by` has hinted.
-    pub fn of_hint(identity: Digest, by: MemberId) -> Self {
+    /// The body of a request whose id the follower `by` has forwarded.
+    pub fn of_forward_ids(identity: Digest, by: MemberId) -> Self {
         Self { identity, index: 0, len: None, ask_first: Some(by) }
     }
 
@@ -145,7 +145,7 @@ struct Wanted {
     index: LogIndex,
     /// Time of the first request, and a number that orders equal times.
     due: (Instant, u64),
-    /// Length of the body. After a Hint, only the first piece tells it.
+    /// Length of the body. After a ForwardIds message, only the first piece tells it.
     len: Option<usize>,
     ask_first: Option<MemberId>,
     /// The node that has sent the latest piece and so has the others, with the time of that piece.
@@ -311,8 +311,8 @@ impl Fetcher {
     /// Handles the answer that the node `from` does not have a body: the next node is asked without
     /// waiting for the timeout.
     ///
-    /// If the Hint came from that node, the body is given up. A follower that still has the request
-    /// sends another Hint. Returns whether the body is given up.
+    /// If the ForwardIds came from that node, the body is given up. A follower that still has the request
+    /// sends another ForwardIds message. Returns whether the body is given up.
     pub fn not_there(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
         let Some(wanted) = self.wanted.get_mut(identity) else { return false };
         if wanted.ask_first == Some(from) {
@@ -487,7 +487,7 @@ impl Fetcher {
         let first = self.waiting.first_entry().filter(|_| has_room)?;
         let identity = *first.get();
         let wanted = self.wanted.get_mut(&identity)?;
-        let (id, len) = ((identity, wanted.next), Piece::range(wanted.len.unwrap_or(HINTED_LEN), wanted.next).len());
+        let (id, len) = ((identity, wanted.next), Piece::range(wanted.len.unwrap_or(ASSUMED_LEN), wanted.next).len());
         wanted.next += 1;
         if wanted.next as usize >= wanted.pieces() {
             first.remove();
@@ -574,11 +574,11 @@ mod tests {
     }
 
     #[test]
-    fn a_hinted_body_is_put_together_from_pieces_in_any_order() {
+    fn a_body_of_a_forwarded_id_is_put_together_from_pieces_in_any_order() {
         let (mut fetcher, now, peer) = (Fetcher::new(FetchLimits::default(), 1), Instant::ZERO, peers()[1]);
         let body: Bytes = (0..2 * PIECE_LEN + 1).map(|at| (at % 251) as u8).collect();
         let head = RequestHead { identity: Digest(1), body_len: body.len() as u32, ..RequestHead::NONE };
-        fetcher.want(now, Missing::of_hint(Digest(1), peer));
+        fetcher.want(now, Missing::of_forward_ids(Digest(1), peer));
         let mut exchange = |numbers: &[u32]| {
             let asked = fetcher.ask(now, &peers()).into_iter().flat_map(|(_, fetch)| fetch.items);
             let results = numbers.iter().map(|number| fetcher.received(now, peer, Piece::of(head, &body, *number)));
@@ -732,7 +732,7 @@ mod tests {
     fn a_distant_peer_is_not_asked_first() {
         let mut fetcher = Fetcher::new(FetchLimits { timeout: Duration::ZERO, ..FetchLimits::default() }, 1);
         let [near, far] = peers();
-        fetcher.want(Instant::ZERO, Missing::of_hint(Digest(0), far));
+        fetcher.want(Instant::ZERO, Missing::of_forward_ids(Digest(0), far));
         fetcher.ask(Instant::ZERO, &peers());
         let now = Instant::ZERO + Duration::from_millis(60);
         fetcher.received(now, far, whole(Digest(0)));

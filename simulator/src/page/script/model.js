@@ -19,14 +19,14 @@ const KIND_COLOURS = {
   commit_notice: ['#0d9488', '#2dd4bf'],
   vote: ['#d97706', '#fbbf24'], vote_reply: ['#c9a227', '#c4aa55'], timeout_now: ['#b45309', '#f59e0b'],
   deaf: ['#b45309', '#f59e0b'], refused: ['#dc2626', '#f87171'],
-  fetch: ['#db2777', '#f472b6'], bodies: ['#9d174d', '#ec4899'], hint: ['#e07aa8', '#f0a6cb'],
+  fetch: ['#db2777', '#f472b6'], bodies: ['#9d174d', '#ec4899'], forward_ids: ['#e07aa8', '#f0a6cb'],
   fragment: ['#8b93a3', '#7b8496'], garbage: ['#525252', '#d4d4d4'],
 };
 const FAMILIES = [
   ['Clients', ['request', 'response', 'ack', 'drop', 'feedback']],
   ['Replication', ['append', 'append_ack', 'heartbeat', 'commit_notice']],
   ['Elections', ['vote', 'vote_reply', 'timeout_now', 'deaf', 'refused']],
-  ['Missing bodies', ['fetch', 'bodies', 'hint']],
+  ['Missing bodies', ['fetch', 'bodies', 'forward_ids']],
 ];
 const OUTCOME_COLOURS = {
   ok: ['#cfeedd', '#174a35'], open: ['#e4e7ed', '#2c3342'], unknown: ['#fbe6b8', '#57430f'],

@@ -69,7 +69,7 @@ pub(super) fn deaf_leaders(site: &mut Site) {
         leader = if flight.what == "heartbeat" { flight.from } else { leader };
         flight.from == Party::Client(LOADER) && flight.to == leader
     });
-    // The first window has packets of clients, and the Hints begin late in it.
+    // The first window has packets of clients, and the ForwardIds messages begin late in it.
     let has_handed_over = load_until(s, BUSY, 5 * window, |world| is_replaced(world, first));
     assert!(has_handed_over, "the deaf leader is in office after 5 windows");
     load(s, BUSY, 3 * window);

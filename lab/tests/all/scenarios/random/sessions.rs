@@ -90,7 +90,7 @@ pub(super) fn dead_client(site: &mut Site) {
 /// Clients give up their operations before the leader can order them: its window is full, or it has
 /// missed them. No node works for these operations afterwards.
 pub(super) fn deadlines(site: &mut Site) {
-    // A follower sends its first Hint after 25 ms.
+    // A follower sends its first ForwardIds message after 25 ms.
     let (mut config, give_up) = (site.config(&[3, 5]), site.between(5 * MS..=20 * MS));
     (config.client.give_up, config.node.limits.window_entries_max) = (give_up, site.pick(&[1, 2]));
     let s = &mut site.start(config);
@@ -105,10 +105,14 @@ pub(super) fn deadlines(site: &mut Site) {
     }
     burst(s, count);
     s.run_for(give_up + MS);
-    let (ordered, hints) = (s.counters(leader).requests_ordered, s.watch("hint"));
+    let (ordered, forward_ids) = (s.counters(leader).requests_ordered, s.watch("forward_ids"));
     s.run_for(30 * TICK);
     let late = s.counters(leader).requests_ordered - ordered;
-    assert!(late + hints.hits() == 0, "{late} entries and {} Hints come after the deadline", hints.hits());
+    assert!(
+        late + forward_ids.hits() == 0,
+        "{late} entries and {} ForwardIds messages come after the deadline",
+        forward_ids.hits()
+    );
 }
 
 /// An unreplicated node needs several timeouts of its client for a read. The copies that arrive

@@ -397,7 +397,7 @@ impl Bodies {
     /// Notes the bodies that the member `from` does not have, so that another one is asked.
     pub(super) fn note_unavailable(&mut self, now: Instant, from: MemberId, identities: &[Digest], out: &mut Outbox) {
         for identity in identities {
-            out.counters_mut().hinted_bodies_given_up += u64::from(self.fetcher.not_there(now, from, identity));
+            out.counters_mut().bodies_of_forward_ids_given_up += u64::from(self.fetcher.not_there(now, from, identity));
         }
     }
 

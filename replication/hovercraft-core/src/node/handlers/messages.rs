@@ -53,9 +53,11 @@ fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) 
         (Message::Fetch(fetch), _) => parts.bodies.handle_fetch(from, &fetch, cx),
         (Message::Bodies(bodies), _) => handle_bodies(parts, from, bodies),
         // The requests are probably in the socket. Fetched ones would pass them, without a mark.
-        (Message::Hint(_), Some(_)) if parts.follower.was_just_behind(cx.now) => cx.counters().hints_ignored += 1,
-        (Message::Hint(hint), Some(leader)) => {
-            leader.handle_hint(from, &hint, &mut parts.bodies, cx);
+        (Message::ForwardIds(_), Some(_)) if parts.follower.was_just_behind(cx.now) => {
+            cx.counters().forward_ids_ignored += 1
+        }
+        (Message::ForwardIds(forward_ids), Some(leader)) => {
+            leader.handle_forward_ids(from, &forward_ids, &mut parts.bodies, cx);
             parts.bodies.fetch(parts.peers.sources(), cx);
         }
         (Message::Behind(Behind { min }), _) => {

@@ -83,10 +83,10 @@ pub(super) fn take_request(parts: &mut Parts, request: ClientRequest) {
 
 /// Queues a request that the unordered set has taken, if this node leads. A follower retries the
 /// Appends that have waited for its body.
-pub(super) fn enqueue(parts: &mut Parts, queued: Option<Queued>, is_by_hint: bool) {
+pub(super) fn enqueue(parts: &mut Parts, queued: Option<Queued>, is_by_forward_ids: bool) {
     let Some(queued) = queued else { return };
     if let Some(leader) = &mut parts.leader {
-        leader.orderer_mut().push(queued, is_by_hint);
+        leader.orderer_mut().push(queued, is_by_forward_ids);
     }
     if parts.bodies.stop_fetching(&queued.identity) {
         retry_pending_appends(parts);

@@ -95,7 +95,7 @@ fn tick(parts: &mut Parts) {
     if parts.leader.is_some() {
         tick_as_leader(parts);
     } else {
-        parts.follower.send_hint(&parts.bodies, context!(parts));
+        parts.follower.send_forward_ids(&parts.bodies, context!(parts));
     }
     parts.peers.tick(now, Leader::silence(parts.leader.as_ref(), now), &mut parts.replica, &mut parts.out);
     parts.execution.repeat_state_hash(parts.peers.members(), context!(parts));

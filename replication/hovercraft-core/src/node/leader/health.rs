@@ -15,7 +15,7 @@ use crate::message::Message;
 use crate::node::context::Context;
 use crate::node::election::Election;
 
-/// Minimum number of requests ordered by hint that makes a leader deaf. A few lost datagrams must
+/// Minimum number of requests ordered by ForwardIds that makes a leader deaf. A few lost datagrams must
 /// not cause a leader transfer.
 const DEAF_MIN: u64 = 16;
 /// Time for which the longest wait of a follower for its disk counts at least. It counts twice as
@@ -29,16 +29,16 @@ pub(super) struct Health {
     since: Option<Instant>,
     /// Number of requests ordered in the window.
     ordered: u64,
-    /// Ordered requests that the leader knew only because a follower had sent a Hint, by client
+    /// Ordered requests that the leader knew only because a follower had sent a ForwardIds message, by client
     /// key.
-    by_hint: BTreeMap<u32, u64>,
+    by_forward_ids: BTreeMap<u32, u64>,
     losses: Losses,
     /// Windows in which only one client made this leader seem deaf.
     doubted: Recurring,
     /// Windows in which this leader was deaf, but had to wait for the pause between transfers.
     postponed: Recurring,
-    /// The last follower that has hinted at a request or retransmission that this leader missed.
-    hinter: Option<MemberId>,
+    /// The last follower that has forwarded the id of a request or retransmission that this leader missed.
+    id_sender: Option<MemberId>,
     /// The applied index, and the time from which committed entries have waited behind it.
     executed: Option<(LogIndex, Instant)>,
     /// An entry that is committed and not persisted here, and the time at which that began.
@@ -74,13 +74,13 @@ pub(super) enum Standstill {
 /// drops a third of the packets may spoil all requests, and still delivers most packets.
 #[derive(Debug, Default)]
 struct Losses {
-    /// Number of hints in the window at requests that this leader had missed.
+    /// Number of forwarded ids in the window of requests that this leader had missed.
     missed: u64,
-    /// Number of packets that the requests need which were ordered by hint in the window.
-    hinted_packets: u64,
+    /// Number of packets that the requests need which were ordered by ForwardIds in the window.
+    packets_by_forward_ids: u64,
     /// The node's count of packets for all nodes, at the first miss of the window.
     packets_before: u64,
-    /// Time until which followers may hint at requests that were dropped under overload.
+    /// Time until which followers may forward the ids of requests that were dropped under overload.
     excused_until: Instant,
 }
 
@@ -89,28 +89,28 @@ impl Losses {
     /// requests for `kept_for`. Returns whether overload explains the missed requests.
     fn end_window(&mut self, now: Instant, packets: u64, kept_for: Duration) -> bool {
         let arrived = packets - self.packets_before;
-        if self.missed.min(arrived) >= DEAF_MIN && arrived * 2 > self.hinted_packets {
+        if self.missed.min(arrived) >= DEAF_MIN && arrived * 2 > self.packets_by_forward_ids {
             self.excused_until = now + kept_for;
         }
-        (self.missed, self.hinted_packets) = (0, 0);
+        (self.missed, self.packets_by_forward_ids) = (0, 0);
         now < self.excused_until
     }
 }
 
 impl Health {
-    /// Counts an ordered request. `hinted` is its head, if it came by hint.
-    pub(super) fn ordered(&mut self, hinted: Option<&RequestHead>) {
+    /// Counts an ordered request. `forwarded` is its head, if it came by ForwardIds.
+    pub(super) fn ordered(&mut self, forwarded: Option<&RequestHead>) {
         self.ordered += 1;
-        if let Some(head) = hinted {
-            *self.by_hint.entry(head.key).or_default() += 1;
-            self.losses.hinted_packets += (head.body_len as usize).div_ceil(BASE_PACKET_MAX).max(1) as u64;
+        if let Some(head) = forwarded {
+            *self.by_forward_ids.entry(head.key).or_default() += 1;
+            self.losses.packets_by_forward_ids += (head.body_len as usize).div_ceil(BASE_PACKET_MAX).max(1) as u64;
         }
     }
 
     /// Notes that a follower has received a request that this leader has not. `packets` is the
     /// node's count of packets for all nodes.
-    pub(super) fn hinted_by(&mut self, follower: MemberId, packets: u64) {
-        self.hinter = Some(follower);
+    pub(super) fn note_forward_ids(&mut self, follower: MemberId, packets: u64) {
+        self.id_sender = Some(follower);
         if self.losses.missed == 0 {
             self.losses.packets_before = packets;
         }
@@ -133,7 +133,7 @@ impl Health {
         }
         let packets = cx.out.counters().client_packets_for_all;
         let is_overloaded = self.losses.end_window(now, packets, config.limits.unordered.age_max);
-        let hinter = self.deaf(now, has_keys, is_overloaded)?;
+        let id_sender = self.deaf(now, has_keys, is_overloaded)?;
         let pause = election.transfer_pause().remaining(now, window);
         if !pause.is_zero() {
             cx.counters().leadership_transfers_postponed += 1;
@@ -150,7 +150,7 @@ impl Health {
         }
         tracing::warn!(
             node = %config.me.node(),
-            to = %hinter.node(),
+            to = %id_sender.node(),
             "client multicast does not reach this leader; transferring leadership"
         );
         cx.counters().leadership_transferred_multicast_lost += 1;
@@ -159,7 +159,7 @@ impl Health {
         for peer in cx.raft.membership().members.keys().filter(|id| **id != config.me) {
             cx.send(peer.node(), &deaf);
         }
-        Some(hinter)
+        Some(id_sender)
     }
 
     /// Notes the wait for its disk that a follower has stated.
@@ -217,31 +217,32 @@ impl Health {
     }
 
     /// Ends a window, and decides whether this leader is deaf. Returns the follower that shall lead
-    /// instead. `is_excused` says that overload explains the hints.
+    /// instead. `is_excused` says that overload explains the ForwardIds messages.
     fn deaf(&mut self, now: Instant, has_keys: bool, is_excused: bool) -> Option<MemberId> {
-        let by_hint: u64 = self.by_hint.values().sum();
-        let is_deaf_without =
-            |some| !is_excused && by_hint - some >= DEAF_MIN && (by_hint - some) * 2 > self.ordered - some;
+        let by_forward_ids: u64 = self.by_forward_ids.values().sum();
+        let is_deaf_without = |some| {
+            !is_excused && by_forward_ids - some >= DEAF_MIN && (by_forward_ids - some) * 2 > self.ordered - some
+        };
         let is_deaf = is_deaf_without(if has_keys { self.of_one_client() } else { 0 });
         if !is_deaf && is_deaf_without(0) && self.doubted.occurs(now) {
             tracing::warn!(
-                keys = ?self.by_hint.keys(),
+                keys = ?self.by_forward_ids.keys(),
                 "the requests of one client reach only followers; if multicast does not reach this leader, run \
                  `hovercraft cluster transfer`"
             );
         }
-        let hinter = self.hinter.take();
-        (self.since, self.ordered, self.by_hint) = (Some(now), 0, BTreeMap::new());
-        hinter.filter(|_| is_deaf)
+        let id_sender = self.id_sender.take();
+        (self.since, self.ordered, self.by_forward_ids) = (Some(now), 0, BTreeMap::new());
+        id_sender.filter(|_| is_deaf)
     }
 
-    /// Number of requests by hint that prove nothing, because one client may have withheld them
+    /// Number of requests by ForwardIds that prove nothing, because one client may have withheld them
     /// from the leader. These are all requests without a key, and those of the key that has the
     /// most. The key of the cluster's owner is believed, because the owner could transfer
     /// leadership anyway.
     fn of_one_client(&self) -> u64 {
-        let limited = self.by_hint.range(1..).filter(|(key, _)| !ClientKey::is_of_owner(**key));
-        self.by_hint.get(&0).unwrap_or(&0) + limited.map(|(_, count)| count).max().unwrap_or(&0)
+        let limited = self.by_forward_ids.range(1..).filter(|(key, _)| !ClientKey::is_of_owner(**key));
+        self.by_forward_ids.get(&0).unwrap_or(&0) + limited.map(|(_, count)| count).max().unwrap_or(&0)
     }
 
     /// Returns the total time for which committed entries have waited for this node's disk. Only
@@ -284,24 +285,24 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_is_deaf_if_at_least_16_requests_and_the_majority_came_by_hint() {
-        for (own, by_hint, is_deaf) in [(15, 16, true), (16, 16, false), (0, 15, false), (0, 16, true)] {
+    fn a_leader_is_deaf_if_at_least_16_requests_and_the_majority_came_by_forward_ids() {
+        for (own, by_forward_ids, is_deaf) in [(15, 16, true), (16, 16, false), (0, 15, false), (0, 16, true)] {
             let mut health = Health::default();
-            health.hinted_by(PEER, 0);
+            health.note_forward_ids(PEER, 0);
             (0..own).for_each(|_| health.ordered(None));
-            (0..by_hint).for_each(|_| health.ordered(Some(&RequestHead::NONE)));
-            assert_eq!(health.deaf(at(100), false, false).is_some(), is_deaf, "{own} {by_hint}");
+            (0..by_forward_ids).for_each(|_| health.ordered(Some(&RequestHead::NONE)));
+            assert_eq!(health.deaf(at(100), false, false).is_some(), is_deaf, "{own} {by_forward_ids}");
             assert_eq!(health.deaf(at(200), false, false), None, "each window counts anew");
         }
     }
 
     #[test]
-    fn overload_explains_hints_while_followers_keep_the_dropped_requests() {
+    fn overload_explains_forward_ids_while_followers_keep_the_dropped_requests() {
         let kept_for = Duration::from_secs(3);
         for (packets, is_overloaded) in [(16, false), (17, true)] {
             let mut health = Health::default();
             for _ in 0..DEAF_MIN {
-                health.hinted_by(PEER, 1000);
+                health.note_forward_ids(PEER, 1000);
                 health.ordered(Some(&RequestHead { body_len: 2000, ..RequestHead::NONE }));
             }
             let excused = [0, 2999, 3000].map(|millis| health.losses.end_window(at(millis), 1000 + packets, kept_for));

@@ -49,7 +49,7 @@ use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
 use crate::log::Log;
 use crate::log::entry::RequestHead;
-use crate::message::{AppendAck, AppendEntry, Figures, Hint, Installed};
+use crate::message::{AppendAck, AppendEntry, Figures, ForwardIds, Installed};
 use crate::requests::fetcher::Missing;
 use crate::requests::repliers::QUEUE_MIN;
 
@@ -241,12 +241,13 @@ impl Leader {
     pub(super) fn ordered(&mut self, first: LogIndex, log: &Log, out: &mut Outbox) {
         out.counters_mut().batches_proposed += 1;
         for index in first..=log.last() {
-            let is_by_hint = self.orderer.pop();
-            self.health.ordered(is_by_hint.then(|| log.get(index)).flatten().map(|record| &record.entry.request));
+            let is_by_forward_ids = self.orderer.pop();
+            self.health
+                .ordered(is_by_forward_ids.then(|| log.get(index)).flatten().map(|record| &record.entry.request));
             let is_marked = log.get(index).is_some_and(|record| record.entry.mark != Mark::NONE);
             out.counters_mut().requests_marked += u64::from(is_marked);
             out.counters_mut().requests_ordered += 1;
-            out.counters_mut().requests_ordered_by_hint += u64::from(is_by_hint);
+            out.counters_mut().requests_ordered_by_forward_ids += u64::from(is_by_forward_ids);
         }
     }
 
@@ -270,22 +271,28 @@ impl Leader {
 
     /// Handles a follower's report of requests that have not been ordered. The leader fetches those
     /// that it does not know: they were lost on their way to this node alone.
-    pub(super) fn handle_hint(&mut self, from: MemberId, hint: &Hint, bodies: &mut Bodies, cx: &mut Context<'_>) {
-        cx.counters().hints_received += 1;
-        for identity in &hint.identities {
-            if self.wants_hinted(cx.now, from, identity, cx.raft, bodies) {
-                bodies.note_missing(cx.now, Missing::of_hint(*identity, from), cx.out);
+    pub(super) fn handle_forward_ids(
+        &mut self,
+        from: MemberId,
+        forward_ids: &ForwardIds,
+        bodies: &mut Bodies,
+        cx: &mut Context<'_>,
+    ) {
+        cx.counters().forward_ids_received += 1;
+        for identity in &forward_ids.identities {
+            if self.wants_forwarded_id(cx.now, from, identity, cx.raft, bodies) {
+                bodies.note_missing(cx.now, Missing::of_forward_ids(*identity, from), cx.out);
                 if cx.raft.membership().may_lead(from) {
-                    self.health.hinted_by(from, cx.out.counters().client_packets_for_all);
+                    self.health.note_forward_ids(from, cx.out.counters().client_packets_for_all);
                 }
             }
         }
     }
 
-    /// Whether to fetch a request at which the follower `by` has hinted. The leader may need it
+    /// Whether to fetch a request whose id the follower `by` has forwarded. The leader may need it
     /// even if its own log has the request, because the follower's copy has the client's present
     /// address.
-    fn wants_hinted(
+    fn wants_forwarded_id(
         &self,
         now: Instant,
         by: MemberId,
@@ -303,11 +310,11 @@ impl Leader {
         let has_applied = self.replicator.follower(by).is_some_and(|follower| follower.applied() >= index);
         if record.entry.request.session.is_none() {
             // When no node remembers a sessionless request any more, the same bytes are a new one.
-            // No node remembers a read, but the Hint may be older than the follower's entry.
+            // No node remembers a read, but the ForwardIds may be older than the follower's entry.
             let is_copy = bodies.was_ordered(now, &record.entry.request);
             return !is_copy && (has_applied || !record.entry.read_only);
         }
-        // The entry has left the follower's log, and its client still retransmits. A Hint about a
+        // The entry has left the follower's log, and its client still retransmits. A ForwardIds message about a
         // young entry does not show that: the follower may have sent it just before the Append
         // arrived.
         has_applied && now.since(record.at) >= self.config.timing.order_age_max
@@ -512,7 +519,7 @@ impl Leader {
 /// Reasons to hand over. Each method returns the member that shall lead instead.
 impl Leader {
     /// Returns a follower that hears the clients, if most requests reach this leader only through
-    /// Hints of followers.
+    /// ForwardIds messages of followers.
     pub(super) fn watch_for_deafness(&mut self, election: &mut Election, cx: &mut Context<'_>) -> Option<MemberId> {
         self.health.watch_for_deafness(&self.config, election, cx)
     }
@@ -599,13 +606,13 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_makes_the_leader_fetch_only_unknown_requests() {
+    fn a_forward_ids_message_makes_the_leader_fetch_only_unknown_requests() {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         parts.log_request(1, 2);
         parts.insert_request(2);
         let identities = [1, 2, 3].map(|seq| request(seq).0.identity);
-        let hint = Hint { identities: identities.into() };
-        leader.handle_hint(member(2), &hint, &mut parts.bodies, context!(parts, START));
+        let forward_ids = ForwardIds { identities: identities.into() };
+        leader.handle_forward_ids(member(2), &forward_ids, &mut parts.bodies, context!(parts, START));
         assert_eq!(identities.map(|identity| parts.bodies.stop_fetching(&identity)), [false, false, true]);
     }
 

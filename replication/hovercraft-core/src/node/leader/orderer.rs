@@ -29,8 +29,8 @@ pub(crate) struct Orderer {
     /// set. A request that has left the set and returned is queued again under its new number, so
     /// no request is ordered twice.
     pending: FairQueue<(Digest, u64)>,
-    /// Requests that this node knows only because a follower has sent a Hint.
-    by_hint: BTreeSet<Digest>,
+    /// Requests that this node knows only because a follower has sent a ForwardIds message.
+    by_forward_ids: BTreeSet<Digest>,
     window: ByteWindow,
     repliers: Repliers,
     /// Time that a client must have left for a request behind the last batch.
@@ -56,7 +56,7 @@ pub(super) struct Need {
     writer: Option<Address>,
     operations: u8,
     reads: u8,
-    /// Whether the leader knows the request only by a Hint. It might not hear the client pull a long
+    /// Whether the leader knows the request only by a ForwardIds message. It might not hear the client pull a long
     /// reply either, so it answers only when no follower can.
     is_unheard: bool,
     is_link_full: bool,
@@ -107,7 +107,7 @@ impl Orderer {
         Self {
             config: Arc::clone(config),
             pending,
-            by_hint: BTreeSet::new(),
+            by_forward_ids: BTreeSet::new(),
             window: ByteWindow::default(),
             repliers,
             time_needed: Duration::ZERO,
@@ -143,12 +143,12 @@ impl Orderer {
         self.time_needed = backlog.time_needed(unapplied);
     }
 
-    /// Queues a request. A Hint is remembered only with its request, and forgotten when that is
+    /// Queues a request. A ForwardIds message is remembered only with its request, and forgotten when that is
     /// ordered or dropped.
-    pub(crate) fn push(&mut self, Queued { key, identity, stay, size }: Queued, is_by_hint: bool) {
+    pub(crate) fn push(&mut self, Queued { key, identity, stay, size }: Queued, is_by_forward_ids: bool) {
         self.pending.push_sized(key, size, (identity, stay));
-        if is_by_hint {
-            self.by_hint.insert(identity);
+        if is_by_forward_ids {
+            self.by_forward_ids.insert(identity);
         }
     }
 
@@ -156,7 +156,7 @@ impl Orderer {
     /// [`Unorderable`].
     ///
     /// A client that still waits gets a refusal. A late request gets none, and stays in the
-    /// unordered set. [A Hint that was under way brings the request back, without its deadline.]
+    /// unordered set. [A ForwardIds message that was under way brings the request back, without its deadline.]
     pub(crate) fn drop_unorderable(&mut self, intake: &mut Intake, bodies: &mut Bodies, cx: &mut Context<'_>) {
         while let Some((identity, stay)) = self.pending.get(0).copied() {
             if let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) {
@@ -175,14 +175,14 @@ impl Orderer {
                 }
             }
             self.pending.pop();
-            self.by_hint.remove(&identity);
+            self.by_forward_ids.remove(&identity);
         }
         // Requests that were passed can expire behind the front, without bound while ordering stalls.
         let unordered = bodies.unordered();
         if self.pending.len() > unordered.len() {
             self.pending
                 .retain(|(identity, stay)| unordered.get(identity).is_some_and(|waiting| waiting.stay == *stay));
-            self.by_hint.retain(|identity| unordered.contains(identity));
+            self.by_forward_ids.retain(|identity| unordered.contains(identity));
         }
     }
 
@@ -220,7 +220,7 @@ impl Orderer {
                 writer: (!entry.read_only).then_some(entry.request.client),
                 operations: entry.request.operations(),
                 reads: entry.reads(),
-                is_unheard: self.by_hint.contains(&identity),
+                is_unheard: self.by_forward_ids.contains(&identity),
                 is_link_full: waiting.arrival.is_link_full,
             };
             let Some(replier) = self.announce(now, need, Position { last, ..at }, replicator) else {
@@ -278,9 +278,9 @@ impl Orderer {
     }
 
     /// Removes the request at the front of the queue, because it is ordered. Returns whether the
-    /// leader knew it only by a Hint.
+    /// leader knew it only by a ForwardIds message.
     pub(super) fn pop(&mut self) -> bool {
-        self.pending.pop().is_some_and(|(identity, _)| self.by_hint.remove(&identity))
+        self.pending.pop().is_some_and(|(identity, _)| self.by_forward_ids.remove(&identity))
     }
 
     /// Takes back the announcements from the index `first` on, because Raft has refused the
@@ -290,14 +290,14 @@ impl Orderer {
         self.window.retract(first);
     }
 
-    /// The announced bodies and the hinted requests, with their limits.
+    /// The announced bodies and the requests known by ForwardIds, with their limits.
     pub(super) fn queues(&self) -> [Queue; 3] {
         let limits = &self.config.limits;
         let longest_alone = self.window.bodies.front().map_or(0, |(_, len)| *len);
         [
             Queue::new("announced bodies", self.window.bodies.len(), limits.window_entries_max),
             Queue::new("bytes of announced bodies", self.window.sum, limits.window_bytes_max.max(longest_alone)),
-            Queue::new("requests known by hint", self.by_hint.len(), self.pending.len()),
+            Queue::new("requests known by ForwardIds", self.by_forward_ids.len(), self.pending.len()),
         ]
     }
 

@@ -76,7 +76,7 @@ r2p2::counters! {
     /// Requests ordered, as leader. A bundle counts once.
     requests_ordered,
     /// Requests ordered, as leader, that only a follower had received.
-    requests_ordered_by_hint,
+    requests_ordered_by_forward_ids,
     /// Times that ordering waited, because no node could be the replier, the window was full, or no
     /// quorum was heard.
     ordering_stalls,
@@ -142,7 +142,7 @@ r2p2::counters! {
     persisted_indexes_sent,
     /// Heartbeats sent.
     heartbeats_sent,
-    /// Bodies found missing: an entry or a Hint named them.
+    /// Bodies found missing: an entry or a ForwardIds message named them.
     bodies_missing,
     /// Fetch messages sent.
     fetches_sent,
@@ -152,20 +152,20 @@ r2p2::counters! {
     bodies_sent,
     /// Bodies that other nodes asked for and this node did not have.
     bodies_unavailable,
-    /// Bodies that a Hint named, and that its sender no longer had.
-    hinted_bodies_given_up,
+    /// Bodies that a ForwardIds message named, and that its sender no longer had.
+    bodies_of_forward_ids_given_up,
     /// Bodies received that this node had not asked for, or that did not match their identity.
     bodies_unexpected,
     /// Missing bodies that were not asked for, because too many were missing.
     fetches_skipped,
     /// Packets to all nodes that had a new request for the log, or a part of a long one.
     client_packets_for_all,
-    /// Hints sent.
-    hints_sent,
-    /// Hints received as leader.
-    hints_received,
-    /// Hints that the leader has ignored, because requests were waiting in its own socket.
-    hints_ignored,
+    /// ForwardIds messages sent.
+    forward_ids_sent,
+    /// ForwardIds messages received as leader.
+    forward_ids_received,
+    /// ForwardIds messages that the leader has ignored, because requests were waiting in its own socket.
+    forward_ids_ignored,
     /// Batches given to the driver to be persisted.
     batches_persisted,
     /// Votes and requests for votes dropped because too many waited for the disk.
