@@ -21,10 +21,10 @@ r2p2::counters! {
     packets_after_refusal,
     /// Further packets, copies and retransmissions of admitted requests.
     packets_of_known_requests,
-    /// Keep-alives, other session updates and receipts, which need no credit.
+    /// Keep-alives, other session updates and SACKs, which need no credit.
     packets_of_session_updates,
-    /// Receipts for messages dropped because they were too many or too long. Clients repeat them.
-    receipts_dropped,
+    /// SACKs for messages dropped because they were too many or too long. Clients repeat them.
+    sacks_dropped,
     /// Retransmissions that received another credit, because the first had returned at its
     /// deadline.
     credits_charged_again,

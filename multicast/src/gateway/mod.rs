@@ -70,14 +70,14 @@ use pace::Pace;
 /// forgotten, and its next packet needs admission again.
 const REFUSED_MAX: usize = 4096;
 /// Maximum number of session updates that pass without a credit within [`UPDATES_WINDOW`]. As many
-/// receipts pass beside them.
+/// SACKs pass beside them.
 const UPDATES_MAX: usize = 4096;
 const UPDATES_WINDOW: Duration = Duration::from_millis(100);
 /// Length of a session update's body with the tag of its seal, in bytes.
 const UPDATE_LEN_MAX: usize = 9 + 16;
-/// Length limit of a receipt with the tag of its seal, in bytes. A receipt is longer than an update.
-const RECEIPT_LEN_MAX: usize = r2p2::wire::Receipt::LEN_MAX + 16;
-const _: () = assert!(UPDATE_LEN_MAX < r2p2::wire::Receipt::LEN_MIN);
+/// Length limit of a SACK with the tag of its seal, in bytes. A SACK is longer than an update.
+const SACK_LEN_MAX: usize = r2p2::wire::Sack::LEN_MAX + 16;
+const _: () = assert!(UPDATE_LEN_MAX < r2p2::wire::Sack::LEN_MIN);
 /// Delay of the timeouts, so that several of them are processed together.
 const SLACK: Duration = Duration::from_millis(1);
 
@@ -89,7 +89,7 @@ pub struct Gateway {
     credits: Credits<Owned>,
     /// Number of credits of each client key.
     shares: Shares,
-    /// Start of the current window, and the session updates and the receipts of each client key in it.
+    /// Start of the current window, and the session updates and the SACKs of each client key in it.
     updates: (Instant, [Shares; 2]),
     /// Admitted operations that are still remembered.
     admitted: ExpiringMap<Owned, Admitted>,
@@ -281,11 +281,11 @@ impl Gateway {
         let known = self.admitted.get(&operation).copied().filter(|_| !mutated!(GatewayForgetsAdmitted));
         let is_update = matches!(operation.1, Operation::Session { seq: 0, .. }) && header.first && header.last;
         let len = packet.payload().len();
-        if is_update && len <= RECEIPT_LEN_MAX && self.admit_update(now, operation.0, len > UPDATE_LEN_MAX) {
+        if is_update && len <= SACK_LEN_MAX && self.admit_update(now, operation.0, len > UPDATE_LEN_MAX) {
             self.counters.packets_of_session_updates += 1;
         } else if is_update && len > UPDATE_LEN_MAX {
-            // No node answers a receipt, so its credit would not return.
-            self.counters.receipts_dropped += 1;
+            // No node answers a SACK, so its credit would not return.
+            self.counters.sacks_dropped += 1;
             return;
         } else if let Some(Admitted { answered }) = known {
             self.counters.packets_of_known_requests += 1;
@@ -331,12 +331,12 @@ impl Gateway {
         while self.admitted.pop_ended(now).is_some() {}
     }
 
-    /// Counts a session update or a receipt. Returns whether it may pass without a credit.
-    fn admit_update(&mut self, now: Instant, key: u32, is_receipt: bool) -> bool {
+    /// Counts a session update or a SACK. Returns whether it may pass without a credit.
+    fn admit_update(&mut self, now: Instant, key: u32, is_sack: bool) -> bool {
         if now.since(self.updates.0) >= UPDATES_WINDOW {
             self.updates = (now, Default::default());
         }
-        let shares = &mut self.updates.1[usize::from(is_receipt)];
+        let shares = &mut self.updates.1[usize::from(is_sack)];
         let is_free = shares.admits(key, 1, UPDATES_MAX);
         shares.add(key, usize::from(is_free));
         is_free

@@ -239,9 +239,9 @@ fn session_updates_at_the_limit_and_one_past_it() {
     assert_eq!(one(&mut gateway, at(0), 2, 1), Fate::Passed);
     let session = Some(Session { client: 9, seq: 0, first_unacked: 0 });
     let mut update = |now, len| hand_in(&mut gateway, now, client(1), &request(1, session, len)[0]);
-    assert_eq!(update(at(0), RECEIPT_LEN_MAX + 1), Fate::Ignored);
-    assert!((0..UPDATES_MAX).all(|_| update(at(0), RECEIPT_LEN_MAX) == Fate::Passed));
-    assert_eq!(update(at(0), UPDATE_LEN_MAX + 1), Fate::Ignored, "a receipt takes no credit, and gets no DROP");
+    assert_eq!(update(at(0), SACK_LEN_MAX + 1), Fate::Ignored);
+    assert!((0..UPDATES_MAX).all(|_| update(at(0), SACK_LEN_MAX) == Fate::Passed));
+    assert_eq!(update(at(0), UPDATE_LEN_MAX + 1), Fate::Ignored, "a SACK takes no credit, and gets no DROP");
     assert!((0..UPDATES_MAX).all(|_| update(at(0), UPDATE_LEN_MAX) == Fate::Passed));
     assert_eq!(update(at(0), 9), Fate::Dropped);
     assert_eq!(update(at(0) + UPDATES_WINDOW, 9), Fate::Passed);

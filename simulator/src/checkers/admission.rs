@@ -2,7 +2,7 @@
 //!
 //! - It never has more requests in flight than its limit.
 //! - It forwards every retransmission of an operation that it has admitted.
-//! - It forwards every session update and receipt. No run has enough clients to reach the limit for
+//! - It forwards every session update and SACK. No run has enough clients to reach the limit for
 //!   these.
 //! - It forwards all packets of a message or none.
 //! - It refuses requests only at its limit, and ignores only those that no node would serve.
@@ -22,7 +22,7 @@ use bytes::Bytes;
 use hovercraft_multicast::credit::RpcId;
 use hovercraft_multicast::gateway::{Gateway, GatewayConfig};
 use r2p2::reassembly::COPY_AGE_MAX;
-use r2p2::wire::{Answered, Feedback, Header, MessageType, Nodes, Packet, Policy, Receipt, SEAL_TAG_LEN};
+use r2p2::wire::{Answered, Feedback, Header, MessageType, Nodes, Packet, Policy, SEAL_TAG_LEN, Sack};
 use r2p2::{Address, Instant};
 
 use super::{Result, Violation};
@@ -111,7 +111,7 @@ impl Admission {
         let kind_of = |packet: &Bytes| Packet::new_checked(&packet[..]).map(|packet| packet.kind()).ok();
         let says = |kind| said.iter().any(|packet| kind_of(packet) == Some(kind));
         let is_update = matches!(operation, Operation::Session(_, 0, _)) && header.first && header.last;
-        let is_too_long = is_update && packet.payload().len() > Receipt::LEN_MAX + SEAL_TAG_LEN;
+        let is_too_long = is_update && packet.payload().len() > Sack::LEN_MAX + SEAL_TAG_LEN;
         let is_for_others = header.extensions.cluster.is_some_and(|named| self.clusters.iter().any(|id| *id != named));
         if said.is_empty() && (is_too_long || is_for_others || header.extensions.forwarded.is_some()) {
             Ok(())

@@ -82,7 +82,7 @@ impl Restored {
             return Ok(());
         };
         // These depend on what this process has sent before, which no snapshot contains.
-        if matches!(work, Work::Pull { .. } | Work::Probe { .. } | Work::Repair { .. }) {
+        if matches!(work, Work::Pull { .. } | Work::Probe { .. } | Work::Retransmit { .. }) {
             return Ok(());
         }
         let mut sent = Vec::new();

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use r2p2::Instant;
 use r2p2::client::{Client, ClientConfig, Event, Outcome};
-use r2p2::wire::{Header, MessageType, Packet, Policy, Receipt, ReplyStatus};
+use r2p2::wire::{Header, MessageType, Packet, Policy, ReplyStatus, Sack};
 
 use super::{Result, Violation};
 
@@ -84,9 +84,9 @@ impl SessionUse {
         let Some(session) = self.sessions.get_mut(&named.client) else { return Ok(()) };
         let (highest, first_unacked) = session.before;
         if named.seq == 0 {
-            // Updates and receipts both begin with the last message taken.
+            // Updates and SACKs both begin with the last message taken.
             let taken = body.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
-            if body.len() < Receipt::LEN_MIN {
+            if body.len() < Sack::LEN_MIN {
                 self.update = self.update.filter(|(earlier, ..)| is_copy_of(earlier)).or(Some((*header, now, taken)));
             }
             let holds = taken <= session.taken;

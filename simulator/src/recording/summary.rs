@@ -36,7 +36,7 @@ pub fn summary(datagram: &Bytes, request: fn(&[u8]) -> String, reply: fn(&[u8]) 
                 _ if header.extensions.admin => "admin".to_owned(),
                 Some(_) if header.extensions.entry_index.is_some() => "pull".to_owned(),
                 Some(session) if session.client == 0 => "open a session".to_owned(),
-                Some(session) if session.seq == 0 && body.len() >= r2p2::wire::Receipt::LEN_MIN => "receipt".to_owned(),
+                Some(session) if session.seq == 0 && body.len() >= r2p2::wire::Sack::LEN_MIN => "sack".to_owned(),
                 Some(session) if session.seq == 0 => "update the session".to_owned(),
                 _ if header.first => request(body),
                 _ => format!("packet {}", header.order),

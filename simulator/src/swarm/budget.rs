@@ -353,12 +353,12 @@ impl Prices {
         self.message(0) + search * others + self.operation(lengths)
     }
 
-    /// A message of the service to a client, and its receipt.
+    /// A message of the service to a client, and its SACK.
     fn event(&self) -> Cost {
         self.message(self.packet_max - SHORT_LEN) + self.update()
     }
 
-    /// A keep-alive or a receipt of a client, its answer, and the FEEDBACK about it.
+    /// A keep-alive or a SACK of a client, its answer, and the FEEDBACK about it.
     fn update(&self) -> Cost {
         self.message(0) * (self.to_nodes + (1.0 + self.frontends) * self.answers)
     }

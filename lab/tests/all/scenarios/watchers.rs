@@ -148,12 +148,12 @@ impl Watch {
 }
 
 #[test]
-fn a_watcher_without_loss_sends_no_receipt_and_gets_no_probe() {
+fn a_watcher_without_loss_sends_no_sack_and_gets_no_probe() {
     let mut watch = Watch::new(1, |_| ());
     watch.publish(200, 3, 20);
     watch.finish_complete();
-    let receipts = watch.world.client(WATCHER).core().counters().receipts_sent;
-    assert_eq!((receipts, watch.count(|applier| applier.messages_repeated + applier.message_probes_sent)), (0, 0));
+    let sacks = watch.world.client(WATCHER).core().counters().sacks_sent;
+    assert_eq!((sacks, watch.count(|applier| applier.messages_repeated + applier.message_probes_sent)), (0, 0));
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn a_watcher_misses_nothing_when_a_node_dies() {
 }
 
 #[test]
-fn a_deaf_leader_gets_receipts_from_its_followers() {
+fn a_deaf_leader_gets_sacks_from_its_followers() {
     let mut watch = Watch::new(8, |_| ());
     let leader = watch.world.elect();
     watch.world.block(Party::Client(WATCHER), Party::Node(leader));
@@ -209,7 +209,7 @@ fn a_deaf_leader_gets_receipts_from_its_followers() {
 
 /// §7.1: the leader hears the watcher, but not the writer.
 #[test]
-fn receipts_and_updates_do_not_excuse_a_deaf_leader() {
+fn sacks_and_updates_do_not_excuse_a_deaf_leader() {
     let mut watch = Watch::new(13, |_| ());
     let leader = watch.world.elect();
     watch.world.block(Party::Client(WRITER), Party::Node(leader));
@@ -219,7 +219,7 @@ fn receipts_and_updates_do_not_excuse_a_deaf_leader() {
         watch.world.run_for(9 * MS);
     }
     let counters = watch.world.node(leader).expect("the node runs").counters();
-    assert!(counters.receipts_received > 32 && counters.leadership_transferred_multicast_lost == 1, "{counters:?}");
+    assert!(counters.sacks_received > 32 && counters.leadership_transferred_multicast_lost == 1, "{counters:?}");
 }
 
 #[test]

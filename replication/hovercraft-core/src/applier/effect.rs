@@ -79,7 +79,7 @@ r2p2::counters! {
     timers_fired,
     /// Messages of the service sent to clients for the first time.
     messages_sent,
-    /// Messages sent again or late, because a receipt of their client has named them.
+    /// Messages sent again or late, because a SACK of their client has named them.
     messages_repeated,
     /// Probes sent to clients with unacknowledged messages.
     message_probes_sent,

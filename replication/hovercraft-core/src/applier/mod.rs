@@ -24,8 +24,8 @@ mod health;
 mod numbering;
 mod pipeline;
 mod refusal;
-mod repair;
 mod replicated;
+mod retransmitter;
 mod scheduler;
 #[cfg(test)]
 mod tests;
@@ -213,8 +213,8 @@ impl Applier {
                 self.answering.send_pulled((&request, index, pull), &mut self.counters, send);
                 Effect::Repeated
             }
-            Work::Repair { now, client, number, receipt } => {
-                self.replicated.repair(now, client, (number, &receipt), self.rounds_after, &mut |message, to| {
+            Work::Retransmit { now, client, number, sack } => {
+                self.replicated.retransmit(now, client, (number, &sack), self.rounds_after, &mut |message, to| {
                     let ApplierCounters { message_probes_sent, messages_repeated, .. } = &mut self.counters;
                     *if message.number == 0 { message_probes_sent } else { messages_repeated } += 1;
                     self.answering.send_message(message, to, send);

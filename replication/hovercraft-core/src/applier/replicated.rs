@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use bytes::Bytes;
-use r2p2::wire::{Receipt, Session, SessionTerms};
+use r2p2::wire::{Sack, Session, SessionTerms};
 use r2p2::{Address, Handle, Instant};
 
 use super::answering::status_of;
@@ -491,18 +491,18 @@ impl Replicated {
         });
     }
 
-    /// Repeats the messages that a numbered receipt lacks, if `key` owns the session `client`. They
-    /// go to the address that the log has for the session, and not to the receipt's source.
-    pub(super) fn repair(
+    /// Repeats the messages that a numbered SACK lacks, if `key` owns the session `client`. They
+    /// go to the address that the log has for the session, and not to the SACK's source.
+    pub(super) fn retransmit(
         &mut self,
         now: Instant,
         (client, key): (u64, u32),
-        receipt: (u32, &Receipt),
+        sack: (u32, &Sack),
         rounds_after: Option<u64>,
         deliver: &mut Deliver<'_>,
     ) {
         let Some(receiver) = self.sessions.owner(client).filter(|(_, owner)| *owner == key) else { return };
-        self.unacknowledged.repair(now, client, receipt, rounds_after, &mut |message| deliver(message, receiver));
+        self.unacknowledged.retransmit(now, client, sack, rounds_after, &mut |message| deliver(message, receiver));
     }
 
     /// Hash of the whole state; `None` if the service has no state hash.

@@ -2,16 +2,16 @@
 //! them (protocol.md §5.10).
 //!
 //! The messages and their numbers are replicated state. Their repetition is not: only the leader
-//! repeats messages, when a receipt names them, and probes the clients that acknowledge nothing.
+//! repeats messages, when a SACK names them, and probes the clients that acknowledge nothing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use r2p2::wire::{INBOX_BYTES, MESSAGE_COST, Receipt};
+use r2p2::wire::{INBOX_BYTES, MESSAGE_COST, Sack};
 use r2p2::{Handle, Instant, OrderedSlab};
 
-use super::repair::{Repair, Round};
+use super::retransmitter::{Retransmitter, Round};
 use crate::id::LogIndex;
 use crate::mixing::{mix, mix_bytes};
 use crate::session::SnapshotError;
@@ -53,8 +53,8 @@ struct Queue {
     bytes: usize,
     /// Local time of the next probe, and the wait after that probe.
     probe: (Instant, Duration),
-    /// The repetitions of this node, from the first receipt until all messages are acknowledged.
-    repair: Option<Box<Repair>>,
+    /// The repetitions of this node, from the first SACK until all messages are acknowledged.
+    retransmitter: Option<Box<Retransmitter>>,
 }
 
 /// A message to a client.
@@ -84,7 +84,7 @@ struct Probes {
 #[derive(Debug)]
 pub(super) struct Outgoing<'a> {
     pub(super) client: u64,
-    /// Label that the client returns in its next receipt; 0 for none.
+    /// Label that the client returns in its next SACK; 0 for none.
     pub(super) label: u16,
     /// Number of the message; 0 for a probe.
     pub(super) number: u64,
@@ -96,7 +96,7 @@ pub(super) struct Outgoing<'a> {
 
 impl Queue {
     fn new(acknowledged: u64, next: u64) -> Self {
-        Self { acknowledged, next, kept: VecDeque::new(), bytes: 0, probe: Default::default(), repair: None }
+        Self { acknowledged, next, kept: VecDeque::new(), bytes: 0, probe: Default::default(), retransmitter: None }
     }
 
     /// Returns the kept message `number`.
@@ -166,7 +166,7 @@ impl Unacknowledged {
     }
 
     /// Returns the newest message of a session, unless its client may lack the room for it. The
-    /// client then gets the message when a receipt asks for it.
+    /// client then gets the message when a SACK asks for it.
     pub(super) fn first_copy(&self, client: u64) -> Option<Outgoing<'_>> {
         let queue = self.queues.get(&client)?;
         // Dropped messages are missing from `bytes`, but may still fill the client's room.
@@ -196,7 +196,7 @@ impl Unacknowledged {
         self.probes.due.remove(&(at, client));
         // The client is alive, so its next probes do not have the long waits of a silent one.
         if is_complete {
-            queue.repair = None;
+            queue.retransmitter = None;
             // A backlog must not leave its memory with an idle session.
             queue.kept.shrink_to(64);
             self.probes.fresh.remove(&client);
@@ -220,31 +220,35 @@ impl Unacknowledged {
         !self.probes.fresh.is_empty() || !self.probes.due.is_empty()
     }
 
-    /// Passes the messages that the receipt of `client` lacks to `send`, as far as the session's
-    /// window has room. `receipt` comes with its number. For `rounds_after` see
+    /// Passes the messages that the SACK of `client` lacks to `send`, as far as the session's
+    /// window has room. `sack` comes with its number. For `rounds_after` see
     /// [`ApplierConfig::rounds_after`](super::ApplierConfig::rounds_after).
-    pub(super) fn repair(
+    pub(super) fn retransmit(
         &mut self,
         now: Instant,
         client: u64,
-        receipt: (u32, &Receipt),
+        sack: (u32, &Sack),
         rounds_after: Option<u64>,
         send: &mut dyn FnMut(&Outgoing<'_>),
     ) {
         let Some(queue) = self.queues.get_mut(&client).filter(|queue| queue.acknowledged + 1 < queue.next) else {
             return;
         };
-        let new = || Box::new(rounds_after.map_or_else(|| Repair::new(now), |round| Repair::after_round(now, round)));
-        let (mut repair, first) = (queue.repair.take().unwrap_or_else(new), queue.first());
+        let new = || {
+            Box::new(
+                rounds_after.map_or_else(|| Retransmitter::new(now), |round| Retransmitter::after_round(now, round)),
+            )
+        };
+        let (mut retransmitter, first) = (queue.retransmitter.take().unwrap_or_else(new), queue.first());
         let kept = (first..queue.next, queue.bytes);
-        match repair.follow(now, receipt, kept, |number| queue.get(number, &self.messages).cost()) {
+        match retransmitter.follow(now, sack, kept, |number| queue.get(number, &self.messages).cost()) {
             Some((label, Round::Messages(numbers))) => {
                 numbers.into_iter().for_each(|number| send(&queue.get(number, &self.messages).outgoing(first, label)));
             }
             Some((label, Round::Probe)) => queue.send_probe(client, label, send),
             None => {}
         }
-        queue.repair = Some(repair);
+        queue.retransmitter = Some(retransmitter);
     }
 
     /// Passes the probes that are due at `now` to `send`, at most `budget`. With `all`, the probes of
@@ -275,7 +279,7 @@ impl Unacknowledged {
             let Some(queue) = self.queues.get_mut(&client) else { continue };
             queue.probe = (now + queue.probe.1, (queue.probe.1 * 2).min(PROBE_AFTER_MAX));
             self.probes.due.insert((queue.probe.0, client));
-            let label = queue.repair.as_mut().map_or(0, |repair| repair.begin_round(now));
+            let label = queue.retransmitter.as_mut().map_or(0, |retransmitter| retransmitter.begin_round(now));
             queue.send_probe(client, label, send);
             sent += 1;
         }
@@ -312,7 +316,7 @@ impl Unacknowledged {
                 is_complete && queue.first() > queue.acknowledged,
                 "a session keeps its newest unacknowledged messages"
             );
-            queue.repair.as_deref().map_or(Ok(()), Repair::check)?;
+            queue.retransmitter.as_deref().map_or(Ok(()), Retransmitter::check)?;
             let schedules = usize::from(fresh.contains(client)) + usize::from(due.contains(&(queue.probe.0, *client)));
             let is_right = schedules == usize::from(queue.acknowledged + 1 < queue.next);
             invariant!(is_right, "exactly the sessions with unacknowledged messages are scheduled for a probe");
@@ -414,11 +418,10 @@ mod tests {
         sent
     }
 
-    /// The numbers that follow a receipt of session 7 with this gap. 0 is a probe.
+    /// The numbers that follow a SACK of session 7 with this gap. 0 is a probe.
     fn repeated(table: &mut Unacknowledged, gap: std::ops::Range<u64>) -> Vec<u64> {
-        let (receipt, mut sent) =
-            (Receipt { newest: 99, room: 1 << 20, gaps: vec![gap], ..Receipt::default() }, Vec::new());
-        table.repair(at(0), 7, (1, &receipt), None, &mut |message| sent.push(message.number));
+        let (sack, mut sent) = (Sack { newest: 99, room: 1 << 20, gaps: vec![gap], ..Sack::default() }, Vec::new());
+        table.retransmit(at(0), 7, (1, &sack), None, &mut |message| sent.push(message.number));
         sent
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use r2p2::Address;
 use r2p2::Instant;
-use r2p2::wire::{Items, Mark, Pull, Receipt, Timing};
+use r2p2::wire::{Items, Mark, Pull, Sack, Timing};
 
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
@@ -215,15 +215,15 @@ pub enum Work {
         all: bool,
     },
     /// Repeat the messages that a client lacks. Only the leader does so.
-    Repair {
-        /// Time at which the receipt arrived, on the clock of this node.
+    Retransmit {
+        /// Time at which the SACK arrived, on the clock of this node.
         now: Instant,
         /// The client's session, and the key with which the client has proved itself.
         client: (u64, u32),
-        /// The client's number for the receipt. It has 31 bits.
+        /// The client's number for the SACK. It has 31 bits.
         number: u32,
         /// The client's statement about its messages.
-        receipt: Receipt,
+        sack: Sack,
     },
     /// Execute and answer a read that has no log entry of its own, on the present state.
     Query {
@@ -244,7 +244,7 @@ impl Work {
     pub const fn is_optional(&self) -> bool {
         matches!(
             self,
-            Self::Answer { .. } | Self::Pull { .. } | Self::Query { .. } | Self::Probe { .. } | Self::Repair { .. }
+            Self::Answer { .. } | Self::Pull { .. } | Self::Query { .. } | Self::Probe { .. } | Self::Retransmit { .. }
         )
     }
 

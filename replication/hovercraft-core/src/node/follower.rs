@@ -113,7 +113,7 @@ struct InTerm {
 /// The facts about an Append that [`Follower::appended`] needs after Raft has been given its
 /// entries.
 #[derive(Debug)]
-pub(super) struct Receipt {
+pub(super) struct PreparedAppend {
     /// Bodies that came with the Append, and that this node did not have.
     inline: Vec<Digest>,
     /// The leader's persisted index.
@@ -259,7 +259,7 @@ impl Follower {
         is_full: bool,
         bodies: &mut Bodies,
         cx: &mut Context<'_>,
-    ) -> Option<(Append, Receipt)> {
+    ) -> Option<(Append, PreparedAppend)> {
         let (now, raft) = (cx.now, cx.raft);
         let term = raft.term();
         if !append.entries.0.is_empty() && is_full {
@@ -329,15 +329,15 @@ impl Follower {
         }
         // A late copy of an armed Append does not show whether later Appends are armed too.
         let arm = (prefix.arm == 0 || reaches_end).then_some(prefix.arm);
-        let receipt = Receipt { inline, persisted: prefix.persisted, arm };
-        Some((prefix, receipt))
+        let prepared_append = PreparedAppend { inline, persisted: prefix.persisted, arm };
+        Some((prefix, prepared_append))
     }
 
     /// Completes an Append after Raft has been given the prefix from [`Self::prepare`]. The longer
     /// log may allow a higher commit index.
     pub(super) fn appended(
         &mut self,
-        receipt: Receipt,
+        prepared_append: PreparedAppend,
         replica: &mut Replica,
         peers: &Peers,
         bodies: &mut Bodies,
@@ -345,9 +345,9 @@ impl Follower {
     ) {
         // If Raft has refused the entries, their inline bodies must go: they have bypassed the
         // limits of the unordered set.
-        receipt.inline.iter().for_each(|identity| bodies.discard(identity));
-        self.term.leader_persisted = self.term.leader_persisted.max(receipt.persisted);
-        self.term.arm = receipt.arm.unwrap_or(self.term.arm);
+        prepared_append.inline.iter().for_each(|identity| bodies.discard(identity));
+        self.term.leader_persisted = self.term.leader_persisted.max(prepared_append.persisted);
+        self.term.arm = prepared_append.arm.unwrap_or(self.term.arm);
         self.commit_early(replica, peers, out);
         let is_proved = self.term.unproved.as_ref().is_some_and(|said| self.is_proved(said, replica.raft(), peers));
         let overtaking = self.term.unproved.take_if(|_| is_proved);
@@ -886,9 +886,9 @@ mod tests {
     fn take(parts: &mut Parts, follower: &mut Follower, append: Append) -> LogIndex {
         let is_full = follower.is_full(parts.replica.raft(), &parts.execution);
         let prepared = follower.prepare(append, is_full, &mut parts.bodies, context!(parts, START));
-        if let Some((prefix, receipt)) = prepared {
+        if let Some((prefix, prepared_append)) = prepared {
             parts.step(|raft| raft.step_append(member(2), 1, prefix));
-            follower.appended(receipt, &mut parts.replica, &parts.peers, &mut parts.bodies, &mut parts.out);
+            follower.appended(prepared_append, &mut parts.replica, &parts.peers, &mut parts.bodies, &mut parts.out);
         }
         follower
             .make_ack(&parts.replica, &parts.execution, &Timekeeper::new(&parts.config), context!(parts, START))

@@ -5,7 +5,7 @@
 //! - An idle durable cluster records log time, so that a restart loses little of it.
 //! - If a timer is due or a session has expired, and no entry comes, the leader orders an upkeep
 //!   entry. The same entry has the updates of all sessions that have come in the meantime.
-//! - The leader repeats the messages that a client's receipt lacks, and probes silent clients.
+//! - The leader repeats the messages that a client's SACK lacks, and probes silent clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::server::Via;
-use r2p2::wire::{Receipt, Session};
+use r2p2::wire::{Sack, Session};
 use r2p2::{Instant, Shares};
 
 use super::clocks::{OwnClock, Reading, Readings, Verdict, seconds_ahead};
@@ -77,7 +77,7 @@ pub(super) struct Timekeeper {
     heard: Option<(Term, Instant, Instant)>,
     /// The last report of the applier.
     agenda: Agenda,
-    /// As a follower: recent session updates and receipts, by session and number.
+    /// As a follower: recent session updates and SACKs, by session and number.
     seen: BTreeSet<(u64, u32)>,
     /// As the leader: when it was elected.
     elected_at: Instant,
@@ -110,8 +110,8 @@ pub(super) struct Timekeeper {
 enum SessionRequest {
     /// An update, which gets an entry and an answer.
     Update(SessionUpdate),
-    /// A receipt, which gets neither. It is the work for the leader's applier.
-    Receipt(Work),
+    /// A SACK, which gets neither. It is the work for the leader's applier.
+    Sack(Work),
 }
 
 /// Session updates that wait for an upkeep entry.
@@ -422,24 +422,24 @@ impl Timekeeper {
             Some((acknowledged, end)) => {
                 Some(SessionRequest::Update(SessionUpdate { client, key, acknowledged, end, address, rid, number }))
             }
-            None => Receipt::parse(body)
-                .map(|receipt| SessionRequest::Receipt(Work::Repair { now, client: (client, key), number, receipt })),
+            None => Sack::parse(body)
+                .map(|sack| SessionRequest::Sack(Work::Retransmit { now, client: (client, key), number, sack })),
         };
         let request = request.filter(|_| client < NUMBER_MAX);
         out.counters_mut().requests_refused_invalid_session += u64::from(request.is_none());
         Some(((client, number), request?))
     }
 
-    /// Lets the applier repeat the messages that a receipt lacks.
-    fn repair(work: Work, out: &mut Outbox) {
-        out.counters_mut().receipts_received += 1;
+    /// Lets the applier repeat the messages that a SACK lacks.
+    fn retransmit(work: Work, out: &mut Outbox) {
+        out.counters_mut().sacks_received += 1;
         if !mutated!(MessagesNotRepeated) {
             out.apply(work);
         }
     }
 
-    /// Takes an update of a session, or a receipt. The leader collects an update for an entry, and
-    /// follows a receipt at once. A follower passes a retransmission, or a copy for itself alone, to
+    /// Takes an update of a session, or a SACK. The leader collects an update for an entry, and
+    /// follows a SACK at once. A follower passes a retransmission, or a copy for itself alone, to
     /// the leader, which may be deaf to clients.
     pub(super) fn take_update(&mut self, via: Via, head: RequestHead, body: Bytes, cx: &mut Context<'_>) {
         let Some((name, request)) = Self::parse(cx.now, &head, &body, cx.out) else { return };
@@ -456,7 +456,7 @@ impl Timekeeper {
             return;
         }
         match request {
-            SessionRequest::Receipt(work) => Self::repair(work, cx.out),
+            SessionRequest::Sack(work) => Self::retransmit(work, cx.out),
             SessionRequest::Update(update)
                 if self.waiting.add(cx.now, update, self.config.limits.session_updates_max) =>
             {
@@ -466,7 +466,7 @@ impl Timekeeper {
         }
     }
 
-    /// Notes the session and the number of an update or a receipt that a follower receives. Returns
+    /// Notes the session and the number of an update or a SACK that a follower receives. Returns
     /// whether it has received this one before.
     fn is_repeated(&mut self, name: (u64, u32)) -> bool {
         if self.seen.len() == SEEN_MAX {
@@ -581,7 +581,7 @@ impl Timekeeper {
         }
     }
 
-    /// Executes the update of a session at once, or follows a receipt.
+    /// Executes the update of a session at once, or follows a SACK.
     pub(super) fn update_alone(
         &self,
         now: Instant,
@@ -594,7 +594,7 @@ impl Timekeeper {
             Some((_, SessionRequest::Update(update))) => {
                 self.execute_alone(now, &Upkeep { updates: vec![update], ..Upkeep::default() }, execution, out);
             }
-            Some((_, SessionRequest::Receipt(work))) => Self::repair(work, out),
+            Some((_, SessionRequest::Sack(work))) => Self::retransmit(work, out),
             None => {}
         }
     }

@@ -110,7 +110,7 @@ pub struct ClientConfig {
     /// Number of rids that the client uses in turn (a power of two, 16 to 65 536). Simulations
     /// lower it, so that late answers meet a rid that is used again.
     pub rid_count: usize,
-    /// Number after which the session updates and receipts are numbered. Simulations begin just
+    /// Number after which the session updates and SACKs are numbered. Simulations begin just
     /// before these numbers wrap.
     pub updates_after: u32,
     /// Limit on the operations in flight (1 to half of `rid_count`).

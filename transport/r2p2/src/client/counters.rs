@@ -61,8 +61,8 @@ crate::counters! {
     messages_received,
     /// Messages received again, or without room for them.
     messages_repeated,
-    /// Receipts sent, which name the messages that are missing.
-    receipts_sent,
+    /// SACKs sent, which name the messages that are missing.
+    sacks_sent,
     /// Packets with messages for another session.
     messages_ignored,
     /// Retransmission timeouts.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::wire::{INBOX_BYTES, MESSAGE_COST, Receipt};
+use crate::wire::{INBOX_BYTES, MESSAGE_COST, Sack};
 
 /// A message that the service has sent unasked, or a notice about such messages or the session.
 ///
@@ -149,12 +149,11 @@ impl Inbox {
         first <= last && self.gaps.range(..=last).next_back().is_some_and(|(_, end)| *end > first)
     }
 
-    /// Returns a receipt without a label for the messages up to `newest`.
-    pub(super) fn receipt(&self, newest: u64) -> Receipt {
-        let gaps =
-            self.gaps.range(..=newest).take(Receipt::GAPS_MAX).map(|(start, end)| *start..(newest + 1).min(*end));
+    /// Returns a SACK without a label for the messages up to `newest`.
+    pub(super) fn sack(&self, newest: u64) -> Sack {
+        let gaps = self.gaps.range(..=newest).take(Sack::GAPS_MAX).map(|(start, end)| *start..(newest + 1).min(*end));
         let room = INBOX_BYTES.saturating_sub(self.bytes) as u64;
-        Receipt { taken: self.taken, newest, room, label: 0, gaps: gaps.collect() }
+        Sack { taken: self.taken, newest, room, label: 0, gaps: gaps.collect() }
     }
 
     /// Takes the next event for the application.
@@ -294,11 +293,11 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_names_the_missing_messages() {
+    fn a_sack_names_the_missing_messages() {
         let mut inbox = Inbox::new();
         [1, 4, 6].into_iter().for_each(|number| assert!(accept(&mut inbox, number, 1)));
         [8, 9].into_iter().for_each(|newest| inbox.expect(newest, 1));
-        assert_eq!((inbox.receipt(9).gaps, inbox.receipt(7).gaps), (vec![2..4, 5..6, 7..10], vec![2..4, 5..6, 7..8]));
+        assert_eq!((inbox.sack(9).gaps, inbox.sack(7).gaps), (vec![2..4, 5..6, 7..10], vec![2..4, 5..6, 7..8]));
         assert_eq!([(4, 4), (4, 5), (3, 4)].map(|(first, last)| inbox.lacks_any(first, last)), [false, true, true]);
         inbox.expect(u64::MAX, u64::MAX);
         assert!(!accept(&mut inbox, u64::MAX, u64::MAX) && inbox.check().is_ok());
@@ -309,7 +308,7 @@ mod tests {
         let (mut inbox, count) = (Inbox::new(), INBOX_BYTES as u64 / 1024);
         let body = Some(Bytes::from(vec![0; 1024 - MESSAGE_COST]));
         assert!((1..=count).all(|number| inbox.accept(number, 1, body.clone())));
-        assert!(!inbox.accept(count + 1, 1, None) && inbox.receipt(0).room == 0);
+        assert!(!inbox.accept(count + 1, 1, None) && inbox.sack(0).room == 0);
         assert!(inbox.take().is_some() && inbox.accept(count + 1, 1, body));
         let mut inbox = Inbox::new();
         assert!(inbox.accept(1, 1, Some(vec![0; INBOX_BYTES + 1].into())), "one message always has room");

@@ -30,11 +30,11 @@ mod outcome;
 mod output;
 mod paths;
 mod readers;
-mod receipts;
 mod request;
 mod requests;
 mod rids;
 mod routing;
+mod sacks;
 mod session;
 mod session_updates;
 mod upload;
@@ -490,7 +490,7 @@ impl Client {
         }
         self.shed(now);
         self.send_due_update(now);
-        self.send_due_receipt(now);
+        self.send_due_sack(now);
         self.counters.contacts_lost += u64::from(self.updates.report_lost_contact(now, &self.sessions));
     }
 
@@ -1083,7 +1083,7 @@ impl Client {
         if let Some(at) = keep_alive.filter(|at| *at < next.0) {
             next = (at, "keep the session alive");
         }
-        if let Some(at) = self.updates.receipt_at().filter(|at| *at < next.0) {
+        if let Some(at) = self.updates.sack_at().filter(|at| *at < next.0) {
             next = (at, "name missing messages");
         }
         if let Some(at) = self.output.next_paced().filter(|at| *at < next.0) {
@@ -1617,18 +1617,18 @@ impl Client {
     }
 
     /// Tells the leader which messages are missing, if that is due.
-    fn send_due_receipt(&mut self, now: Instant) {
-        let Some((number, receipt)) = self.updates.take_receipt(now, || self.nonces.take_update()) else { return };
+    fn send_due_sack(&mut self, now: Instant) {
+        let Some((number, sack)) = self.updates.take_sack(now, || self.nonces.take_update()) else { return };
         let (Some(client), Some(rid)) = (self.session(), self.requests.spare_rid()) else { return };
         let session = Some(wire::Session { client, seq: 0, first_unacked: number.into() });
         let cluster = Some(self.cluster).filter(|cluster| *cluster != 0);
         let extensions = Extensions { session, cluster, ..Extensions::default() };
         let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid, extensions };
-        let body = receipt.emit(self.config.packet_max - extensions.header_len());
+        let body = sack.emit(self.config.packet_max - extensions.header_len());
         let to = routing::Destinations::group(self.paths.unreached());
         let written =
             write_packets(&head, &body, self.config.packet_max, &mut |packet| self.output.send_to_all(&to, packet));
-        self.counters.receipts_sent += u64::from(written.is_ok());
+        self.counters.sacks_sent += u64::from(written.is_ok());
     }
 
     /// Sends the request that a [`renew`](Self::renew) needs next, or notes that it is complete.

@@ -2,7 +2,7 @@
 //! the end of the session (protocol.md §5.10, §5.11).
 //!
 //! All three are *updates*, requests with seq 0. One update is in flight at a time, and it carries
-//! everything that is due. Receipts for the service's messages travel beside the updates.
+//! everything that is due. SACKs for the service's messages travel beside the updates.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use bytes::Bytes;
 
 use super::contact::Contact;
 use super::inbox::{Event, Inbox};
-use super::receipts::Receipts;
 use super::request::Role;
 use super::requests::RequestId;
+use super::sacks::Sacks;
 use super::session::Sessions;
 use crate::Instant;
-use crate::wire::{Receipt, Session};
+use crate::wire::{Sack, Session};
 
 /// Time for which the leader collects updates, which is not part of the round-trip time.
 pub(super) const COLLECTED_FOR: Duration = Duration::from_millis(20);
@@ -39,7 +39,7 @@ pub(super) struct SessionUpdates {
     /// Expiry time that the client has chosen for its sessions. Without one it sends no keep-alives.
     expiry: Option<Duration>,
     inbox: Inbox,
-    receipts: Receipts,
+    sacks: Sacks,
     contact: Contact,
     /// The update in flight, and its effect on the session.
     in_flight: Option<(RequestId, Fate)>,
@@ -57,7 +57,7 @@ impl SessionUpdates {
         Self {
             expiry,
             inbox: Inbox::new(),
-            receipts: Receipts::default(),
+            sacks: Sacks::default(),
             contact: Contact::default(),
             in_flight: None,
             confirmed: 0,
@@ -68,14 +68,14 @@ impl SessionUpdates {
 
     /// Notes the label of a packet of an EVENT, whose message may still be incomplete.
     pub(super) fn note_label(&mut self, now: Instant, label: u16) {
-        self.receipts.note_label(now, label, &self.inbox);
+        self.sacks.note_label(now, label, &self.inbox);
     }
 
     /// Adds the message of an EVENT of the open session, whose last packet had `label`. Returns
     /// whether the message was new and had room.
     pub(super) fn receive(&mut self, now: Instant, named: Session, label: u16, body: Option<Bytes>) -> bool {
         let is_new = self.inbox.accept(named.seq, named.first_unacked, body);
-        self.receipts.plan(now, label != 0, &self.inbox);
+        self.sacks.plan(now, label != 0, &self.inbox);
         is_new
     }
 
@@ -85,18 +85,18 @@ impl SessionUpdates {
         let Ok(newest) = body.try_into().map(u64::from_be_bytes) else { return };
         self.inbox.expect(newest, first);
         self.is_asked_again |= first.min(newest) <= self.inbox.taken();
-        self.receipts.plan(now, self.inbox.lacks_any(1, u64::MAX), &self.inbox);
+        self.sacks.plan(now, self.inbox.lacks_any(1, u64::MAX), &self.inbox);
     }
 
-    /// Returns when [`take_receipt`](Self::take_receipt) has to be called next.
+    /// Returns when [`take_sack`](Self::take_sack) has to be called next.
     #[inline]
-    pub(super) fn receipt_at(&self) -> Option<Instant> {
-        self.receipts.due_at()
+    pub(super) fn sack_at(&self) -> Option<Instant> {
+        self.sacks.due_at()
     }
 
-    /// Returns the receipt that is due, with its number. `next_number` supplies that of a new one.
-    pub(super) fn take_receipt(&mut self, now: Instant, next_number: impl FnOnce() -> u32) -> Option<(u32, Receipt)> {
-        self.receipts.take(now, &self.inbox, next_number)
+    /// Returns the SACK that is due, with its number. `next_number` supplies that of a new one.
+    pub(super) fn take_sack(&mut self, now: Instant, next_number: impl FnOnce() -> u32) -> Option<(u32, Sack)> {
+        self.sacks.take(now, &self.inbox, next_number)
     }
 
     /// Takes the next event for the application.
@@ -166,7 +166,7 @@ impl SessionUpdates {
         self.contact.ask(now);
         // The application has taken messages, and the leader may be waiting for that room.
         if self.inbox.taken() > self.confirmed {
-            self.receipts.plan(now, self.receipts.has_named_gaps(&self.inbox), &self.inbox);
+            self.sacks.plan(now, self.sacks.has_named_gaps(&self.inbox), &self.inbox);
         }
     }
 
@@ -193,14 +193,14 @@ impl SessionUpdates {
         }
         // A session that the client has left may have had only gaps.
         self.inbox.begin(false);
-        self.receipts = Receipts::default();
+        self.sacks = Sacks::default();
     }
 
     /// Records that the session has ended. An application that has received messages or has chosen
     /// an expiry time gets [`Event::SessionEnded`].
     pub(super) fn session_ended(&mut self) {
         self.inbox.begin(self.expiry.is_some() || self.inbox.is_used());
-        (self.contact, self.receipts) = Default::default();
+        (self.contact, self.sacks) = Default::default();
         (self.confirmed, self.is_asked_again) = (0, false);
     }
 

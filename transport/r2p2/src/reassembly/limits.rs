@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::slot::SLOT_COST;
-use crate::wire::{Header, Receipt};
+use crate::wire::{Header, Sack};
 
 /// Limits of a [`Reassembler`](super::Reassembler). When a limit is exceeded, the oldest incomplete
 /// message is dropped, because it is the most likely to have lost a packet. The smallest effective
@@ -48,8 +48,8 @@ impl ReassemblyLimits {
     pub(super) fn len_max(&self, header: &Header) -> usize {
         self.message_max.max(match header.extensions.session {
             Some(session) if session.client == 0 => self.opening_max,
-            // Updates and receipts are no requests of the application.
-            Some(session) if session.seq == 0 => Receipt::LEN_MAX,
+            // Updates and SACKs are no requests of the application.
+            Some(session) if session.seq == 0 => Sack::LEN_MAX,
             _ => 0,
         })
     }

@@ -14,7 +14,7 @@ mod inquiry;
 mod nodes;
 mod packet;
 mod pull;
-mod receipt;
+mod sack;
 mod timing;
 
 #[cfg(test)]
@@ -35,7 +35,7 @@ pub(crate) use inquiry::{Lacking, inquired_packets, write_inquiry, write_lacking
 pub use nodes::{NODES_MAX, NodeAddresses, Nodes, write_nodes};
 pub use packet::Packet;
 pub use pull::{Pull, UNASKED_PACKETS};
-pub use receipt::{INBOX_BYTES, MESSAGE_COST, Receipt};
+pub use sack::{INBOX_BYTES, MESSAGE_COST, Sack};
 pub use timing::{Mark, Pressure, Timing, stamp};
 
 /// First byte of every packet.

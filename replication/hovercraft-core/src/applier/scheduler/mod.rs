@@ -347,7 +347,7 @@ impl Scheduler {
         let committed = match work {
             Work::Apply(committed) => committed,
             Work::Query { .. } => return self.plan_request(lender.service, work),
-            Work::Answer { .. } | Work::Probe { .. } | Work::Repair { .. } => return Some(Plan::default()),
+            Work::Answer { .. } | Work::Probe { .. } | Work::Retransmit { .. } => return Some(Plan::default()),
             _ => return None,
         };
         let expiry = lender.sessions.next_expiry().unwrap_or(Instant::FAR_FUTURE).min(self.expiry_of_new);

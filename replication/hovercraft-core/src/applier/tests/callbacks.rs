@@ -188,8 +188,8 @@ fn the_replier_sends_the_messages_of_its_entry() {
     // The leader repeats no message that is acknowledged, and none for another key.
     let repeat = |node: &mut Node, key| {
         let (sent, gap) = (&mut node.sent, 1..3);
-        let receipt = r2p2::wire::Receipt { newest: 2, room: 1000, gaps: vec![gap], ..Default::default() };
-        let work = Work::Repair { now: Instant::ZERO, client: (session, key), number: 1, receipt };
+        let sack = r2p2::wire::Sack { newest: 2, room: 1000, gaps: vec![gap], ..Default::default() };
+        let work = Work::Retransmit { now: Instant::ZERO, client: (session, key), number: 1, sack };
         node.applier.handle(work, &mut |to, packet| sent.push(receive(1, to, &packet))).unwrap();
         messages(&mut node.sent)
     };

@@ -280,9 +280,9 @@ fn take_append(parts: &mut Parts, from: MemberId, append: Append) -> bool {
     parts.replica.compact(passed, parts.snapshots.budget().held());
     let is_full = is_full(&parts.follower, &parts.snapshots, parts.raft(), &parts.execution);
     let prepared = parts.follower.prepare(append, is_full, &mut parts.bodies, context!(parts));
-    let Some((prefix, receipt)) = prepared else { return false };
+    let Some((prefix, prepared_append)) = prepared else { return false };
     parts.step(|raft| raft.step_append(from, raft.term(), prefix));
-    parts.follower.appended(receipt, &mut parts.replica, &parts.peers, &mut parts.bodies, &mut parts.out);
+    parts.follower.appended(prepared_append, &mut parts.replica, &parts.peers, &mut parts.bodies, &mut parts.out);
     true
 }
 

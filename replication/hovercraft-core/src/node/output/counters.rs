@@ -40,9 +40,9 @@ r2p2::counters! {
     requests_refused_revoked,
     /// Updates of sessions received by the leader: keep-alives, acknowledgements, and ends.
     session_updates_received,
-    /// Receipts received by the leader, in which clients name the messages that they lack.
-    receipts_received,
-    /// Updates of sessions and receipts ignored because this node does not lead.
+    /// SACKs received by the leader, in which clients name the messages that they lack.
+    sacks_received,
+    /// Updates of sessions and SACKs ignored because this node does not lead.
     session_updates_ignored_not_leader,
     /// Updates of sessions refused because too many were waiting.
     session_updates_refused_full,

@@ -1,13 +1,13 @@
-//! The leader's repetitions of the messages that one client lacks: [`Repair`] (protocol.md §5.10).
+//! The leader's repetitions of the messages that one client lacks: [`Retransmitter`] (protocol.md §5.10).
 //!
-//! The leader repeats a message only because a receipt names it, so a silent client gets none. The
-//! repetitions for one receipt are a *round*, and their packets have its label. A receipt returns
+//! The leader repeats a message only because a SACK names it, so a silent client gets none. The
+//! repetitions for one SACK are a *round*, and their packets have its label. A SACK returns
 //! the latest label that has arrived. That gives the round trip, and shows that a missing message of
 //! an earlier round is lost and not on its way. So no timeout can repeat a long message that still
 //! crosses a narrow link.
 //!
-//! A receipt may lie, so the window does not bound the leader's work. A [`Budget`] does, with limits
-//! for the receipts in a period and for the messages in a round.
+//! A SACK may lie, so the window does not bound the leader's work. A [`Budget`] does, with limits
+//! for the SACKs in a period and for the messages in a round.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use r2p2::Instant;
 use r2p2::congestion::{InFlight, PathDelay, Window, WindowLimits};
-use r2p2::wire::{Receipt, Session};
+use r2p2::wire::{Sack, Session};
 
 use crate::flow::Queueing;
 
@@ -23,7 +23,7 @@ use crate::flow::Queueing;
 /// unit. So at a loss of 5 % it still has 20 units.
 const WINDOW: WindowLimits = WindowLimits { unit: 8 << 10, initial: 16 << 10, min: 8 << 10, max: 4 << 20 };
 
-/// Minimum time after a round until a receipt causes a probe. Each probe causes a receipt.
+/// Minimum time after a round until a SACK causes a probe. Each probe causes a SACK.
 const PROBE_AFTER: Duration = Duration::from_millis(5);
 
 /// The bits of a round's number that its label has. The highest bit is set, because 0 is no label.
@@ -32,13 +32,13 @@ const LABEL_BITS: u16 = 0x7fff;
 /// Maximum number of messages in one round. The applier executes no entry meanwhile.
 const ROUND_MAX: usize = 1024;
 
-/// Maximum number of repetitions in flight. Each receipt is compared with them.
+/// Maximum number of repetitions in flight. Each SACK is compared with them.
 const FLIGHTS_MAX: usize = 8 * ROUND_MAX;
 
-/// Maximum number of receipts that are followed in one [`PERIOD`]. A client sends half as many.
-const RECEIPTS_MAX: u32 = 8;
+/// Maximum number of SACKs that are followed in one [`PERIOD`]. A client sends half as many.
+const SACKS_MAX: u32 = 8;
 
-/// Time in which receipts are counted. A client repeats a receipt only after a longer time.
+/// Time in which SACKs are counted. A client repeats a SACK only after a longer time.
 const PERIOD: Duration = Duration::from_millis(4);
 
 /// Number of repetitions that a message adds to the budget. At a loss of 30 %, a message of 1 MiB
@@ -80,7 +80,7 @@ impl Budget {
 
 /// The repetitions to one client that are in flight, and their window. It is not replicated.
 #[derive(Clone, Debug)]
-pub(super) struct Repair {
+pub(super) struct Retransmitter {
     window: Window,
     path: PathDelay,
     /// The repetitions in flight, in the order of their rounds.
@@ -93,16 +93,16 @@ pub(super) struct Repair {
     round: u64,
     /// Time of the latest round.
     sent: Option<Instant>,
-    /// Number of the latest round whose label a receipt has returned.
+    /// Number of the latest round whose label a SACK has returned.
     arrived: u64,
-    /// Number of the latest receipt.
-    receipt: Option<u32>,
-    /// Start of the period, and the number of receipts that were followed in it.
+    /// Number of the latest SACK.
+    sack: Option<u32>,
+    /// Start of the period, and the number of SACKs that were followed in it.
     period: (Instant, u32),
     budget: Budget,
 }
 
-/// A repeated message that no receipt has shown to be received or lost.
+/// A repeated message that no SACK has shown to be received or lost.
 #[derive(Clone, Copy, Debug)]
 struct Flight {
     round: u64,
@@ -111,7 +111,7 @@ struct Flight {
     cost: usize,
 }
 
-/// The packets with which the leader follows a receipt.
+/// The packets with which the leader follows a SACK.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Round {
     /// The messages with these numbers.
@@ -120,13 +120,13 @@ pub(super) enum Round {
     Probe,
 }
 
-impl Repair {
+impl Retransmitter {
     pub(super) fn new(now: Instant) -> Self {
-        // The client may still return a label of an earlier repair, or of an earlier leader.
+        // The client may still return a label of an earlier retransmitter, or of an earlier leader.
         Self::after_round(now, now.as_nanos() >> 10)
     }
 
-    /// Creates a repair whose first round follows the one with the number `round`.
+    /// Creates a retransmitter whose first round follows the one with the number `round`.
     pub(super) fn after_round(now: Instant, round: u64) -> Self {
         Self {
             window: Window::new(WINDOW),
@@ -137,24 +137,24 @@ impl Repair {
             round,
             sent: None,
             arrived: round,
-            receipt: None,
+            sack: None,
             period: (now, 0),
             budget: Budget { bytes: 0.0, next: 0, at: now },
         }
     }
 
-    /// Takes the receipt `number`, and returns the next round with its label, if one is needed.
+    /// Takes the SACK `number`, and returns the next round with its label, if one is needed.
     /// `kept` has the numbers of the messages that the nodes keep, and their cost in bytes. `cost_of`
     /// returns the cost of one of them.
     pub(super) fn follow(
         &mut self,
         now: Instant,
-        (number, receipt): (u32, &Receipt),
+        (number, sack): (u32, &Sack),
         kept: (Range<u64>, usize),
         cost_of: impl Fn(u64) -> usize,
     ) -> Option<(u16, Round)> {
-        // An overtaken receipt lacks messages that have arrived since.
-        let ahead = number.wrapping_sub(self.receipt.unwrap_or(number)) & Session::UPDATE_NUMBER_MAX;
+        // An overtaken SACK lacks messages that have arrived since.
+        let ahead = number.wrapping_sub(self.sack.unwrap_or(number)) & Session::UPDATE_NUMBER_MAX;
         if ahead > Session::UPDATE_NUMBER_MAX / 2 {
             return None;
         }
@@ -163,17 +163,17 @@ impl Repair {
         }
         // Each follower may pass on a copy.
         let is_copy = ahead == 0 && self.period.1 > 0;
-        if is_copy || self.period.1 == RECEIPTS_MAX {
+        if is_copy || self.period.1 == SACKS_MAX {
             return None;
         }
-        (self.receipt, self.period.1) = (Some(number), self.period.1 + 1);
+        (self.sack, self.period.1) = (Some(number), self.period.1 + 1);
         self.budget.grow(now, &kept, &cost_of);
         let (kept, _) = kept;
-        self.end_flights(now, receipt);
-        let chosen = self.choose(now, receipt, &kept, cost_of);
+        self.end_flights(now, sack);
+        let chosen = self.choose(now, sack, &kept, cost_of);
         if chosen.is_empty() {
             // The probe shows whether the last rounds are lost, and which messages are dropped.
-            let is_unclear = receipt.gaps.first().is_some_and(|gap| self.bytes > 0 || gap.start < kept.start);
+            let is_unclear = sack.gaps.first().is_some_and(|gap| self.bytes > 0 || gap.start < kept.start);
             let is_due = self.sent.is_none_or(|sent| now.since(sent) >= PROBE_AFTER);
             return (is_unclear && is_due).then(|| (self.begin_round(now), Round::Probe));
         }
@@ -196,11 +196,11 @@ impl Repair {
         self.round as u16 | !LABEL_BITS
     }
 
-    /// Ends the flights that `receipt` shows to be received or lost, and adjusts the window.
-    fn end_flights(&mut self, now: Instant, receipt: &Receipt) {
-        let age = u64::from((self.round as u16).wrapping_sub(receipt.label) & LABEL_BITS);
+    /// Ends the flights that `sack` shows to be received or lost, and adjusts the window.
+    fn end_flights(&mut self, now: Instant, sack: &Sack) {
+        let age = u64::from((self.round as u16).wrapping_sub(sack.label) & LABEL_BITS);
         let mut queue = Queueing::None;
-        if receipt.label != 0 && age < self.round - self.arrived {
+        if sack.label != 0 && age < self.round - self.arrived {
             self.arrived = self.round - age;
             let first = self.flights.get(self.flights.partition_point(|flight| flight.round < self.arrived));
             let sent = first.filter(|flight| flight.round == self.arrived).map(|flight| flight.sent);
@@ -210,14 +210,14 @@ impl Repair {
         while let Some(&flight) = self.flights.front().filter(|flight| flight.round <= self.arrived) {
             self.flights.pop_front();
             let message = InFlight { sent: flight.sent, cost: flight.cost, total };
-            match receipt.lacks(flight.number) {
+            match sack.lacks(flight.number) {
                 true if flight.round == self.arrived => {
                     arriving.push(flight);
                     continue;
                 }
                 true => self.window.lost(now, message),
-                false if flight.number <= receipt.newest => queue.adapt(&mut self.window, now, message),
-                // The receipt is cut before this message. A later one names it if it is missing.
+                false if flight.number <= sack.newest => queue.adapt(&mut self.window, now, message),
+                // The SACK is cut before this message. A later one names it if it is missing.
                 false => {}
             }
             self.numbers.remove(&flight.number);
@@ -231,12 +231,12 @@ impl Repair {
     fn choose(
         &mut self,
         now: Instant,
-        receipt: &Receipt,
+        sack: &Sack,
         kept: &Range<u64>,
         cost_of: impl Fn(u64) -> usize,
     ) -> Vec<(u64, usize)> {
         let (mut chosen, mut bytes, mut in_flight) = (Vec::new(), self.bytes, self.numbers.iter().peekable());
-        for number in receipt.gaps.iter().flat_map(|gap| gap.start.max(kept.start)..gap.end.min(kept.end)) {
+        for number in sack.gaps.iter().flat_map(|gap| gap.start.max(kept.start)..gap.end.min(kept.end)) {
             while in_flight.next_if(|other| **other < number).is_some() {}
             if in_flight.peek() == Some(&&number) {
                 continue;
@@ -246,7 +246,7 @@ impl Repair {
             }
             let cost = cost_of(number);
             // The client always accepts the message for which its application waits.
-            let has_room = (bytes + cost) as u64 <= receipt.room || number == receipt.taken + 1;
+            let has_room = (bytes + cost) as u64 <= sack.room || number == sack.taken + 1;
             if !has_room || !self.window.admits(now, bytes, cost) || !self.budget.spend(cost) {
                 break;
             }
@@ -276,13 +276,19 @@ mod tests {
 
     const COST: usize = 4 << 10;
 
-    /// Hands in a receipt that lacks `gap` and has room for `room` messages. Returns the label and
-    /// the packets of the round, or the label of the receipt and no messages.
-    fn follow(repair: &mut Repair, millis: u32, label: u16, gap: Range<u64>, room: usize) -> (u16, Round) {
-        let receipt = Receipt { taken: 0, newest: 99, room: (room * COST) as u64, label, gaps: vec![gap] };
+    /// Hands in a SACK that lacks `gap` and has room for `room` messages. Returns the label and
+    /// the packets of the round, or the label of the SACK and no messages.
+    fn follow(
+        retransmitter: &mut Retransmitter,
+        millis: u32,
+        label: u16,
+        gap: Range<u64>,
+        room: usize,
+    ) -> (u16, Round) {
+        let sack = Sack { taken: 0, newest: 99, room: (room * COST) as u64, label, gaps: vec![gap] };
         let now = Instant::ZERO + Duration::from_millis(millis.into());
-        let round = repair.follow(now, (millis, &receipt), (1..90, 89 * COST), |_| COST);
-        assert_eq!(repair.check(), Ok(()));
+        let round = retransmitter.follow(now, (millis, &sack), (1..90, 89 * COST), |_| COST);
+        assert_eq!(retransmitter.check(), Ok(()));
         round.unwrap_or((label, messages(0..0)))
     }
 
@@ -292,37 +298,38 @@ mod tests {
 
     #[test]
     fn the_window_doubles_with_each_round_that_arrives() {
-        let (mut repair, mut label) = (Repair::new(Instant::ZERO), 0);
+        let (mut retransmitter, mut label) = (Retransmitter::new(Instant::ZERO), 0);
         for (millis, numbers) in [(0, 1..5), (60, 5..13), (120, 13..29), (180, 29..61), (240, 61..90)] {
             let round;
-            (label, round) = follow(&mut repair, millis, label, numbers.start..100, 100);
+            (label, round) = follow(&mut retransmitter, millis, label, numbers.start..100, 100);
             assert_eq!(round, messages(numbers));
         }
     }
 
     #[test]
     fn a_message_is_repeated_again_only_after_a_later_round_has_arrived() {
-        let mut repair = Repair::new(Instant::ZERO);
-        let (first, round) = follow(&mut repair, 10, 0, 1..3, 100);
-        assert_eq!((round, follow(&mut repair, 14, first, 1..2, 100).1), (messages(1..3), messages(0..0)));
-        let (probe, round) = follow(&mut repair, 9000, first, 1..2, 100);
-        assert_eq!((round, follow(&mut repair, 9001, probe, 1..2, 100).1), (Round::Probe, messages(1..2)));
-        assert_eq!(follow(&mut repair, 8999, probe, 1..3, 100).1, messages(0..0), "the receipt is overtaken");
+        let mut retransmitter = Retransmitter::new(Instant::ZERO);
+        let (first, round) = follow(&mut retransmitter, 10, 0, 1..3, 100);
+        assert_eq!((round, follow(&mut retransmitter, 14, first, 1..2, 100).1), (messages(1..3), messages(0..0)));
+        let (probe, round) = follow(&mut retransmitter, 9000, first, 1..2, 100);
+        assert_eq!((round, follow(&mut retransmitter, 9001, probe, 1..2, 100).1), (Round::Probe, messages(1..2)));
+        assert_eq!(follow(&mut retransmitter, 8999, probe, 1..3, 100).1, messages(0..0), "the SACK is overtaken");
     }
 
     /// The client confirms each round. It asks for the lower and the upper half of its messages in
     /// turn, so its window only grows.
     #[test]
-    fn false_receipts_cause_a_bounded_number_of_repetitions() {
-        let (count, cost, mut repair) = (4000, 128, Repair::new(Instant::ZERO));
+    fn false_sacks_cause_a_bounded_number_of_repetitions() {
+        let (count, cost, mut retransmitter) = (4000, 128, Retransmitter::new(Instant::ZERO));
         let (mut label, mut repeated) = (0, Vec::new());
         for millis in 0..500 {
             let start = 1 + u64::from(millis % 2) * count / 2;
             let gap = start..start + count / 2;
-            let receipt = Receipt { taken: 0, newest: count, room: u64::MAX, label, gaps: vec![gap] };
+            let sack = Sack { taken: 0, newest: count, room: u64::MAX, label, gaps: vec![gap] };
             let (now, kept) = (Instant::ZERO + Duration::from_millis(millis.into()), 1..count + 1);
             let mut sent = 0;
-            if let Some((next, round)) = repair.follow(now, (millis, &receipt), (kept, count as usize * cost), |_| cost)
+            if let Some((next, round)) =
+                retransmitter.follow(now, (millis, &sack), (kept, count as usize * cost), |_| cost)
             {
                 label = next;
                 sent = if let Round::Messages(numbers) = round { numbers.len() } else { 0 };
@@ -335,22 +342,22 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_receipts_is_ignored_until_the_period_ends() {
-        let mut repair = Repair::new(Instant::ZERO);
+    fn a_flood_of_sacks_is_ignored_until_the_period_ends() {
+        let mut retransmitter = Retransmitter::new(Instant::ZERO);
         let mut is_followed = |now, number: u32, lacking: u64| {
             let gap = lacking..lacking + 1;
-            let receipt = Receipt { newest: 99, room: 1 << 20, gaps: vec![gap], ..Receipt::default() };
-            repair.follow(now, (number, &receipt), (1..100, 99 * 128), |_| 128).is_some()
+            let sack = Sack { newest: 99, room: 1 << 20, gaps: vec![gap], ..Sack::default() };
+            retransmitter.follow(now, (number, &sack), (1..100, 99 * 128), |_| 128).is_some()
         };
         assert!(is_followed(Instant::ZERO, 1, 1) && !is_followed(Instant::ZERO, 1, 2), "the second is a copy");
         let followed = (2..50).filter(|number| is_followed(Instant::ZERO, *number, (*number).into())).count();
-        assert_eq!(followed as u32, RECEIPTS_MAX - 1);
+        assert_eq!(followed as u32, SACKS_MAX - 1);
         assert!(is_followed(Instant::ZERO + PERIOD, 50, 50));
     }
 
     #[test]
     fn a_client_without_room_gets_only_the_message_for_which_its_application_waits() {
-        let round = |gap, room| follow(&mut Repair::new(Instant::ZERO), 0, 0, gap, room).1;
+        let round = |gap, room| follow(&mut Retransmitter::new(Instant::ZERO), 0, 0, gap, room).1;
         assert_eq!([round(1..9, 0), round(2..9, 0), round(2..9, 2)], [1..2, 0..0, 2..4].map(messages));
     }
 }

@@ -1,52 +1,52 @@
 //! Decides when a client tells the leader which messages it lacks (protocol.md §5.10).
 //!
-//! A receipt is one datagram without an answer. A client sends at most one in a millisecond, and
+//! A SACK is one datagram without an answer. A client sends at most one in a millisecond, and
 //! none while its messages arrive without gaps.
 
 use std::time::Duration;
 
 use super::inbox::Inbox;
 use crate::Instant;
-use crate::wire::Receipt;
+use crate::wire::Sack;
 
-/// Time for which a gap must last before a receipt names it. Different nodes send the messages of
+/// Time for which a gap must last before a SACK names it. Different nodes send the messages of
 /// one session, so most gaps close by themselves. It is below the target delay of the leader's
 /// window, because it is a part of each round trip that the leader measures.
 const REORDERING: Duration = Duration::from_millis(1);
 
-/// Time after which a receipt is repeated for the first time, if a gap remains and nothing happens.
+/// Time after which a SACK is repeated for the first time, if a gap remains and nothing happens.
 const REPEAT_AFTER_MIN: Duration = Duration::from_millis(5);
 
-/// Longest wait for the repetition of a receipt. After it, the client waits for the leader's probe.
+/// Longest wait for the repetition of a SACK. After it, the client waits for the leader's probe.
 const REPEAT_AFTER_MAX: Duration = Duration::from_millis(160);
 
-/// The schedule of the receipts of one session.
+/// The schedule of the SACKs of one session.
 #[derive(Debug, Default)]
-pub(super) struct Receipts {
+pub(super) struct Sacks {
     /// Label of the latest packet that had one.
     label: u16,
     /// Number of the last message whose gap, if it has one, has lasted for [`REORDERING`].
     covered: u64,
-    /// When to decide about the next receipt, and the last message that it covers.
+    /// When to decide about the next SACK, and the last message that it covers.
     planned: Option<(Instant, u64)>,
-    /// Whether the leader needs the planned receipt even if it names no new gap.
+    /// Whether the leader needs the planned SACK even if it names no new gap.
     has_news: bool,
-    /// When to repeat the last receipt, and the wait that ends then.
+    /// When to repeat the last SACK, and the wait that ends then.
     repeat: Option<(Instant, Duration)>,
-    /// Number of the last receipt. Its repetitions have the same one, so that followers pass them
+    /// Number of the last SACK. Its repetitions have the same one, so that followers pass them
     /// to a deaf leader.
     number: u32,
 }
 
-impl Receipts {
-    /// Notes the label of a packet, which the next receipt returns. The label 0 means none.
+impl Sacks {
+    /// Notes the label of a packet, which the next SACK returns. The label 0 means none.
     pub(super) fn note_label(&mut self, now: Instant, label: u16, inbox: &Inbox) {
         if label != 0 && std::mem::replace(&mut self.label, label) != label {
             self.plan(now, true, inbox);
         }
     }
 
-    /// Plans a receipt if `inbox` has a new gap, or if the leader needs one (`is_news`).
+    /// Plans a SACK if `inbox` has a new gap, or if the leader needs one (`is_news`).
     pub(super) fn plan(&mut self, now: Instant, is_news: bool, inbox: &Inbox) {
         self.has_news |= is_news;
         let has_new_gap = inbox.lacks_any(self.covered + 1, inbox.newest());
@@ -55,7 +55,7 @@ impl Receipts {
         }
     }
 
-    /// Returns whether a gap of `inbox` that a receipt has named is still open.
+    /// Returns whether a gap of `inbox` that a SACK has named is still open.
     pub(super) fn has_named_gaps(&self, inbox: &Inbox) -> bool {
         inbox.lacks_any(1, self.covered)
     }
@@ -66,13 +66,13 @@ impl Receipts {
         self.planned.map(|(at, _)| at).or(self.repeat.map(|(at, _)| at))
     }
 
-    /// Returns the receipt that is due, with its number. `next_number` supplies that of a new one.
+    /// Returns the SACK that is due, with its number. `next_number` supplies that of a new one.
     pub(super) fn take(
         &mut self,
         now: Instant,
         inbox: &Inbox,
         next_number: impl FnOnce() -> u32,
-    ) -> Option<(u32, Receipt)> {
+    ) -> Option<(u32, Sack)> {
         let mut is_new = false;
         if let Some((_, newest)) = self.planned.take_if(|(at, _)| *at <= now) {
             is_new = std::mem::take(&mut self.has_news) || inbox.lacks_any(self.covered + 1, newest);
@@ -88,7 +88,7 @@ impl Receipts {
             2 * waited
         };
         self.repeat = (has_gaps && wait <= REPEAT_AFTER_MAX).then_some((now + wait, wait));
-        Some((self.number, Receipt { label: self.label, ..inbox.receipt(self.covered) }))
+        Some((self.number, Sack { label: self.label, ..inbox.sack(self.covered) }))
     }
 }
 
@@ -98,8 +98,8 @@ mod tests {
 
     use super::*;
 
-    /// A client's messages, its receipts, and the number of the last receipt.
-    struct Client(Inbox, Receipts, u32);
+    /// A client's messages, its SACKs, and the number of the last SACK.
+    struct Client(Inbox, Sacks, u32);
 
     fn at(micros: u64) -> Instant {
         Instant::ZERO + Duration::from_micros(micros)
@@ -107,7 +107,7 @@ mod tests {
 
     impl Client {
         fn new() -> Self {
-            Self(Inbox::new(), Receipts::default(), 0)
+            Self(Inbox::new(), Sacks::default(), 0)
         }
 
         fn receive(&mut self, micros: u64, number: u64, label: u16) {
@@ -116,13 +116,13 @@ mod tests {
             self.1.plan(at(micros), false, &self.0);
         }
 
-        /// Returns the time, number, label and number of gaps of all receipts up to `micros`.
-        fn receipts(&mut self, micros: u64) -> Vec<(u64, u32, u16, usize)> {
+        /// Returns the time, number, label and number of gaps of all SACKs up to `micros`.
+        fn sacks(&mut self, micros: u64) -> Vec<(u64, u32, u16, usize)> {
             let mut all = Vec::new();
             while let Some(now) = self.1.due_at().filter(|due| *due <= at(micros)) {
-                if let Some((number, receipt)) = self.1.take(now, &self.0, || self.2 + 1) {
+                if let Some((number, sack)) = self.1.take(now, &self.0, || self.2 + 1) {
                     self.2 = number;
-                    all.push((now.as_nanos() / 1000, number, receipt.label, receipt.gaps.len()));
+                    all.push((now.as_nanos() / 1000, number, sack.label, sack.gaps.len()));
                 }
             }
             all
@@ -130,21 +130,21 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_names_only_gaps_that_have_lasted_for_a_millisecond() {
+    fn a_sack_names_only_gaps_that_have_lasted_for_a_millisecond() {
         let mut client = Client::new();
         [(0, 2), (900, 1), (950, 4)].into_iter().for_each(|(micros, number)| client.receive(micros, number, 0));
-        assert_eq!(client.receipts(1999), []);
+        assert_eq!(client.sacks(1999), []);
         client.receive(1999, 6, 0);
-        assert_eq!(client.receipts(3000), [(2000, 1, 0, 1), (3000, 2, 0, 2)]);
+        assert_eq!(client.sacks(3000), [(2000, 1, 0, 1), (3000, 2, 0, 2)]);
     }
 
     #[test]
-    fn a_receipt_is_repeated_for_a_while_and_a_repair_is_confirmed_once() {
+    fn a_sack_is_repeated_for_a_while_and_a_repair_is_confirmed_once() {
         let mut client = Client::new();
         client.receive(0, 2, 0);
         let expected = [1, 6, 16, 36, 76, 156, 316].map(|millis| (1000 * millis, 1, 0, 1));
-        assert_eq!(client.receipts(9_000_000), expected);
+        assert_eq!(client.sacks(9_000_000), expected);
         client.receive(9_000_000, 1, 77);
-        assert_eq!((client.receipts(99_000_000), client.1.due_at()), (vec![(9_001_000, 2, 77, 0)], None));
+        assert_eq!((client.sacks(99_000_000), client.1.due_at()), (vec![(9_001_000, 2, 77, 0)], None));
     }
 }

@@ -1,4 +1,4 @@
-//! The receipt, in which a client states which messages of the service it lacks (protocol.md §5.10).
+//! The selective acknowledgement (SACK), in which a client states which messages of the service it lacks (protocol.md §5.10).
 
 use std::ops::Range;
 
@@ -17,10 +17,10 @@ pub const MESSAGE_COST: usize = 128;
 /// On the wire it is `taken` u64, `newest` u64, `room` u64 and `label` u16. Each gap follows as two
 /// numbers in LEB128: its distance from the previous gap or from `taken + 1`, and its length.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Receipt {
+pub struct Sack {
     /// Number of the last message that the application has taken or missed.
     pub taken: u64,
-    /// Number of the last message that the receipt covers. Up to it, all messages outside of `gaps`
+    /// Number of the last message that the SACK covers. Up to it, all messages outside of `gaps`
     /// have arrived.
     pub newest: u64,
     /// Free room of the client in bytes, at most [`INBOX_BYTES`].
@@ -31,17 +31,17 @@ pub struct Receipt {
     pub gaps: Vec<Range<u64>>,
 }
 
-impl Receipt {
-    /// Length of a receipt without gaps, in bytes. It exceeds that of a sealed session update, so
+impl Sack {
+    /// Length of a SACK without gaps, in bytes. It exceeds that of a sealed session update, so
     /// that a gateway can tell the two apart.
     pub const LEN_MIN: usize = 26;
-    /// Length limit of a receipt in bytes. It fits one packet on every path, and about 500 gaps.
+    /// Length limit of a SACK in bytes. It fits one packet on every path, and about 500 gaps.
     pub const LEN_MAX: usize = 1024;
-    /// Number of gaps from which a receipt is certainly cut.
+    /// Number of gaps from which a SACK is certainly cut.
     pub const GAPS_MAX: usize = Self::LEN_MAX / 2;
 
-    /// Encodes the receipt in at most `len_max` bytes, but at least [`LEN_MIN`](Self::LEN_MIN). If
-    /// a gap does not fit, the encoded receipt covers only the messages before that gap.
+    /// Encodes the SACK in at most `len_max` bytes, but at least [`LEN_MIN`](Self::LEN_MIN). If
+    /// a gap does not fit, the encoded SACK covers only the messages before that gap.
     pub fn emit(&self, len_max: usize) -> Bytes {
         let room = len_max.min(Self::LEN_MAX).saturating_sub(Self::LEN_MIN);
         let (mut gaps, mut newest, mut from) = (Vec::new(), self.newest, self.taken + 1);
@@ -63,7 +63,7 @@ impl Receipt {
         to.into()
     }
 
-    /// Decodes a receipt. Any bytes are safe. `None` if they are too few or too many, or if a gap is
+    /// Decodes a SACK. Any bytes are safe. `None` if they are too few or too many, or if a gap is
     /// empty or ends after `newest`.
     pub fn parse(mut bytes: &[u8]) -> Option<Self> {
         if !(Self::LEN_MIN..=Self::LEN_MAX).contains(&bytes.len()) {
@@ -112,20 +112,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_receipt_is_decoded_unchanged() {
+    fn a_sack_is_decoded_unchanged() {
         let gaps = vec![8..9, 200..70_000, 70_001..u64::MAX];
-        let receipt = Receipt { taken: 7, newest: u64::MAX - 1, room: 5, label: 9, gaps };
-        assert_eq!(Receipt::parse(&receipt.emit(usize::MAX)).as_ref(), Some(&receipt));
-        assert_eq!([7, 8, 9, 69_999, 70_000].map(|number| receipt.lacks(number)), [false, true, false, true, false]);
-        assert_eq!(Receipt::parse(&Receipt { newest: 9, ..receipt }.emit(usize::MAX)), None);
+        let sack = Sack { taken: 7, newest: u64::MAX - 1, room: 5, label: 9, gaps };
+        assert_eq!(Sack::parse(&sack.emit(usize::MAX)).as_ref(), Some(&sack));
+        assert_eq!([7, 8, 9, 69_999, 70_000].map(|number| sack.lacks(number)), [false, true, false, true, false]);
+        assert_eq!(Sack::parse(&Sack { newest: 9, ..sack }.emit(usize::MAX)), None);
     }
 
     #[test]
     fn gaps_at_the_limit_and_one_past_it() {
-        let fitting = (Receipt::LEN_MAX - Receipt::LEN_MIN) as u64 / 2;
+        let fitting = (Sack::LEN_MAX - Sack::LEN_MIN) as u64 / 2;
         for (count, newest) in [(fitting, 5000), (fitting + 1, 2 * fitting + 1)] {
             let gaps = (1..=count).map(|gap| 2 * gap..2 * gap + 1).collect();
-            let decoded = Receipt::parse(&Receipt { newest: 5000, gaps, ..Receipt::default() }.emit(2000)).unwrap();
+            let decoded = Sack::parse(&Sack { newest: 5000, gaps, ..Sack::default() }.emit(2000)).unwrap();
             assert_eq!((decoded.gaps.len() as u64, decoded.newest), (fitting, newest));
         }
     }
@@ -133,8 +133,8 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_are_safe(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
-            if let Some(receipt) = Receipt::parse(&bytes) {
-                prop_assert_eq!(Receipt::parse(&receipt.emit(usize::MAX)), Some(receipt));
+            if let Some(sack) = Sack::parse(&bytes) {
+                prop_assert_eq!(Sack::parse(&sack.emit(usize::MAX)), Some(sack));
             }
         }
     }
