@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use history::subject::Subject;
 use hovercraft_core::service::schema::Schema;
-use hovercraft_core::service::{Descriptor, Introduction, Message};
+use hovercraft_core::service::{ClientHello, Descriptor, Message};
 use hovercraft_core::{Class, NodeId, StateMachine};
 use hovercraft_runtime::client::{ClientOptions, Kind};
 use hovercraft_runtime::config::ClusterConfig;
@@ -125,7 +125,7 @@ pub struct AnyApp {
     /// The service as `record` executes it, without a node and without resources.
     pub candidate: Option<Candidate>,
     show_request: fn(&[u8]) -> Option<String>,
-    introduction: fn() -> Result<Introduction, String>,
+    client_hello: fn() -> Result<ClientHello, String>,
     pub(crate) start: Start,
     new_trial: NewTrial,
     /// Starts a node that records all writes, if `demo` needs such nodes.
@@ -163,7 +163,7 @@ impl AnyApp {
             requests: None,
             candidate: None,
             show_request: S::show_request,
-            introduction: <S as Runnable<K>>::introduction,
+            client_hello: <S as Runnable<K>>::client_hello,
             start: Box::new(move |config, node| {
                 node::start(config, node, &node_name, create(config).map_err(StartError::Service)?)
             }),
@@ -233,7 +233,7 @@ impl AnyApp {
     /// # Errors
     /// The encoding cannot carry a type of the service.
     pub fn introduce(&self, options: &mut ClientOptions) -> Result<(), Failure> {
-        options.interface = (self.introduction)().map_err(Failure::new)?;
+        options.interface = (self.client_hello)().map_err(Failure::new)?;
         options.service = Some(self.name.clone());
         Ok(())
     }

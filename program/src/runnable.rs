@@ -4,7 +4,7 @@ use bytes::Bytes;
 use history::subject::Subject;
 use hovercraft_core::Service;
 use hovercraft_core::service::schema::Schema;
-use hovercraft_core::service::{Bytewise, Introduction, StateMachine, Valuewise, decode_message, encode, with_key};
+use hovercraft_core::service::{Bytewise, ClientHello, StateMachine, Valuewise, decode_message, encode, with_key};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -51,7 +51,7 @@ pub trait Runnable<Kind>: Subject<Kind> {
     /// # Errors
     /// A sentence that names a type which the encoding cannot carry.
     #[doc(hidden)]
-    fn introduction() -> Result<Introduction, String>;
+    fn client_hello() -> Result<ClientHello, String>;
 
     /// Returns the schemas of requests, replies and events in JSON; `None` for bytes.
     #[doc(hidden)]
@@ -87,8 +87,8 @@ impl<S: Service> Runnable<Valuewise> for S {
         Some(with_key(request, key))
     }
 
-    fn introduction() -> Result<Introduction, String> {
-        Introduction::of::<S>()
+    fn client_hello() -> Result<ClientHello, String> {
+        ClientHello::of::<S>()
     }
 
     fn schemas() -> Option<[Schema; 3]> {
@@ -119,8 +119,8 @@ impl<M: StateMachine> Runnable<Bytewise> for M {
         None
     }
 
-    fn introduction() -> Result<Introduction, String> {
-        Ok(Introduction::default())
+    fn client_hello() -> Result<ClientHello, String> {
+        Ok(ClientHello::default())
     }
 
     fn schemas() -> Option<[Schema; 3]> {

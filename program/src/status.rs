@@ -328,7 +328,7 @@ const DROPS: [&str; 11] = [
 pub fn counts_drops(name: &str) -> bool {
     // Every new client is challenged once, and so is every scrape of the metrics. A restarted node is ignored
     // until it has introduced itself.
-    let is_normal = ["protector.packets_refused_unproved", "node.peer_messages_ignored_unintroduced"].contains(&name);
+    let is_normal = ["protector.packets_refused_unproved", "node.peer_messages_ignored_no_peer_hello"].contains(&name);
     DROPS.iter().any(|word| name.contains(word)) && !is_normal
 }
 

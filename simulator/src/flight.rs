@@ -33,7 +33,7 @@ pub const KINDS: [(&str, &[u8]); 37] = [
     ("refused", &[11]),
     ("members_query", &[12]),
     ("members", &[13]),
-    ("welcome", &[33]),
+    ("peer_hello_ack", &[33]),
     ("behind", &[14]),
     ("snapshot_fetch", &[15]),
     ("snapshot_chunk", &[16]),

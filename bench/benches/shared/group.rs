@@ -168,7 +168,7 @@ impl Group {
         };
         group.nodes[0].node.campaign(now);
         group.write(1);
-        // The members welcome each other with their first tick. Until then none commits early.
+        // The members accept each other with their first tick. Until then none commits early.
         group.now += Timing::default().tick;
         group.write(1);
         group

@@ -47,10 +47,10 @@ const RETAINED_BEFORE_SNAPSHOT: usize = 50;
 const PAYLOAD_MIN: usize = 1_200;
 /// Bytes that a transfer has in flight at first (protocol.md §7.2).
 const FIRST_WINDOW: f64 = 65_536.0;
-/// Round trips besides those of the transfer: a proof, an introduction, a heartbeat, the search for
+/// Round trips besides those of the transfer: a proof, a PeerHello, a heartbeat, the search for
 /// the end of the log, the offer of a snapshot, and the last piece.
 const PREPARATIONS: f64 = 6.0;
-/// Time until the transfer begins: a follower repeats its introduction after 100 ms, and a heartbeat
+/// Time until the transfer begins: a follower repeats its PeerHello after 100 ms, and a heartbeat
 /// follows.
 const BEGUN_WITHIN: Duration = Duration::from_millis(110);
 /// Longest pause after a lost Append or a fetch without an answer.

@@ -150,8 +150,8 @@ struct Phase<'a> {
     rng: SmallRng,
     /// The options of each node that belongs to the cluster. These nodes have the first hosts.
     launches: Vec<Launch>,
-    /// The member whose data is an old copy, and the record of who has welcomed it.
-    forgetful: Option<(MemberId, Rc<RefCell<Welcomes>>)>,
+    /// The member whose data is an old copy, and the record of who has accepted it.
+    forgetful: Option<(MemberId, Rc<RefCell<Acceptances>>)>,
     /// The increments that have not ended.
     pending: Vec<Ticket>,
     /// The value of the register after all increments. `None` from a command that begins a cluster
@@ -159,9 +159,9 @@ struct Phase<'a> {
     value: Option<u64>,
 }
 
-/// The witnesses that have welcomed a later process of one member.
+/// The witnesses that have accepted a later process of one member.
 #[derive(Debug)]
-struct Welcomes {
+struct Acceptances {
     /// The other members at the time of the copy. Their later incarnations begin with empty disks,
     /// and so are no witnesses.
     witnesses: BTreeSet<MemberId>,
@@ -170,15 +170,17 @@ struct Welcomes {
     by: BTreeSet<MemberId>,
 }
 
-impl Welcomes {
+impl Acceptances {
     fn new(witnesses: BTreeSet<MemberId>) -> Self {
         Self { witnesses, processes: BTreeSet::new(), by: BTreeSet::new() }
     }
 
     /// Observes a datagram.
     fn observe(&mut self, member: MemberId, flight: &Flight<'_>) {
-        match matches!(flight.what, "members_query" | "welcome").then(|| message(flight.packet)).flatten() {
-            Some((envelope, Message::Welcome(welcome))) if self.processes.contains(&welcome.process) => {
+        match matches!(flight.what, "members_query" | "peer_hello_ack").then(|| message(flight.packet)).flatten() {
+            Some((envelope, Message::PeerHelloAck(peer_hello_ack)))
+                if self.processes.contains(&peer_hello_ack.process) =>
+            {
                 self.by.extend(self.witnesses.get(&envelope.from));
             }
             Some((envelope, _)) if envelope.from == member => _ = self.processes.insert(envelope.process),
@@ -327,8 +329,8 @@ impl Phase<'_> {
         let (copy, last) = (volume.copy(), volume.stored().map_or(0, |stored| stored.number));
         let others = self.nodes().filter(|other| *other != id);
         let witnesses: BTreeSet<_> = others.filter_map(|other| self.world.host(other).member()).collect();
-        let welcomes = Rc::new(RefCell::new(Welcomes::new(witnesses.clone())));
-        let record = Rc::clone(&welcomes);
+        let acceptances = Rc::new(RefCell::new(Acceptances::new(witnesses.clone())));
+        let record = Rc::clone(&acceptances);
         self.world.lose_when(move |flight| {
             record.borrow_mut().observe(member, flight);
             false
@@ -342,13 +344,13 @@ impl Phase<'_> {
         let others = self.launches.len() - 1;
         let is_witnessed = |world: &mut World| match runs {
             true => known_batch(world, id).is_some_and(|known| known > last),
-            false => welcomes.borrow().by.len() == others,
+            false => acceptances.borrow().by.len() == others,
         };
         if self.world.run_until(PREPARED_WITHIN, is_witnessed) {
             self.world.kill(id);
             self.world.put_back_data(id, copy);
-            welcomes.replace(Welcomes::new(witnesses));
-            self.forgetful = Some((member, welcomes));
+            acceptances.replace(Acceptances::new(witnesses));
+            self.forgetful = Some((member, acceptances));
             self.restart(id);
         }
     }
@@ -487,9 +489,9 @@ impl Phase<'_> {
     /// cluster from being healthy.
     fn check_health(&mut self) -> Result<(), String> {
         let forgetful =
-            self.forgetful.as_ref().map(|(member, welcomes)| (*member, welcomes.borrow().by.first().copied()));
+            self.forgetful.as_ref().map(|(member, acceptances)| (*member, acceptances.borrow().by.first().copied()));
         if let Some((member, Some(witness))) = forgetful {
-            self.world.report(Violation::OldCopyWelcomed { member, witness });
+            self.world.report(Violation::OldCopyAccepted { member, witness });
         }
         self.take_replies();
         let world = &*self.world;

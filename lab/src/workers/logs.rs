@@ -11,7 +11,7 @@ use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Part, Work};
 use hovercraft_core::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use hovercraft_core::log::upkeep::{SessionUpdate, Upkeep};
 use hovercraft_core::service::{
-    BoxError, Introduction, Needs, Parallel, ParallelService, Parts, Typed, encode, with_key,
+    BoxError, ClientHello, Needs, Parallel, ParallelService, Parts, Typed, encode, with_key,
 };
 use hovercraft_core::{Class, ClientId, Context, NodeId, QueryContext, Reply, Service, SessionEnd, StateMachine};
 use r2p2::wire::Session;
@@ -127,7 +127,7 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
             0..3 => {
                 (kind, head.session) =
                     (EntryKind::SessionOpen, Some(Session { client: 0, seq, first_unacked: index % 2 }));
-                body = if index % 16 == 0 { Introduction::default().named("another").emit() } else { Bytes::new() };
+                body = if index % 16 == 0 { ClientHello::default().named("another").emit() } else { Bytes::new() };
                 clients = [&clients[clients.len().saturating_sub(2)..], &[index]].concat();
             }
             3..5 => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::common::{Cluster, call, cluster_of, converge, drain};
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, EntryKind};
-use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message, Vote, Welcome};
+use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message, PeerHelloAck, Vote};
 use hovercraft_core::storage::{HardState, MemoryJournal, Stored, StoredRecord};
 use hovercraft_core::{
     GroupId, Incarnation, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, StateMachine, Term,
@@ -223,7 +223,7 @@ fn entries_before_a_replaced_part_are_persisted_without_it() {
 fn a_follower_commits_early_only_what_it_has_persisted_itself() {
     let mut core = Core::new(HardState::default(), &[]);
     core.append(2, 1, (0, 0), &[1, 1], 2);
-    core.receive(2, 0, &Message::Welcome(core.welcome));
+    core.receive(2, 0, &Message::PeerHelloAck(core.peer_hello_ack));
     core.outputs();
     assert_eq!(core.node.consensus().commit(), 0);
     core.persisted(1);
@@ -252,8 +252,8 @@ fn a_restarted_node_does_not_vote_twice_in_a_term() {
 /// write.
 struct Core {
     node: Node,
-    /// The Welcome for this process.
-    welcome: Welcome,
+    /// The PeerHelloAck for this process.
+    peer_hello_ack: PeerHelloAck,
 }
 
 impl Core {
@@ -268,10 +268,10 @@ impl Core {
         let mut journal = MemoryJournal::default();
         (1..).zip(records).for_each(|(index, record)| journal.put_record(index, record));
         let stored = Stored { hard_state, log: journal.terms().clone(), ..Stored::default() };
-        let welcome = Welcome { boot_id: config.boot_id, process: config.process() };
+        let peer_hello_ack = PeerHelloAck { boot_id: config.boot_id, process: config.process() };
         Self {
             node: Node::restart(Instant::ZERO, config, Registers::classify_in, stored, &mut journal).unwrap(),
-            welcome,
+            peer_hello_ack,
         }
     }
 

@@ -150,7 +150,7 @@ fn recent_seeds_are_clean() {
         453_074_462_244,
         // A power loss with `os` left batches of the next segment in the spare file.
         18_442_242_177_836_884_078,
-        // A process that had stored nothing yet was welcomed, while the disk named its predecessor.
+        // A process that had stored nothing yet was accepted, while the disk named its predecessor.
         619_742_411_449,
         18_442_251_083_631_051_629,
         // After an outage, the pieces of a body waited out their backoff one by one.
@@ -299,7 +299,7 @@ const KEPT: &[u64] = &[
     // The operator waited to take a node back to the old program, which a group with a dead member
     // cannot afford. So it never replaced that member.
     636942137856,
-    // Two entries opened a session for one client behind a NAT. The first one took the introduction
+    // Two entries opened a session for one client behind a NAT. The first one took the PeerHello
     // of the second out of the unordered set.
     18442245983965799278,
     // The leader took such a copy out of its set, and left it in its queue.

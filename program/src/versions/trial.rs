@@ -84,7 +84,7 @@ pub(super) struct Trial<'a> {
 impl<'a> Trial<'a> {
     /// `own` describes today's code, which must be able to execute the version `in_force`.
     pub(super) fn new(candidate: &'a Candidate, own: &Descriptor, in_force: &'a Descriptor) -> Self {
-        Self { candidate, in_force, knows_values: matches!(in_force.introduction().fit(own), Fit::Covered) }
+        Self { candidate, in_force, knows_values: matches!(in_force.client_hello().fit(own), Fit::Covered) }
     }
 
     /// Creates a replica with the initial state.

@@ -72,8 +72,8 @@ mutations! {
         "A backup copies the newest snapshot of the leader, however old it is";
     OldCopyAccepted "old-copy-accepted" "§7.5"
         "The members accept a process that continues from an old copy of its data";
-    WelcomeBeforeDisk "welcome-before-disk" "§7.5"
-        "A node welcomes a process before it has stored the start of that process";
+    PeerHelloAckBeforeDisk "peer-hello-ack-before-disk" "§7.5"
+        "A node accepts a process before it has stored the start of that process";
     OtherClusterHeard "other-cluster-heard" "§3.4" "A node accepts messages of another cluster";
     // The start of a node.
     AnyIdentityTaken "any-identity-taken" "§7.5"
@@ -195,7 +195,7 @@ mutations! {
     // Execution.
     ReadChangesState "read-changes-state" "§3.3"
         "The replier of a read stores the reply in its session table";
-    IntroductionIgnored "introduction-ignored" "§3.3" "A node executes the requests of a client of another service";
+    ClientHelloIgnored "client-hello-ignored" "§3.3" "A node executes the requests of a client of another service";
     // Seals.
     NumbersBeforeProofAccepted "numbers-before-proof-accepted" "§3.5"
         "A packet protector accepts packets that their sender has sealed before its proof";

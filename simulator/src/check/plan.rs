@@ -84,7 +84,7 @@ impl Plan {
 
     /// Returns whether the clients of one program cannot use the service of the other.
     pub(crate) fn changes_interface(&self) -> bool {
-        let fit = |old: &Build| old.versions().own().introduction().fit(self.new.versions().own());
+        let fit = |old: &Build| old.versions().own().client_hello().fit(self.new.versions().own());
         self.old.as_ref().is_some_and(|old| matches!(fit(old), Fit::Foreign(_)))
     }
 

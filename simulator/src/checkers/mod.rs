@@ -75,7 +75,7 @@
 //! | 4 | a message states only what its sender has, and may say | [`process::statements`] |
 //! | 3.3 | a leader continues log time from the last heartbeat | [`process::leader_time`] |
 //! | 5.8 | a direct read runs behind a read index from after its arrival | [`process::direct_reads`] |
-//! | 7.5, 7.13 | a new process waits for Welcomes, and for its replay | [`process::restart`] |
+//! | 7.5, 7.13 | a new process waits for PeerHelloAcks, and for its replay | [`process::restart`] |
 //! | 7.5 | a witness stores what it hears, and accepts no old copy | [`process::witness`] |
 //! | 7.6 to 7.11 | a leader proposes only what its acknowledgements permit | [`process::proposals`] |
 //!

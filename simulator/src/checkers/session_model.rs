@@ -9,7 +9,7 @@ use std::time::Duration;
 use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::log::upkeep::Upkeep;
-use hovercraft_core::service::{Descriptor, Fit, Introduction};
+use hovercraft_core::service::{ClientHello, Descriptor, Fit};
 use hovercraft_core::session::{Lookup, SessionLimits, SessionTable};
 use hovercraft_core::{ClientId, LogIndex, SessionEnd};
 use r2p2::wire::SessionTerms;
@@ -59,8 +59,8 @@ struct Session {
     expiry: Duration,
     first_unacked: u64,
     written: BTreeSet<u64>,
-    /// The client's introduction; `None` if that was malformed.
-    client: Option<Introduction>,
+    /// The client's ClientHello; `None` if that was malformed.
+    client: Option<ClientHello>,
     fit: Fit,
 }
 
@@ -96,13 +96,13 @@ impl SessionModel {
     /// Judges the sessions of typed clients again, because the version `new` comes into force.
     fn change_version(&mut self, new: Arc<Descriptor>) {
         let former = std::mem::replace(&mut self.service, new);
-        let (new, former_client) = (&self.service, former.introduction());
-        if former_client == new.introduction() {
+        let (new, former_client) = (&self.service, former.client_hello());
+        if former_client == new.client_hello() {
             return;
         }
         self.sessions.retain(|id, session| {
             let Some(client) = session.client.as_ref().filter(|client| client.is_typed()) else { return true };
-            let is_exact = Introduction::is_of(client.fingerprint(), new);
+            let is_exact = ClientHello::is_of(client.fingerprint(), new);
             let can_be_judged = is_exact || session.fit == Fit::Covered && former.is_typed() && new.is_typed();
             // The table has only a fingerprint. It must never trust a client that does not fit.
             session.fit = match client.fit(new) {
@@ -155,7 +155,7 @@ impl SessionModel {
                 }
                 let SessionTerms { expiry: own, is_anonymous } = SessionTerms::of(entry.request.session);
                 let expiry = if own.is_zero() { Duration::MAX } else { own.max(OWN_EXPIRY_MIN) };
-                let client = Introduction::parse(body);
+                let client = ClientHello::parse(body);
                 let fit = client.as_ref().map_or(Fit::Foreign(String::new()), |client| client.fit(&self.service));
                 let mut new = Session {
                     owner,

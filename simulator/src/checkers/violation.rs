@@ -324,8 +324,8 @@ pub enum Violation {
     )]
     OldCopyForgotten { member: MemberId },
     /// A member that knows of later data has accepted a process with an old copy.
-    #[error("a witness never accepts an old copy (protocol.md §7.5): {witness:?} welcomes that of {member:?}")]
-    OldCopyWelcomed { member: MemberId, witness: MemberId },
+    #[error("a witness never accepts an old copy (protocol.md §7.5): {witness:?} accepts that of {member:?}")]
+    OldCopyAccepted { member: MemberId, witness: MemberId },
     /// See [`super::clusters`].
     #[error(
         "only an operator begins a cluster (protocol.md §7.5): {node} belongs to {cluster}, for which no command \

@@ -153,7 +153,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             Refusal::OtherProcess => "another process has used this node identity".to_owned(),
             Refusal::OtherIncarnation => "the group knows another incarnation".to_owned(),
             Refusal::OldCopy => format!("the data is an old copy; the node had stored batch {}", refused.stored),
-            Refusal::Unintroduced => "the process has not introduced itself".to_owned(),
+            Refusal::NoPeerHello => "the process has not introduced itself".to_owned(),
             Refusal::Removed => "the node has been removed from the group".to_owned(),
         },
         Message::Behind(behind) => format!("term {term}: a snapshot at index {} or later is needed", behind.min),
@@ -196,7 +196,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
         Message::Located(located) => format!("has moved to {}", located.addresses.peers),
         Message::StateHash(state) if state.index == 0 => "has stored more".to_owned(),
         Message::StateHash(state) => format!("state after entry {}: hash {:016x}", state.index, state.replies),
-        Message::Welcome(_) => "accepts the process".to_owned(),
+        Message::PeerHelloAck(_) => "accepts the process".to_owned(),
         Message::MembersQuery(_) => "asks for the membership".to_owned(),
         Message::Members(membership) => {
             format!("epoch {}: {}", membership.epoch, list(membership.members.keys().map(|id| format!("{id:?}"))))

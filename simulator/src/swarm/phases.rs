@@ -114,8 +114,8 @@ fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
 /// Creates a world whose replicas record their calls in `logs`.
 fn observed_world(options: &Options, mut config: WorldConfig, plan: &Arc<Plan>, logs: &Logs) -> World {
     if plan.new.is_typed() || plan.old.is_some() {
-        let introduction = |number| plan.build(age_of_client(options, number)).versions().own().introduction().emit();
-        config.introductions = (0..config.clients).map(introduction).collect();
+        let client_hello = |number| plan.build(age_of_client(options, number)).versions().own().client_hello().emit();
+        config.client_hellos = (0..config.clients).map(client_hello).collect();
     }
     // In half of the upgrades to a new version, the new program also has a new release of
     // HovercRaft.

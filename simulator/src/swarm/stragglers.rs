@@ -40,7 +40,7 @@ const KINDS: &[&[&str]] = &[
     &["vote", "vote_reply", "timeout_now"],
     &["append", "append_ack"],
     &["fetch", "bodies", "forward_ids"],
-    &["arm", "armed", "members", "members_query", "welcome", "refused", "state_hash"],
+    &["arm", "armed", "members", "members_query", "peer_hello_ack", "refused", "state_hash"],
     &["behind", "snapshot_chunk", "snapshot_missing", "disk_report", "installed"],
 ];
 

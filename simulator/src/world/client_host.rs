@@ -50,14 +50,14 @@ impl ClientHost {
     pub(super) fn new(number: usize, world: &WorldConfig) -> Self {
         let seed = stream(world.seed, "client", number as u64).random();
         let sessions = world.client.sessions && number >= world.plain_clients;
-        let introduction = world.introductions.get(number).unwrap_or(&world.client.introduction).clone();
+        let client_hello = world.client_hellos.get(number).unwrap_or(&world.client.client_hello).clone();
         let nonce_seed = if world.seals { Some(scramble(seed)) } else { world.client.nonce_seed };
         let rid_count = world.rid_count.filter(|_| sessions).unwrap_or(world.client.rid_count);
         let mut timer = Timer::default();
         timer.start(Clock::start(Instant::ZERO, world.clocks, &mut stream(world.seed, "client clock", number as u64)));
         Self {
             endpoint: Endpoint::new(
-                ClientConfig { sessions, introduction, nonce_seed, rid_count, ..world.client.clone() },
+                ClientConfig { sessions, client_hello, nonce_seed, rid_count, ..world.client.clone() },
                 contacts(world),
                 seed,
             ),

@@ -77,8 +77,8 @@ pub struct WorldConfig {
     pub sessions: SessionLimits,
     /// Settings for all clients. At first, clients know the nodes with which the group starts.
     pub client: ClientConfig,
-    /// Introductions of the first clients, in place of the one in `client`.
-    pub introductions: Vec<Bytes>,
+    /// ClientHellos of the first clients, in place of the one in `client`.
+    pub client_hellos: Vec<Bytes>,
     /// Whether clients, nodes and the aggregator send one copy to each node that they know.
     /// Otherwise the network copies one datagram to all nodes.
     pub unicast: bool,
@@ -149,7 +149,7 @@ impl WorldConfig {
             node: NodeConfig::new(member(1), Membership::default()),
             sessions: SessionLimits::default(),
             client,
-            introductions: Vec::new(),
+            client_hellos: Vec::new(),
             unicast: false,
             seals: false,
             seal_window_max: None,

@@ -147,7 +147,7 @@ fn for_node(
             | Message::Refused(_)
             | Message::MembersQuery(_)
             | Message::Members(_)
-            | Message::Welcome(_)
+            | Message::PeerHelloAck(_)
             | Message::Locate(_)
             | Message::Located(_)
             | Message::Probe(_)
@@ -188,7 +188,7 @@ fn for_node(
         }
         7 if !matches!(message, Message::Members(_)) => {
             let other = peer_address(rng.random_range(1..=hosts));
-            // A node that has moved may still be welcome at its first address.
+            // A node that has moved may still be accepted at its first address.
             at = if other == peer_address(sender.node().0) || !is_node { STRANGER } else { other };
             "the address of another node"
         }
@@ -427,6 +427,6 @@ fn refused(node: &Node) -> u64 {
         + counters.snapshots_offered
         + counters.bodies_unexpected
         + counters.peer_messages_ignored_old_copy
-        + counters.peer_messages_ignored_unintroduced
+        + counters.peer_messages_ignored_no_peer_hello
         + counters.peer_messages_ignored_other_cluster
 }

@@ -159,7 +159,7 @@ fn roll(new: &str, request: &str, stored: Stored) -> Cluster {
     let refusals = [3, 1].map(|leader| {
         cluster.lead(leader);
         cluster.add("first");
-        // A client that has retransmitted its introduction may not learn the difference.
+        // A client that has retransmitted its ClientHello may not learn the difference.
         [(); 3].map(|()| cluster.refusal(new, request).split(['.', '\n']).next().map(str::to_owned))
     });
     assert!(refusals.as_flattened().iter().all(|refusal| *refusal == refusals[0][0]), "{refusals:#?}");

@@ -20,7 +20,7 @@ use crate::common::{begin_pair, call_pair, read_pairs_at_once};
 /// 1. The leader is cut off, and appends an entry that no follower receives.
 /// 2. The followers elect another leader, and commit another entry at that index.
 /// 3. One of them restarts without its state, or with an old copy of its data.
-/// 4. All that the first leader has ever sent to that node arrives again, also its Welcome.
+/// 4. All that the first leader has ever sent to that node arrives again, also its PeerHelloAck.
 #[test]
 fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
     for is_durable in [false, true] {
@@ -30,7 +30,7 @@ fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
         let mut s = setup.registers();
         let sent = Rc::new(RefCell::new(Vec::new()));
         let recorded = Rc::clone(&sent);
-        s.watch("append|welcome").which(move |flight: &Flight<'_>| {
+        s.watch("append|peer_hello_ack").which(move |flight: &Flight<'_>| {
             recorded.borrow_mut().push((flight.from, flight.to, flight.packet.clone()));
             true
         });

@@ -24,7 +24,7 @@
 //! - §3.3, a lease that was idle lasts longer after the leader's death:
 //!   `timers_and_messages::a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time`
 //! - §3.3, a client of another service or version connects, or a refusal is delayed:
-//!   `introductions`
+//!   `client_hellos`
 //! - §3.5, the keys are replaced while a client keeps its old one: `seals`
 //! - §3.6, the leader's clock is one hour ahead:
 //!   `timers_and_messages::the_time_of_day_is_that_of_most_clocks`
@@ -179,6 +179,7 @@ mod bottlenecks;
 mod bundles;
 mod callers;
 mod changes;
+mod client_hellos;
 mod client_keys;
 mod clients;
 mod clusters;
@@ -190,7 +191,6 @@ mod elections;
 mod following;
 mod forgers;
 mod forgetful;
-mod introductions;
 mod leaders;
 mod leases;
 mod lone_writes;

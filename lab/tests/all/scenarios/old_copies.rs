@@ -55,7 +55,7 @@ struct Copying {
 const OF_STOPPED_FOLLOWER: Copying = Copying { nodes: 3, of_leader: false, while_running: false };
 
 /// Copies the data of a node in an idle cluster, and restarts that node. A minority crashes as soon
-/// as it has welcomed the new process, and the other nodes commit a write. Then all nodes stop, and
+/// as it has accepted the new process, and the other nodes commit a write. Then all nodes stop, and
 /// the copy is put back. Returns the node with the copy, and the minority.
 fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
     let mut s = Scenario::cluster(copying.nodes).with(|config| config.node.durable = true).registers();
@@ -68,9 +68,11 @@ fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
     let running = s.host(forgets).volume().copy();
     s.kill(forgets);
     let copy = if copying.while_running { running } else { s.host(forgets).volume().copy() };
-    let welcomes: Vec<Rule> = absent.iter().map(|id| s.watch("welcome").from(*id).to(forgets)).collect();
+    let peer_hello_acks: Vec<Rule> = absent.iter().map(|id| s.watch("peer_hello_ack").from(*id).to(forgets)).collect();
     s.start(forgets);
-    s.until("the minority welcomes the process", |_| welcomes.iter().all(|welcome| welcome.hits() > 0));
+    s.until("the minority accepts the process", |_| {
+        peer_hello_acks.iter().all(|peer_hello_ack| peer_hello_ack.hits() > 0)
+    });
     absent.iter().for_each(|id| s.kill(*id));
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
     s.running().into_iter().for_each(|id| s.kill(id));
@@ -117,9 +119,9 @@ fn an_old_copy_is_noticed_after_several_starts() {
     the_write_survives(&mut s, forgets, &absent);
 }
 
-/// §7.5 [the introduction of an old copy is lost, and its vote arrives]
+/// §7.5 [the PeerHello of an old copy is lost, and its vote arrives]
 #[test]
-fn an_old_copy_is_not_heard_before_its_introduction() {
+fn an_old_copy_is_not_heard_before_its_peer_hello() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
     s.lose("members_query").from(forgets);
     the_write_survives(&mut s, forgets, &absent);
@@ -130,7 +132,7 @@ fn an_old_copy_is_not_heard_before_its_introduction() {
 fn an_old_copy_is_refused_before_it_votes_although_datagrams_are_lost() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
     // Any other message would make the old copy introduce itself at once.
-    s.lose("vote|vote_reply|members|state_hash|probe|locate|welcome");
+    s.lose("vote|vote_reply|members|state_hash|probe|locate|peer_hello_ack");
     s.lose("members_query").from(absent[0]);
     s.start(absent[0]);
     let queries = s.lose("members_query").from(forgets);
@@ -240,7 +242,7 @@ fn many_restarts_of_complete_data_are_no_old_copy() {
     for n in 0..STARTS_MAX as u64 + 5 {
         s.kill(restarts);
         s.start(restarts);
-        // Some processes end before their start is stored, or before they are welcomed.
+        // Some processes end before their start is stored, or before they are accepted.
         s.run_for(Duration::from_micros(100 * (n % 8)));
     }
     s.start(away);
@@ -367,7 +369,7 @@ fn late_messages_of_an_earlier_process_stop_no_node() {
     s.run_for(Duration::from_millis(300));
     s.release(&held);
     s.run_for(Duration::from_millis(300));
-    assert!(s.counters(leader).peer_messages_ignored_unintroduced > 0);
+    assert!(s.counters(leader).peer_messages_ignored_no_peer_hello > 0);
     assert_eq!((s.host(other).stopped(), is_outdated(&s, other)), (None, false));
     s.converge();
 }
@@ -380,7 +382,7 @@ fn a_restarted_node_votes_when_all_members_have_confirmed_its_data() {
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.kill(leader);
     s.kill(other);
-    let answers = s.lose("welcome").to(other);
+    let answers = s.lose("peer_hello_ack").to(other);
     s.start(other);
     s.run_for(Duration::from_millis(10));
     let early = s.counters(other);

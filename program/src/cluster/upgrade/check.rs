@@ -108,7 +108,7 @@ fn of_backup(path: &Path, config: Option<&Path>) -> Result<(ClusterConfig, Store
 /// that says so.
 fn old_clients(old: &Descriptor, new: &Descriptor) -> (bool, String) {
     let clients = format!("clients of version {}", old.version());
-    match (old.introduction().fit(new), new.introduction().fit(old)) {
+    match (old.client_hello().fit(new), new.client_hello().fit(old)) {
         (Fit::Foreign(difference), _) => (false, format!("{clients} are refused after the change: {difference}")),
         (Fit::Ahead, _) => (false, format!("{clients} know variants that this program lacks, and refuses")),
         (Fit::Covered, Fit::Covered) => (true, format!("{clients} keep working")),

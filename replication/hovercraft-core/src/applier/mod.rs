@@ -581,17 +581,17 @@ impl Applier {
         turn: Turn,
         is_replier: bool,
         entry: &Entry,
-        introduction: &[u8],
+        client_hello: &[u8],
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
-        let (standing, difference) = Standing::of(introduction, &self.settings().service);
+        let (standing, difference) = Standing::of(client_hello, &self.settings().service);
         let client = self.replicated.open_session(turn.index, entry, standing);
         self.counters.sessions_of_other_services += u64::from(!standing.fits());
         if is_replier && let Some(nonce) = entry.request.session {
             let request = RequestHead { session: Some(Session { client, ..nonce }), ..entry.request };
             let Settings { ref service, reply_max, .. } = *self.settings();
             let objection =
-                difference.map(|difference| refusal::of_introduction(introduction.len(), &difference, service));
+                difference.map(|difference| refusal::of_client_hello(client_hello.len(), &difference, service));
             let objection = objection.filter(|objection| objection.len() <= reply_max).unwrap_or_default();
             self.answering.send(&request, &Answer::of_opening(client, objection.as_bytes()), &mut self.counters, send);
         }

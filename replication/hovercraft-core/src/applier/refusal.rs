@@ -14,10 +14,10 @@ pub const ONLY_READS: &str = "the key of this client permits only reads";
 pub(super) const OF_PANIC: &str =
     "the service has panicked when it decoded or classified this request; the log of the leader has the message";
 
-/// Maximum length of the answer to an introduction in bytes.
+/// Maximum length of the answer to a ClientHello in bytes.
 const OBJECTION_LEN_MAX: usize = 1024;
 
-/// Number of bytes by which the answer to an introduction may be longer than the introduction. The
+/// Number of bytes by which the answer to a ClientHello may be longer than the ClientHello. The
 /// client need not have proved its address, so the answer must not amplify its request much.
 const OBJECTION_EXCESS_MAX: usize = 256;
 
@@ -38,9 +38,9 @@ pub(super) fn of_misfit(in_force: &Descriptor) -> String {
     format!("{}; use a client that was built for that", cluster_runs(in_force))
 }
 
-/// The same reason with the `difference`, for the answer to an introduction of `len` bytes. The
+/// The same reason with the `difference`, for the answer to a ClientHello of `len` bytes. The
 /// client reports it in place of [`of_misfit`].
-pub(super) fn of_introduction(len: usize, difference: &str, in_force: &Descriptor) -> String {
+pub(super) fn of_client_hello(len: usize, difference: &str, in_force: &Descriptor) -> String {
     let mut reason = format!("{}. The difference: {difference}", of_misfit(in_force));
     let len_max = (len + OBJECTION_EXCESS_MAX).min(OBJECTION_LEN_MAX);
     reason.truncate((0..=len_max).rfind(|at| reason.is_char_boundary(*at)).unwrap_or(0));

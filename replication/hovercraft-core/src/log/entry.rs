@@ -20,7 +20,7 @@ pub enum EntryKind {
     TermStart = 0,
     /// A client's request. The body travels separately.
     Request = 1,
-    /// Opens a session, whose id is the index of this entry. The body is the client's introduction,
+    /// Opens a session, whose id is the index of this entry. The body is the client's ClientHello,
     /// which may be empty. It travels like that of a request.
     SessionOpen = 2,
     /// Sets the membership from this entry on. The body, a [`crate::Membership`], travels and is

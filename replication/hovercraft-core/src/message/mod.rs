@@ -69,7 +69,7 @@ pub enum Message {
     /// The latest committed membership that the sender knows.
     Members(Membership),
     /// The sender knows of no promise that the receiving process has forgotten (§7.5).
-    Welcome(Welcome),
+    PeerHelloAck(PeerHelloAck),
     /// The receiver's messages are refused, because its identity, its boot id or its data is not
     /// the expected one (§7.5).
     Refused(Refused),
@@ -177,9 +177,9 @@ pub struct MembersQuery {
     pub starts: Starts,
 }
 
-/// Answer to the introduction of a process that the sender accepts.
+/// Answer to the PeerHello of a process that the sender accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Welcome {
+pub struct PeerHelloAck {
     /// Boot id of the accepted process.
     pub boot_id: u64,
     /// Random number of the accepted process.
@@ -214,7 +214,7 @@ pub enum Refusal {
     OldCopy = 4,
     /// The sender remembers another process of this durable node. The present process has to
     /// introduce itself with a Members query.
-    Unintroduced = 5,
+    NoPeerHello = 5,
 }
 
 impl Message {
@@ -235,7 +235,7 @@ impl Message {
             Self::Refused(_) => "refused",
             Self::MembersQuery(_) => "members_query",
             Self::Members(_) => "members",
-            Self::Welcome(_) => "welcome",
+            Self::PeerHelloAck(_) => "peer_hello_ack",
             Self::Locate(_) => "locate",
             Self::Located(_) => "located",
             Self::Probe(_) => "probe",
@@ -304,9 +304,9 @@ impl Message {
                     to.u64(start.loaded);
                 }
             }
-            Self::Welcome(welcome) => {
-                to.u64(welcome.boot_id);
-                to.u32(welcome.process);
+            Self::PeerHelloAck(peer_hello_ack) => {
+                to.u64(peer_hello_ack.boot_id);
+                to.u32(peer_hello_ack.process);
             }
             Self::Members(membership) => {
                 let bytes = membership.emit();
@@ -383,7 +383,7 @@ impl Message {
                     | kind::REFUSED
                     | kind::MEMBERS_QUERY
                     | kind::MEMBERS
-                    | kind::WELCOME
+                    | kind::PEER_HELLO_ACK
                     | kind::LOCATE
                     | kind::LOCATED
                     | kind::PROBE
@@ -438,7 +438,7 @@ impl Message {
                     2 => Refusal::OtherIncarnation,
                     3 => Refusal::Removed,
                     4 => Refusal::OldCopy,
-                    5 => Refusal::Unintroduced,
+                    5 => Refusal::NoPeerHello,
                     _ => return Err(MessageError::BadValue("refusal")),
                 };
                 Self::Refused(Refused { reason, boot_id: from.u64()?, process: from.u32()?, stored: from.u64()? })
@@ -451,7 +451,7 @@ impl Message {
                 let starts = (0..count).map(|_| Ok(Start { process: from.u32()?, loaded: from.number()? }));
                 Self::MembersQuery(MembersQuery { starts: starts.collect::<Result<_, MessageError>>()? })
             }
-            kind::WELCOME => Self::Welcome(Welcome { boot_id: from.u64()?, process: from.u32()? }),
+            kind::PEER_HELLO_ACK => Self::PeerHelloAck(PeerHelloAck { boot_id: from.u64()?, process: from.u32()? }),
             kind::MEMBERS => {
                 let len = from.u32()? as usize;
                 Self::Members(Membership::parse(from.slice(len)?).ok_or(MessageError::BadValue("membership"))?)
@@ -500,7 +500,7 @@ impl Message {
             Self::Refused(_) => kind::REFUSED,
             Self::MembersQuery(_) => kind::MEMBERS_QUERY,
             Self::Members(_) => kind::MEMBERS,
-            Self::Welcome(_) => kind::WELCOME,
+            Self::PeerHelloAck(_) => kind::PEER_HELLO_ACK,
             Self::Locate(_) => kind::LOCATE,
             Self::Located(_) => kind::LOCATED,
             Self::Probe(_) => kind::PROBE,

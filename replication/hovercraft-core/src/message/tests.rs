@@ -279,7 +279,7 @@ fn any_message() -> impl Strategy<Value = Message> {
             let starts = starts.into_iter().map(|(process, loaded)| Start { process, loaded }).collect();
             Message::MembersQuery(MembersQuery { starts })
         }),
-        any::<(u64, u32)>().prop_map(|(boot_id, process)| Message::Welcome(Welcome { boot_id, process })),
+        any::<(u64, u32)>().prop_map(|(boot_id, process)| Message::PeerHelloAck(PeerHelloAck { boot_id, process })),
         (number(), any::<(u64, Option<u64>, u32, u64)>()).prop_map(|(index, (replies, state, version, build))| {
             Message::StateHash(StateHash {
                 index,

@@ -470,13 +470,13 @@ impl Follower {
     /// persisted (§5.6).
     ///
     /// This node counts its own copy as the leader would count its acknowledgement. So the leader
-    /// must have welcomed this process: an earlier one may have voted in a later term.
+    /// must have accepted this process: an earlier one may have voted in a later term.
     pub(super) fn commit_early(&self, replica: &mut Replica, peers: &Peers, out: &mut Outbox) {
         let raft = replica.raft();
         if raft.is_leader() {
             return;
         }
-        if !peers.is_welcome_at_leader(raft) {
+        if !peers.is_accepted_by_leader(raft) {
             return;
         }
         let is_one_of_three =
@@ -674,7 +674,7 @@ impl Follower {
     }
 
     /// Sends an acknowledgement to the aggregator, if the last Append was armed and the leader has
-    /// welcomed this process. Returns whether it was sent.
+    /// accepted this process. Returns whether it was sent.
     fn acknowledge_folded(&mut self, ack: &AppendAck, is_direct: bool, peers: &Peers, cx: &mut Context<'_>) -> bool {
         let raft = cx.raft;
         let arm = self.term.arm;
@@ -683,7 +683,7 @@ impl Follower {
             return false;
         }
         // The aggregator checks only the boot id, which an old copy of this node's data has too.
-        if !peers.is_welcome_at_leader(raft) {
+        if !peers.is_accepted_by_leader(raft) {
             return false;
         }
         let epoch = membership.epoch;
@@ -872,7 +872,7 @@ fn rest_of(append: &Append, taken: usize) -> Append {
 mod tests {
     use super::*;
     use crate::log::entry::Entry;
-    use crate::message::Welcome;
+    use crate::message::PeerHelloAck;
     use crate::node::context::context;
     use crate::node::fixture::*;
 
@@ -1014,12 +1014,13 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_commits_early_only_after_the_leader_has_welcomed_its_process() {
+    fn a_follower_commits_early_only_after_the_leader_has_accepted_its_process() {
         let (mut parts, mut follower) = following(|_| {});
         take(&mut parts, &mut follower, Append { persisted: 1, ..append(0, blanks(2)) });
-        let welcome = Message::Welcome(Welcome { boot_id: parts.config.boot_id, process: parts.config.process() });
+        let peer_hello_ack =
+            Message::PeerHelloAck(PeerHelloAck { boot_id: parts.config.boot_id, process: parts.config.process() });
         for (by, commit) in [(3, 0), (2, 1)] {
-            parts.receive(envelope(by), &welcome);
+            parts.receive(envelope(by), &peer_hello_ack);
             follower.commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
             assert_eq!(parts.replica.raft().commit(), commit);
         }

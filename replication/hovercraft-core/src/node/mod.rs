@@ -388,7 +388,7 @@ impl Node {
         match (parts.peers.receive(now, from, packet, &mut parts.replica, &mut parts.out), &mut self.state) {
             (Received::Member(from, term, message), State::Running) => messages::handle(parts, from, term, message),
             (Received::Aggregator(term, message), State::Running) => messages::handle_aggregator(parts, term, message),
-            (Received::Welcome, State::Running) => {
+            (Received::PeerHelloAck, State::Running) => {
                 parts.follower.commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
                 parts.unsettle();
             }
@@ -408,7 +408,7 @@ impl Node {
                 parts.unsettle();
                 parts.advance();
             }
-            (Received::Nothing | Received::Welcome, _) => parts.unsettle(),
+            (Received::Nothing | Received::PeerHelloAck, _) => parts.unsettle(),
             (Received::Own, _) => {}
         }
     }

@@ -3,7 +3,7 @@
 use crate::service::BoxError;
 use bytes::Bytes;
 
-use super::Introduction;
+use super::ClientHello;
 use super::codec::{decode_message, encode};
 use super::typed::Service;
 
@@ -26,8 +26,8 @@ pub trait Interface: 'static {
     /// # Errors
     /// A sentence that names a type which the encoding cannot carry.
     #[doc(hidden)]
-    fn introduction() -> Result<Introduction, String> {
-        Ok(Introduction::default())
+    fn client_hello() -> Result<ClientHello, String> {
+        Ok(ClientHello::default())
     }
 
     /// Encodes a request.
@@ -51,8 +51,8 @@ impl<S: Service> Interface for S {
     type Reply = S::Reply;
     type Event = S::Event;
 
-    fn introduction() -> Result<Introduction, String> {
-        Introduction::of::<S>()
+    fn client_hello() -> Result<ClientHello, String> {
+        ClientHello::of::<S>()
     }
 
     fn encode_request(request: &S::Request) -> Bytes {

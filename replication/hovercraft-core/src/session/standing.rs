@@ -1,20 +1,20 @@
 //! Whether the client of a session fits the version of the service in force: [`Standing`]
 //! (protocol.md §3.3).
 //!
-//! A standing follows from the client's introduction and the descriptors in the log, never from the
-//! program of a node. The table keeps no introduction, because one may have many kilobytes.
+//! A standing follows from the client's ClientHello and the descriptors in the log, never from the
+//! program of a node. The table keeps no ClientHello, because one may have many kilobytes.
 
 use bytes::{Buf, BufMut};
 
 use super::SnapshotError;
 use crate::mixing::mix;
-use crate::service::{Descriptor, Fit, Introduction};
+use crate::service::{ClientHello, Descriptor, Fit};
 
 /// The verdict on the client of a session. The default is that of a client that states nothing.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct Standing {
     verdict: Verdict,
-    /// Fingerprint of the client's introduction; 0 if that states no types.
+    /// Fingerprint of the client's ClientHello; 0 if that states no types.
     fingerprint: u64,
 }
 
@@ -49,9 +49,9 @@ pub(super) enum Change {
 
 impl Change {
     pub(super) fn between(former: &Descriptor, new: &Descriptor) -> Self {
-        let client = former.introduction();
+        let client = former.client_hello();
         match client.fit(new) {
-            _ if client == new.introduction() => Self::Same,
+            _ if client == new.client_hello() => Self::Same,
             _ if !former.is_typed() || !new.is_typed() => Self::Unknown,
             Fit::Covered => Self::Extended,
             Fit::Ahead => Self::Reduced,
@@ -63,15 +63,15 @@ impl Change {
 impl Standing {
     /// Judges the body of a request for a session. Also returns the difference, if the client does
     /// not fit.
-    pub(crate) fn of(introduction: &[u8], in_force: &Descriptor) -> (Self, Option<String>) {
-        if introduction.is_empty() || mutated!(IntroductionIgnored) {
+    pub(crate) fn of(client_hello: &[u8], in_force: &Descriptor) -> (Self, Option<String>) {
+        if client_hello.is_empty() || mutated!(ClientHelloIgnored) {
             return (Self::default(), None);
         }
-        let Some(introduction) = Introduction::parse(introduction) else {
+        let Some(client_hello) = ClientHello::parse(client_hello) else {
             return (Self { verdict: Verdict::Foreign, fingerprint: 0 }, Some("its introduction is malformed".into()));
         };
-        let fingerprint = if introduction.is_typed() { introduction.fingerprint() } else { 0 };
-        let (verdict, difference) = match introduction.fit(in_force) {
+        let fingerprint = if client_hello.is_typed() { client_hello.fingerprint() } else { 0 };
+        let (verdict, difference) = match client_hello.fit(in_force) {
             Fit::Covered => (Verdict::Covered, None),
             Fit::Ahead => (Verdict::Ahead, None),
             Fit::Foreign(difference) => (Verdict::Foreign, Some(difference)),
@@ -87,7 +87,7 @@ impl Standing {
             return Some(self);
         }
         let verdict = match (self.verdict, change) {
-            _ if Introduction::is_of(self.fingerprint, new) => Verdict::Covered,
+            _ if ClientHello::is_of(self.fingerprint, new) => Verdict::Covered,
             (Verdict::Covered, Change::Extended) => Verdict::Covered,
             (Verdict::Covered, Change::Reduced) => Verdict::Ahead,
             (Verdict::Covered, Change::Broken) => Verdict::Outdated,

@@ -56,7 +56,7 @@ pub use status::{StatusError, role_status, status};
 use hovercraft_core::client::{AROUND_GATEWAY_AFTER, Contacts, Endpoint, Receivers};
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
-use hovercraft_core::service::{Interface, Introduction};
+use hovercraft_core::service::{ClientHello, Interface};
 
 use crate::keys::{KeyError, KeySource};
 use crate::network::{Names, host};
@@ -74,7 +74,7 @@ pub struct ClientOptions {
     /// sets them itself. One that encodes such values as bytes uses
     /// [`with_interface`](Self::with_interface).
     #[doc(hidden)]
-    pub interface: Introduction,
+    pub interface: ClientHello,
     /// Nodes and the addresses at which each receives requests for itself alone. One running node
     /// is enough: the client learns the other members from it, and later changes too.
     pub nodes: Vec<(NodeId, Address)>,
@@ -162,11 +162,8 @@ impl ClientOptions {
     /// [`ConnectError::Types`] if the encoding cannot carry them.
     #[doc(hidden)]
     pub fn with_interface<S: Interface>(&self) -> Result<Self, ConnectError> {
-        let own = S::introduction().map_err(ConnectError::Types)?;
-        Ok(Self {
-            interface: if own == Introduction::default() { self.interface.clone() } else { own },
-            ..self.clone()
-        })
+        let own = S::client_hello().map_err(ConnectError::Types)?;
+        Ok(Self { interface: if own == ClientHello::default() { self.interface.clone() } else { own }, ..self.clone() })
     }
 
     /// Returns a client core like the one in [`PipelinedClient`], for programs with sockets of
@@ -240,7 +237,7 @@ impl ClientOptions {
             give_up: self.give_up,
             session_expiry: self.session_expiry,
             acts_for: self.acts_for,
-            introduction: match &self.service {
+            client_hello: match &self.service {
                 Some(name) => self.interface.clone().named(name).emit(),
                 None => self.interface.emit(),
             },

@@ -850,7 +850,7 @@ impl ClusterConfig {
     pub fn client_options(&self) -> ClientOptions {
         ClientOptions {
             service: None,
-            interface: hovercraft_core::service::Introduction::default(),
+            interface: hovercraft_core::service::ClientHello::default(),
             nodes: self.nodes.iter().map(|entry| (entry.node(), entry.requests)).collect(),
             group: match self.frontend() {
                 Some(frontend) => Group::Unicast { members: vec![frontend] },

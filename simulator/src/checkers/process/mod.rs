@@ -72,7 +72,7 @@ impl ProcessCheckers {
                 | "vote"
                 | "vote_reply"
                 | "members_query"
-                | "welcome"
+                | "peer_hello_ack"
         )
     }
 
@@ -93,8 +93,8 @@ impl ProcessCheckers {
         deliver(node);
         self.observe(now, node)?;
         // Votes and their replies name a committed entry with its term, which holds in any term.
-        // A Welcome has no term, and may permit an early commit.
-        let is_timeless = matches!(message, Message::Vote(_) | Message::VoteReply(_) | Message::Welcome(_));
+        // A PeerHelloAck has no term, and may permit an early commit.
+        let is_timeless = matches!(message, Message::Vote(_) | Message::VoteReply(_) | Message::PeerHelloAck(_));
         let may_commit = is_timeless || envelope.term == node.consensus().term();
         let rule = "a message of another term commits nothing (protocol.md §6.6)";
         require(may_commit || node.consensus().commit() == commit, node, rule, || format!("follows {message:?}"))?;
@@ -233,7 +233,7 @@ fn ignored(node: &Node) -> u64 {
         + counters.peer_messages_ignored_unknown_sender
         + counters.peer_messages_ignored_other_process
         + counters.peer_messages_ignored_old_copy
-        + counters.peer_messages_ignored_unintroduced
+        + counters.peer_messages_ignored_no_peer_hello
         + counters.peer_messages_ignored_process_ended
         + counters.peer_messages_ignored_unexpected
         + counters.peer_packets_malformed

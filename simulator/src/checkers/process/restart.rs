@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hovercraft_core::applier::Work;
-use hovercraft_core::message::{Envelope, Message, Welcome};
+use hovercraft_core::message::{Envelope, Message, PeerHelloAck};
 use hovercraft_core::storage::Stored;
 use hovercraft_core::{LogIndex, MemberId, Node, NodeConfig, Term};
 use r2p2::Instant;
@@ -13,8 +13,10 @@ use r2p2::Instant;
 use super::require;
 use crate::checkers::Result;
 
-const FIRST_VOTE: &str = "a restarted node votes after all Welcomes, or an election timeout later (protocol.md §7.5)";
-const WELCOME: &str = "a follower counts without its leader only after that leader's Welcome (protocol.md §7.5)";
+const FIRST_VOTE: &str =
+    "a restarted node votes after all PeerHelloAcks, or an election timeout later (protocol.md §7.5)";
+const PEER_HELLO_ACK: &str =
+    "a follower counts without its leader only after that leader's PeerHelloAck (protocol.md §7.5)";
 const SILENCE: &str =
     "a node is silent about its state until its replay has given the stored hashes (protocol.md §7.13)";
 
@@ -22,9 +24,9 @@ const SILENCE: &str =
 #[derive(Debug)]
 pub struct Restart {
     election_timeout: Duration,
-    /// The Welcome that names this process.
-    welcome: Welcome,
-    welcomed_by: BTreeSet<MemberId>,
+    /// The PeerHelloAck that names this process.
+    peer_hello_ack: PeerHelloAck,
+    accepted_by: BTreeSet<MemberId>,
     /// When the first batch of the process was safe, so that it could introduce itself.
     introduced: Option<Instant>,
     may_vote: bool,
@@ -42,8 +44,8 @@ impl Restart {
         let last = stored.log.last();
         Self {
             election_timeout: config.timing.election_min(),
-            welcome: Welcome { boot_id: config.boot_id, process: config.process() },
-            welcomed_by: BTreeSet::new(),
+            peer_hello_ack: PeerHelloAck { boot_id: config.boot_id, process: config.process() },
+            accepted_by: BTreeSet::new(),
             introduced: None,
             may_vote: stored.number == 0,
             committed_early: 0,
@@ -60,10 +62,12 @@ impl Restart {
     /// Records a message before the node handles it.
     pub fn receives(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) {
         match message {
-            Message::Welcome(welcome) if *welcome == self.welcome => _ = self.welcomed_by.insert(envelope.from),
+            Message::PeerHelloAck(peer_hello_ack) if *peer_hello_ack == self.peer_hello_ack => {
+                _ = self.accepted_by.insert(envelope.from)
+            }
             Message::Vote(_) | Message::VoteReply(_) => {
-                let is_welcome = |id: &MemberId| *id == node.me() || self.welcomed_by.contains(id);
-                self.may_vote |= node.membership().members.keys().all(is_welcome)
+                let is_accepted = |id: &MemberId| *id == node.me() || self.accepted_by.contains(id);
+                self.may_vote |= node.membership().members.keys().all(is_accepted)
                     || self.introduced.is_some_and(|at| now.since(at) >= self.election_timeout);
             }
             _ => {}
@@ -78,7 +82,7 @@ impl Restart {
     /// Checks the state of the node after a step.
     ///
     /// # Errors
-    /// A follower has committed early without a Welcome.
+    /// A follower has committed early without a PeerHelloAck.
     pub fn observe(&mut self, node: &Node) -> Result {
         let (log, counters) = (node.consensus().log(), node.counters());
         if node.damaged_at().is_none() {
@@ -87,7 +91,9 @@ impl Restart {
             self.unverified_until.take_if(|until| *until > log.last() || counters.recoveries > 0);
         }
         let before = std::mem::replace(&mut self.committed_early, counters.entries_committed_without_notice);
-        require(before == self.committed_early || self.is_welcome(node), node, WELCOME, || "commits early".to_owned())
+        require(before == self.committed_early || self.is_accepted(node), node, PEER_HELLO_ACK, || {
+            "commits early".to_owned()
+        })
     }
 
     /// Checks a node that was elected.
@@ -110,7 +116,7 @@ impl Restart {
             Message::StateHash(hash) => require(is_verified || hash.index == 0, node, SILENCE, sends),
             Message::AppendAck(ack) => {
                 let is_to_aggregator = ack.arm != 0 && envelope.term == node.consensus().term();
-                require(!is_to_aggregator || self.is_welcome(node), node, WELCOME, sends)?;
+                require(!is_to_aggregator || self.is_accepted(node), node, PEER_HELLO_ACK, sends)?;
                 require(is_verified || ack.fingerprint == 0, node, SILENCE, sends)
             }
             _ => Ok(()),
@@ -148,8 +154,8 @@ impl Restart {
         })
     }
 
-    /// Returns whether the leader of the node, if it knows one, has welcomed this process.
-    fn is_welcome(&self, node: &Node) -> bool {
-        node.consensus().other_leader().is_none_or(|leader| self.welcomed_by.contains(&leader))
+    /// Returns whether the leader of the node, if it knows one, has accepted this process.
+    fn is_accepted(&self, node: &Node) -> bool {
+        node.consensus().other_leader().is_none_or(|leader| self.accepted_by.contains(&leader))
     }
 }

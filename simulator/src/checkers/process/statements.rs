@@ -186,14 +186,16 @@ impl Statements {
     /// Checks a message against the safe contents of the sender's disk.
     ///
     /// # Errors
-    /// A Welcome names a process that a restart would forget, or the node denies an entry that it has.
+    /// A PeerHelloAck names a process that a restart would forget, or the node denies an entry that it has.
     pub fn of_disk(&self, node: &Node, stored: &Stored, to: Destination, message: &Message) -> Result {
         match (message, to) {
-            (Message::Welcome(welcome), Destination::Peer { node: to, .. }) => {
+            (Message::PeerHelloAck(peer_hello_ack), Destination::Peer { node: to, .. }) => {
                 let is_stored =
-                    stored.peers.iter().any(|peer| peer.member.node() == to && peer.process == welcome.process);
-                let rule = "a node stores the start of a process before it welcomes it (protocol.md §7.5)";
-                require(is_stored, node, rule, || format!("sends {to} {welcome:?}, and has stored {:?}", stored.peers))
+                    stored.peers.iter().any(|peer| peer.member.node() == to && peer.process == peer_hello_ack.process);
+                let rule = "a node stores the start of a process before it accepts it (protocol.md §7.5)";
+                require(is_stored, node, rule, || {
+                    format!("sends {to} {peer_hello_ack:?}, and has stored {:?}", stored.peers)
+                })
             }
             (Message::RepairReply(reply), _) if matches!(reply.holding, Holding::Absent { .. }) => {
                 let (index, term) = (reply.fetch.index, Some(reply.fetch.term));

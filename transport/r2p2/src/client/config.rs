@@ -151,7 +151,7 @@ pub struct ClientConfig {
     pub acts_for: ActsFor,
     /// Body of each request for a session: what the client tells the servers about itself. The
     /// servers define its meaning and its length limit; `request_max` does not apply.
-    pub introduction: Bytes,
+    pub client_hello: Bytes,
     /// Number of timeouts after which retransmissions of an operation also go to single nodes,
     /// which take turns.
     pub unicast_after: u32,
@@ -200,7 +200,7 @@ impl Default for ClientConfig {
             session_idle: Duration::from_secs(60),
             session_expiry: None,
             acts_for: ActsFor::Itself,
-            introduction: Bytes::new(),
+            client_hello: Bytes::new(),
             unicast_after: 2,
             probing: None,
             remote: false,
@@ -243,7 +243,7 @@ impl ClientConfig {
         // handshake.
         let message_ceiling = usize::from(u16::MAX - 1) * (self.packet_max - Extensions::HEADER_LEN_MAX);
         self.request_max = self.request_max.min(message_ceiling);
-        self.introduction.truncate(message_ceiling);
+        self.client_hello.truncate(message_ceiling);
         self.reassembly.message_max = self.reply_max;
         self
     }

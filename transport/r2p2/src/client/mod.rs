@@ -1587,7 +1587,7 @@ impl Client {
         // A caller may give two clients the same seed, to repeat a run.
         let role = Role::Open { nonce: self.rng.random::<u64>() ^ self.config.nonce_seed.unwrap_or(0) };
         // The request ends when no held operation needs the session any longer; see `end_held`.
-        let operation = self.new_operation(self.config.introduction.clone(), now, Instant::FAR_FUTURE);
+        let operation = self.new_operation(self.config.client_hello.clone(), now, Instant::FAR_FUTURE);
         let id = self.send_alone(now, role, Kind::Write, operation, None);
         self.sessions.requested(id);
     }

@@ -1,8 +1,8 @@
 mod answers;
 mod bundles;
 mod callbacks;
+mod client_hellos;
 mod execution;
-mod introductions;
 mod pipeline;
 mod retransmissions;
 mod snapshots;

@@ -17,7 +17,7 @@
 //! Without multicast, armed Appends come through the aggregator and count as if the leader had sent
 //! them. After an armed Append, a follower acknowledges to the aggregator until it takes an Append
 //! without an arm id. Answers to heartbeats and rejections go to the leader directly. So do all
-//! acknowledgements during a change of the membership, and until the leader has welcomed the
+//! acknowledgements during a change of the membership, and until the leader has accepted the
 //! process. An AggCommit of the current term and of the epoch in the node's own log counts as a
 //! *notice*: it commits only what was verified (§6.6).
 //!

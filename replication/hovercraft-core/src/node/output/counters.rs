@@ -307,7 +307,7 @@ r2p2::counters! {
     peer_messages_ignored_old_copy,
     /// Internal messages of a durable node's process that has not introduced itself yet, or has
     /// ended. A few are normal at each restart.
-    peer_messages_ignored_unintroduced,
+    peer_messages_ignored_no_peer_hello,
     /// Internal messages that make no sense in the current state.
     peer_messages_ignored_unexpected,
 }

@@ -12,10 +12,10 @@
 
 mod cluster_id;
 mod inquiries;
-mod introductions;
 mod moves;
 mod old_copies;
 mod path_mtu;
+mod peer_hellos;
 mod roster;
 
 use std::collections::BTreeSet;
@@ -28,10 +28,10 @@ use r2p2::{Address, Instant, Recurring, digest_of};
 
 use self::cluster_id::Belonging;
 use self::inquiries::Inquiries;
-use self::introductions::Introductions;
 use self::moves::{Moves, Sender};
 use self::old_copies::OldCopies;
 use self::path_mtu::PathMtu;
+use self::peer_hellos::PeerHellos;
 use self::roster::{Process, Roster, UNLISTED_MAX};
 use super::context::Context;
 use super::output::{Counters, Destination, Outbox, Output, StopReason};
@@ -42,7 +42,9 @@ use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId, Term};
 use crate::log::settings::{SETTINGS_LEN_MAX, Settings};
 use crate::membership::{Addresses, HostName, MEMBERS_MAX, Membership};
-use crate::message::{Envelope, Figures, MembersQuery, Message, MessageError, Refusal, Refused, StateHash, Welcome};
+use crate::message::{
+    Envelope, Figures, MembersQuery, Message, MessageError, PeerHelloAck, Refusal, Refused, StateHash,
+};
 use crate::snapshot::CHUNK_LEN;
 use crate::storage::starts::Starts;
 use crate::storage::{PeerStorage, Stored};
@@ -65,7 +67,7 @@ pub(super) struct Peers {
     /// Limits the warnings about datagrams that are no messages of a node.
     malformed: Recurring,
     inquiries: Inquiries,
-    introductions: Introductions,
+    peer_hellos: PeerHellos,
     moves: Moves,
     path_mtu: PathMtu,
     old_copies: OldCopies,
@@ -92,8 +94,8 @@ pub(super) enum Received {
     Part,
     /// This node may have learnt a membership or an address, so the roster may be outdated.
     News,
-    /// A member has welcomed this process.
-    Welcome,
+    /// A member has accepted this process.
+    PeerHelloAck,
     /// A message of the aggregator, for this term.
     Aggregator(Term, Message),
     /// A message of an accepted member, in this term.
@@ -132,7 +134,7 @@ impl Peers {
             strangers: Recurring::default(),
             malformed: Recurring::default(),
             inquiries: Inquiries::new(now),
-            introductions: Introductions::new(now, starts),
+            peer_hellos: PeerHellos::new(now, starts),
             moves: Moves::new(config),
             path_mtu: PathMtu::default(),
             old_copies: OldCopies::new(now, config.me, stored.number, config.old_copy),
@@ -235,7 +237,7 @@ impl Peers {
         let (me, latest, committed) = (self.config.me.node(), raft.membership(), raft.committed_membership());
         let departed = self.roster.update(latest, committed);
         cx.out.set_routes(self.roster.addresses());
-        departed.iter().for_each(|(member, _)| self.introductions.forget(*member));
+        departed.iter().for_each(|(member, _)| self.peer_hellos.forget(*member));
         if committed.was_removed(self.config.me) {
             cx.out.stop(self.reason_to_leave(me, committed));
             return false;
@@ -408,7 +410,7 @@ impl Peers {
             self.handle_stranger(from, &envelope, &message, &mut Context::new(now, replica.raft(), out));
             return Received::News;
         }
-        if !self.is_welcome(now, from, &envelope, &message, replica, out) || !self.may_handle(now, &message, out) {
+        if !self.is_accepted(now, from, &envelope, &message, replica, out) || !self.may_handle(now, &message, out) {
             return Received::Nothing;
         }
         self.handle_member(from, &envelope, message, replica, &mut Context::new(now, replica.raft(), out))
@@ -452,14 +454,14 @@ impl Peers {
             Message::Refused(refused) => self.handle_refusal(from, refused, cx),
             Message::MembersQuery(_) => {
                 self.tell_members(from.node(), cx);
-                self.introductions.owe_welcome(from);
-                self.send_welcomes(replica, cx.out);
+                self.peer_hellos.owe_peer_hello_ack(from);
+                self.send_peer_hello_acks(replica, cx.out);
             }
             Message::Members(membership) => {
                 self.handle_members(from.node(), &membership, cx);
                 return Received::News;
             }
-            Message::Welcome(welcome) => return self.handle_welcome(from, welcome, cx.out),
+            Message::PeerHelloAck(peer_hello_ack) => return self.handle_peer_hello_ack(from, peer_hello_ack, cx.out),
             other => return Received::Member(from, term, other),
         }
         Received::Nothing
@@ -467,7 +469,7 @@ impl Peers {
 
     /// Whether a message may be processed. Its sender must be a member, at the member's address,
     /// and the process that this node has heard before (§7.5).
-    fn is_welcome(
+    fn is_accepted(
         &mut self,
         now: Instant,
         from: Address,
@@ -495,19 +497,19 @@ impl Peers {
                 }
                 let Envelope { process, stored, .. } = *envelope;
                 replica.store_start(PeerStorage { member: sender, process, stored });
-                self.introductions.hurry_for(sender);
+                self.peer_hellos.hurry_for(sender);
                 return true;
             }
             Process::Other => {
                 out.counters_mut().peer_messages_ignored_other_process += 1;
                 (Refusal::OtherProcess, 0)
             }
-            // An old copy may not know this process either. It must be able to ask for an
-            // introduction, or it never hears a leader and never joins again.
+            // An old copy may not know this process either. It must be able to ask for a
+            // PeerHello, or it never hears a leader and never joins again.
             _ if matches!(message, Message::Refused(_)) => return true,
-            Process::Unintroduced => {
-                out.counters_mut().peer_messages_ignored_unintroduced += 1;
-                (Refusal::Unintroduced, 0)
+            Process::NoPeerHello => {
+                out.counters_mut().peer_messages_ignored_no_peer_hello += 1;
+                (Refusal::NoPeerHello, 0)
             }
             Process::Outdated { stored } => {
                 out.counters_mut().peer_messages_ignored_old_copy += 1;
@@ -520,7 +522,7 @@ impl Peers {
 
     /// Whether this node may handle a message of a member.
     ///
-    /// A restarted node neither gives nor counts votes until all members have welcomed it, or until
+    /// A restarted node neither gives nor counts votes until all members have accepted it, or until
     /// an election timeout has passed. Nothing waits for that vote longer than it would for an
     /// election.
     fn may_handle(&self, now: Instant, message: &Message, out: &mut Outbox) -> bool {
@@ -578,9 +580,9 @@ impl Peers {
                 }
                 return;
             }
-            // The question that a stranger gets would cause the next Welcome. Aggregators do not
+            // The question that a stranger gets would cause the next PeerHelloAck. Aggregators do not
             // know the membership.
-            Message::Welcome(_) | Message::Armed(_) | Message::AggCommit(_) => return,
+            Message::PeerHelloAck(_) | Message::Armed(_) | Message::AggCommit(_) => return,
             _ => {}
         }
         // The other messages of a member that has moved must not use up the turn of its proof.
@@ -623,14 +625,14 @@ impl Peers {
             Refusal::OtherIncarnation => StopReason::OtherIncarnation { by, me },
             Refusal::Removed => StopReason::Removed { by, me },
             // A durable node keeps its boot id, so an earlier process may have been refused.
-            Refusal::OldCopy | Refusal::Unintroduced if refused.process != self.config.process() => {
+            Refusal::OldCopy | Refusal::NoPeerHello if refused.process != self.config.process() => {
                 cx.counters().peer_messages_ignored_unexpected += 1;
                 return;
             }
             Refusal::OldCopy => return self.old_copies.handle_refusal(by, refused.stored, cx),
-            // An early introduction of an old copy would only be refused again.
-            Refusal::Unintroduced if self.old_copies.proof().is_some() => return,
-            Refusal::Unintroduced => return self.introductions.unknown_to(from),
+            // An early PeerHello of an old copy would only be refused again.
+            Refusal::NoPeerHello if self.old_copies.proof().is_some() => return,
+            Refusal::NoPeerHello => return self.peer_hellos.unknown_to(from),
         };
         cx.out.stop(reason);
     }
@@ -658,9 +660,9 @@ impl Peers {
     }
 }
 
-/// Introductions of processes, and other regular work.
+/// PeerHellos of processes, and other regular work.
 impl Peers {
-    /// Sends the introductions, questions and address checks that are due, at every tick.
+    /// Sends the PeerHellos, questions and address checks that are due, at every tick.
     /// `is_silent` names the followers that a leader misses.
     pub(super) fn tick(
         &mut self,
@@ -675,18 +677,18 @@ impl Peers {
         if !raft.is_leader() {
             self.search_for_leader(now, out);
         }
-        self.introduce_itself(&mut Context::new(now, raft, out));
+        self.send_peer_hellos(&mut Context::new(now, raft, out));
         self.ask_refuser(now, out);
         self.moves.check_addresses(is_silent, &mut self.roster, &mut Context::new(now, raft, out));
         self.exchange_storage_news(now, replica, out);
     }
 
-    /// Sends the introductions and Welcomes that have waited for the disk.
+    /// Sends the PeerHellos and PeerHelloAcks that have waited for the disk.
     pub(super) fn handle_persisted(&mut self, now: Instant, replica: &Replica, out: &mut Outbox) {
-        if self.introductions.start_stored(now) {
-            self.introduce_itself(&mut Context::new(now, replica.raft(), out));
+        if self.peer_hellos.start_stored(now) {
+            self.send_peer_hellos(&mut Context::new(now, replica.raft(), out));
         }
-        self.send_welcomes(replica, out);
+        self.send_peer_hello_acks(replica, out);
     }
 
     /// Notes that a leader was heard, so that this node need not search for one.
@@ -713,19 +715,19 @@ impl Peers {
 
     /// A question for the membership, which introduces this process to the receiver.
     fn members_query(&self) -> Message {
-        Message::MembersQuery(MembersQuery { starts: self.introductions.starts().clone() })
+        Message::MembersQuery(MembersQuery { starts: self.peer_hellos.starts().clone() })
     }
 
-    /// Periodically introduces this process to the members that have not welcomed it, so that both
+    /// Periodically introduces this process to the members that have not accepted it, so that both
     /// remember each other. Followers have nothing else to say to each other. Otherwise a member
     /// that restarts without its memory would be believed by those that have never heard its first
     /// process (protocol.md §7.5).
-    fn introduce_itself(&mut self, cx: &mut Context<'_>) {
+    fn send_peer_hellos(&mut self, cx: &mut Context<'_>) {
         // An old copy votes when its wait ends, so a few lost datagrams must not hide it until
         // then.
         let timing = self.config.timing;
         let is_urgent = !self.has_confirmed_data(cx.now);
-        if !self.introductions.is_due(cx.now, if is_urgent { timing.tick } else { timing.election_min() }) {
+        if !self.peer_hellos.is_due(cx.now, if is_urgent { timing.tick } else { timing.election_min() }) {
             return;
         }
         // A leader that the log does not name yet also ignores this process until it is introduced.
@@ -736,46 +738,46 @@ impl Peers {
             .filter(|member| member.node() != self.config.me.node())
             .collect();
         for member in members {
-            if !self.introductions.is_welcomed_by(member) {
+            if !self.peer_hellos.is_accepted_by(member) {
                 cx.out.send(member.node(), 0, &self.members_query());
             }
         }
     }
 
-    /// Welcomes the processes that have introduced themselves, once their starts are persisted. So
-    /// this node still knows every process that it has welcomed when it restarts.
-    fn send_welcomes(&mut self, replica: &Replica, out: &mut Outbox) {
+    /// Accepts the processes that have introduced themselves, once their starts are persisted. So
+    /// this node still knows every process that it has accepted when it restarts.
+    fn send_peer_hello_acks(&mut self, replica: &Replica, out: &mut Outbox) {
         while replica.are_starts_safe()
-            && let Some(member) = self.introductions.take_owed()
+            && let Some(member) = self.peer_hellos.take_owed()
         {
             if let Some((boot_id, process)) = self.roster.boot_id(member).zip(self.roster.process(member)) {
-                out.send(member.node(), 0, &Message::Welcome(Welcome { boot_id, process }));
+                out.send(member.node(), 0, &Message::PeerHelloAck(PeerHelloAck { boot_id, process }));
             }
         }
     }
 
-    /// Handles a member's Welcome. One for an earlier process of this node says nothing about this
+    /// Handles a member's PeerHelloAck. One for an earlier process of this node says nothing about this
     /// process.
-    fn handle_welcome(&mut self, from: MemberId, welcome: Welcome, out: &mut Outbox) -> Received {
-        let is_mine = (welcome.boot_id, welcome.process) == (self.config.boot_id, self.config.process());
+    fn handle_peer_hello_ack(&mut self, from: MemberId, peer_hello_ack: PeerHelloAck, out: &mut Outbox) -> Received {
+        let is_mine = (peer_hello_ack.boot_id, peer_hello_ack.process) == (self.config.boot_id, self.config.process());
         if !is_mine {
             out.counters_mut().peer_messages_ignored_process_ended += 1;
             return Received::Nothing;
         }
-        self.introductions.welcomed(from);
-        Received::Welcome
+        self.peer_hellos.accepted(from);
+        Received::PeerHelloAck
     }
 
-    /// Whether the present leader has welcomed this process, and no member has refused it. Only
+    /// Whether the present leader has accepted this process, and no member has refused it. Only
     /// then may its copy of an entry count where the leader does not check the process.
-    pub(super) fn is_welcome_at_leader(&self, raft: &Consensus) -> bool {
-        self.old_copies.proof().is_none() && raft.leader().is_some_and(|id| self.introductions.is_welcomed_by(id))
+    pub(super) fn is_accepted_by_leader(&self, raft: &Consensus) -> bool {
+        self.old_copies.proof().is_none() && raft.leader().is_some_and(|id| self.peer_hellos.is_accepted_by(id))
     }
 
     /// Whether the members have had their chance to refuse the data with which this process began.
     fn has_confirmed_data(&self, now: Instant) -> bool {
         !self.old_copies.has_loaded_data()
-            || self.introductions.is_settled(now, self.roster.peers(), self.config.timing.election_min())
+            || self.peer_hellos.is_settled(now, self.roster.peers(), self.config.timing.election_min())
     }
 
     /// The proof that this node continues from an old copy of its data, if there is one.
@@ -927,14 +929,14 @@ mod tests {
     }
 
     #[test]
-    fn a_welcome_waits_until_the_start_of_the_process_is_persisted() {
+    fn a_peer_hello_ack_waits_until_the_start_of_the_process_is_persisted() {
         let mut parts = Parts::new(|config| config.durable = true);
         parts.persist();
         parts.receive(envelope(2), &Message::MembersQuery(MembersQuery { starts: Starts::default() }));
         assert!(matches!(parts.sent()[..], [(_, Message::Members(_))]));
         parts.persist();
         parts.peers.handle_persisted(START, &parts.replica, &mut parts.out);
-        assert_eq!(parts.sent(), [(To::Member(2), Message::Welcome(Welcome { boot_id: 2, process: 0 }))]);
+        assert_eq!(parts.sent(), [(To::Member(2), Message::PeerHelloAck(PeerHelloAck { boot_id: 2, process: 0 }))]);
     }
 
     #[test]

@@ -72,7 +72,7 @@ impl OldCopies {
                 self.stop(outdated.proof, out);
                 false
             }
-            Message::Refused(_) | Message::Members(_) | Message::MembersQuery(_) | Message::Welcome(_) => true,
+            Message::Refused(_) | Message::Members(_) | Message::MembersQuery(_) | Message::PeerHelloAck(_) => true,
             _ => false,
         }
     }

@@ -86,7 +86,7 @@ pub(super) enum Process {
     /// A process that this node accepts, and whose start it has just learnt.
     Started,
     /// A later or earlier process of a durable member that has not shown its starts to this node.
-    Unintroduced,
+    NoPeerHello,
     /// A process without the state of the one that this node remembers.
     Other,
     /// A process that continues from an old copy of its data.
@@ -239,7 +239,7 @@ impl Roster {
     /// The first process is remembered, and so is the progress of its storage.
     ///
     /// Another process replaces the remembered one only if its data has the last batch that this
-    /// node knows. `starts` shows that, if the message is an introduction. Messages of one process
+    /// node knows. `starts` shows that, if the message is a PeerHello. Messages of one process
     /// may arrive in another order than they were sent.
     pub(super) fn identify(&mut self, sender: &Envelope, starts: Option<&Starts>) -> Process {
         let Envelope { boot_id, process, stored, .. } = *sender;
@@ -256,7 +256,7 @@ impl Roster {
         if let Some(before) = heard.process.filter(|before| *before != process && heard.stored > 0) {
             // A process whose start is not stored yet has no batch that this node could remember.
             match starts.filter(|_| stored > 0) {
-                None => return Process::Unintroduced,
+                None => return Process::NoPeerHello,
                 Some(starts) if starts.has_batch(before, heard.stored) || mutated!(OldCopyAccepted) => {}
                 Some(_) => return Process::Outdated { stored: heard.stored },
             }
@@ -420,11 +420,11 @@ mod tests {
         };
         let first = [0, 5, 9, 7].map(|stored| hear(1, stored, None));
         assert_eq!(first, [Process::New, Process::Started, Process::Known, Process::Known]);
-        assert_eq!(hear(2, 30, None), Process::Unintroduced, "it may have stored other batches than those it lacks");
+        assert_eq!(hear(2, 30, None), Process::NoPeerHello, "it may have stored other batches than those it lacks");
         assert_eq!(hear(2, 30, Some(after(8))), Process::Outdated { stored: 9 });
-        assert_eq!(hear(2, 0, Some(after(9))), Process::Unintroduced, "its start is not stored yet");
+        assert_eq!(hear(2, 0, Some(after(9))), Process::NoPeerHello, "its start is not stored yet");
         assert_eq!([hear(2, 10, Some(after(9))), hear(2, 11, None)], [Process::Started, Process::Known]);
-        assert_eq!(hear(1, 9, None), Process::Unintroduced, "a late message of the earlier process");
+        assert_eq!(hear(1, 9, None), Process::NoPeerHello, "a late message of the earlier process");
         assert_eq!(roster.take_news(), [PeerStorage { member: member(2), process: 2, stored: 11 }]);
         assert_eq!(roster.take_news(), []);
     }

@@ -8,8 +8,8 @@
 //! - Acknowledgements wait for the term and for the entries.
 //! - The leader's own count and the execution of entries wait for the entries, through Raft's
 //!   persisted index.
-//! - The introduction of this process waits for its start, and a Welcome for the start of the
-//!   welcomed process.
+//! - The PeerHello of this process waits for its start, and a PeerHelloAck for the start of the
+//!   accepted process.
 //!
 //! Nothing else has to wait. An answer to a heartbeat and a rejection promise nothing that a
 //! restart could break, because the leader of a term was elected by votes that were persisted.
@@ -139,7 +139,7 @@ impl Persistence {
 
     /// Notes the start of another member's process. The next batch is written for it at once.
     pub(super) fn heard_start(&mut self, of: PeerStorage) {
-        if self.durable && !mutated!(WelcomeBeforeDisk) {
+        if self.durable && !mutated!(PeerHelloAckBeforeDisk) {
             PeerStorage::update(&mut self.peers, &[of]);
             self.start_in = self.number + 1;
         }

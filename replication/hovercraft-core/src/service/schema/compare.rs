@@ -6,7 +6,7 @@
 //!
 //! The keys of a table stay in the form in which they were written, so they cannot get new fields.
 //!
-//! A client chooses the schema in its introduction, so the work here is bounded for any input.
+//! A client chooses the schema in its ClientHello, so the work here is bounded for any input.
 
 use std::collections::{BTreeMap, BTreeSet};
 

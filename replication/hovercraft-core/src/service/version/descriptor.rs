@@ -8,14 +8,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Introduction;
+use super::ClientHello;
 use crate::Format;
 use crate::mixing::mix_bytes;
 use crate::service::schema::{Rules, Schema, Shape, ShapeId, Variant, compare};
 use crate::service::table::TableType;
 use crate::service::{Service, encode};
 
-/// Maximum length of an encoded [`Descriptor`] or [`Introduction`] in bytes. A field or a variant
+/// Maximum length of an encoded [`Descriptor`] or [`ClientHello`] in bytes. A field or a variant
 /// takes about 4 bytes beside its name.
 pub const DESCRIPTOR_LEN_MAX: usize = 48 << 10;
 
@@ -165,10 +165,10 @@ impl Descriptor {
         mix_bytes(&self.emit())
     }
 
-    /// The introduction of a client that was built with this version, and states the name.
+    /// The ClientHello of a client that was built with this version, and states the name.
     #[doc(hidden)]
-    pub fn introduction(&self) -> Introduction {
-        Introduction::new(self.schemas.as_ref().map(|schemas| schemas.messages.clone())).named(&self.name)
+    pub fn client_hello(&self) -> ClientHello {
+        ClientHello::new(self.schemas.as_ref().map(|schemas| schemas.messages.clone())).named(&self.name)
     }
 
     /// Encodes the descriptor with postcard. Equal descriptors give equal bytes.

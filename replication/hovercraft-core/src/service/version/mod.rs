@@ -4,21 +4,21 @@
 //! |---|---|---|
 //! | [`Descriptor`] | one version of a service | the settings, and so the log and every snapshot |
 //! | [`Versions`] | the versions that a program can execute | the configuration of a node |
-//! | [`Introduction`] | the service that a client expects | the request that opens its session |
+//! | [`ClientHello`] | the service that a client expects | the request that opens its session |
 //!
-//! [`Versions::check`] decides whether a program may execute a log, and [`Introduction::fit`] whether
+//! [`Versions::check`] decides whether a program may execute a log, and [`ClientHello::fit`] whether
 //! a client's requests are executed. The second decision is replicated state, so it depends only on
 //! bytes of the log and never on the program.
 
+mod client_hello;
 mod descriptor;
-mod introduction;
 mod migration;
 #[cfg(test)]
 mod tests;
 mod versions;
 
+pub use client_hello::{ClientHello, Fit};
 pub(super) use descriptor::Schemas;
 pub use descriptor::{DESCRIPTOR_LEN_MAX, Descriptor};
-pub use introduction::{Fit, Introduction};
 pub use migration::Migration;
 pub use versions::{Misfit, Versions};

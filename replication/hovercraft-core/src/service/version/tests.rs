@@ -255,30 +255,27 @@ fn workers_get_no_request_that_the_version_in_force_does_not_know() {
 
 #[test]
 fn a_client_fits_by_its_types_and_the_name_that_it_states() {
-    let [old, new] = [Introduction::of::<V1>(), Introduction::of::<V2>()].map(Result::unwrap);
+    let [old, new] = [ClientHello::of::<V1>(), ClientHello::of::<V2>()].map(Result::unwrap);
     let (v1, v2, raw) = (descriptor::<V1>(), descriptor::<V2>(), Descriptor::bytewise("counter", 1));
     assert_eq!([old.fit(&v2), new.fit(&v1), new.fit(&v2)], [Fit::Covered, Fit::Ahead, Fit::Covered]);
-    assert_eq!(
-        [Introduction::default().fit(&v1), old.clone().named("counter").fit(&raw)],
-        [Fit::Covered, Fit::Covered]
-    );
+    assert_eq!([ClientHello::default().fit(&v1), old.clone().named("counter").fit(&raw)], [Fit::Covered, Fit::Covered]);
     for foreign in [old.fit(&descriptor::<V3>()), old.clone().named("queue").fit(&v1), old.fit(&raw)] {
         assert!(matches!(foreign, Fit::Foreign(_)));
     }
     for client in [new.clone(), new.named("counter")] {
-        assert!(Introduction::is_of(client.fingerprint(), &v2) && !Introduction::is_of(client.fingerprint(), &v1));
+        assert!(ClientHello::is_of(client.fingerprint(), &v2) && !ClientHello::is_of(client.fingerprint(), &v1));
     }
 }
 
 proptest! {
     #[test]
-    fn damaged_descriptors_and_introductions_are_safe(at: prop::sample::Index, byte in 0..12u8) {
+    fn damaged_descriptors_and_client_hellos_are_safe(at: prop::sample::Index, byte in 0..12u8) {
         let descriptor = descriptor::<V2>();
-        let [mut of_service, mut of_client] = [descriptor.emit(), descriptor.introduction().emit()].map(Vec::from);
+        let [mut of_service, mut of_client] = [descriptor.emit(), descriptor.client_hello().emit()].map(Vec::from);
         prop_assert_eq!(Descriptor::parse(&of_service), Some(descriptor.clone()));
         (*at.get_mut(&mut of_service), *at.get_mut(&mut of_client)) = (byte, byte);
         let _ = Descriptor::parse(&of_service).map(|damaged| (versions::<V2>().check(&damaged), damaged.to_string()));
-        let _ = Introduction::parse(&of_client).map(|damaged| damaged.fit(&descriptor));
+        let _ = ClientHello::parse(&of_client).map(|damaged| damaged.fit(&descriptor));
     }
 }
 

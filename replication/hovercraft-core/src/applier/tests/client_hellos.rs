@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::service::{Introduction, Migration, Service, SessionEnd, Typed, decode, encode};
+use crate::service::{ClientHello, Migration, Service, SessionEnd, Typed, decode, encode};
 
 /// Declares a version of a service that notes its sessions. `Tell` sends a message to each of them,
 /// and `Sessions` is the only read.
@@ -65,11 +65,11 @@ version!(swapped, 2, [Sessions, Tell], Some(Migration::new(first::Greeter::defau
 const NAME: &str = "greeter";
 
 fn of<S: Service>() -> Bytes {
-    Introduction::of::<S>().unwrap().emit()
+    ClientHello::of::<S>().unwrap().emit()
 }
 
 fn named(name: &str) -> Bytes {
-    Introduction::default().named(name).emit()
+    ClientHello::default().named(name).emit()
 }
 
 impl Group {
@@ -89,10 +89,10 @@ impl Group {
     }
 
     /// Opens a session, and returns its id and the body of the answer.
-    fn introduce(&mut self, introduction: Bytes) -> (u64, String) {
+    fn introduce(&mut self, client_hello: Bytes) -> (u64, String) {
         let (mut entry, _) = self.open_entry(1, self.index);
-        entry.request.body_len = introduction.len() as u32;
-        let answer = only(self.apply((entry, introduction)).1);
+        entry.request.body_len = client_hello.len() as u32;
+        let answer = only(self.apply((entry, client_hello)).1);
         (self.index, String::from_utf8(answer.body).unwrap())
     }
 
@@ -118,10 +118,10 @@ impl Group {
 #[test]
 fn a_client_that_does_not_fit_is_refused_and_told_the_difference() {
     let mut group = Group::running::<first::Greeter>();
-    for (introduction, difference) in
+    for (client_hello, difference) in
         [(named("kv"), "`kv`"), (of::<swapped::Greeter>(), "Sessions"), (Bytes::from_static(b"junk"), "malformed")]
     {
-        let (session, objection) = group.introduce(introduction);
+        let (session, objection) = group.introduce(client_hello);
         let (effects, packets) = group.apply(group.operation((session, 1), Class::Write, &0_u8));
         let answer = only(packets);
         assert_eq!((effects, answer.extensions.status), (vec![Effect::Refused; 2], Some(ReplyStatus::Refused)));
@@ -129,8 +129,8 @@ fn a_client_that_does_not_fit_is_refused_and_told_the_difference() {
         assert!(reason.contains("version 1 of the service `greeter`"), "{reason}");
         assert!(objection.starts_with(&reason) && objection.contains(difference), "{objection}");
     }
-    for introduction in [Bytes::new(), named(NAME), of::<first::Greeter>(), of::<extended::Greeter>()] {
-        let (session, objection) = group.introduce(introduction);
+    for client_hello in [Bytes::new(), named(NAME), of::<first::Greeter>(), of::<extended::Greeter>()] {
+        let (session, objection) = group.introduce(client_hello);
         assert_eq!((objection.as_str(), group.status_of(session)), ("", None));
     }
     let counters = group.nodes[1].counters();
@@ -138,11 +138,11 @@ fn a_client_that_does_not_fit_is_refused_and_told_the_difference() {
 }
 
 #[test]
-fn the_answer_to_an_introduction_is_not_much_longer_than_it() {
+fn the_answer_to_a_client_hello_is_not_much_longer_than_it() {
     let mut group = Group::running::<first::Greeter>();
     let in_force = &group.nodes[0].settings().service;
-    assert_eq!(refusal::of_introduction(4, &"d".repeat(999), in_force).len(), 260);
-    assert!([4, 5].iter().all(|len| refusal::of_introduction(*len, &"ä".repeat(999), in_force).ends_with('ä')));
+    assert_eq!(refusal::of_client_hello(4, &"d".repeat(999), in_force).len(), 260);
+    assert!([4, 5].iter().all(|len| refusal::of_client_hello(*len, &"ä".repeat(999), in_force).ends_with('ä')));
     assert!(group.introduce(named("kv")).1.ends_with("`kv`"));
 }
 

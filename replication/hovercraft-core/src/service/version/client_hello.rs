@@ -1,4 +1,4 @@
-//! The service that a client expects: [`Introduction`].
+//! The service that a client expects: [`ClientHello`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ const DIFFERENCE_LEN_MAX: usize = 300;
 /// The name of the service that a client expects, and the schemas of its requests, replies and
 /// events. A client may leave out either. The default states nothing, and fits every service.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Introduction {
+pub struct ClientHello {
     name: Option<String>,
     messages: Option<[Schema; 3]>,
 }
@@ -32,12 +32,12 @@ pub enum Fit {
     Foreign(String),
 }
 
-impl Introduction {
+impl ClientHello {
     pub(super) fn new(messages: Option<[Schema; 3]>) -> Self {
         Self { name: None, messages }
     }
 
-    /// The introduction of a client that exchanges the values of `S`.
+    /// The ClientHello of a client that exchanges the values of `S`.
     ///
     /// # Errors
     /// A sentence that names a type of `S` that the encoding cannot carry.
@@ -45,7 +45,7 @@ impl Introduction {
         Ok(Self::new(Some(Schemas::of::<S>()?.messages().clone())))
     }
 
-    /// This introduction, which also states the name of the service.
+    /// This ClientHello, which also states the name of the service.
     #[must_use]
     pub fn named(self, name: &str) -> Self {
         Self { name: Some(name.to_owned()), ..self }
@@ -94,16 +94,16 @@ impl Introduction {
     /// Whether the client with this [fingerprint](Self::fingerprint) has exactly the requests,
     /// replies and events of a version, with or without its name.
     pub fn is_of(fingerprint: u64, descriptor: &Descriptor) -> bool {
-        let named = descriptor.introduction();
+        let named = descriptor.client_hello();
         named.fingerprint() == fingerprint || Self { name: None, ..named }.fingerprint() == fingerprint
     }
 
-    /// Encodes the introduction with postcard. One that states nothing has no bytes.
+    /// Encodes the ClientHello with postcard. One that states nothing has no bytes.
     pub fn emit(&self) -> Bytes {
         if *self == Self::default() { Bytes::new() } else { encode(self) }
     }
 
-    /// Decodes an introduction. Any bytes are safe.
+    /// Decodes a ClientHello. Any bytes are safe.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         match bytes.len() {
             0 => Some(Self::default()),

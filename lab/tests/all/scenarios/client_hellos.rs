@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::service::{BoxError, Introduction, Migration, Service, Typed, decode, encode};
+use hovercraft_core::service::{BoxError, ClientHello, Migration, Service, Typed, decode, encode};
 use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::scenario::Setup;
@@ -63,18 +63,18 @@ macro_rules! version {
 version!(old, 1, [Add, Preview], None);
 version!(new, 2, [Preview, Add], Some(Migration::new(old::Sum::default, |sum| Sum(sum.0))));
 
-fn cluster_for(client: &Introduction, nodes: u16) -> Setup {
-    Scenario::cluster(nodes).with(|config| config.client.introduction = client.emit())
+fn cluster_for(client: &ClientHello, nodes: u16) -> Setup {
+    Scenario::cluster(nodes).with(|config| config.client.client_hello = client.emit())
 }
 
-fn of_another_service() -> Introduction {
-    Introduction::default().named("another")
+fn of_another_service() -> ClientHello {
+    ClientHello::default().named("another")
 }
 
 /// Starts three nodes with the old program, and a client of `S`.
 fn old_cluster_for<S: Service>() -> Scenario {
     let programs = vec![Program::new(Typed::<old::Sum>::default), Program::new(Typed::<new::Sum>::default)];
-    let setup = cluster_for(&Introduction::of::<S>().expect("the types can be encoded"), 3);
+    let setup = cluster_for(&ClientHello::of::<S>().expect("the types can be encoded"), 3);
     let setup = setup.with(|config| (config.node.durable, config.client.give_up) = (true, Duration::from_secs(60)));
     let mut s = setup.of_programs(programs);
     s.elect();
@@ -117,10 +117,10 @@ fn a_client_of_another_service_is_refused_in_every_mode() {
     }
 }
 
-/// The followers have to fetch the introduction, or get it with the entry.
+/// The followers have to fetch the ClientHello, or get it with the entry.
 #[test]
-fn an_introduction_is_carried_whatever_the_limit_on_requests_is() {
-    let long = Introduction::default().named(&"n".repeat(48_000));
+fn a_client_hello_is_carried_whatever_the_limit_on_requests_is() {
+    let long = ClientHello::default().named(&"n".repeat(48_000));
     for mode in [Mode::Hovercraft, Mode::Raft] {
         let setup =
             cluster_for(&long, 3).with(|config| (config.node.mode, config.node.limits.request_max) = (mode, 100));
@@ -132,10 +132,10 @@ fn an_introduction_is_carried_whatever_the_limit_on_requests_is() {
     }
 }
 
-/// §7.16: each node hears another port, so each copy of the introduction has its own identity.
+/// §7.16: each node hears another port, so each copy of the ClientHello has its own identity.
 #[test]
 fn a_client_behind_a_symmetric_nat_opens_one_session() {
-    let mut s = cluster_for(&Introduction::default().named("service"), 3)
+    let mut s = cluster_for(&ClientHello::default().named("service"), 3)
         .clients(6)
         .with(|config| config.client.remote = true)
         .registers();

@@ -1,0 +1,138 @@
+//! How a process introduces itself to the other members, and which of them have accepted it
+//! (protocol.md §7.5).
+//!
+//! A process cannot know whether an earlier one has promised more than it remembers. Only the other
+//! members can. The receiver of a vote or of an acknowledgement checks the sender itself. But no
+//! member checks a follower that commits early, and the aggregator does not know old copies of
+//! data. So a follower does either only after its leader has accepted this very process.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use crate::id::MemberId;
+use crate::storage::starts::Starts;
+
+/// The PeerHellos of this process, and the answers that it owes to those of other members.
+#[derive(Debug)]
+pub(super) struct PeerHellos {
+    /// The starts in this node's data. The last one is that of this process.
+    starts: Starts,
+    /// When this process became able to introduce itself. A durable node must store its start
+    /// first.
+    ready_at: Option<Instant>,
+    /// When this process next introduces itself to the members that have not accepted it.
+    due_at: Instant,
+    accepted_by: BTreeSet<MemberId>,
+    /// Members that get a PeerHelloAck as soon as this node has stored which process they run.
+    owed: BTreeSet<MemberId>,
+}
+
+impl PeerHellos {
+    /// State of a process that no member has accepted. `starts` is empty if it has no disk.
+    pub(super) fn new(now: Instant, starts: Starts) -> Self {
+        let ready_at = starts.is_empty().then_some(now);
+        Self { starts, ready_at, due_at: now, accepted_by: BTreeSet::new(), owed: BTreeSet::new() }
+    }
+
+    /// The starts with which this process introduces itself.
+    pub(super) fn starts(&self) -> &Starts {
+        &self.starts
+    }
+
+    /// Notes that the start of this process is stored. Returns whether that is new.
+    pub(super) fn start_stored(&mut self, now: Instant) -> bool {
+        let is_new = self.ready_at.is_none();
+        self.ready_at.get_or_insert(now);
+        is_new
+    }
+
+    /// Whether this process should introduce itself now. If so, the next time is after `interval`.
+    pub(super) fn is_due(&mut self, now: Instant, interval: Duration) -> bool {
+        let is_due = self.ready_at.is_some() && now >= self.due_at;
+        if is_due {
+            self.due_at = now + interval;
+        }
+        is_due
+    }
+
+    /// Makes the next PeerHello due at once if `member` has not accepted this process. The
+    /// member has just started, so it may have missed the last PeerHello.
+    pub(super) fn hurry_for(&mut self, member: MemberId) {
+        if !self.is_accepted_by(member) {
+            self.due_at = Instant::ZERO;
+        }
+    }
+
+    /// Notes that a member has accepted this process.
+    pub(super) fn accepted(&mut self, by: MemberId) {
+        self.accepted_by.insert(by);
+    }
+
+    /// Notes that a member does not know this process, so that it gets another PeerHello.
+    pub(super) fn unknown_to(&mut self, member: MemberId) {
+        self.accepted_by.remove(&member);
+        self.hurry_for(member);
+    }
+
+    /// Whether a member has accepted this process.
+    pub(super) fn is_accepted_by(&self, member: MemberId) -> bool {
+        self.accepted_by.contains(&member)
+    }
+
+    /// Whether all `members` have accepted this process, or have had the time `timeout` to refuse
+    /// it.
+    pub(super) fn is_settled(&self, now: Instant, members: &[MemberId], timeout: Duration) -> bool {
+        self.ready_at.is_some_and(|at| now.since(at) >= timeout)
+            || members.iter().all(|member| self.is_accepted_by(*member))
+    }
+
+    /// Notes that a member's PeerHello waits for a PeerHelloAck.
+    pub(super) fn owe_peer_hello_ack(&mut self, to: MemberId) {
+        self.owed.insert(to);
+    }
+
+    /// Removes and returns the next member that waits for a PeerHelloAck.
+    pub(super) fn take_owed(&mut self) -> Option<MemberId> {
+        self.owed.pop_first()
+    }
+
+    /// Forgets a member that has left the group.
+    pub(super) fn forget(&mut self, member: MemberId) {
+        self.accepted_by.remove(&member);
+        self.owed.remove(&member);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::member;
+    use crate::storage::starts::Start;
+
+    const INTERVAL: Duration = Duration::from_nanos(10);
+
+    #[test]
+    fn a_durable_process_introduces_itself_and_begins_to_wait_when_its_start_is_stored() {
+        let at = Instant::from_nanos;
+        let mut peer_hellos = PeerHellos::new(at(0), Starts::from_iter([Start { process: 1, loaded: 4 }]));
+        assert!(!peer_hellos.is_due(at(50), INTERVAL) && !peer_hellos.is_settled(at(50), &[member(2)], INTERVAL));
+        assert_eq!([50, 55].map(|now| peer_hellos.start_stored(at(now))), [true, false]);
+        assert_eq!([50, 59, 60].map(|now| peer_hellos.is_due(at(now), INTERVAL)), [true, false, true]);
+        assert_eq!([59, 60].map(|now| peer_hellos.is_settled(at(now), &[member(2)], INTERVAL)), [false, true]);
+    }
+
+    #[test]
+    fn a_peer_hello_ack_counts_until_the_member_no_longer_knows_the_process() {
+        let now = Instant::from_nanos(1);
+        let mut peer_hellos = PeerHellos::new(now, Starts::default());
+        assert!(peer_hellos.is_due(now, INTERVAL));
+        peer_hellos.accepted(member(2));
+        peer_hellos.hurry_for(member(2));
+        assert!(peer_hellos.is_settled(now, &[member(2)], INTERVAL) && !peer_hellos.is_due(now, INTERVAL));
+        assert!(!peer_hellos.is_settled(now, &[member(2), member(3)], INTERVAL));
+        peer_hellos.unknown_to(member(2));
+        assert!(!peer_hellos.is_accepted_by(member(2)) && peer_hellos.is_due(now, INTERVAL));
+    }
+}
