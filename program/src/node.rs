@@ -110,7 +110,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         match stopped {
             Ok(()) => return Ok(ExitCode::SUCCESS),
             // The next start joins as a new member.
-            Err(NodeError::Stopped(StopReason::OldCopy { .. })) => {}
+            Err(NodeError::Stopped(StopReason::StaleStore { .. })) => {}
             Err(NodeError::Start(StartError::DataAppeared(_))) => {
                 tracing::info!(node = id, "the data directory has got data, with which the node starts again");
                 timeout = Some(Watchdog::waiting()?);

@@ -150,7 +150,7 @@ struct Phase<'a> {
     rng: SmallRng,
     /// The options of each node that belongs to the cluster. These nodes have the first hosts.
     launches: Vec<Launch>,
-    /// The member whose data is an old copy, and the record of who has accepted it.
+    /// The member whose store is stale, and the record of who has accepted it.
     forgetful: Option<(MemberId, Rc<RefCell<Acceptances>>)>,
     /// The increments that have not ended.
     pending: Vec<Ticket>,
@@ -485,13 +485,13 @@ impl Phase<'_> {
         }
     }
 
-    /// Reports lost writes and accepted old copies as violations, and describes what keeps the
+    /// Reports lost writes and accepted stale stores as violations, and describes what keeps the
     /// cluster from being healthy.
     fn check_health(&mut self) -> Result<(), String> {
         let forgetful =
             self.forgetful.as_ref().map(|(member, acceptances)| (*member, acceptances.borrow().by.first().copied()));
         if let Some((member, Some(witness))) = forgetful {
-            self.world.report(Violation::OldCopyAccepted { member, witness });
+            self.world.report(Violation::StaleStoreAccepted { member, witness });
         }
         self.take_replies();
         let world = &*self.world;

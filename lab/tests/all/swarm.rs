@@ -125,7 +125,7 @@ fn recent_seeds_are_clean() {
         18_442_261_332_786_465_732,
         // False alarm: the simulator never ran the job that removes a damaged segment.
         18_442_244_672_476_112_753,
-        // An old copy sent an acknowledgement that was due before its refusal.
+        // A stale store sent an acknowledgement that was due before its refusal.
         434_577_082_467,
         // False alarm: a log of three entries had lost the entry whose answer the dead leader owed.
         1_010_734_573_825,
@@ -242,7 +242,7 @@ const KEPT: &[u64] = &[
     635007523603,
     // A follower fetched an earlier long request while a check measured the traffic of the drill.
     688658230936,
-    // A witness restarted with an old commit index, forgot a newer member, and accepted its old copy.
+    // A witness restarted with an old commit index, forgot a newer member, and accepted its stale store.
     217903098191,
     // A short queue lost the copies for the last nodes in every round of a long request, without end.
     18442241840594081407,

@@ -19,9 +19,9 @@ use crate::requests::sessionless_dedup::SessionlessDedupLimits;
 use crate::requests::unordered::UnorderedLimits;
 use crate::service::Versions;
 
-/// The proof that a node continues from an old copy of its data.
+/// The proof that a node continues from a stale store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OldCopy {
+pub struct StaleStore {
     /// The member that knows of later data.
     pub by: NodeId,
     /// Number of the last batch that the node had stored.
@@ -102,9 +102,9 @@ pub struct NodeConfig {
     /// [`crate::storage`]. Otherwise it suffices that a majority has them in memory, and a process
     /// that has ended must not return under the same identity.
     pub durable: bool,
-    /// The proof that the storage is an old copy, if an earlier process has received it
-    /// ([`Node::old_copy`](crate::Node::old_copy)).
-    pub old_copy: Option<OldCopy>,
+    /// The proof that the store is stale, if an earlier process has received it
+    /// ([`Node::stale_store`](crate::Node::stale_store)).
+    pub stale_store: Option<StaleStore>,
     /// Number that tells this executable from others with the same version of the service. It
     /// decides whether a difference between replicas is blamed on an upgrade (protocol.md §7.13).
     pub build: u64,
@@ -426,7 +426,7 @@ impl NodeConfig {
             sessionless_clients: true,
             cluster_seed: me.raft(),
             durable: false,
-            old_copy: None,
+            stale_store: None,
             build: 0,
             accept_changed_replies: None,
             seed: me.raft(),

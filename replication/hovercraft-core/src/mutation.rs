@@ -70,8 +70,8 @@ mutations! {
         "`cluster can-stop` counts the vote of the node that is to stop";
     BackupOfAnySnapshot "backup-of-any-snapshot" "§7.10"
         "A backup copies the newest snapshot of the leader, however old it is";
-    OldCopyAccepted "old-copy-accepted" "§7.5"
-        "The members accept a process that continues from an old copy of its data";
+    StaleStoreAccepted "stale-store-accepted" "§7.5"
+        "The members accept a process that continues from a stale store";
     PeerHelloAckBeforeDisk "peer-hello-ack-before-disk" "§7.5"
         "A node accepts a process before it has stored the start of that process";
     OtherClusterHeard "other-cluster-heard" "§3.4" "A node accepts messages of another cluster";

@@ -64,12 +64,12 @@ const OF_VOLUMES: [&str; 8] = [
 ];
 
 /// Prefix of directories with data that a node no longer uses.
-pub const OLD_COPY: &str = "old-copy-of-incarnation-";
+pub const STALE_STORE: &str = "old-copy-of-incarnation-";
 
 /// Whether a file of this name may exist on an empty volume, so that it does not show that its
 /// directory is in use.
 pub fn is_of_volume(name: &str) -> bool {
-    name.starts_with('.') || name.starts_with(OLD_COPY) || OF_VOLUMES.contains(&name)
+    name.starts_with('.') || name.starts_with(STALE_STORE) || OF_VOLUMES.contains(&name)
 }
 
 /// Returns the names of all files in a directory, or none if the directory does not exist. Leaves

@@ -1,7 +1,7 @@
 //! A process does not take an identity whose promises it may have forgotten (protocol.md §7.5).
 //!
 //! - A process without a store does not take an identity that has been in use.
-//! - A process on data that is known to be an old copy knows that, so it does not vote.
+//! - A process on a store that is known to be stale knows that, so it does not vote.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,8 @@ use super::{Result, Violation};
 #[derive(Debug, Default)]
 pub struct Identities {
     lived: BTreeSet<MemberId>,
-    /// The members whose present data is an old copy, as a process of theirs has learnt.
-    old_copies: BTreeSet<MemberId>,
+    /// The members whose present store is stale, as a process of theirs has learnt.
+    stale_stores: BTreeSet<MemberId>,
 }
 
 impl Identities {
@@ -28,18 +28,18 @@ impl Identities {
         if !self.lived.insert(member) && !startup.is_stored {
             return Err(Violation::IdentityReused { member });
         }
-        if self.old_copies.contains(&member) && startup.old_copy.is_none() {
-            return Err(Violation::OldCopyForgotten { member });
+        if self.stale_stores.contains(&member) && startup.stale_store.is_none() {
+            return Err(Violation::StaleStoreForgotten { member });
         }
         Ok(())
     }
 
-    /// Records whether the data directory of a member is known to be an old copy.
-    pub fn set_old_copy(&mut self, member: MemberId, is_known: bool) {
+    /// Records whether the data directory of a member is known to be stale.
+    pub fn set_stale_store(&mut self, member: MemberId, is_known: bool) {
         if is_known {
-            self.old_copies.insert(member);
+            self.stale_stores.insert(member);
         } else {
-            self.old_copies.remove(&member);
+            self.stale_stores.remove(&member);
         }
     }
 }
@@ -47,20 +47,23 @@ impl Identities {
 #[cfg(test)]
 mod tests {
     use hovercraft_core::NodeId;
-    use hovercraft_core::config::OldCopy;
+    use hovercraft_core::config::StaleStore;
 
     use super::*;
     use crate::WorldConfig;
 
     #[test]
-    fn only_a_store_that_is_no_old_copy_continues_an_identity() {
-        let new = Startup { identity: WorldConfig::new(0, 3).first_identity(2), is_stored: false, old_copy: None };
+    fn only_a_store_that_is_no_stale_store_continues_an_identity() {
+        let new = Startup { identity: WorldConfig::new(0, 3).first_identity(2), is_stored: false, stale_store: None };
         let (mut checker, member, stored) =
             (Identities::default(), new.identity.member, Startup { is_stored: true, ..new.clone() });
         assert_eq!([&new, &stored].map(|startup| checker.starts(startup)), [Ok(()), Ok(())]);
         assert_eq!(checker.starts(&new), Err(Violation::IdentityReused { member }));
-        checker.set_old_copy(member, true);
-        assert_eq!(checker.starts(&stored), Err(Violation::OldCopyForgotten { member }));
-        assert_eq!(checker.starts(&Startup { old_copy: Some(OldCopy { by: NodeId(1), stored: 9 }), ..stored }), Ok(()));
+        checker.set_stale_store(member, true);
+        assert_eq!(checker.starts(&stored), Err(Violation::StaleStoreForgotten { member }));
+        assert_eq!(
+            checker.starts(&Startup { stale_store: Some(StaleStore { by: NodeId(1), stored: 9 }), ..stored }),
+            Ok(())
+        );
     }
 }

@@ -60,7 +60,7 @@
 //! | 7.4 | a snapshot and a log hold the membership and the settings of their index | [`snapshots`] |
 //! | 7.4 | a replica that continues from a snapshot behaves like its source | [`restored`] |
 //! | 7.5 | a restart loads what was reported as safe | [`durable`] |
-//! | 7.5 | an identity is never reused; a known old copy does not vote | [`identities`] |
+//! | 7.5 | an identity is never reused; a node with a known stale store does not vote | [`identities`] |
 //! | 7.5 | only an operator begins a cluster | [`clusters`] |
 //! | 7.6 | memberships change one step at a time, and their majorities overlap | [`changes`] |
 //! | 7.6 | an epoch names one membership; nodes announce only committed ones | [`epochs`] |
@@ -76,7 +76,7 @@
 //! | 3.3 | a leader continues log time from the last heartbeat | [`process::leader_time`] |
 //! | 5.8 | a direct read runs behind a read index from after its arrival | [`process::direct_reads`] |
 //! | 7.5, 7.13 | a new process waits for PeerHelloAcks, and for its replay | [`process::restart`] |
-//! | 7.5 | a witness stores what it hears, and accepts no old copy | [`process::witness`] |
+//! | 7.5 | a witness stores what it hears, and accepts no stale store | [`process::witness`] |
 //! | 7.6 to 7.11 | a leader proposes only what its acknowledgements permit | [`process::proposals`] |
 //!
 //! A checker of executed entries gets each operation of a bundle as an entry of its own.

@@ -320,12 +320,12 @@ pub enum Violation {
     /// See [`super::identities`].
     #[error(
         "a refused node neither votes nor stores entries (protocol.md §7.5): {member:?} starts as if its data were \
-         complete, although an earlier process has learnt that it is an old copy"
+         complete, although an earlier process has learnt that it is a stale store"
     )]
-    OldCopyForgotten { member: MemberId },
-    /// A member that knows of later data has accepted a process with an old copy.
-    #[error("a witness never accepts an old copy (protocol.md §7.5): {witness:?} accepts that of {member:?}")]
-    OldCopyAccepted { member: MemberId, witness: MemberId },
+    StaleStoreForgotten { member: MemberId },
+    /// A member that knows of later data has accepted a process with a stale store.
+    #[error("a witness never accepts a stale store (protocol.md §7.5): {witness:?} accepts that of {member:?}")]
+    StaleStoreAccepted { member: MemberId, witness: MemberId },
     /// See [`super::clusters`].
     #[error(
         "only an operator begins a cluster (protocol.md §7.5): {node} belongs to {cluster}, for which no command \

@@ -152,7 +152,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
         Message::Refused(refused) => match refused.reason {
             Refusal::OtherProcess => "another process has used this node identity".to_owned(),
             Refusal::OtherIncarnation => "the group knows another incarnation".to_owned(),
-            Refusal::OldCopy => format!("the data is an old copy; the node had stored batch {}", refused.stored),
+            Refusal::StaleStore => format!("the store is stale; the node had stored batch {}", refused.stored),
             Refusal::NoPeerHello => "the process has not introduced itself".to_owned(),
             Refusal::Removed => "the node has been removed from the group".to_owned(),
         },

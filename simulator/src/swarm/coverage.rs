@@ -21,9 +21,9 @@ pub const STATES: &[(&str, &str)] = &[
     ("nodes of a replaced cluster that returned", "nodes_left_behind"),
     ("steps of a replacement of keys", "key_steps"),
     ("processes that died before they had an identity", "launches_crashed"),
-    ("starts with an old copy: no leader", "starts_with_old_copy"),
+    ("starts with a stale store: no leader", "starts_with_stale_store"),
     ("stores that have lost their vote", "stores_broken"),
-    ("old or damaged data set aside", "old_copies_set_aside"),
+    ("old or damaged data set aside", "stale_stores_set_aside"),
     ("restarts for damage that a node needed", "restarts_for_damage"),
     ("clusters begun by init", "clusters_founded"),
     ("programs replaced by another one", "programs_replaced"),
@@ -119,5 +119,5 @@ pub const STATES: &[(&str, &str)] = &[
     ("sealed packets refused: other receiver", "protector_refused_other_receiver"),
     ("challenges answered", "protector_challenges_answered"),
     ("messages ignored: other cluster", "peer_messages_ignored_other_cluster"),
-    ("messages ignored: old copy of data", "peer_messages_ignored_old_copy"),
+    ("messages ignored: stale store", "peer_messages_ignored_stale_store"),
 ];

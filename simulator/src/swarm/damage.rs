@@ -60,7 +60,7 @@ fn lacks_tables(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
         |index| peers().any(|peer| world.host(peer.me().node().0).volume().intact_term_at(index).is_some());
     let can_reach = |peer: &Node| {
         let has_state = peer.tables_lost_at().or(peer.damaged_at()).or(peer.diverged_at()).is_none();
-        has_state && peer.old_copy().is_none() && (peer.applied() + 1..=lost_at).all(is_offered)
+        has_state && peer.stale_store().is_none() && (peer.applied() + 1..=lost_at).all(is_offered)
     };
     !peers().any(can_reach)
 }
@@ -74,7 +74,7 @@ fn is_lost(world: &World, id: u16, affected: &BTreeSet<u16>) -> bool {
             return false;
         };
         let has_entry = world.host(other).volume().intact_term_at(index) == term;
-        peer.old_copy().is_none()
+        peer.stale_store().is_none()
             && (peer.snapshots().any(|info| info.index >= index)
                 || world.host(other).volume().checkpoint() >= Some(index)
                 || has_entry && (!needs_snapshot || peer.damaged_at().is_none()))

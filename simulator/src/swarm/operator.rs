@@ -91,7 +91,7 @@ enum Task {
     /// recognise it as old. Before a power loss, the copy is the part of the data that is on the
     /// disk.
     KeepsCopy { id: u16, number: u64, epoch: u64, until: Instant },
-    /// Waits until the group has replaced the member with the old copy.
+    /// Waits until the group has replaced the member with the stale store.
     RollsBack { id: u16, member: MemberId },
     /// Restarts a node that has lost its state under the same identity, as a careless operator
     /// would, until the group refuses it.
@@ -219,7 +219,7 @@ impl Operator {
         may_begin
     }
 
-    /// Returns whether a node has an old copy of its data. The operator replaces it, so it must not
+    /// Returns whether a node has a stale store. The operator replaces it, so it must not
     /// restart.
     fn has_rolled_back(&self, id: u16) -> bool {
         matches!(self.task, Some(Task::RollsBack { id: other, .. }) if other == id)
@@ -294,7 +294,7 @@ impl Operator {
             Task::RollsBack { id, member } if world.host(id).member() == Some(member) => {
                 // The next start lets the group replace the copy. The node would make it by itself, but
                 // logs an error if it hears no leader for long.
-                if !world.is_starting(id) && world.node(id).is_none_or(|node| node.old_copy().is_some()) {
+                if !world.is_starting(id) && world.node(id).is_none_or(|node| node.stale_store().is_some()) {
                     world.kill(id);
                     world.start_with(id, self.launch);
                 }

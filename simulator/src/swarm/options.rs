@@ -423,7 +423,7 @@ impl Options {
         self.mode != Mode::Unreplicated && self.kills == 0 && !self.changes_members() && self.lasting.is_none()
     }
 
-    /// Returns whether nodes continue from old copies of their data.
+    /// Returns whether nodes continue from stale stores.
     pub fn rolls_back(&self) -> bool {
         self.rollbacks && self.disk.is_some()
     }

@@ -455,7 +455,7 @@ impl Host {
         world: &WorldConfig,
         programs: &[Program],
     ) -> Started {
-        let Startup { identity, old_copy, .. } = startup;
+        let Startup { identity, stale_store, .. } = startup;
         let has_other_program = std::mem::replace(&mut self.program, self.settings.program) != self.program;
         let program = &programs[self.program];
         let number = u64::from(self.id) << 32 | self.starts;
@@ -474,7 +474,7 @@ impl Host {
             settings: Settings { cluster, ..settings.clone() },
             me,
             boot_id,
-            old_copy,
+            stale_store,
             membership: first.clone(),
             addresses: Some(self.addresses()),
             seed,
@@ -790,7 +790,7 @@ mod tests {
     use crate::Registers;
 
     fn start(host: &mut Host, world: &WorldConfig) -> Started {
-        let startup = Startup { identity: world.first_identity(1), is_stored: true, old_copy: None };
+        let startup = Startup { identity: world.first_identity(1), is_stored: true, stale_store: None };
         host.start(Instant::ZERO, startup, world, &[Program::new(Registers::default)])
     }
 

@@ -62,8 +62,8 @@ impl Imposter {
             return Ok(());
         }
         for _ in 0..attempts {
-            // A node with an old copy of its data ignores most messages without counting them.
-            if node.old_copy().is_some() {
+            // A node with a stale store ignores most messages without counting them.
+            if node.stale_store().is_some() {
                 break;
             }
             let Some(invalid) = for_node(&mut self.rng, node, (from, is_node), packet, self.hosts) else { continue };
@@ -426,7 +426,7 @@ fn refused(node: &Node) -> u64 {
         + counters.snapshot_reports_ignored
         + counters.snapshots_offered
         + counters.bodies_unexpected
-        + counters.peer_messages_ignored_old_copy
+        + counters.peer_messages_ignored_stale_store
         + counters.peer_messages_ignored_no_peer_hello
         + counters.peer_messages_ignored_other_cluster
 }

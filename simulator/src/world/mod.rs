@@ -137,8 +137,8 @@ const OPERATOR_COUNTERS: [&str; 7] = [
 /// Names of the counters of starts.
 const START_COUNTERS: [&str; 6] = [
     "launches_crashed",
-    "starts_with_old_copy",
-    "old_copies_set_aside",
+    "starts_with_stale_store",
+    "stale_stores_set_aside",
     "clusters_founded",
     "stores_broken",
     "restarts_for_damage",
@@ -620,7 +620,7 @@ impl World {
     /// Carries out a write of the process that starts on a host.
     fn write_at_start(&mut self, id: u16, write: Write) {
         match &write {
-            Write::SetAside(_) => self.count("old_copies_set_aside"),
+            Write::SetAside(_) => self.count("stale_stores_set_aside"),
             Write::Store(identity) if identity.membership.epoch == 1 => {
                 match self.clusters.founds(NodeId(id), identity.cluster) {
                     Ok(true) => self.replace_cluster(identity),
@@ -697,8 +697,8 @@ impl World {
         let found = self.checkers[self.config.group_of(id)].starts(&startup);
         self.judge(found);
         self.observer.faults_mut().admissions += u64::from(!startup.is_stored && startup.identity.membership.epoch > 1);
-        if startup.old_copy.is_some() {
-            self.count("starts_with_old_copy");
+        if startup.stale_store.is_some() {
+            self.count("starts_with_stale_store");
         }
         let started = self.hosts[slot(id)].start(self.event_queue.now(), startup, &self.config, &self.programs);
         self.observer.faults_mut().restarts += u64::from(started.has_data);
@@ -745,7 +745,7 @@ impl World {
         let Some(ended) = self.host_mut(id).end_process(reason) else { return };
         ended.add_counters(&mut self.ended_totals);
         let identities = self.checkers[self.config.group_of(id)].identities();
-        identities.set_old_copy(ended.node().me(), ended.node().old_copy().is_some());
+        identities.set_stale_store(ended.node().me(), ended.node().stale_store().is_some());
         let (member, boot_id) = (ended.node().me(), self.host(id).boot_id());
         for host in self.hosts.iter().filter(|host| host.id() != id) {
             if let Some(delay) = self.config.ends.draw_delay(&mut self.exit_delays) {
@@ -823,7 +823,7 @@ impl World {
         self.hosts[slot(id)].replace_disk(&self.config);
         if let Some(me) = self.host(id).member() {
             self.checkers[0].started(me, false);
-            self.checkers[0].identities().set_old_copy(me, false);
+            self.checkers[0].identities().set_stale_store(me, false);
         }
     }
 
@@ -843,7 +843,10 @@ impl World {
     /// If the node runs, or has no disk.
     pub fn put_back_data(&mut self, id: u16, copy: DataCopy) {
         self.host_mut(id).put_back(copy);
-        self.hosts[slot(id)].member().into_iter().for_each(|me| self.checkers[0].identities().set_old_copy(me, false));
+        self.hosts[slot(id)]
+            .member()
+            .into_iter()
+            .for_each(|me| self.checkers[0].identities().set_stale_store(me, false));
         self.observer.faults_mut().rollbacks += 1;
     }
 
@@ -892,7 +895,7 @@ impl World {
             membership: members,
         };
         self.hosts[slot(id)].join(identity.clone(), &self.config);
-        self.run_node(Startup { identity, is_stored: false, old_copy: None });
+        self.run_node(Startup { identity, is_stored: false, stale_store: None });
         Ok(Some(me))
     }
 

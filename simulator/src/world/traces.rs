@@ -1,7 +1,7 @@
 //! The traces that the processes of a node leave on its machine, beside the journal and the
 //! snapshots. The next start finds them.
 
-use hovercraft_core::config::OldCopy;
+use hovercraft_core::config::StaleStore;
 use hovercraft_core::start::{Data, Found, Identity, Write};
 use hovercraft_core::{Incarnation, Node};
 
@@ -9,8 +9,8 @@ use hovercraft_core::{Incarnation, Node};
 #[derive(Debug, Default)]
 pub(super) struct Traces {
     store: Option<Identity>,
-    /// The mark of an old copy, or of damaged data.
-    mark: Option<(Incarnation, Option<OldCopy>)>,
+    /// The mark of a stale store, or of damaged data.
+    mark: Option<(Incarnation, Option<StaleStore>)>,
 }
 
 impl Traces {
@@ -35,8 +35,8 @@ impl Traces {
         }
     }
 
-    /// Sets or removes the mark of an old copy, as the process of `node` has done before its end.
+    /// Sets or removes the mark of a stale store, as the process of `node` has done before its end.
     pub(super) fn follow(&mut self, node: &Node) {
-        self.mark = node.old_copy().map(|proof| (node.me().incarnation(), Some(proof)));
+        self.mark = node.stale_store().map(|proof| (node.me().incarnation(), Some(proof)));
     }
 }

@@ -18,7 +18,6 @@ mod members;
 mod metrics;
 mod mutated_files;
 mod networks;
-mod old_copies;
 mod operating;
 mod pauses;
 mod platforms;
@@ -32,6 +31,7 @@ mod samples;
 mod scale;
 mod shape;
 mod sim;
+mod stale_stores;
 #[cfg(target_os = "linux")]
 mod strangers;
 mod surroundings;

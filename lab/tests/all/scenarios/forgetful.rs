@@ -19,7 +19,7 @@ use crate::common::{begin_pair, call_pair, read_pairs_at_once};
 ///
 /// 1. The leader is cut off, and appends an entry that no follower receives.
 /// 2. The followers elect another leader, and commit another entry at that index.
-/// 3. One of them restarts without its state, or with an old copy of its data.
+/// 3. One of them restarts without its state, or with a stale store.
 /// 4. All that the first leader has ever sent to that node arrives again, also its PeerHelloAck.
 #[test]
 fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
@@ -64,9 +64,9 @@ fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
     }
 }
 
-/// §8 [an old copy has the boot id that the aggregator expects]
+/// §8 [a stale store has the boot id that the aggregator expects]
 #[test]
-fn an_old_copy_does_not_count_through_the_aggregator() {
+fn a_stale_store_does_not_count_through_the_aggregator() {
     let setup = Scenario::cluster(3).with(|config| {
         (config.node.mode, config.aggregators) = (Mode::HovercraftPlusPlus, 1);
         config.node.durable = true;
@@ -84,14 +84,14 @@ fn an_old_copy_does_not_count_through_the_aggregator() {
     s.run_for(Duration::from_millis(100));
     s.kill(forgets);
     s.put_back_data(forgets, copy);
-    // Only the aggregator hears the old copy, and the entry is on no other follower.
+    // Only the aggregator hears the stale store, and the entry is on no other follower.
     s.lose("*").from(forgets).not_to(Party::Aggregator(0));
     s.lose("append").to(other);
     s.start(forgets);
     let before = s.last(leader);
     begin_pair(&mut s, 0, Add(1, 1));
     s.run_for(Duration::from_millis(10));
-    assert!(s.last(forgets) > before, "the old copy has the entry");
+    assert!(s.last(forgets) > before, "the stale store has the entry");
     assert_eq!((s.commit(leader), s.commit(forgets)), (before, before));
 }
 
@@ -122,7 +122,7 @@ fn a_forgetful_process_learns_from_moved_members_that_it_is_refused() {
         s.start(forgets);
         s.until("the process stops", |world| world.host(forgets).stopped().is_some());
         match s.host(forgets).stopped() {
-            Some(StopReason::OldCopy { .. }) => assert!(is_durable),
+            Some(StopReason::StaleStore { .. }) => assert!(is_durable),
             reason => assert!(matches!(reason, Some(StopReason::OtherProcess { .. })) && !is_durable, "{reason:?}"),
         }
     }

@@ -108,7 +108,7 @@
 //!   `a_replaced_disk_is_refused` in `durability.rs`
 //! - §5.6, 7.5, 8, a process that has forgotten its promises commits early, counts through the
 //!   aggregator, or is refused by members that have moved: `forgetful`
-//! - §7.5, the data of a node is replaced by an old copy: `old_copies`
+//! - §7.5, the data of a node is replaced by an old copy: `stale_stores`
 //! - §7.5, two processes have the same node id:
 //!   `strangers::a_second_process_with_a_known_node_id_is_refused`
 //! - §7.5, a node without its old state rejoins:
@@ -199,7 +199,6 @@ mod members;
 mod messages;
 mod moves;
 mod multicast;
-mod old_copies;
 mod operator;
 mod overload;
 mod paths;
@@ -212,6 +211,7 @@ mod replay;
 mod routers;
 mod seals;
 mod silence;
+mod stale_stores;
 mod starts;
 mod strangers;
 mod tables;

@@ -196,7 +196,7 @@ pub struct Refused {
     /// Random number of the refused process.
     pub process: u32,
     /// Number of the last batch that this member had stored, as far as the sender knows. It matters
-    /// only for [`Refusal::OldCopy`].
+    /// only for [`Refusal::StaleStore`].
     pub stored: u64,
 }
 
@@ -210,8 +210,8 @@ pub enum Refusal {
     OtherIncarnation = 2,
     /// The node was removed from the group.
     Removed = 3,
-    /// The node continues from an old copy of its data.
-    OldCopy = 4,
+    /// The node continues from a stale store.
+    StaleStore = 4,
     /// The sender remembers another process of this durable node. The present process has to
     /// introduce itself with a Members query.
     NoPeerHello = 5,
@@ -437,7 +437,7 @@ impl Message {
                     1 => Refusal::OtherProcess,
                     2 => Refusal::OtherIncarnation,
                     3 => Refusal::Removed,
-                    4 => Refusal::OldCopy,
+                    4 => Refusal::StaleStore,
                     5 => Refusal::NoPeerHello,
                     _ => return Err(MessageError::BadValue("refusal")),
                 };

@@ -273,7 +273,7 @@ fn any_message() -> impl Strategy<Value = Message> {
         number().prop_map(|commit| Message::CommitNotice(CommitNotice { commit })),
         Just(Message::TimeoutNow),
         any::<(u64, u32, u64)>().prop_map(|(boot_id, process, stored)| {
-            Message::Refused(Refused { reason: Refusal::OldCopy, boot_id, process, stored })
+            Message::Refused(Refused { reason: Refusal::StaleStore, boot_id, process, stored })
         }),
         prop::collection::vec((any::<u32>(), number()), 0..=STARTS_MAX).prop_map(|starts| {
             let starts = starts.into_iter().map(|(process, loaded)| Start { process, loaded }).collect();

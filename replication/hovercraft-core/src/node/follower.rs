@@ -585,8 +585,8 @@ impl Follower {
         if !self.term.ack_due && !is_report_due && gaps.is_empty() {
             return None;
         }
-        // An old copy may have stored entries before it was refused, and must not count for them.
-        if cx.raft.other_leader().is_none() || peers.old_copy().is_some() {
+        // A stale store may have stored entries before it was refused, and must not count for them.
+        if cx.raft.other_leader().is_none() || peers.stale_store().is_some() {
             // The next leader rebuilds the queues of the repliers from its log.
             self.forget_reports();
             return None;
@@ -682,7 +682,7 @@ impl Follower {
         if arm == 0 || cx.out.aggregator().is_none() || membership.is_joint() {
             return false;
         }
-        // The aggregator checks only the boot id, which an old copy of this node's data has too.
+        // The aggregator checks only the boot id, which a stale store has too.
         if !peers.is_accepted_by_leader(raft) {
             return false;
         }
@@ -916,9 +916,9 @@ mod tests {
     }
 
     #[test]
-    fn an_old_copy_sends_no_acknowledgement_that_was_due() {
+    fn a_stale_store_sends_no_acknowledgement_that_was_due() {
         let old: fn(&mut NodeConfig) =
-            |config| config.old_copy = Some(crate::config::OldCopy { by: NodeId(3), stored: 9 });
+            |config| config.stale_store = Some(crate::config::StaleStore { by: NodeId(3), stored: 9 });
         for (configure, acks) in [(old, 0), (|_| {}, 1)] {
             let (mut parts, mut follower) = following(configure);
             take(&mut parts, &mut follower, append(0, blanks(1)));

@@ -144,7 +144,7 @@ use self::report::Report;
 use crate::admin::{AdminCommand, Applicant, MembersReport, SnapshotsReport};
 use crate::applier::digests::StateDigest;
 use crate::applier::{Agenda, Halt};
-use crate::config::{Mode, NodeConfig, OldCopy};
+use crate::config::{Mode, NodeConfig, StaleStore};
 use crate::consensus::{Consensus, Role};
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
 use crate::membership::{Addresses, HostName, Membership};
@@ -829,10 +829,10 @@ impl Node {
         self.parts.out.is_stopped()
     }
 
-    /// The proof that this node continues from an old copy of its data, if there is one. The driver
-    /// keeps it for the next process ([`NodeConfig::old_copy`](crate::NodeConfig::old_copy)).
-    pub fn old_copy(&self) -> Option<OldCopy> {
-        self.parts.peers.old_copy()
+    /// The proof that this node continues from a stale store, if there is one. The driver
+    /// keeps it for the next process ([`NodeConfig::stale_store`](crate::NodeConfig::stale_store)).
+    pub fn stale_store(&self) -> Option<StaleStore> {
+        self.parts.peers.stale_store()
     }
 
     /// The entry at which this node repairs its storage, until its log is complete. Meanwhile it

@@ -157,8 +157,8 @@ impl Report<'_> {
         let in_membership = |membership| Obstacle::in_membership(membership, self.config.me);
         if self.config.mode == Mode::Unreplicated {
             None
-        } else if self.peers.old_copy().is_some() {
-            Some(Obstacle::OldCopy)
+        } else if self.peers.stale_store().is_some() {
+            Some(Obstacle::StaleStore)
         } else if let Some(repair) = self.repair {
             Some(Obstacle::Damaged(repair.position()))
         } else if let Some(index) = self.execution.tables_lost_at() {

@@ -422,8 +422,8 @@ pub struct PeerStatus {
 /// A reason why a node is not ready, however much of the log it has executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum Obstacle {
-    #[error("its data is an old copy")]
-    OldCopy,
+    #[error("its store is stale")]
+    StaleStore,
     #[error("its disk is damaged at entry {0}, and it asks the other members for that")]
     Damaged(LogIndex),
     #[error("it has lost its tables with the entries up to {0}, and fetches those of another member")]

@@ -24,7 +24,7 @@
 //! | stored data | the stored identity |
 //! | no data, as always in memory mode | the one that a leader or `cluster init` gives to this process |
 //! | data that cannot be loaded | the one that a leader gives to this process |
-//! | an old copy of the data | the same; without a leader, the stored identity without a vote |
+//! | a stale store | the same; without a leader, the stored identity without a vote |
 //! | anything, in mode `unreplicated` | the first incarnation, because there is no group to vote in |
 //!
 //! A leader adds the node as a learner, after it has removed the node's last incarnation. The learner
@@ -44,7 +44,7 @@ use bytes::Bytes;
 use r2p2::Address;
 
 use crate::admin::{AdminCommand, Applicant, MembersReport};
-use crate::config::OldCopy;
+use crate::config::StaleStore;
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
 use crate::membership::{Addresses, HostName, MemberRole, Membership};
 use crate::node::StatusReport;
@@ -147,8 +147,8 @@ pub struct Found {
     /// The contents of the directory.
     pub data: Data,
     /// The mark on data that is to be replaced: the last incarnation whose data that is, and the
-    /// proof if the data is an old copy. Without a proof the data is damaged.
-    pub mark: Option<(Incarnation, Option<OldCopy>)>,
+    /// proof if the store is stale. Without a proof the data is damaged.
+    pub mark: Option<(Incarnation, Option<StaleStore>)>,
 }
 
 /// The contents of a data directory.
@@ -190,8 +190,8 @@ pub struct Startup {
     pub identity: Identity,
     /// Whether the identity comes from the node's store. Otherwise no process has had it before.
     pub is_stored: bool,
-    /// Set if the data is an old copy, and no leader has added the node.
-    pub old_copy: Option<OldCopy>,
+    /// Set if the store is stale, and no leader has added the node.
+    pub stale_store: Option<StaleStore>,
 }
 
 impl StartConfig {
@@ -205,7 +205,7 @@ impl StartConfig {
                 member.addresses = *self.configured.get(&id.node()).unwrap_or(&member.addresses);
             }
         }
-        Startup { identity, is_stored, old_copy: None }
+        Startup { identity, is_stored, stale_store: None }
     }
 
     /// Returns the identity that a committed membership of `cluster` gives to this process.
@@ -284,7 +284,7 @@ impl<'a, H: Host> Start<'a, H> {
                 self.write(Write::RemoveMark).await?;
                 Ok(self.config.startup(identity, true))
             }
-            (Data::Store(copy), Some((old, Some(proof)))) => self.replace_old_copy(copy, old, proof).await,
+            (Data::Store(copy), Some((old, Some(proof)))) => self.replace_stale_store(copy, old, proof).await,
             (Data::Damaged { owner, what }, mark) => {
                 self.replace_damaged(owner.max(mark.map(|(old, _)| old)), what).await
             }
@@ -299,18 +299,18 @@ impl<'a, H: Host> Start<'a, H> {
         }
     }
 
-    /// Lets the group add the node as an incarnation after `old`, whose data is an old copy.
+    /// Lets the group add the node as an incarnation after `old`, whose store is stale.
     ///
     /// If the group does not, the node runs with the copy, but without a vote: its data may be the
     /// newest that exists, and only a running node can continue alone.
-    async fn replace_old_copy(&mut self, copy: Identity, old: Incarnation, proof: OldCopy) -> Decision<H> {
-        self.listener().set_unusable_data("its data is an old copy".to_owned());
+    async fn replace_stale_store(&mut self, copy: Identity, old: Incarnation, proof: StaleStore) -> Decision<H> {
+        self.listener().set_unusable_data("its store is stale".to_owned());
         match self.attempt(Some(old)).await {
             Ok(identity) => self.replace_marked(old, identity).await,
             Err(Setback::Misfit(misfit)) => Err(Refusal::Misfit(misfit)),
             Err(Setback::Wait(wait)) => {
-                tracing::warn!(node = %self.config.node, "the node runs with its old copy and without a vote: {wait}");
-                Ok(Startup { old_copy: Some(proof), ..self.config.startup(copy, true) })
+                tracing::warn!(node = %self.config.node, "the node runs with its stale store and without a vote: {wait}");
+                Ok(Startup { stale_store: Some(proof), ..self.config.startup(copy, true) })
             }
         }
     }

@@ -15,7 +15,7 @@ use crate::admin::{AdminReply, RefusalReason, cluster_of};
 use crate::client::{Contacts, Endpoint, Receivers};
 use crate::config::NodeConfig;
 
-const PROOF: OldCopy = OldCopy { by: NodeId(2), stored: 40 };
+const PROOF: StaleStore = StaleStore { by: NodeId(2), stored: 40 };
 const BOOT_ID: u64 = 5;
 
 fn addresses(node: u16) -> Addresses {
@@ -172,9 +172,9 @@ fn init_counts_only_from_an_operator_for_this_process_and_the_configured_nodes()
 }
 
 #[test]
-fn without_a_leader_only_a_complete_old_copy_runs() {
+fn without_a_leader_only_a_complete_stale_store_runs() {
     let (host, decision) = run(&config(), marked(store(1)), Vec::new());
-    assert_eq!((host.writes, decision.unwrap().old_copy), (Vec::new(), Some(PROOF)));
+    assert_eq!((host.writes, decision.unwrap().stale_store), (Vec::new(), Some(PROOF)));
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn data_that_cannot_be_used_stays_unchanged_and_begins_no_cluster() {
 #[test]
 fn the_mark_of_a_replaced_copy_is_removed() {
     let (host, decision) = run(&config(), marked(store(2)), Vec::new());
-    assert_eq!((host.writes, decision.unwrap().old_copy), (vec![Write::RemoveMark], None));
+    assert_eq!((host.writes, decision.unwrap().stale_store), (vec![Write::RemoveMark], None));
 }
 
 #[test]

@@ -45,7 +45,7 @@
 //! # Files
 //! A durable node keeps its data in [`ClusterConfig::node_dir`] and continues from there. A node
 //! without data waits on its network thread until its group adds it, or until [`init`] begins a
-//! cluster (protocol.md §7.5). So does a node whose data is an old copy or cannot be loaded; it keeps
+//! cluster (protocol.md §7.5). So does a node whose store is stale or cannot be loaded; it keeps
 //! those files aside.
 //!
 //! A node whose program does not fit its data or its cluster changes none of these files.

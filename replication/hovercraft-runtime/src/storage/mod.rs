@@ -14,7 +14,7 @@ use std::sync::Arc;
 use hovercraft_core::storage::StorageError;
 pub use hovercraft_storage::LAYOUTS;
 use hovercraft_storage::directory;
-pub(crate) use hovercraft_storage::directory::{OLD_COPY, is_of_volume, parent};
+pub(crate) use hovercraft_storage::directory::{STALE_STORE, is_of_volume, parent};
 use hovercraft_storage::file_system::Files;
 pub use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, backups, snapshot_store};
 

@@ -100,7 +100,7 @@ impl ProcessCheckers {
         require(may_commit || node.consensus().commit() == commit, node, rule, || format!("follows {message:?}"))?;
         self.reads.received(node, envelope, message);
         let is_of_member = envelope.from != node.me() && envelope.from.node() != NodeId::NONE;
-        if ignored(node) > before || node.is_stopped() || node.old_copy().is_some() || !is_of_member {
+        if ignored(node) > before || node.is_stopped() || node.stale_store().is_some() || !is_of_member {
             return Ok(());
         }
         if envelope.term == node.consensus().term() {
@@ -232,7 +232,7 @@ fn ignored(node: &Node) -> u64 {
         + counters.peer_messages_ignored_other_cluster
         + counters.peer_messages_ignored_unknown_sender
         + counters.peer_messages_ignored_other_process
-        + counters.peer_messages_ignored_old_copy
+        + counters.peer_messages_ignored_stale_store
         + counters.peer_messages_ignored_no_peer_hello
         + counters.peer_messages_ignored_process_ended
         + counters.peer_messages_ignored_unexpected

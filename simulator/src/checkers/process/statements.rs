@@ -32,7 +32,7 @@ pub struct Statements {
     safe: (u64, u64),
     /// The latter number when the node last had no output, so before all waiting messages.
     promised: u64,
-    /// Whether the node was damaged or an old copy at that moment.
+    /// Whether the node was damaged or had a stale store at that moment.
     was_passive: bool,
     /// The last term whose leader the node has known. Its log may have changed in that term.
     has_followed: Term,
@@ -215,7 +215,7 @@ impl Statements {
 }
 
 fn is_passive(node: &Node) -> bool {
-    node.damaged_at().is_some() || node.old_copy().is_some()
+    node.damaged_at().is_some() || node.stale_store().is_some()
 }
 
 /// Returns whether an Append agrees with the log of its leader, as far as that is in memory.

@@ -101,7 +101,7 @@ impl Bodies {
                 self.unordered.note_copy(head);
                 return Known::Copy;
             }
-            // The old copy can no longer be ordered, but the client still wants the operation. The
+            // The earlier copy can no longer be ordered, but the client still wants the operation. The
             // new copy replaces it.
             self.unordered.take(&head.identity);
         }

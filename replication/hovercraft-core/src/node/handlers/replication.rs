@@ -318,7 +318,7 @@ pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
     if !was_term_safe && parts.replica.is_term_safe() {
         parts.follower.owe_ack();
     }
-    parts.replica.release_promises(parts.peers.old_copy().is_none(), &mut parts.out);
+    parts.replica.release_promises(parts.peers.stale_store().is_none(), &mut parts.out);
 }
 
 /// Lets the leader and Raft count a follower's acknowledgement.

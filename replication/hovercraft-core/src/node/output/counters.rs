@@ -303,8 +303,8 @@ r2p2::counters! {
     versions_proposed,
     /// Internal messages of another process than the first one heard with the same identity.
     peer_messages_ignored_other_process,
-    /// Internal messages of processes that continue from an old copy of their data.
-    peer_messages_ignored_old_copy,
+    /// Internal messages of processes that continue from a stale store.
+    peer_messages_ignored_stale_store,
     /// Internal messages of a durable node's process that has not introduced itself yet, or has
     /// ended. A few are normal at each restart.
     peer_messages_ignored_no_peer_hello,

@@ -99,14 +99,14 @@ pub enum StopReason {
         /// The identity of this node.
         me: MemberId,
     },
-    /// The node continues from an old copy of its data, and the other members have a leader.
+    /// The node continues from a stale store, and the other members have a leader.
     #[error(
         "node {by} knows that {me:?} had stored batch {stored}, but its data ({loaded} batches at its start) lacks \
-         that one: it is an old copy, or a power failure has taken its end. So the node has forgotten votes and \
+         that one: it is a stale store, or a power failure has taken its end. So the node has forgotten votes and \
          acknowledgements (protocol.md §7.5). Start it again: it keeps its old data aside, and joins the group as a \
          new member"
     )]
-    OldCopy {
+    StaleStore {
         /// The peer that knows of the later batch.
         by: NodeId,
         /// The identity of this node.

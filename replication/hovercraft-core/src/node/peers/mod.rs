@@ -13,10 +13,10 @@
 mod cluster_id;
 mod inquiries;
 mod moves;
-mod old_copies;
 mod path_mtu;
 mod peer_hellos;
 mod roster;
+mod stale_stores;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,15 +29,15 @@ use r2p2::{Address, Instant, Recurring, digest_of};
 use self::cluster_id::Belonging;
 use self::inquiries::Inquiries;
 use self::moves::{Moves, Sender};
-use self::old_copies::OldCopies;
 use self::path_mtu::PathMtu;
 use self::peer_hellos::PeerHellos;
 use self::roster::{Process, Roster, UNLISTED_MAX};
+use self::stale_stores::StaleStores;
 use super::context::Context;
 use super::output::{Counters, Destination, Outbox, Output, StopReason};
 use super::replica::Replica;
 use super::status::Queue;
-use crate::config::{NodeConfig, OldCopy};
+use crate::config::{NodeConfig, StaleStore};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId, Term};
 use crate::log::settings::{SETTINGS_LEN_MAX, Settings};
@@ -70,7 +70,7 @@ pub(super) struct Peers {
     peer_hellos: PeerHellos,
     moves: Moves,
     path_mtu: PathMtu,
-    old_copies: OldCopies,
+    stale_stores: StaleStores,
     /// When to exchange news about storage with the other members next.
     exchange_at: Instant,
     /// Number of the last stored batch that this node has told to the others.
@@ -137,7 +137,7 @@ impl Peers {
             peer_hellos: PeerHellos::new(now, starts),
             moves: Moves::new(config),
             path_mtu: PathMtu::default(),
-            old_copies: OldCopies::new(now, config.me, stored.number, config.old_copy),
+            stale_stores: StaleStores::new(now, config.me, stored.number, config.stale_store),
             exchange_at: now,
             told_stored: stored.number,
         }
@@ -276,7 +276,7 @@ impl Peers {
         if !mutated!(RecoveryKeepsCluster) {
             self.belonging.found(replica, out);
         }
-        self.old_copies.accept();
+        self.stale_stores.accept();
     }
 
     /// Reports a request that was ignored because it names another cluster or none.
@@ -504,7 +504,7 @@ impl Peers {
                 out.counters_mut().peer_messages_ignored_other_process += 1;
                 (Refusal::OtherProcess, 0)
             }
-            // An old copy may not know this process either. It must be able to ask for a
+            // A stale store may not know this process either. It must be able to ask for a
             // PeerHello, or it never hears a leader and never joins again.
             _ if matches!(message, Message::Refused(_)) => return true,
             Process::NoPeerHello => {
@@ -512,8 +512,8 @@ impl Peers {
                 (Refusal::NoPeerHello, 0)
             }
             Process::Outdated { stored } => {
-                out.counters_mut().peer_messages_ignored_old_copy += 1;
-                (Refusal::OldCopy, stored)
+                out.counters_mut().peer_messages_ignored_stale_store += 1;
+                (Refusal::StaleStore, stored)
             }
         };
         self.refuse(from, envelope, message, reason, stored, &mut Context::new(now, replica.raft(), out));
@@ -530,7 +530,7 @@ impl Peers {
             out.counters_mut().votes_unconfirmed += 1;
             return false;
         }
-        self.old_copies.may_handle(message, out)
+        self.stale_stores.may_handle(message, out)
     }
 
     /// Refuses the process that has sent a message. `stored` is the number of the last batch that
@@ -625,13 +625,13 @@ impl Peers {
             Refusal::OtherIncarnation => StopReason::OtherIncarnation { by, me },
             Refusal::Removed => StopReason::Removed { by, me },
             // A durable node keeps its boot id, so an earlier process may have been refused.
-            Refusal::OldCopy | Refusal::NoPeerHello if refused.process != self.config.process() => {
+            Refusal::StaleStore | Refusal::NoPeerHello if refused.process != self.config.process() => {
                 cx.counters().peer_messages_ignored_unexpected += 1;
                 return;
             }
-            Refusal::OldCopy => return self.old_copies.handle_refusal(by, refused.stored, cx),
-            // An early PeerHello of an old copy would only be refused again.
-            Refusal::NoPeerHello if self.old_copies.proof().is_some() => return,
+            Refusal::StaleStore => return self.stale_stores.handle_refusal(by, refused.stored, cx),
+            // An early PeerHello of a stale store would only be refused again.
+            Refusal::NoPeerHello if self.stale_stores.proof().is_some() => return,
             Refusal::NoPeerHello => return self.peer_hellos.unknown_to(from),
         };
         cx.out.stop(reason);
@@ -723,7 +723,7 @@ impl Peers {
     /// that restarts without its memory would be believed by those that have never heard its first
     /// process (protocol.md §7.5).
     fn send_peer_hellos(&mut self, cx: &mut Context<'_>) {
-        // An old copy votes when its wait ends, so a few lost datagrams must not hide it until
+        // A stale store votes when its wait ends, so a few lost datagrams must not hide it until
         // then.
         let timing = self.config.timing;
         let is_urgent = !self.has_confirmed_data(cx.now);
@@ -771,24 +771,24 @@ impl Peers {
     /// Whether the present leader has accepted this process, and no member has refused it. Only
     /// then may its copy of an entry count where the leader does not check the process.
     pub(super) fn is_accepted_by_leader(&self, raft: &Consensus) -> bool {
-        self.old_copies.proof().is_none() && raft.leader().is_some_and(|id| self.peer_hellos.is_accepted_by(id))
+        self.stale_stores.proof().is_none() && raft.leader().is_some_and(|id| self.peer_hellos.is_accepted_by(id))
     }
 
     /// Whether the members have had their chance to refuse the data with which this process began.
     fn has_confirmed_data(&self, now: Instant) -> bool {
-        !self.old_copies.has_loaded_data()
+        !self.stale_stores.has_loaded_data()
             || self.peer_hellos.is_settled(now, self.roster.peers(), self.config.timing.election_min())
     }
 
-    /// The proof that this node continues from an old copy of its data, if there is one.
-    pub(super) fn old_copy(&self) -> Option<OldCopy> {
-        self.old_copies.proof()
+    /// The proof that this node continues from a stale store, if there is one.
+    pub(super) fn stale_store(&self) -> Option<StaleStore> {
+        self.stale_stores.proof()
     }
 
-    /// Whether this node may take part in elections. It may not if it continues from an old copy of
-    /// its data.
+    /// Whether this node may take part in elections. It may not if it continues from a stale
+    /// store.
     pub(super) fn may_stand(&mut self, now: Instant) -> bool {
-        self.old_copies.may_stand(now)
+        self.stale_stores.may_stand(now)
     }
 
     /// Returns the progress of other members' storage that is not on its way to the disk yet.

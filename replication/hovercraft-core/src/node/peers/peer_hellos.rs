@@ -3,8 +3,8 @@
 //!
 //! A process cannot know whether an earlier one has promised more than it remembers. Only the other
 //! members can. The receiver of a vote or of an acknowledgement checks the sender itself. But no
-//! member checks a follower that commits early, and the aggregator does not know old copies of
-//! data. So a follower does either only after its leader has accepted this very process.
+//! member checks a follower that commits early, and the aggregator does not know stale
+//! stores. So a follower does either only after its leader has accepted this very process.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -89,7 +89,7 @@ pub(super) enum Process {
     NoPeerHello,
     /// A process without the state of the one that this node remembers.
     Other,
-    /// A process that continues from an old copy of its data.
+    /// A process that continues from a stale store.
     Outdated {
         /// Number of the last batch that the member had stored.
         stored: u64,
@@ -257,7 +257,7 @@ impl Roster {
             // A process whose start is not stored yet has no batch that this node could remember.
             match starts.filter(|_| stored > 0) {
                 None => return Process::NoPeerHello,
-                Some(starts) if starts.has_batch(before, heard.stored) || mutated!(OldCopyAccepted) => {}
+                Some(starts) if starts.has_batch(before, heard.stored) || mutated!(StaleStoreAccepted) => {}
                 Some(_) => return Process::Outdated { stored: heard.stored },
             }
             heard.stored = 0;
@@ -334,7 +334,7 @@ impl Roster {
         self.foreign_versions.retain(|at, _| self.addresses.values().any(|address| address == at));
         // A member that is neither listed nor removed belongs to a membership that this node has yet
         // to commit, for example after its restart. If the node forgot that member's process, it
-        // would accept an old copy of its data.
+        // would accept a stale store.
         let is_removed = |id: &MemberId| self.told.iter().chain([committed]).any(|known| known.was_removed(*id));
         let (removed, unlisted): (Vec<MemberId>, Vec<MemberId>) = departed.iter().copied().partition(is_removed);
         for id in removed.iter().chain(unlisted.iter().skip(UNLISTED_MAX)) {

@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_at_the_limit_and_one_past_it_and_an_old_copy_sends_none() {
+    fn votes_at_the_limit_and_one_past_it_and_a_stale_store_sends_none() {
         for (may_promise, sent) in [(true, PROMISES_MAX), (false, 0)] {
             let mut parts = Parts::new(|_| {});
             let mut persistence = in_new_term(&mut parts);

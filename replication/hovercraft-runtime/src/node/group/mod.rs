@@ -34,7 +34,7 @@ use status_requests::StatusRequests;
 use super::error::{NodeError, StartError};
 use super::process::{Endpoint, NetworkChange, Process, REQUESTS};
 use super::role_watch::Publisher;
-use super::startup::{OldCopyMark, Stamp};
+use super::startup::{StaleStoreMark, Stamp};
 use crate::config::{ClusterConfig, Durability, Threads};
 use crate::metrics::telemetry::{Recorder, Stopwatch};
 use crate::system::entropy;
@@ -48,7 +48,7 @@ pub(super) struct Group {
     node: Node,
     execution: Box<dyn Execution>,
     snapshot_store: SnapshotThread,
-    old_copy: OldCopyMark,
+    stale_store: StaleStoreMark,
     /// Tells the program that runs the node about its role and its progress.
     publisher: Publisher,
     ready_until: Option<Instant>,
@@ -79,7 +79,7 @@ impl Group {
         publisher: Publisher,
         endpoint: &mut Endpoint,
     ) -> Result<Self, StartError> {
-        let Startup { identity: Identity { member, boot_id, membership, cluster, .. }, old_copy, .. } = startup;
+        let Startup { identity: Identity { member, boot_id, membership, cluster, .. }, stale_store, .. } = startup;
         let (id, clock) = (member.node(), endpoint.clock());
         // The node core and the applier send feedback to gateways independently, so each has its
         // own epoch.
@@ -88,7 +88,7 @@ impl Group {
         // Without a log, nothing else names the cluster.
         let cluster = if config.mode == Mode::Unreplicated { cluster.drawn(cluster_seed) } else { cluster };
         let mut node_config = NodeConfig {
-            old_copy,
+            stale_store,
             build: build_id(),
             service: Arc::clone(&versions),
             has_partitions: service.partitions().is_some(),
@@ -145,7 +145,7 @@ impl Group {
             node,
             execution,
             snapshot_store,
-            old_copy: OldCopyMark::new(directory, old_copy),
+            stale_store: StaleStoreMark::new(directory, stale_store),
             publisher,
             ready_until: None,
             destinations: Destinations::new(config),
@@ -192,7 +192,7 @@ impl Group {
         for received in from_peers.iter() {
             self.node.handle_peer_packet(now, received.from, received.bytes);
         }
-        self.old_copy.follow(&self.node);
+        self.stale_store.follow(&self.node);
         for (member, boot_id) in ended {
             self.node.handle_peer_gone(now, member, boot_id);
         }

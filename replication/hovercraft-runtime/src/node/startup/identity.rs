@@ -20,7 +20,7 @@ use hovercraft_platform::process::build_id;
 use hovercraft_storage::directory::MANIFEST;
 use r2p2::{Address, Instant};
 
-use super::old_copy;
+use super::stale_store;
 use crate::client::{Connection, finish};
 use crate::config::{ClusterConfig, Durability, NodeEntry};
 use crate::node::error::StartError;
@@ -105,7 +105,7 @@ impl Unidentified {
             }
             _ => {}
         }
-        let found = match old_copy::read(&path) {
+        let found = match stale_store::read(&path) {
             // Every mark forbids a vote with this data, also one that cannot be read.
             Err(StorageError::Damaged(what)) => Found { data: Data::Damaged { owner: None, what }, mark: None },
             mark => Found { data, mark: mark? },
@@ -172,11 +172,11 @@ impl Files {
     fn write(&mut self, node: NodeId, write: Write) -> Result<(), StartError> {
         let Some((path, safety)) = &self.directory else { return Ok(()) };
         match write {
-            Write::Mark(incarnation) => old_copy::set_damaged(path, incarnation)?,
+            Write::Mark(incarnation) => stale_store::set_damaged(path, incarnation)?,
             Write::SetAside(incarnation) => {
                 // This closes the files of the copy.
                 self.store = Ok(None);
-                let aside = old_copy::set_aside(path, incarnation, *safety)?;
+                let aside = stale_store::set_aside(path, incarnation, *safety)?;
                 tracing::warn!(
                     %node,
                     "the previous data of the node is in {}; nothing uses it any more", aside.display()
@@ -190,7 +190,7 @@ impl Files {
                 let stored = store.load()?;
                 self.store = Ok(Some((store, stored)));
             }
-            Write::RemoveMark => old_copy::remove(path).map_err(|error| io_error(&error))?,
+            Write::RemoveMark => stale_store::remove(path).map_err(|error| io_error(&error))?,
         }
         Ok(())
     }

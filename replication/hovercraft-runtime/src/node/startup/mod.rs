@@ -3,9 +3,9 @@
 
 mod fit;
 mod identity;
-mod old_copy;
 mod rehearsal;
 mod restore;
+mod stale_store;
 
 use hovercraft_core::id::NodeId;
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore};
@@ -16,9 +16,9 @@ use hovercraft_core::table::load_newest;
 pub use fit::DataMisfit;
 pub(super) use fit::{Stamp, check_data, versions_of};
 pub(super) use identity::Unidentified;
-pub(super) use old_copy::OldCopyMark;
 pub use rehearsal::{StoredState, TrialService, rehearse};
 pub use restore::{RestoreNodeError, check_restore, restore};
+pub(super) use stale_store::StaleStoreMark;
 
 use rehearsal::check_writable;
 

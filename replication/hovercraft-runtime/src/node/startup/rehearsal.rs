@@ -17,7 +17,7 @@ use r2p2_udp::Clock;
 
 use super::fit::{DataMisfit, service_of_others};
 use super::restore::SNAPSHOTS;
-use super::{old_copy, own_entry, with_snapshot};
+use super::{own_entry, stale_store, with_snapshot};
 use crate::config::{ClusterConfig, Durability, NodeEntry};
 use crate::metrics::MetricsListener;
 use crate::node::StartError;
@@ -221,7 +221,7 @@ fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartE
     let path = config.node_dir(entry.node())?;
     crate::storage::check_trusted(&path).or_else(only_untrusted)?;
     check_writable(&path)?;
-    old_copy::read(&path)?;
+    stale_store::read(&path)?;
     StoredState::of_node(config, entry.node())
 }
 

@@ -1,4 +1,4 @@
-//! Detects nodes that continue from an old copy of their data (protocol.md §7.5).
+//! Detects nodes that continue from a stale store (protocol.md §7.5).
 //!
 //! Such a node has forgotten votes and entries that it had promised to keep. All members remember
 //! the last batch that each of them has stored, and which process has written it (`roster`). They
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-use crate::config::OldCopy;
+use crate::config::StaleStore;
 use crate::id::{MemberId, NodeId};
 use crate::message::Message;
 use crate::node::context::Context;
@@ -27,7 +27,7 @@ const TICKS_MIN: u32 = 100;
 
 /// Knowledge about the age of this node's data.
 #[derive(Debug)]
-pub(super) struct OldCopies {
+pub(super) struct StaleStores {
     me: MemberId,
     /// Number of the last batch in the storage when this process started.
     loaded: u64,
@@ -35,35 +35,35 @@ pub(super) struct OldCopies {
     outdated: Option<Outdated>,
 }
 
-/// The proof that the data of this node is an old copy, and since when the node knows that.
+/// The proof that the store of this node is stale, and since when the node knows that.
 #[derive(Clone, Copy, Debug)]
 struct Outdated {
-    proof: OldCopy,
+    proof: StaleStore,
     since: Instant,
     /// Number of ticks since then.
     ticks: u32,
     is_reported: bool,
 }
 
-impl OldCopies {
+impl StaleStores {
     /// State of a process whose storage ends with batch `loaded`; 0 if it has none. `known` is the
     /// proof that an earlier process has received.
-    pub(super) fn new(now: Instant, me: MemberId, loaded: u64, known: Option<OldCopy>) -> Self {
+    pub(super) fn new(now: Instant, me: MemberId, loaded: u64, known: Option<StaleStore>) -> Self {
         let outdated = known.map(|proof| Outdated { proof, since: now, ticks: 0, is_reported: false });
         Self { me, loaded, outdated }
     }
 
-    /// The proof that this node continues from an old copy of its data, if there is one.
-    pub(super) fn proof(&self) -> Option<OldCopy> {
+    /// The proof that this node continues from a stale store, if there is one.
+    pub(super) fn proof(&self) -> Option<StaleStore> {
         self.outdated.map(|outdated| outdated.proof)
     }
 
-    /// Whether this process has begun with stored data, which could be an old copy.
+    /// Whether this process has begun with stored data, which could be stale.
     pub(super) fn has_loaded_data(&self) -> bool {
         self.loaded > 0
     }
 
-    /// Whether this node may handle a message of a member. A node with an old copy handles only
+    /// Whether this node may handle a message of a member. A node with a stale store handles only
     /// those about the membership, and stops when it hears a leader.
     pub(super) fn may_handle(&self, message: &Message, out: &mut Outbox) -> bool {
         let Some(outdated) = self.outdated else { return true };
@@ -83,20 +83,20 @@ impl OldCopies {
         if self.outdated.is_some() {
             return;
         }
-        let proof = OldCopy { by, stored };
+        let proof = StaleStore { by, stored };
         self.outdated = Some(Outdated { proof, since: cx.now, ticks: 0, is_reported: false });
         if cx.raft.is_leader() {
             return self.stop(proof, cx.out);
         }
         tracing::warn!(
             node = %self.me.node(), %by, ends_with = self.loaded, stored,
-            "the data of this node is an old copy, or a power failure has taken its end; the node does not vote, and \
+            "the store of this node is stale, or a power failure has taken its end; the node does not vote, and \
              joins as a new member when it hears a leader"
         );
     }
 
-    fn stop(&self, OldCopy { by, stored }: OldCopy, out: &mut Outbox) {
-        out.stop(StopReason::OldCopy { by, me: self.me, loaded: self.loaded, stored });
+    fn stop(&self, StaleStore { by, stored }: StaleStore, out: &mut Outbox) {
+        out.stop(StopReason::StaleStore { by, me: self.me, loaded: self.loaded, stored });
     }
 
     /// Forgets that the data is old, because an operator has decided to continue from it.
@@ -131,15 +131,15 @@ mod tests {
     use crate::node::fixture::*;
 
     /// A process that has loaded 4 batches, after member 2 has said that it had stored 5.
-    fn refused(parts: &mut Parts) -> OldCopies {
-        let mut copies = OldCopies::new(START, member(1), 4, None);
+    fn refused(parts: &mut Parts) -> StaleStores {
+        let mut copies = StaleStores::new(START, member(1), 4, None);
         assert!(copies.may_stand(START));
         copies.handle_refusal(NodeId(2), 5, context!(parts, START));
         copies
     }
 
     #[test]
-    fn an_old_copy_takes_no_part_in_elections_until_an_operator_accepts_it() {
+    fn a_stale_store_takes_no_part_in_elections_until_an_operator_accepts_it() {
         let mut parts = Parts::new(|_| {});
         let (mut copies, vote) = (refused(&mut parts), Message::Vote(vote(false)));
         assert!(!copies.may_stand(START) && !copies.may_handle(&vote, &mut parts.out));
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_copy_stops_when_it_hears_a_leader_or_is_one() {
+    fn a_stale_store_stops_when_it_hears_a_leader_or_is_one() {
         let mut parts = Parts::new(|_| {});
         let copies = refused(&mut parts);
         assert!(!parts.out.is_stopped());

@@ -1,4 +1,4 @@
-//! The mark on data that is an old copy, or damaged (protocol.md §7.5).
+//! The mark on a store that is stale, or damaged (protocol.md §7.5).
 //!
 //! The other members have proved that the node had stored more than its data contains. The mark
 //! keeps this knowledge over a restart: the members that know of the later data may not run by
@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use hovercraft_core::config::OldCopy;
+use hovercraft_core::config::StaleStore;
 use hovercraft_core::id::{Incarnation, MemberId, NodeId};
 use hovercraft_core::node::Node;
 use hovercraft_core::storage::{StorageError, io_error};
@@ -27,26 +27,28 @@ const MARK: &str = ".old-copy";
 const DAMAGED: &str = "damaged";
 
 /// Keeps the mark in the data directory of a running node equal to what the node core knows.
-pub(crate) struct OldCopyMark {
+pub(crate) struct StaleStoreMark {
     /// The node's data directory; `None` if it has none.
     directory: Option<PathBuf>,
     is_set: bool,
 }
 
-impl OldCopyMark {
-    /// Takes over the mark in `directory`, which exists if `old_copy` is set.
-    pub(crate) fn new(directory: Option<PathBuf>, old_copy: Option<OldCopy>) -> Self {
-        Self { directory, is_set: old_copy.is_some() }
+impl StaleStoreMark {
+    /// Takes over the mark in `directory`, which exists if `stale_store` is set.
+    pub(crate) fn new(directory: Option<PathBuf>, stale_store: Option<StaleStore>) -> Self {
+        Self { directory, is_set: stale_store.is_some() }
     }
 
     /// Sets or removes the mark if the node core has learnt that its data is old, or if an operator
     /// has accepted that.
     pub(crate) fn follow(&mut self, node: &Node) {
-        let old_copy = node.old_copy();
-        let Some(directory) = self.directory.as_deref().filter(|_| old_copy.is_some() != self.is_set) else { return };
-        self.is_set = old_copy.is_some();
-        let changed = match old_copy {
-            Some(old_copy) => set(directory, node.me(), &old_copy),
+        let stale_store = node.stale_store();
+        let Some(directory) = self.directory.as_deref().filter(|_| stale_store.is_some() != self.is_set) else {
+            return;
+        };
+        self.is_set = stale_store.is_some();
+        let changed = match stale_store {
+            Some(stale_store) => set(directory, node.me(), &stale_store),
             None => remove(directory),
         };
         if let Err(error) = changed {
@@ -55,9 +57,9 @@ impl OldCopyMark {
     }
 }
 
-fn set(directory: &Path, me: MemberId, OldCopy { by, stored }: &OldCopy) -> io::Result<()> {
+fn set(directory: &Path, me: MemberId, StaleStore { by, stored }: &StaleStore) -> io::Result<()> {
     let text = format!(
-        "{} {} {stored}\nThe data in this directory is an old copy: node {by} knows that {me:?} had stored batch {stored}. \
+        "{} {} {stored}\nThe store in this directory is stale: node {by} knows that {me:?} had stored batch {stored}. \
          The node joins its group as a new member, and keeps this data aside.",
         me.incarnation().0,
         by.0,
@@ -82,7 +84,7 @@ fn write(directory: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Reads the mark. Returns the incarnation to which the data belongs, and the proof if it is old.
-pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, Option<OldCopy>)>, StorageError> {
+pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, Option<StaleStore>)>, StorageError> {
     let bytes = match fs::read(directory.join(MARK)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         bytes => bytes.map_err(|error| io_error(&error))?,
@@ -93,7 +95,7 @@ pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, Option<OldCo
         let incarnation = Incarnation(numbers.next()?.parse().ok()?);
         let proof = match numbers.next()? {
             DAMAGED => None,
-            by => Some(OldCopy { by: NodeId(by.parse().ok()?), stored: numbers.next()?.parse().ok()? }),
+            by => Some(StaleStore { by: NodeId(by.parse().ok()?), stored: numbers.next()?.parse().ok()? }),
         };
         Some((incarnation, proof))
     };
@@ -124,8 +126,8 @@ pub(super) fn set_aside(directory: &Path, of: Incarnation, safety: Safety) -> Re
     Ok(aside)
 }
 
-/// Prefix of directories with old copies.
-const ASIDE: &str = crate::storage::OLD_COPY;
+/// Prefix of directories with stale stores.
+const ASIDE: &str = crate::storage::STALE_STORE;
 
 #[cfg(test)]
 mod tests {
@@ -134,12 +136,12 @@ mod tests {
     #[test]
     fn a_mark_is_read_back_and_the_data_is_kept_aside() {
         let directory =
-            std::env::temp_dir().join(format!("hovercraft-old-copy-{:016x}", crate::system::entropy::draw()));
+            std::env::temp_dir().join(format!("hovercraft-stale-store-{:016x}", crate::system::entropy::draw()));
         fs::create_dir(&directory).unwrap();
         assert_eq!(read(&directory), Ok(None));
-        let (me, old_copy) = (MemberId::new(NodeId(1), Incarnation(2)), OldCopy { by: NodeId(3), stored: 40 });
-        set(&directory, me, &old_copy).unwrap();
-        assert_eq!(read(&directory), Ok(Some((Incarnation(2), Some(old_copy)))));
+        let (me, stale_store) = (MemberId::new(NodeId(1), Incarnation(2)), StaleStore { by: NodeId(3), stored: 40 });
+        set(&directory, me, &stale_store).unwrap();
+        assert_eq!(read(&directory), Ok(Some((Incarnation(2), Some(stale_store)))));
         set_damaged(&directory, Incarnation(2)).unwrap();
         assert_eq!(read(&directory), Ok(Some((Incarnation(2), None))));
         for content in ["first", "second"] {

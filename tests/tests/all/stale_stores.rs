@@ -17,7 +17,7 @@ fn kv(cluster: &Nodes, arguments: &[&str]) -> (Option<i32>, String) {
 /// The node had acknowledged a write that the copy lacks. With its vote, node 3 could lead without
 /// it.
 #[test]
-fn an_old_copy_of_the_data_loses_no_acknowledged_write() {
+fn a_stale_store_of_the_data_loses_no_acknowledged_write() {
     let ports = LocalPorts::free(3).expect("there are free ports");
     let config = ClusterConfig::local(3, &ports);
     let mut cluster =

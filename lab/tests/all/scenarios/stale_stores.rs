@@ -13,13 +13,13 @@ fn cluster() -> Scenario {
 }
 
 fn is_outdated(s: &Scenario, id: u16) -> bool {
-    s.node(id).is_some_and(|node| node.old_copy().is_some())
-        || matches!(s.host(id).stopped(), Some(StopReason::OldCopy { .. }))
+    s.node(id).is_some_and(|node| node.stale_store().is_some())
+        || matches!(s.host(id).stopped(), Some(StopReason::StaleStore { .. }))
 }
 
-/// An old copy under a running cluster: the node joins as a new member and receives everything.
+/// A stale store under a running cluster: the node joins as a new member and receives everything.
 #[test]
-fn a_node_with_an_old_copy_joins_as_a_new_member() {
+fn a_node_with_a_stale_store_joins_as_a_new_member() {
     let mut s = cluster();
     let [_, other, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -33,7 +33,7 @@ fn a_node_with_an_old_copy_joins_as_a_new_member() {
     s.kill(other);
     s.put_back_data(other, copy);
     s.start(other);
-    s.until("the node stops", |world| matches!(world.host(other).stopped(), Some(StopReason::OldCopy { .. })));
+    s.until("the node stops", |world| matches!(world.host(other).stopped(), Some(StopReason::StaleStore { .. })));
     s.start(other);
     s.until("the node is admitted", |world| world.node(other).is_some());
     assert_eq!(s.node(other).unwrap().me().incarnation().0, 2);
@@ -80,7 +80,7 @@ fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
     (s, forgets, absent)
 }
 
-/// Starts the node with the old copy and the nodes that lack the write. They are a majority, and
+/// Starts the node with the stale store and the nodes that lack the write. They are a majority, and
 /// must wait for the others.
 #[track_caller]
 fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
@@ -88,17 +88,17 @@ fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
     s.run_for(Duration::from_millis(500));
     assert_eq!(s.leader(), None, "nodes without the write must not lead");
     s.heal();
-    s.until("the old copy is noticed", |world| world.node(forgets).is_some_and(|node| node.old_copy().is_some()));
+    s.until("the stale store is noticed", |world| world.node(forgets).is_some_and(|node| node.stale_store().is_some()));
     (1..=s.hosts()).filter(|id| *id != forgets && !absent.contains(id)).for_each(|id| s.start(id));
     assert_eq!(s.client(0).value(Get(1)), 2);
-    s.until("the old copy is given up", |world| {
-        matches!(world.host(forgets).stopped(), Some(StopReason::OldCopy { .. }))
+    s.until("the stale store is given up", |world| {
+        matches!(world.host(forgets).stopped(), Some(StopReason::StaleStore { .. }))
     });
 }
 
 /// §7.5 [the cluster is idle between the copy and the next start]
 #[test]
-fn an_old_copy_that_lacks_only_a_start_is_noticed() {
+fn a_stale_store_that_lacks_only_a_start_is_noticed() {
     for nodes in [3, 5] {
         for (of_leader, while_running) in [(false, false), (false, true), (true, false), (true, true)] {
             let (mut s, forgets, absent) = lose_a_write_after_a_start(Copying { nodes, of_leader, while_running });
@@ -107,9 +107,9 @@ fn an_old_copy_that_lacks_only_a_start_is_noticed() {
     }
 }
 
-/// §7.5 [the old copy is started several times alone, and so has as many batches as it had lost]
+/// §7.5 [the node with a stale store is started several times alone, and so has as many batches as it had lost]
 #[test]
-fn an_old_copy_is_noticed_after_several_starts() {
+fn a_stale_store_is_noticed_after_several_starts() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
     for _ in 0..5 {
         s.start(forgets);
@@ -119,25 +119,25 @@ fn an_old_copy_is_noticed_after_several_starts() {
     the_write_survives(&mut s, forgets, &absent);
 }
 
-/// §7.5 [the PeerHello of an old copy is lost, and its vote arrives]
+/// §7.5 [the PeerHello of a stale store is lost, and its vote arrives]
 #[test]
-fn an_old_copy_is_not_heard_before_its_peer_hello() {
+fn a_stale_store_is_not_heard_before_its_peer_hello() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
     s.lose("members_query").from(forgets);
     the_write_survives(&mut s, forgets, &absent);
 }
 
-/// §7.5 [one query is lost, and an old copy votes although its witness runs]
+/// §7.5 [one query is lost, and a node with a stale store votes although its witness runs]
 #[test]
-fn an_old_copy_is_refused_before_it_votes_although_datagrams_are_lost() {
+fn a_stale_store_is_refused_before_it_votes_although_datagrams_are_lost() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
-    // Any other message would make the old copy introduce itself at once.
+    // Any other message would make the node with a stale store introduce itself at once.
     s.lose("vote|vote_reply|members|state_hash|probe|locate|peer_hello_ack");
     s.lose("members_query").from(absent[0]);
     s.start(absent[0]);
     let queries = s.lose("members_query").from(forgets);
     s.start(forgets);
-    // The old copy withholds its vote for 20 ticks of 1 ms.
+    // The stale store withholds its vote for 20 ticks of 1 ms.
     s.run_for(Duration::from_millis(10));
     s.stop(&queries);
     s.run_for(Duration::from_millis(8));
@@ -213,7 +213,7 @@ fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
 
 /// §7.5 [the copy is older than the leader's process, so the node never hears a leader]
 #[test]
-fn an_old_copy_hears_members_that_have_restarted_since() {
+fn a_stale_store_hears_members_that_have_restarted_since() {
     let mut s = cluster();
     let [first, forgets, second] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -227,14 +227,14 @@ fn an_old_copy_hears_members_that_have_restarted_since() {
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
     s.put_back_data(forgets, copy);
     s.start(forgets);
-    s.until("the old copy is given up", |world| {
-        matches!(world.host(forgets).stopped(), Some(StopReason::OldCopy { .. }))
+    s.until("the stale store is given up", |world| {
+        matches!(world.host(forgets).stopped(), Some(StopReason::StaleStore { .. }))
     });
 }
 
 /// A node that was away for more starts of another node than the data keeps still accepts it.
 #[test]
-fn many_restarts_of_complete_data_are_no_old_copy() {
+fn many_restarts_of_complete_data_are_no_stale_store() {
     let mut s = cluster();
     let [_, restarts, away] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -255,7 +255,7 @@ fn many_restarts_of_complete_data_are_no_old_copy() {
 /// Nodes 1 and 2 have a write that node 3 lacks, and node 2 forgets it. Its vote would let node 3
 /// lead.
 #[test]
-fn a_node_with_an_old_copy_elects_no_leader() {
+fn a_node_with_a_stale_store_elects_no_leader() {
     let mut s = cluster();
     let [leader, forgets, absent] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -278,7 +278,7 @@ fn a_node_with_an_old_copy_elects_no_leader() {
 
 /// §7.5 [late votes elect the second process in the term of the first]: both have the same boot id.
 #[test]
-fn a_node_with_an_old_copy_inherits_no_votes() {
+fn a_node_with_a_stale_store_inherits_no_votes() {
     let mut s = cluster();
     let copy = s.host(1).volume().copy();
     s.lose("vote").not_from(1);
@@ -297,7 +297,7 @@ fn a_node_with_an_old_copy_inherits_no_votes() {
 
 /// The members keep what they know about each other on disk, and followers know it about followers.
 #[test]
-fn an_old_copy_is_found_after_a_restart_of_all_nodes() {
+fn a_stale_store_is_found_after_a_restart_of_all_nodes() {
     let mut s = cluster();
     let [leader, forgets, witness] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -318,7 +318,7 @@ fn an_old_copy_is_found_after_a_restart_of_all_nodes() {
     assert!(is_outdated(&s, forgets) && s.leader().is_none());
     s.start(leader);
     assert_eq!(s.client(0).value(Get(1)), 2);
-    s.until("the old copy is given up", |world| world.host(forgets).stopped().is_some());
+    s.until("the stale store is given up", |world| world.host(forgets).stopped().is_some());
 }
 
 /// With durability `os`, a power failure takes the end of every log. If no majority is beyond
