@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::ONLY_READS;
-use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, SubmitError};
+use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, LastError, NotExecuted, Outcome, SubmitError};
 use hovercraft_runtime::config::{ClusterConfig, limit_look_ups};
 use r2p2::Instant;
 use r2p2_udp::Clock;
@@ -165,8 +165,8 @@ impl Connection {
     }
 
     /// Why the client gets no replies, as far as it can see.
-    pub fn obstacle(&self) -> Obstacle {
-        self.client.obstacle()
+    pub fn last_error(&self) -> LastError {
+        self.client.last_error()
     }
 
     fn unknown(&self, means: &str) -> Failure {
@@ -174,11 +174,11 @@ impl Connection {
     }
 
     fn no_reply(&self, outcome: &str, means: &str) -> Failure {
-        match self.obstacle() {
-            Obstacle::Key(refusal) => Failure::new(refusal).means(means),
-            obstacle => Failure::new(format!("no reply within {:?}: {outcome}", self.timeout))
+        match self.last_error() {
+            LastError::Key(refusal) => Failure::new(refusal).means(means),
+            last_error => Failure::new(format!("no reply within {:?}: {outcome}", self.timeout))
                 .means(means)
-                .todo(format!("Cause: {obstacle}.\nTo wait longer, use --timeout SECONDS.")),
+                .todo(format!("Cause: {last_error}.\nTo wait longer, use --timeout SECONDS.")),
         }
     }
 }

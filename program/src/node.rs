@@ -116,7 +116,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 timeout = Some(Watchdog::waiting()?);
             }
             Err(NodeError::Start(error)) => return Err(not_started(id, error)),
-            Err(error) if error.is_misfit() => return Err(Failure::misfit(format!("node {id} stopped: {error}"))),
+            Err(error) if error.is_incompatible() => {
+                return Err(Failure::incompatible(format!("node {id} stopped: {error}")));
+            }
             Err(error) if error.is_damage() && repairs.len() < REPAIRS_MAX => {
                 if error.to_string().contains(GIVEN_UP) {
                     tracing::warn!(node = id, "{GIVEN_UP}. It starts again, and fetches those of another member");
@@ -134,7 +136,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 fn not_started(id: u16, error: StartError) -> Failure {
     match error {
         StartError::Config(error) => Failure::usage(error),
-        error if error.is_misfit() => Failure::misfit(format!("cannot start node {id}: {error}")),
+        error if error.is_incompatible() => Failure::incompatible(format!("cannot start node {id}: {error}")),
         error => Failure::new(format!("cannot start node {id}: {error}")),
     }
 }

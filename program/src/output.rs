@@ -18,7 +18,7 @@ pub const EXIT_FAILED: u8 = 1;
 pub(crate) const EXIT_USAGE: u8 = 2;
 /// Exit code of a node whose program does not fit its data or its cluster: `EX_CONFIG` of
 /// sysexits.h. The systemd unit does not restart such a node.
-const EXIT_MISFIT: u8 = 78;
+const EXIT_INCOMPATIBLE: u8 = 78;
 
 /// Failure of a command: what happened, what it means, and what to do.
 #[derive(Debug)]
@@ -43,8 +43,8 @@ impl Failure {
     }
 
     /// A node cannot run with this program, however often it is started.
-    pub(crate) fn misfit(what: impl fmt::Display) -> Self {
-        Self { code: EXIT_MISFIT, ..Self::new(what) }
+    pub(crate) fn incompatible(what: impl fmt::Display) -> Self {
+        Self { code: EXIT_INCOMPATIBLE, ..Self::new(what) }
     }
 
     /// Adds the consequence of the failure, such as whether the command was executed.

@@ -307,7 +307,7 @@ fn a_node_with_another_sqlite_is_refused() {
     let assert_refused = |cluster: &Cluster, id| {
         let started = hovercraft::start(&cluster.config, NodeId(id), other, Database::default());
         let error = started.map_or_else(Into::into, |node| node.wait().expect_err("it ran"));
-        assert!(error.is_misfit() && error.to_string().contains(&name()), "{error}");
+        assert!(error.is_incompatible() && error.to_string().contains(&name()), "{error}");
     };
     let mut cluster = Cluster::new("versions");
     cluster.start(1..=3);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Subcommand;
-use hovercraft::client::{Event, Kind, Obstacle};
+use hovercraft::client::{Event, Kind, LastError};
 use hovercraft::command::{ClientArgs, Connection, Failure, from_hex, read_stdin, say, tell, to_hex};
 use hovercraft_core::applier::MESSAGE_BYTES_MAX;
 use hovercraft_program::command::{EXIT_FAILED, has_stdout_failed, say_value};
@@ -335,13 +335,13 @@ impl Store {
                 Some(Event::ContactLost { silence }) => {
                     return Err(Failure::new(format!(
                         "the watch has lost the cluster: {}",
-                        self.connection.obstacle()
+                        self.connection.last_error()
                     ))
                     .means(format!("No node has confirmed it for {} s, so changes may be missing.", silence.as_secs()))
                     .todo(SCAN));
                 }
                 Some(Event::SessionEnded) => {
-                    if let Obstacle::Key(refusal) = self.connection.obstacle() {
+                    if let LastError::Key(refusal) = self.connection.last_error() {
                         return Err(Failure::new(refusal).means("The watch has ended, and later changes are missing."));
                     }
                     return Err(Failure::new("the cluster has ended the watch, and later changes are missing")

@@ -34,7 +34,7 @@ impl FailoverPhases {
         let elected = at(status.elected_ns_ago).filter(|elected| *elected > began)?;
         let committed = at(status.committed_ns_ago)?;
         // The leader may not have suspected its predecessor itself: another node can have prompted
-        // it to stand for election.
+        // it to campaign.
         let suspected = at(status.suspected_ns_ago).unwrap_or(elected).max(began).min(elected);
         Some(Self {
             because: status.suspected_because.clone(),

@@ -245,7 +245,7 @@ impl Run<'_> {
                     let Some(Ok(report)) = local::ask_all(&options, &[id]).pop() else {
                         return Ok(Some("it reports no status".to_owned()));
                     };
-                    if report.leader != 0 && report.obstacle.is_none() {
+                    if report.leader != 0 && report.not_ready.is_none() {
                         voted.get_or_insert(self.millis_since(killed));
                     }
                     Ok(report.unready())

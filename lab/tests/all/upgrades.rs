@@ -107,7 +107,7 @@ fn an_old_program_stops(seed: u64, change: impl FnOnce(&mut WorldConfig)) {
     upgrade.run_until(Duration::from_secs(5), |upgrade| upgrade.world.host(old).stopped().is_some());
     assert_eq!(
         upgrade.world.host(old).stopped(),
-        Some(&StopReason::Misfit(hovercraft_core::service::Misfit::TooOld { has: 1, needed: 2 }))
+        Some(&StopReason::Incompatible(hovercraft_core::service::Incompatibility::TooOld { has: 1, needed: 2 }))
     );
     // The new program can continue with the same data.
     upgrade.install(old, 2);

@@ -34,15 +34,15 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let node = args.node;
     let verdict = contact.operator.can_stop(node, contact.timeout)?;
-    let can_stop = verdict.objections.is_empty();
+    let can_stop = verdict.reasons.is_empty();
     if args.options.json {
         let remaining: Vec<u16> = verdict.remaining.iter().map(|node| node.0).collect();
-        say(json!({ "node": node.0, "can_stop": can_stop, "remaining": remaining, "reasons": verdict.objections }));
+        say(json!({ "node": node.0, "can_stop": can_stop, "remaining": remaining, "reasons": verdict.reasons }));
     } else if can_stop {
         let remaining: Vec<String> = verdict.remaining.iter().map(NodeId::to_string).collect();
         say(format_args!("{node} can stop: a majority is ready without it ({})", remaining.join(", ")));
     } else {
-        say(format_args!("{node} cannot stop: {}", verdict.objections.join("; ")));
+        say(format_args!("{node} cannot stop: {}", verdict.reasons.join("; ")));
     }
     Ok(if can_stop { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

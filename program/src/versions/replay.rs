@@ -82,7 +82,7 @@ impl Course {
 pub(super) fn replay(candidate: &Candidate, name: &str, recording: &Recording) -> Result<(), Finding> {
     let explained = |what: String| Finding { what, remedy: Some("") };
     let (versions, recorded) = (candidate.versions(name).map_err(explained)?, &recording.descriptor);
-    versions.check(recorded).map_err(|misfit| explained(misfit.to_string()))?;
+    versions.check(recorded).map_err(|incompatibility| explained(incompatibility.to_string()))?;
     let own = versions.own();
     let comparison = Comparison {
         candidate,

@@ -172,7 +172,7 @@ mutations! {
         "A follower accepts entries of a later term than that of their leader";
     AnyRefusalObeyed "any-refusal-obeyed" "§7.5" "A node stops when another process is refused";
     AnyTimeoutNowObeyed "any-timeout-now-obeyed" "§7.3"
-        "A node stands for election although a leader of an earlier term asks for it";
+        "A node campaigns although a leader of an earlier term asks for it";
     AnyArmedAccepted "any-armed-accepted" "§8"
         "A leader uses the arm id in the answer to an earlier request";
     AggregatorCountsAnyProcess "aggregator-counts-any-process" "§8"

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use thiserror::Error;
 
 use crate::id::LogIndex;
-use crate::service::Misfit;
+use crate::service::Incompatibility;
 use crate::session::SnapshotError;
 use crate::storage::StorageError;
 
@@ -34,7 +34,7 @@ pub enum RestoreError {
     },
     /// The snapshot has a version of the service that this program cannot execute.
     #[error(transparent)]
-    Misfit(#[from] Misfit),
+    Incompatible(#[from] Incompatibility),
     /// The service returned an error or panicked.
     #[error("the service cannot restore its part of the snapshot: {0}")]
     Service(String),
@@ -53,10 +53,10 @@ pub enum RestoreError {
 
 impl RestoreError {
     /// Whether the snapshot has a version or a format that only another program can read.
-    pub fn is_misfit(&self) -> bool {
+    pub fn is_incompatible(&self) -> bool {
         match self {
-            Self::Misfit(_) | Self::Snapshot(SnapshotError::Version { .. }) => true,
-            Self::Tables(error) => error.is_misfit(),
+            Self::Incompatible(_) | Self::Snapshot(SnapshotError::Version { .. }) => true,
+            Self::Tables(error) => error.is_incompatible(),
             _ => false,
         }
     }

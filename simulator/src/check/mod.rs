@@ -252,8 +252,8 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     #[track_caller]
     pub fn upgrade_from_check<Old: Subject<OldKind>, OldKind>(mut self, old: Check<Old, OldKind>) -> Self {
         let old = old.plan.new;
-        if let Err(misfit) = self.plan.new.versions().check(old.versions().own()) {
-            panic!("the new program cannot take over from the old one: {misfit}");
+        if let Err(incompatibility) = self.plan.new.versions().check(old.versions().own()) {
+            panic!("the new program cannot take over from the old one: {incompatibility}");
         }
         self.plan.old = Some(old);
         self

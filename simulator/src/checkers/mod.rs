@@ -412,7 +412,7 @@ impl Checkers {
         self.epochs = old.epochs.clone();
         std::mem::swap(&mut self.snapshots, &mut old.snapshots);
         self.snapshots.continue_from(applier.applied());
-        // The survivor may still lead, or stand for election, with the votes of the lost nodes.
+        // The survivor may still lead, or campaign, with the votes of the lost nodes.
         self.seen.entry(id).or_default().led = old.seen.get(&id).map_or(0, |seen| seen.led);
         std::mem::swap(&mut self.pre_vote, &mut old.pre_vote);
         old

@@ -1,6 +1,6 @@
 //! A node that cannot win an election does not disturb the group (protocol.md §7.7). A node
 //! requests votes only if it is a voter and a majority has granted it a pre-vote, or if the leader
-//! told it to stand.
+//! told it to campaign.
 //!
 //! The majority is that of the membership in its log when it becomes a candidate. The request may
 //! leave much later, because the node's disk must store its vote first.
@@ -21,14 +21,14 @@ const TERMS_MAX: usize = 8;
 pub struct PreVote {
     granted: BTreeMap<NodeId, BTreeMap<Term, BTreeSet<MemberId>>>,
     /// Memberships in force when each node became a candidate in its last terms.
-    stood: BTreeMap<NodeId, BTreeMap<Term, Vec<Membership>>>,
+    campaigned: BTreeMap<NodeId, BTreeMap<Term, Vec<Membership>>>,
 }
 
 impl PreVote {
     /// Records that a node restarts without its state.
     pub fn started(&mut self, node: NodeId) {
         self.granted.remove(&node);
-        self.stood.remove(&node);
+        self.campaigned.remove(&node);
     }
 
     /// Records that a node becomes a candidate. One of these memberships is in force for it.
@@ -38,7 +38,7 @@ impl PreVote {
         term: Term,
         memberships: impl Iterator<Item = &'a Membership>,
     ) {
-        let terms = self.stood.entry(node).or_default();
+        let terms = self.campaigned.entry(node).or_default();
         terms.entry(term).or_insert_with(|| memberships.cloned().collect());
         while terms.len() > TERMS_MAX {
             terms.pop_first();
@@ -71,9 +71,9 @@ impl PreVote {
         let elects = |membership: &Membership| {
             membership.voters().any(|voter| voter == node) && is_quorum(membership, |id| granted.contains(&id))
         };
-        let mut stood = self.stood.get(&node.node()).and_then(|terms| terms.get(&term)).into_iter().flatten();
+        let mut campaigned = self.campaigned.get(&node.node()).and_then(|terms| terms.get(&term)).into_iter().flatten();
         let mut memberships = memberships;
-        if memberships.any(elects) || stood.any(elects) {
+        if memberships.any(elects) || campaigned.any(elects) {
             return Ok(());
         }
         Err(Violation::MissingPreVotes { node, term, granted: granted.into_iter().collect() })

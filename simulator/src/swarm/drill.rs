@@ -466,11 +466,11 @@ fn await_permission(world: &mut World) -> Result {
     while let Some(leader) = world.leader().and_then(|id| world.node(id)) {
         let status = |id| Some(world.node(id)?.status(world.local_now(Party::Node(id))));
         let overview = Overview::new(leader.members_report(), world.running().into_iter().filter_map(status).collect());
-        let objections = overview.without(leader.me().node()).objections;
-        if objections.is_empty() {
+        let reasons = overview.without(leader.me().node()).reasons;
+        if reasons.is_empty() {
             break;
         } else if world.now() >= end {
-            return Err(format!("`cluster can-stop` objects in a healthy cluster: {}", objections.join("; ")));
+            return Err(format!("`cluster can-stop` objects in a healthy cluster: {}", reasons.join("; ")));
         }
         world.run_for(REST);
     }

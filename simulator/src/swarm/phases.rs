@@ -210,11 +210,11 @@ fn recover(
         let next = end.min(workload.next()).min(world.now() + LOOK_EVERY);
         advance(world, next);
     }
-    waits_for.map(|what| format!("{bound:?} after the last fault, {what}{}", obstacles(world)))
+    waits_for.map(|what| format!("{bound:?} after the last fault, {what}{}", reasons_not_ready(world)))
 }
 
 /// Describes each running node that is not ready, for the report of a stall.
-fn obstacles(world: &World) -> String {
+fn reasons_not_ready(world: &World) -> String {
     let describe = |id| {
         let status = world.node(id)?.status(world.now());
         Some(format!("; n{id} (term {}, last {}) is not ready: {}", status.term, status.last, status.unready()?))

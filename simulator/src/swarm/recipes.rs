@@ -137,7 +137,7 @@ impl Recipe {
                 // A cluster that never answers must not pass for one that objects.
                 operator.overview(UNLIMITED).await?;
                 match operator.can_stop(NodeId(id), 2 * BRIEFLY).await {
-                    Ok(verdict) => Ok(verdict.objections.is_empty()),
+                    Ok(verdict) => Ok(verdict.reasons.is_empty()),
                     // A fault may silence all nodes for longer than this time limit.
                     Err(OperatorError::NoAnswer { .. }) => Ok(false),
                     Err(error) => Err(error),

@@ -117,7 +117,7 @@ impl Rollout {
         self.gone_back = self.gone_back.filter(|id| world.host(*id).program() == NEW);
         for id in 1..=world.hosts() {
             let host = world.host(id);
-            if matches!(host.stopped(), Some(StopReason::Misfit(_))) && host.program() == OLD {
+            if matches!(host.stopped(), Some(StopReason::Incompatible(_))) && host.program() == OLD {
                 install(options, world, operator, id, NEW);
             } else if self.is_proposed && host.node().is_none() && self.gone_back != Some(id) {
                 // A node that joins and then refuses to run could cost the group its majority.

@@ -652,7 +652,7 @@ impl World {
                 }
                 "dies during its start"
             }
-            Err(Refusal::Misfit(_)) => {
+            Err(Refusal::Incompatible(_)) => {
                 self.host_mut(id).note_refused_program();
                 self.count("programs_refused");
                 "may not start with its program"
@@ -1145,7 +1145,7 @@ impl World {
                 self.observer.record_with(now, EventKind::Stopped(id), || reason.to_string());
                 self.judge(self.checkers[self.config.group_of(id)].stopped(NodeId(id), &reason));
                 *self.ended_totals.entry("programs_refused").or_default() +=
-                    u64::from(matches!(reason, StopReason::Misfit(_)));
+                    u64::from(matches!(reason, StopReason::Incompatible(_)));
                 *self.ended_totals.entry("tables_given_up").or_default() +=
                     u64::from(reason.to_string().contains(GIVEN_UP));
                 let is_damage = reason.is_damage();

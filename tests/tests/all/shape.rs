@@ -16,7 +16,7 @@ const PARTS: [(&str, &[&str], &str); 16] = [
     ("follower", &["Follower"], "Appends, acknowledgements, commit notices"),
     ("time", &["Timekeeper"], "log time, time of day, timers, session updates"),
     ("leader", &["Leader"], "ordering, replication, the aggregator"),
-    ("election", &["Election"], "suspicion of the leader, turns to stand"),
+    ("election", &["Election"], "suspicion of the leader, turns to campaign"),
     ("repair", &["Repair", "RepairSource"], "the search for what the disk has lost"),
     ("peers", &["Peers"], "who may speak, at which address"),
     ("recall", &["Recall"], "reads of old entries from the journal"),

@@ -188,7 +188,7 @@ fn roll(new: &str, request: &str, stored: Stored) -> Cluster {
 #[test]
 fn programs_that_do_not_fit_change_no_file_and_their_clients_no_state() {
     let mut cluster = Cluster::new(Durability::Os);
-    let misfits = [
+    let incompatibilities = [
         ("inserted", MOVED),
         ("inserted-raised", MOVED),
         ("third", "give the service a `migration` from version 1"),
@@ -199,7 +199,7 @@ fn programs_that_do_not_fit_change_no_file_and_their_clients_no_state() {
     for stored in [Stored::InLog, Stored::InSnapshots] {
         cluster.store(stored);
         cluster.nodes.stop(1);
-        misfits.iter().for_each(|(program, why)| cluster.assert_refused_start(1, program, why));
+        incompatibilities.iter().for_each(|(program, why)| cluster.assert_refused_start(1, program, why));
         cluster.start(1, "first", &[]);
         cluster.wait(1);
     }
@@ -208,7 +208,7 @@ fn programs_that_do_not_fit_change_no_file_and_their_clients_no_state() {
     let backup = scratch.path("backup");
     cluster.nodes.cluster(&["backup", &backup]).good();
     for source in [&[][..], &["--backup", &backup]] {
-        for (program, why) in misfits {
+        for (program, why) in incompatibilities {
             let check = cluster.check(program, source);
             assert!(check.bad(1).contains(why), "{program}: {check:?}");
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft::Instant;
-use hovercraft::client::{ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient, Ticket};
+use hovercraft::client::{ClientOptions, Event, Kind, LastError, NotExecuted, Outcome, PipelinedClient, Ticket};
 use hovercraft::config::Address;
 use hovercraft::service::encode;
 use hovercraft_runtime::keys::KeySource;
@@ -176,7 +176,7 @@ impl Link {
     /// Whether the client knows a reason why no request gets through: it reaches no leader, or its
     /// key is refused.
     pub(super) fn is_cut_off(&self) -> bool {
-        self.client.obstacle() != Obstacle::NoReply
+        self.client.last_error() != LastError::NoReply
     }
 
     /// Gives up all parts if none was answered for [`TIMEOUT`], and no leader is within reach.
@@ -205,7 +205,7 @@ impl Link {
             parts.push((part.connection, load(part).commands));
         }
         self.waiting.retain(|part| !is_needed(part));
-        Some(News::Refused { parts, reply: write::error(format!("ERR not executed: {}", self.client.obstacle())) })
+        Some(News::Refused { parts, reply: write::error(format!("ERR not executed: {}", self.client.last_error())) })
     }
 
     pub(super) fn queue(&mut self, part: Part) {
@@ -336,16 +336,16 @@ impl Link {
             }
         }
         while let Some(event) = self.client.poll_event() {
-            let error = match (event, self.client.obstacle()) {
+            let error = match (event, self.client.last_error()) {
                 (Event::Message { body, .. }, _) => {
                     news.extend(self.assemble(&body).map(|notices| News::Notices(notices.into())));
                     continue;
                 }
                 // The servers pause. They publish nothing meanwhile, and the session outlives that.
-                (Event::ContactLost { silence }, Obstacle::NoReply) if silence < GIVE_UP => continue,
-                (Event::ContactLost { .. }, obstacle) | (Event::SessionEnded, obstacle @ Obstacle::Key(_)) => {
-                    tracing::warn!(user = self.user, "this front end has lost the cluster: {obstacle}");
-                    format!("{UNKNOWN} ({obstacle})")
+                (Event::ContactLost { silence }, LastError::NoReply) if silence < GIVE_UP => continue,
+                (Event::ContactLost { .. }, last_error) | (Event::SessionEnded, last_error @ LastError::Key(_)) => {
+                    tracing::warn!(user = self.user, "this front end has lost the cluster: {last_error}");
+                    format!("{UNKNOWN} ({last_error})")
                 }
                 _ => UNKNOWN.to_owned(),
             };
@@ -370,12 +370,12 @@ impl Link {
             // A long partition ends the session. The next one repeats these reads.
             Outcome::Expired if !is_write => return News::Repeat(parts),
             outcome if !is_write || matches!(outcome, Outcome::NotExecuted(_)) => {
-                format!("not executed: {}", self.client.obstacle())
+                format!("not executed: {}", self.client.last_error())
             }
             _ => {
-                let error = match self.client.obstacle() {
-                    Obstacle::NoReply => UNKNOWN.to_owned(),
-                    obstacle => format!("{UNKNOWN} ({obstacle})"),
+                let error = match self.client.last_error() {
+                    LastError::NoReply => UNKNOWN.to_owned(),
+                    last_error => format!("{UNKNOWN} ({last_error})"),
                 };
                 return News::Unknown { parts, error };
             }

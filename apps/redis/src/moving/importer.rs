@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft::Instant;
-use hovercraft::client::{ClientOptions, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient};
+use hovercraft::client::{ClientOptions, Kind, LastError, NotExecuted, Outcome, PipelinedClient};
 use hovercraft::service::{decode, encode};
 
 use super::follow::Follower;
@@ -258,7 +258,7 @@ impl Importer {
                 break completion.outcome;
             }
             waiting();
-            if self.client.obstacle() == Obstacle::NoReply {
+            if self.client.last_error() == LastError::NoReply {
                 reached_at = self.now();
             } else if self.now().since(reached_at) >= LOST_MAX {
                 self.client.cancel(ticket);
@@ -279,7 +279,7 @@ impl Importer {
             Outcome::ClusterReplaced => Error::Failed("another cluster has taken the place of this one".to_owned()),
             Outcome::Expired => Error::Unavailable("the session with the cluster has expired".to_owned()),
             Outcome::NotExecuted(_) | Outcome::Unknown | Outcome::ReplyGone => {
-                Error::Unavailable(format!("the cluster has not answered: {}", self.client.obstacle()))
+                Error::Unavailable(format!("the cluster has not answered: {}", self.client.last_error()))
             }
         })
     }

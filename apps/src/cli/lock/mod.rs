@@ -10,7 +10,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use hovercraft::Instant;
-use hovercraft::client::{Client, ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient};
+use hovercraft::client::{Client, ClientOptions, Event, Kind, LastError, NotExecuted, Outcome, PipelinedClient};
 use hovercraft::command::{ClusterArgs, Failure, say, tell};
 use hovercraft::service::{decode, encode};
 use hovercraft_program::command::{Table, is_ignored, overloaded};
@@ -234,7 +234,9 @@ impl Holder {
             let end = self.silent_since.map_or(limits.free, |since| limits.free.min(since + limits.silence));
             match self.silent_since {
                 _ if now < end => self.turn(end)?,
-                Some(_) => return Err(no_answer(self.client.obstacle()).means("The command was not started.").into()),
+                Some(_) => {
+                    return Err(no_answer(self.client.last_error()).means("The command was not started.").into());
+                }
                 None => return Err(self.busy()),
             }
         };
@@ -313,7 +315,7 @@ impl Holder {
     fn lost(&self, how: &str) -> Failure {
         Failure::new(format!("the lock is lost, and the command was {how}"))
             .means("The cluster did not renew the lease in time. It gives the lock to the next process.")
-            .todo(format!("Cause: {}.\nA longer --lease survives longer outages.", self.client.obstacle()))
+            .todo(format!("Cause: {}.\nA longer --lease survives longer outages.", self.client.last_error()))
     }
 
     /// Sends the next request of the claim, and waits until something has happened, or until `end`.
@@ -343,8 +345,8 @@ impl Holder {
                 Outcome::NotExecuted(NotExecuted::Refused(reason)) => return Err(refusal(&reason)),
                 Outcome::ServiceError(why) => return Err(service_error(&why)),
                 // A command that runs ends with its lease.
-                _ => match (self.client.obstacle(), self.claim.state()) {
-                    (Obstacle::Key(refusal), State::Waiting) => return Err(Failure::new(refusal)),
+                _ => match (self.client.last_error(), self.claim.state()) {
+                    (LastError::Key(refusal), State::Waiting) => return Err(Failure::new(refusal)),
                     _ => None,
                 },
             };
@@ -429,7 +431,7 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
             Outcome::ServiceError(why) => return Err(service_error(&why)),
             Outcome::NotExecuted(NotExecuted::Refused(reason)) => return Err(refusal(&reason)),
             Outcome::NotExecuted(NotExecuted::Overloaded) => return Err(overloaded()),
-            _ => return Err(no_answer(client.obstacle())),
+            _ => return Err(no_answer(client.last_error())),
         };
         after = locks.last().map(|lock| lock.name.clone());
         if after.is_none() {
@@ -442,10 +444,10 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
     }
 }
 
-fn no_answer(obstacle: Obstacle) -> Failure {
-    match obstacle {
-        Obstacle::Key(refusal) => Failure::new(refusal),
-        obstacle => Failure::new("the cluster does not answer").todo(format!("Cause: {obstacle}.")),
+fn no_answer(last_error: LastError) -> Failure {
+    match last_error {
+        LastError::Key(refusal) => Failure::new(refusal),
+        last_error => Failure::new("the cluster does not answer").todo(format!("Cause: {last_error}.")),
     }
 }
 

@@ -15,7 +15,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::client::{Contacts, Endpoint, Obstacle, Receivers};
+use hovercraft_core::client::{Contacts, Endpoint, LastError, Receivers};
 use hovercraft_multicast::fan_out::{Group, SenderError};
 use hovercraft_runtime::client::{ClientOptions, ConnectError, Kind, Outcome};
 use r2p2::client::ClientConfig;
@@ -227,12 +227,12 @@ pub enum GeneratorError {
     #[error("a client rejected a request: {0}")]
     Submit(hovercraft_runtime::client::SubmitError),
     /// No operation has had a reply for [`Options::silence_max`], or the key is refused.
-    #[error("no operation was answered for {silence:.1?}: {obstacle}")]
+    #[error("no operation was answered for {silence:.1?}: {last_error}")]
     Silent {
         /// Time since the first operation without a reply was sent.
         silence: Duration,
         /// The cause, as far as the clients can see it.
-        obstacle: Obstacle,
+        last_error: LastError,
     },
     /// The observer aborted the run.
     #[error("interrupted")]
@@ -410,7 +410,7 @@ mod tests {
         let options =
             Options { silence_max: Some(limit), ..options(target, Pace::Closed { window: 1 }, LONG, LONG, None) };
         let ended = run(&options, &|_| Box::new(Ping), &mut Heard::default());
-        assert!(matches!(ended, Err(GeneratorError::Silent { obstacle: Obstacle::NoNode, .. })), "{ended:?}");
+        assert!(matches!(ended, Err(GeneratorError::Silent { last_error: LastError::NoNode, .. })), "{ended:?}");
     }
 
     /// The cluster is silent, so no session opens and no operation is sent.

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::client::{Endpoint, EndpointOutput, Obstacle, Recipient};
+use hovercraft_core::client::{Endpoint, EndpointOutput, LastError, Recipient};
 use hovercraft_runtime::client::{Completion, ConnectError, Kind, NotExecuted, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
@@ -290,9 +290,9 @@ impl<'a> Worker<'a> {
             (self.replied, self.silent_since, self.silent) = (now, None, None);
         } else if let Some(limit) = self.shared.options.silence_max {
             let silence = now.since(*self.silent_since.get_or_insert(completion.submitted.max(self.replied)));
-            let obstacle = client.core.obstacle(now);
-            if silence >= limit || matches!(obstacle, Obstacle::Key(_)) {
-                self.silent = Some(GeneratorError::Silent { silence, obstacle });
+            let last_error = client.core.last_error(now);
+            if silence >= limit || matches!(last_error, LastError::Key(_)) {
+                self.silent = Some(GeneratorError::Silent { silence, last_error });
             }
         }
         if let Some(sequel) = sequel {

@@ -60,13 +60,13 @@ fn of_two_possible_candidates_one_gives_way() {
     }
 }
 
-/// §7.3: a node asked by another node with a shorter log must stand for election at once.
+/// §7.3: a node asked by another node with a shorter log must campaign at once.
 ///
 /// 1. One follower misses an entry.
 /// 2. The leader dies, and that follower asks first.
-/// 3. The other follower must stand at once and win.
+/// 3. The other follower must campaign at once and win.
 #[test]
-fn a_node_with_a_longer_log_stands_at_once() {
+fn a_node_with_a_longer_log_campaigns_at_once() {
     let mut s = Scenario::cluster(3).patient_clients().registers();
     let [old, first, second] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);

@@ -243,9 +243,9 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
             node.committed_membership().get(node.me()).is_some_and(|member| member.role == MemberRole::Voter)
         });
         let (is_ready, verdict) = (overview(&s).unready(None).is_empty(), overview(&s).without(NodeId(other)));
-        assert!(has_vote || !is_ready && !verdict.objections.is_empty(), "step {step}");
+        assert!(has_vote || !is_ready && !verdict.reasons.is_empty(), "step {step}");
         if is_ready {
-            assert_eq!(verdict.objections, [""; 0]);
+            assert_eq!(verdict.reasons, [""; 0]);
             break;
         }
     }

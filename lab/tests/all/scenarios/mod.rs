@@ -82,7 +82,7 @@
 //! - §7.3, two candidates of one term split the votes:
 //!   `elections::of_two_possible_candidates_one_gives_way`
 //! - §7.3, the first node to ask for votes has the shorter log:
-//!   `elections::a_node_with_a_longer_log_stands_at_once`
+//!   `elections::a_node_with_a_longer_log_campaigns_at_once`
 //! - §7.3, a connection breaks, or that of an earlier process ends, and the leader lives:
 //!   `elections::a_broken_connection_causes_no_election`,
 //!   `elections::the_end_of_an_earlier_process_causes_no_election`

@@ -179,8 +179,8 @@ fn a_committed_entry_that_is_intact_nowhere_stops_the_cluster() {
     (1..=3).for_each(|id| world.start(id));
     world.run_for(5 * SECOND);
     assert_eq!(world.leader(), None);
-    let obstacle = world.node(other).unwrap().status(world.now()).obstacle.unwrap();
-    assert!(obstacle.contains(&format!("damaged at entry {index}")), "{obstacle}");
+    let not_ready = world.node(other).unwrap().status(world.now()).not_ready.unwrap();
+    assert!(not_ready.contains(&format!("damaged at entry {index}")), "{not_ready}");
     // The operator gives the entry up.
     [leader, behind].into_iter().for_each(|id| world.kill(id));
     assert_eq!(world.recover(other), Ok(()));

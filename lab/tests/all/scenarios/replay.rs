@@ -238,7 +238,7 @@ fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
         let members = c.s.node(leader).unwrap().members_report();
         let overview = Overview::new(members, c.all().filter_map(|id| status(&c.s, id)).collect());
         for id in c.all() {
-            assert!(overview.without(NodeId(id)).objections.concat().contains("go back"), "n{id}");
+            assert!(overview.without(NodeId(id)).reasons.concat().contains("go back"), "n{id}");
             assert_eq!(overview.unready(Some(NodeId(id))).is_empty(), id != upgraded, "n{id}");
         }
         if goes_back {

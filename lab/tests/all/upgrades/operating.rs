@@ -188,8 +188,8 @@ impl Cluster {
         assert_eq!(self.world.hosts_stopped(), [0_u16; 0]);
     }
 
-    fn has_misfit(&self, id: u16) -> bool {
-        matches!(self.world.host(id).stopped(), Some(StopReason::Misfit(_)))
+    fn has_incompatibility(&self, id: u16) -> bool {
+        matches!(self.world.host(id).stopped(), Some(StopReason::Incompatible(_)))
     }
 }
 
@@ -278,9 +278,9 @@ pub(super) fn release_without(seed: u64) {
     cluster.assert_reaches(2);
     assert_eq!(release(&mut cluster), Ok(()), "a repeated command is accepted");
     cluster.install(&[3], V1);
-    assert!(cluster.has_misfit(3));
+    assert!(cluster.has_incompatibility(3));
     cluster.world.start(3);
-    assert!(cluster.has_misfit(3), "the node stops before it has heard or sent anything");
+    assert!(cluster.has_incompatibility(3), "the node stops before it has heard or sent anything");
     cluster.install(&[3], V2);
     cluster.assert_reaches(2);
     assert_eq!(cluster.world.node(3).unwrap().counters().snapshots_installed, 0, "n3 lacked only a few entries");
@@ -443,16 +443,16 @@ fn the_format_changes_when_all_members_know_the_next_one_and_each_can_go_back_un
 pub(super) fn earlier_release(seed: u64) {
     use hovercraft_core::Format;
     use hovercraft_core::node::StopReason;
-    use hovercraft_core::service::Misfit;
+    use hovercraft_core::service::Incompatibility;
 
     let mut cluster = Cluster::new(seed, true);
     cluster.install(&[1, 2, 3], V1_OF_NEXT_RELEASE);
     assert_eq!(formats(&mut cluster), [2; 3]);
-    let misfit = Misfit::UnknownFormat { has: Format::NEWEST, needed: Format::NEWEST.next() };
+    let incompatibility = Incompatibility::UnknownFormat { has: Format::NEWEST, needed: Format::NEWEST.next() };
     for program in [V1, V2] {
         cluster.world.restart_with(3, program);
         cluster.wait_until(|world| world.host(3).stopped().is_some());
-        assert_eq!(cluster.world.host(3).stopped(), Some(&StopReason::Misfit(misfit.clone())));
+        assert_eq!(cluster.world.host(3).stopped(), Some(&StopReason::Incompatible(incompatibility.clone())));
     }
     cluster.install(&[3], V1_OF_NEXT_RELEASE);
     assert_eq!(formats(&mut cluster), [2; 3]);

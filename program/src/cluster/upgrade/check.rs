@@ -53,7 +53,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let apps = catalog().apps_named(args.app.as_deref());
     let (_, own) = AnyApp::first_to_load(apps, &config, NodeId(1), &mut state).map_err(|error| {
         if args.options.json {
-            say(json!({ "fits": false, "version_in_force": in_force.version(), "error": error }));
+            say(json!({ "compatible": false, "version_in_force": in_force.version(), "error": error }));
         }
         Failure::new(format!("this program does not fit {subject}: {error}"))
     })?;
@@ -78,7 +78,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let doubt = own.doubt(&in_force);
     lines.extend(doubt.iter().map(|doubt| format!("warning: {doubt}")));
     let json = json!({
-        "fits": true,
+        "compatible": true,
         "service": name,
         "version_in_force": from,
         "program_version": to,

@@ -85,10 +85,10 @@ impl<'a> Answer<'a> {
         Self { index, status, body: &[] }
     }
 
-    /// The answer to the request that has opened the session `index`. `objection` is empty, or says
+    /// The answer to the request that has opened the session `index`. `rejection` is empty, or says
     /// why the operations of that session will be refused.
-    pub(super) const fn of_opening(index: LogIndex, objection: &'a [u8]) -> Self {
-        Self { index: Some(index), status: None, body: objection }
+    pub(super) const fn of_opening(index: LogIndex, rejection: &'a [u8]) -> Self {
+        Self { index: Some(index), status: None, body: rejection }
     }
 
     /// The answer with a reply that has passed [`finish_reply`].

@@ -50,7 +50,7 @@ use crate::panics::catch;
 pub use crate::restore::RestoreError;
 use crate::service::table::scope;
 use crate::service::{Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers};
-use crate::session::{Admission, Lookup, SessionTable, Standing};
+use crate::session::{Admission, Compatibility, Lookup, SessionTable};
 use crate::snapshot::SnapshotInfo;
 use crate::table::stream::{self, Destination};
 use crate::table::{ByteTable, Store};
@@ -486,11 +486,11 @@ impl Applier {
             Admission::Execute if request.is_refused => self.refuse(shared, of, refusal::OF_PANIC, send),
             Admission::Execute => {
                 self.counters.writes_forbidden += 1;
-                let standing = request.session.map(|session| self.sessions().standing(session.client));
-                let reason = refusal::of_reader(standing.unwrap_or_default(), &self.settings().service);
+                let compatibility = request.session.map(|session| self.sessions().compatibility(session.client));
+                let reason = refusal::of_reader(compatibility.unwrap_or_default(), &self.settings().service);
                 self.refuse(shared, of, &reason, send)
             }
-            Admission::Refuse => self.refuse(shared, of, &refusal::of_misfit(&self.settings().service), send),
+            Admission::Refuse => self.refuse(shared, of, &refusal::of_incompatibility(&self.settings().service), send),
             Admission::Duplicate(remembered) => {
                 if is_replier {
                     let answer = Answer::of_duplicate(&remembered, &mut self.counters);
@@ -584,16 +584,16 @@ impl Applier {
         client_hello: &[u8],
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
-        let (standing, difference) = Standing::of(client_hello, &self.settings().service);
-        let client = self.replicated.open_session(turn.index, entry, standing);
-        self.counters.sessions_of_other_services += u64::from(!standing.fits());
+        let (compatibility, difference) = Compatibility::of(client_hello, &self.settings().service);
+        let client = self.replicated.open_session(turn.index, entry, compatibility);
+        self.counters.sessions_of_other_services += u64::from(!compatibility.fits());
         if is_replier && let Some(nonce) = entry.request.session {
             let request = RequestHead { session: Some(Session { client, ..nonce }), ..entry.request };
             let Settings { ref service, reply_max, .. } = *self.settings();
-            let objection =
+            let rejection =
                 difference.map(|difference| refusal::of_client_hello(client_hello.len(), &difference, service));
-            let objection = objection.filter(|objection| objection.len() <= reply_max).unwrap_or_default();
-            self.answering.send(&request, &Answer::of_opening(client, objection.as_bytes()), &mut self.counters, send);
+            let rejection = rejection.filter(|rejection| rejection.len() <= reply_max).unwrap_or_default();
+            self.answering.send(&request, &Answer::of_opening(client, rejection.as_bytes()), &mut self.counters, send);
         }
         self.replicated.close_sessions(turn, &mut self.counters)?;
         self.replicated.announce_session(turn, client)?;

@@ -5,7 +5,7 @@
 //! and changing one makes replicas with different programs diverge.
 
 use crate::service::Descriptor;
-use crate::session::Standing;
+use crate::session::Compatibility;
 
 /// Start of the reason with which a node refuses a write of a client whose key lacks that right.
 pub const ONLY_READS: &str = "the key of this client permits only reads";
@@ -15,15 +15,15 @@ pub(super) const OF_PANIC: &str =
     "the service has panicked when it decoded or classified this request; the log of the leader has the message";
 
 /// Maximum length of the answer to a ClientHello in bytes.
-const OBJECTION_LEN_MAX: usize = 1024;
+const REJECTION_LEN_MAX: usize = 1024;
 
 /// Number of bytes by which the answer to a ClientHello may be longer than the ClientHello. The
 /// client need not have proved its address, so the answer must not amplify its request much.
-const OBJECTION_EXCESS_MAX: usize = 256;
+const REJECTION_EXCESS_MAX: usize = 256;
 
 /// Reason for a request that is no read, from a client whose key permits only reads.
-pub(super) fn of_reader(standing: Standing, in_force: &Descriptor) -> String {
-    if !standing.is_ahead() {
+pub(super) fn of_reader(compatibility: Compatibility, in_force: &Descriptor) -> String {
+    if !compatibility.is_ahead() {
         return format!("{ONLY_READS}, and the service does not take this request for a read");
     }
     format!(
@@ -34,15 +34,15 @@ pub(super) fn of_reader(standing: Standing, in_force: &Descriptor) -> String {
 }
 
 /// Reason for each request of a client that does not fit the version in force.
-pub(super) fn of_misfit(in_force: &Descriptor) -> String {
+pub(super) fn of_incompatibility(in_force: &Descriptor) -> String {
     format!("{}; use a client that was built for that", cluster_runs(in_force))
 }
 
 /// The same reason with the `difference`, for the answer to a ClientHello of `len` bytes. The
-/// client reports it in place of [`of_misfit`].
+/// client reports it in place of [`of_incompatibility`].
 pub(super) fn of_client_hello(len: usize, difference: &str, in_force: &Descriptor) -> String {
-    let mut reason = format!("{}. The difference: {difference}", of_misfit(in_force));
-    let len_max = (len + OBJECTION_EXCESS_MAX).min(OBJECTION_LEN_MAX);
+    let mut reason = format!("{}. The difference: {difference}", of_incompatibility(in_force));
+    let len_max = (len + REJECTION_EXCESS_MAX).min(REJECTION_LEN_MAX);
     reason.truncate((0..=len_max).rfind(|at| reason.is_char_boundary(*at)).unwrap_or(0));
     reason
 }

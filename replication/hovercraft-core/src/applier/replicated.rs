@@ -25,7 +25,7 @@ use crate::service::{
     AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions, QueryContext, Reply, Seed,
     Timers, UnixTime,
 };
-use crate::session::{Admission, SessionTable, Standing};
+use crate::session::{Admission, Compatibility, SessionTable};
 use crate::table::{ByteTable, Summary};
 
 /// Maximum number of probes for one [`Work::Probe`](super::Work::Probe).
@@ -291,10 +291,10 @@ impl Replicated {
 
     /// Opens the session that the entry at `index` requests, and returns its id. That may evict
     /// another session.
-    pub(super) fn open_session(&mut self, index: LogIndex, entry: &Entry, standing: Standing) -> u64 {
+    pub(super) fn open_session(&mut self, index: LogIndex, entry: &Entry, compatibility: Compatibility) -> u64 {
         let RequestHead { client, key, session, .. } = entry.request;
         let id = self.sessions.open_with_terms(index, entry.time, (client, key), SessionTerms::of(session));
-        self.sessions.set_standing(id, standing);
+        self.sessions.set_compatibility(id, compatibility);
         id
     }
 
@@ -467,7 +467,7 @@ impl Replicated {
             let body = Some(body).filter(|body| body.len() <= self.settings.reply_max);
             counters.messages_too_long += u64::from(body.is_none());
             // A client of an earlier version might misread the message, so it misses it instead.
-            let body = body.filter(|_| self.sessions.standing(client).fits());
+            let body = body.filter(|_| self.sessions.compatibility(client).fits());
             counters.messages_dropped += self.unacknowledged.push(client, index, body);
             // The client may acknowledge the message before the next digest.
             self.replies_hash = self.replies_hash.wrapping_add(self.unacknowledged.hash());
@@ -670,7 +670,7 @@ mod tests {
     fn greeted() -> Replicated {
         let mut state = new();
         let turn = Turn { index: 1, time: state.begin_entry(1, Instant::ZERO), is_skipped: false };
-        state.open_session(1, &Entry { kind: EntryKind::SessionOpen, ..Entry::term_start() }, Standing::default());
+        state.open_session(1, &Entry { kind: EntryKind::SessionOpen, ..Entry::term_start() }, Compatibility::default());
         state.announce_session(turn, 1).unwrap();
         assert!(state.check().is_err(), "the greeting is not posted yet");
         state.post(1, &mut ApplierCounters::default(), None);

@@ -17,7 +17,7 @@ use r2p2::client::{
 use r2p2::{Address, Instant};
 
 use super::directory::{Directory, Receivers};
-use super::obstacle::{Observations, Obstacle};
+use super::last_error::{LastError, Observations};
 use super::search::{Search, SearchCounters};
 use crate::admin::AdminCommand;
 use crate::id::NodeId;
@@ -195,8 +195,8 @@ impl Endpoint {
 
     /// Why the client gets no replies. Call this after an operation has ended without one, or after
     /// [`Event::ContactLost`].
-    pub fn obstacle(&self, now: Instant) -> Obstacle {
-        self.core.key_refusal().map_or_else(|| self.seen.obstacle(now), Obstacle::Key)
+    pub fn last_error(&self, now: Instant) -> LastError {
+        self.core.key_refusal().map_or_else(|| self.seen.last_error(now), LastError::Key)
     }
 
     /// See [`Client::refuse_key`].

@@ -3,7 +3,7 @@
 mod directory;
 mod endpoint;
 mod key_change;
-mod obstacle;
+mod last_error;
 mod search;
 #[cfg(test)]
 mod tests;
@@ -11,7 +11,7 @@ mod tests;
 pub use directory::Receivers;
 pub use endpoint::{Contacts, Endpoint, EndpointOutput, Recipient};
 pub use key_change::KeyChange;
-pub use obstacle::Obstacle;
+pub use last_error::LastError;
 pub use r2p2::client::{
     ClientCounters, Completion, Event, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Ticket,
 };

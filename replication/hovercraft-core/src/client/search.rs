@@ -11,7 +11,7 @@ use r2p2::client::{Client, Completion, KeyRefusal, Outcome, Ticket};
 use r2p2::{Address, Instant};
 
 use super::directory::Directory;
-use super::obstacle::Observations;
+use super::last_error::Observations;
 use crate::admin::{AdminCommand, AdminReply, MembersReport};
 
 /// Time that a node has to answer before another one is asked.

@@ -71,7 +71,7 @@
 //! | `follower` | Appends that wait, acknowledgements, commit notices, ForwardIds |
 //! | `time` | log time, the time of day, timers, session updates |
 //! | `leader` | ordering, replication, the aggregator; exists only while the node leads |
-//! | `election` | suspicion of the leader, and turns to stand for election |
+//! | `election` | suspicion of the leader, and turns to campaign |
 //! | `repair` | the search for what the disk has lost, and the answers to other members that search |
 //! | `peers` | which processes may speak, their addresses, the id of the cluster |
 //! | `recall` | reads of old entries from the journal |
@@ -429,7 +429,7 @@ impl Node {
 
 /// The beginning and the end of leadership.
 impl Node {
-    /// Stands for election now, without waiting for a timeout. This is for tests, and for a node
+    /// Campaigns now, without waiting for a timeout. This is for tests, and for a node
     /// that continues alone.
     pub fn campaign(&mut self, now: Instant) {
         if self.repair().is_none() && self.takes_input(now) {

@@ -14,7 +14,7 @@ use super::load::Load;
 use super::output::Outbox;
 use super::peers::Peers;
 use super::repair::Repair;
-use super::status::{LAG_MAX, MissingRoom, Obstacle, StatusReport};
+use super::status::{LAG_MAX, MissingRoom, NotReady, StatusReport};
 use super::time::Timekeeper;
 use crate::admin::{MembersReport, ServiceReport};
 use crate::config::{Mode, NodeConfig};
@@ -117,7 +117,7 @@ impl Report<'_> {
             epoch: raft.committed_membership().epoch,
             election: (self.config.mode != Mode::Unreplicated).then(|| self.election.status(now)),
             behind_us: self.execution.up_to_date_at().map(|at| now.since(at).as_micros() as u64),
-            obstacle: self.obstacle().map(|obstacle| obstacle.to_string()),
+            not_ready: self.not_ready().map(|not_ready| not_ready.to_string()),
             boot_id: None,
             hears_data: false,
             has_heard_data: false,
@@ -140,7 +140,7 @@ impl Report<'_> {
             return Some(Instant::FAR_FUTURE);
         }
         let reached = self.execution.up_to_date_at()?;
-        self.obstacle().is_none().then(|| reached + LAG_MAX)
+        self.not_ready().is_none().then(|| reached + LAG_MAX)
     }
 
     /// Whether the node knows no leader, has never heard a member, or as the leader no longer hears
@@ -153,24 +153,24 @@ impl Report<'_> {
     }
 
     /// The reason why the node is not ready, however much of the log it has executed.
-    fn obstacle(&self) -> Option<Obstacle> {
-        let in_membership = |membership| Obstacle::in_membership(membership, self.config.me);
+    fn not_ready(&self) -> Option<NotReady> {
+        let in_membership = |membership| NotReady::in_membership(membership, self.config.me);
         if self.config.mode == Mode::Unreplicated {
             None
         } else if self.peers.stale_store().is_some() {
-            Some(Obstacle::StaleStore)
+            Some(NotReady::StaleStore)
         } else if let Some(repair) = self.repair {
-            Some(Obstacle::Damaged(repair.position()))
+            Some(NotReady::Damaged(repair.position()))
         } else if let Some(index) = self.execution.tables_lost_at() {
-            Some(Obstacle::TablesLost(index))
+            Some(NotReady::TablesLost(index))
         } else if self.execution.divergence().is_repair_held() {
-            Some(Obstacle::RepairHeld)
+            Some(NotReady::RepairHeld)
         } else if self.execution.divergence().diverged_at().is_some() {
-            Some(Obstacle::Diverged)
+            Some(NotReady::Diverged)
         } else if let Some(index) = self.execution.halted() {
-            Some(Obstacle::Halted(index))
+            Some(NotReady::Halted(index))
         } else if self.raft.leader().is_none() {
-            Some(Obstacle::NoLeader)
+            Some(NotReady::NoLeader)
         } else {
             in_membership(self.raft.committed_membership()).or_else(|| in_membership(self.raft.membership()))
         }

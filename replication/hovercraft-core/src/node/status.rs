@@ -1,7 +1,7 @@
 //! The report of a node about itself (`hovercraft status`), and the definition of "ready".
 //!
 //! A node is ready if this very process has its vote and the committed data (protocol.md §7.6): it
-//! has no [`Obstacle`], and has executed everything that was committed at most [`LAG_MAX`] ago.
+//! has no reason to be [`NotReady`], and has executed everything that was committed at most [`LAG_MAX`] ago.
 //! Every command, probe and notification that says "ready" takes it from here.
 
 use std::fmt;
@@ -148,7 +148,7 @@ pub struct StatusReport {
     pub behind_us: Option<u64>,
     /// Why the node is not ready, however small `behind_us` is; absent if there is no such reason.
     #[prost(string, optional, tag = "41")]
-    pub obstacle: Option<String>,
+    pub not_ready: Option<String>,
     /// Whether the log has a membership or settings that are not committed yet.
     #[prost(bool, tag = "42")]
     pub is_changing: bool,
@@ -245,10 +245,10 @@ impl StatusReport {
     pub fn unready(&self) -> Option<String> {
         match (self.leader, self.behind_us) {
             _ if self.role == "unreplicated" => None,
-            _ if self.obstacle.is_some() => self.obstacle.clone(),
-            // During an upgrade, nodes with an earlier program report no obstacle.
-            _ if self.diverged_at.is_some() => Some(Obstacle::Diverged.to_string()),
-            (0, _) => Some(Obstacle::NoLeader.to_string()),
+            _ if self.not_ready.is_some() => self.not_ready.clone(),
+            // During an upgrade, nodes with an earlier program report no reason.
+            _ if self.diverged_at.is_some() => Some(NotReady::Diverged.to_string()),
+            (0, _) => Some(NotReady::NoLeader.to_string()),
             (_, None) => Some(format!("it has not caught up since its start, and is at entry {}", self.applied)),
             (_, Some(behind)) if Duration::from_micros(behind) > LAG_MAX => {
                 Some(format!("it is {:.1} s behind the leader", behind as f64 / 1e6))
@@ -421,7 +421,7 @@ pub struct PeerStatus {
 
 /// A reason why a node is not ready, however much of the log it has executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(super) enum Obstacle {
+pub(super) enum NotReady {
     #[error("its store is stale")]
     StaleStore,
     #[error("its disk is damaged at entry {0}, and it asks the other members for that")]
@@ -442,8 +442,8 @@ pub(super) enum Obstacle {
     Leaving,
 }
 
-impl Obstacle {
-    /// The obstacle that a membership puts before the member `me`. A permanent learner needs no
+impl NotReady {
+    /// The reason why a membership keeps the member `me` from being ready. A permanent learner needs no
     /// vote. Another incarnation of the same node does not count.
     pub(super) fn in_membership(membership: &Membership, me: MemberId) -> Option<Self> {
         match membership.get(me).map(|member| member.role) {

@@ -51,7 +51,7 @@ use crate::admin::{
     AdminCommand, AdminReply, Applicant, ChunkReport, MembersReport, RefusalReason, ServiceReport, SnapshotsReport,
     cluster_of,
 };
-use crate::client::{Endpoint, Obstacle};
+use crate::client::{Endpoint, LastError};
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::membership::{Addresses, MemberRole, UNCLAIMED};
 use crate::node::StatusReport;
@@ -718,10 +718,10 @@ impl<T: Transport> Operator<T> {
                 (forbidden, *answer) = (Some(refusal), None);
             }
         }
-        match (forbidden, self.transport.with_endpoint(|endpoint, now| endpoint.obstacle(now))) {
+        match (forbidden, self.transport.with_endpoint(|endpoint, now| endpoint.last_error(now))) {
             _ if answers.iter().any(|(_, answer)| answer.is_some()) => Ok(answers),
             (Some(refusal), _) => Err(OperatorError::Forbidden(refusal.text)),
-            (None, Obstacle::Key(refusal)) => Err(OperatorError::Forbidden(refusal.to_string())),
+            (None, LastError::Key(refusal)) => Err(OperatorError::Forbidden(refusal.to_string())),
             (None, _) => Ok(answers),
         }
     }
@@ -959,7 +959,7 @@ impl<T: Transport> Operator<T> {
         let mut overview = self.overview(timeout).await?;
         loop {
             let verdict = overview.without(node);
-            if verdict.objections.is_empty() || self.now() >= end {
+            if verdict.reasons.is_empty() || self.now() >= end {
                 return Ok(verdict);
             }
             self.pause().await?;

@@ -23,7 +23,7 @@ pub struct StopVerdict {
     /// The other voters that are ready.
     pub remaining: Vec<NodeId>,
     /// Why the node must not stop now. Empty if it can.
-    pub objections: Vec<String>,
+    pub reasons: Vec<String>,
 }
 
 impl Overview {
@@ -118,7 +118,7 @@ impl Overview {
             .filter(|(_, member)| member.role == MemberRole::Learner { promote: true })
             .and_then(|(id, _)| membership.promoting(id).ok());
         let future = promoted.as_ref().unwrap_or(membership);
-        let objections = match self.leader() {
+        let reasons = match self.leader() {
             _ if !alarms.is_empty() => alarms,
             Err(reason) => vec![reason],
             Ok(_) if membership.of_node(node).is_none() && !membership.removed.contains_key(&node) => {
@@ -136,7 +136,7 @@ impl Overview {
                 [count].into_iter().chain(others().filter_map(|id| self.unready_member(id))).collect()
             }
         };
-        StopVerdict { remaining, objections }
+        StopVerdict { remaining, reasons }
     }
 
     /// Why the state of a member needs the decision of an operator, and the choices.
@@ -238,9 +238,9 @@ mod tests {
             let at = Address::v4(Ipv4Addr::LOCALHOST, id);
             let addresses = Addresses { peers: at, requests: at, group_requests: None };
             membership.members.insert(MemberId::new(NodeId(id), Incarnation(1)), Member { role: *role, addresses });
-            let (node, obstacle) = (id.into(), (![Voter, PERMANENT].contains(role)).then(|| "no vote".to_owned()));
+            let (node, not_ready) = (id.into(), (![Voter, PERMANENT].contains(role)).then(|| "no vote".to_owned()));
             let common = StatusReport { incarnation: 1, leader: 1, epoch: 5, behind_us: Some(0), ..Default::default() };
-            statuses.push(StatusReport { node, obstacle, ..common });
+            statuses.push(StatusReport { node, not_ready, ..common });
             peers.push(PeerStatus { node, in_step: true, heard_us_ago: Some(0), ..PeerStatus::default() });
         }
         (statuses[0].role, statuses[0].peers) = ("leader".into(), peers);
@@ -249,7 +249,7 @@ mod tests {
     }
 
     fn may_stop(overview: &Overview) -> Vec<u16> {
-        (1..=9).filter(|node| overview.without(NodeId(*node)).objections.is_empty()).collect()
+        (1..=9).filter(|node| overview.without(NodeId(*node)).reasons.is_empty()).collect()
     }
 
     #[test]
@@ -277,7 +277,7 @@ mod tests {
             |all| all[2].cluster = 9,
             |all| all[2].epoch = 4,
             |all| all[2].behind_us = Some(2_000_000),
-            |all| all[2].obstacle = Some("halted".into()),
+            |all| all[2].not_ready = Some("halted".into()),
             |all| all[0].peers[2].heard_us_ago = Some(2_000_000),
             |all| all[0].peers[2].in_step = false,
         ];

@@ -55,7 +55,7 @@ pub use schema::Schema;
 pub use timeline::Timeline;
 pub use timers::{MIGRATION_TIMER, TIMERS_MAX, Timers, TooManyTimers};
 pub use typed::{Bytewise, IntoStateMachine, Service, Valuewise};
-pub use version::{ClientHello, DESCRIPTOR_LEN_MAX, Descriptor, Fit, Migration, Misfit, Versions};
+pub use version::{ClientHello, DESCRIPTOR_LEN_MAX, Descriptor, Fit, Incompatibility, Migration, Versions};
 pub use wall_clock::{AgreedClock, UnixTime};
 
 /// Any error that a service returns to HovercRaft, which reports its text. `?` converts every error

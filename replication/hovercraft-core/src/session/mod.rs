@@ -7,10 +7,10 @@
 
 mod admission;
 mod cache;
+mod compatibility;
 mod own_expiries;
 mod owners;
 mod snapshot_error;
-mod standing;
 #[cfg(test)]
 mod tests;
 mod window;
@@ -29,11 +29,11 @@ use crate::mixing::mix;
 use crate::service::{Caller, ClientId, Descriptor, SessionEnd};
 pub use admission::{Admission, CachedReply, Lookup, Remembered};
 use cache::{ReplyCache, Written, cost};
+use compatibility::Change;
+pub(crate) use compatibility::Compatibility;
 use own_expiries::OwnExpiries;
 use owners::Owners;
 pub use snapshot_error::SnapshotError;
-use standing::Change;
-pub(crate) use standing::Standing;
 use window::{Place, Window};
 
 /// Minimum expiry time that a client can choose for its session.
@@ -115,7 +115,7 @@ struct SessionState {
     hash: u64,
     /// Whether the client fits the version in force. It has a hash of its own, so that requests do
     /// not pay for it.
-    standing: Standing,
+    compatibility: Compatibility,
 }
 
 impl SessionTable {
@@ -224,15 +224,17 @@ impl SessionTable {
     }
 
     /// Sets whether the client of an open session fits the version in force.
-    pub(crate) fn set_standing(&mut self, client: u64, standing: Standing) {
+    pub(crate) fn set_compatibility(&mut self, client: u64, compatibility: Compatibility) {
         let session = self.sessions.get_mut(self.by_client[&client]);
-        self.sum = self.sum.wrapping_sub(session.standing.hash(client)).wrapping_add(standing.hash(client));
-        session.standing = standing;
+        self.sum = self.sum.wrapping_sub(session.compatibility.hash(client)).wrapping_add(compatibility.hash(client));
+        session.compatibility = compatibility;
     }
 
     /// Whether the client of a session fits the version in force; the default if it is not open.
-    pub(crate) fn standing(&self, client: u64) -> Standing {
-        self.by_client.get(&client).map_or_else(Standing::default, |handle| self.sessions.get(*handle).standing)
+    pub(crate) fn compatibility(&self, client: u64) -> Compatibility {
+        self.by_client
+            .get(&client)
+            .map_or_else(Compatibility::default, |handle| self.sessions.get(*handle).compatibility)
     }
 
     /// Judges all sessions again, because the version `new` replaces `former`, and ends those that
@@ -242,11 +244,11 @@ impl SessionTable {
         // Many clients run the same program, and comparing a fingerprint takes time.
         let mut judged = BTreeMap::new();
         for (client, handle) in self.by_client.clone() {
-            let before = self.sessions.get(handle).standing;
+            let before = self.sessions.get(handle).compatibility;
             match *judged.entry(before).or_insert_with(|| before.after(change, new)) {
-                Some(standing) => {
-                    self.set_standing(client, standing);
-                    fit_at_last.extend((before.is_hidden() && standing.fits()).then_some(client));
+                Some(compatibility) => {
+                    self.set_compatibility(client, compatibility);
+                    fit_at_last.extend((before.is_hidden() && compatibility.fits()).then_some(client));
                 }
                 None => self.end(handle, SessionEnd::Evicted),
             }
@@ -326,7 +328,7 @@ impl SessionTable {
             Place::Inside if session.window.contains(seq) => Admission::Duplicate(self.remembered(handle, seq)),
             Place::Inside => {
                 // The bytes of a client that does not fit may be a write in its own version.
-                let fits = session.standing.fits();
+                let fits = session.compatibility.fits();
                 if !read_only || !fits || mutated!(ReadChangesState) {
                     session.window.insert(seq);
                     self.sum = self.sum.wrapping_add(executed_hash(session.client, seq));
@@ -492,9 +494,9 @@ impl SessionTable {
     /// Whether [`admit`](Self::admit) would certainly let the request be executed now.
     pub(crate) fn would_admit(&self, request: Session, owner: u32) -> bool {
         self.find(request.client, owner).is_some_and(|handle| {
-            let SessionState { window, standing, .. } = self.sessions.get(handle);
+            let SessionState { window, compatibility, .. } = self.sessions.get(handle);
             let is_inside = request.seq >= request.first_unacked && window.place(request.seq) == Place::Inside;
-            is_inside && !window.contains(request.seq) && standing.fits()
+            is_inside && !window.contains(request.seq) && compatibility.fits()
         })
     }
 
@@ -517,7 +519,7 @@ impl SessionTable {
         let Some(Session { client, seq, .. }) = request.session else { return true };
         self.find(client, request.key)
             .map(|handle| self.sessions.get(handle))
-            .is_some_and(|session| session.standing.fits() && !session.window.contains(seq))
+            .is_some_and(|session| session.compatibility.fits() && !session.window.contains(seq))
     }
 
     /// Whether this session is open, and its client has asked to hide it from the service.
@@ -529,7 +531,7 @@ impl SessionTable {
     /// Whether the service knows nothing of this open session: it is anonymous, or its client has
     /// never fitted the version in force.
     pub(crate) fn is_hidden(&self, client: u64) -> bool {
-        self.is_anonymous(client) || self.standing(client).is_hidden()
+        self.is_anonymous(client) || self.compatibility(client).is_hidden()
     }
 
     /// Hash of everything that determines later decisions, equal on all replicas at equal indices.
@@ -641,12 +643,12 @@ impl SessionTable {
         let session = self.sessions.remove(handle);
         if self.anonymous.remove(&session.client) {
             self.sum = self.sum.wrapping_sub(anonymous_hash(session.client));
-        } else if !session.standing.is_hidden() {
+        } else if !session.compatibility.is_hidden() {
             self.ended.push_back((session.client, reason));
         }
         self.by_client.remove(&session.client);
         self.owners.remove(session.owner, session.client);
-        self.sum = self.sum.wrapping_sub(session.hash).wrapping_sub(session.standing.hash(session.client));
+        self.sum = self.sum.wrapping_sub(session.hash).wrapping_sub(session.compatibility.hash(session.client));
         self.sum = self.sum.wrapping_sub(session.hash_of_seqs());
         for (_, run) in session.runs {
             self.cache.trim(run, u64::MAX);
@@ -682,7 +684,7 @@ impl SessionTable {
             to.put_u64(session.used_time.as_nanos());
             let is_anonymous = self.anonymous.contains(&session.client);
             to.put_u64(SessionTerms { expiry: session.own_expiry, is_anonymous }.to_word());
-            session.standing.emit(&mut to);
+            session.compatibility.emit(&mut to);
             to.put_u64(session.window.first());
             to.put_u64(session.window.len());
             session.window.iter().for_each(|seq| to.put_u64(seq));
@@ -740,7 +742,7 @@ impl SessionTable {
         let opened = Instant::from_nanos(from.try_get_u64()?);
         let used = (from.try_get_u64()?, Instant::from_nanos(from.try_get_u64()?));
         let SessionTerms { expiry: own_expiry, is_anonymous } = SessionTerms::from_word(from.try_get_u64()?);
-        let standing = Standing::parse(from)?;
+        let compatibility = Compatibility::parse(from)?;
         if opened > used.1 {
             return Err(SnapshotError::Damaged("a session was used before it was opened"));
         }
@@ -762,7 +764,7 @@ impl SessionTable {
             above = Some(seq);
         }
         let mut session =
-            SessionState { standing, ..SessionState::new((client, owner), used, address, opened, window) };
+            SessionState { compatibility, ..SessionState::new((client, owner), used, address, opened, window) };
         let mut above = None;
         for _ in 0..from.try_get_u64()? {
             let seq = from.try_get_u64()?;
@@ -860,7 +862,10 @@ impl SessionTable {
     /// Computes `sum` from the contents of the table.
     fn sum_from_scratch(&self) -> u64 {
         let sessions = self.sessions.iter().map(|session| {
-            session.hash_now().wrapping_add(session.hash_of_seqs()).wrapping_add(session.standing.hash(session.client))
+            session
+                .hash_now()
+                .wrapping_add(session.hash_of_seqs())
+                .wrapping_add(session.compatibility.hash(session.client))
         });
         let anonymous = self.anonymous.iter().copied().map(anonymous_hash);
         sessions.chain(anonymous).fold(0, u64::wrapping_add)
@@ -876,7 +881,7 @@ impl SessionState {
         opened: Instant,
         window: Window,
     ) -> Self {
-        let (own_expiry, runs, hash, standing) = (Duration::ZERO, VecDeque::new(), 0, Standing::default());
+        let (own_expiry, runs, hash, compatibility) = (Duration::ZERO, VecDeque::new(), 0, Compatibility::default());
         let mut session = Self {
             client,
             used_index,
@@ -889,7 +894,7 @@ impl SessionState {
             refused: None,
             runs,
             hash,
-            standing,
+            compatibility,
         };
         session.hash = session.hash_now();
         session

@@ -116,7 +116,7 @@ pub enum Refusal {
     /// No snapshot is being received.
     NothingBegun,
     /// The snapshot has no chunk of this number, or none of this length.
-    Misfit,
+    Mismatch,
     /// The chunk does not match its checksum.
     Checksum,
 }

@@ -32,7 +32,7 @@ impl Reception {
     pub fn judge(&self, chunk: &Chunk) -> Received {
         let Chunk { number, checksum, ref bytes } = *chunk;
         if number >= self.info.chunks() || bytes.len() != self.info.chunk_len(number) || self.info.len > LEN_MAX {
-            Received::Refused(Refusal::Misfit)
+            Received::Refused(Refusal::Mismatch)
         } else if self.contains(number) {
             Received::Known
         } else if chunk_checksum(number, bytes) != checksum {
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(reception.judge(&chunk(0, CHUNK_LEN)), Received::New);
         assert_eq!(reception.judge(&chunk(1, 3)), Received::New);
         for (number, len) in [(0, CHUNK_LEN - 1), (0, CHUNK_LEN + 1), (1, 2), (1, CHUNK_LEN), (2, 0), (u64::MAX, 0)] {
-            assert_eq!(reception.judge(&chunk(number, len)), Received::Refused(Refusal::Misfit));
+            assert_eq!(reception.judge(&chunk(number, len)), Received::Refused(Refusal::Mismatch));
         }
         let elsewhere = Chunk { checksum: chunk_checksum(1, &[7; CHUNK_LEN]), ..chunk(0, CHUNK_LEN) };
         assert_eq!(reception.judge(&elsewhere), Received::Refused(Refusal::Checksum));

@@ -165,7 +165,7 @@ impl<'a, H: Host> Listener<'a, H> {
             node: node.0.into(),
             group: group.0,
             role: StatusReport::WAITING.to_owned(),
-            obstacle: Some(self.reason()),
+            not_ready: Some(self.reason()),
             boot_id: self.unusable_data.is_none().then_some(boot_id),
             hears_data: self.hears_data,
             has_heard_data: self.has_heard_data,

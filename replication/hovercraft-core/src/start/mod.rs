@@ -49,7 +49,7 @@ use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
 use crate::membership::{Addresses, HostName, MemberRole, Membership};
 use crate::node::StatusReport;
 use crate::operator::{Operator, OperatorError, Transport};
-use crate::service::{Misfit, Versions};
+use crate::service::{Incompatibility, Versions};
 
 use listener::Listener;
 pub use refusal::Refusal;
@@ -256,7 +256,7 @@ type Decision<H> = Result<Startup, Refusal<<H as Host>::Error>>;
 /// The reason why one attempt has found no identity.
 enum Setback {
     Wait(Wait),
-    Misfit(Misfit),
+    Incompatible(Incompatibility),
 }
 
 /// The incarnation before the first one.
@@ -307,7 +307,7 @@ impl<'a, H: Host> Start<'a, H> {
         self.listener().set_unusable_data("its store is stale".to_owned());
         match self.attempt(Some(old)).await {
             Ok(identity) => self.replace_marked(old, identity).await,
-            Err(Setback::Misfit(misfit)) => Err(Refusal::Misfit(misfit)),
+            Err(Setback::Incompatible(incompatibility)) => Err(Refusal::Incompatible(incompatibility)),
             Err(Setback::Wait(wait)) => {
                 tracing::warn!(node = %self.config.node, "the node runs with its stale store and without a vote: {wait}");
                 Ok(Startup { stale_store: Some(proof), ..self.config.startup(copy, true) })
@@ -352,7 +352,7 @@ impl<'a, H: Host> Start<'a, H> {
             }
             match attempt {
                 Ok(identity) => return Ok(identity),
-                Err(Setback::Misfit(misfit)) => return Err(Refusal::Misfit(misfit)),
+                Err(Setback::Incompatible(incompatibility)) => return Err(Refusal::Incompatible(incompatibility)),
                 Err(_) if self.listener().host().is_stopping() => return Err(Refusal::Stopped),
                 Err(Setback::Wait(wait)) => self.listener().set_wait(&wait),
             }
@@ -377,7 +377,7 @@ impl<'a, H: Host> Start<'a, H> {
             return Err(Setback::Wait(Wait::NoLeader));
         }
         // The membership stays as it is for a program that could not run.
-        config.versions.check(&*self.operator.service(SEARCH_TIMEOUT).await?).map_err(Setback::Misfit)?;
+        config.versions.check(&*self.operator.service(SEARCH_TIMEOUT).await?).map_err(Setback::Incompatible)?;
         let command = AdminCommand::Add(self.apply(last, &report.membership));
         let report = self.operator.carry_out(&command, ADD_TIMEOUT, |report| identity_in(report).is_some()).await?;
         let identity = identity_in(&report).ok_or(OperatorError::NotCommitted)?;

@@ -1,13 +1,13 @@
 //! The reasons why a node does not start, or not yet.
 
 use crate::operator::OperatorError;
-use crate::service::Misfit;
+use crate::service::Incompatibility;
 
 /// The reason why a node may not run. `E` is the error of its [`Host`](super::Host).
 #[derive(Debug)]
 pub enum Refusal<E> {
     /// The program cannot execute the service that the cluster has in force.
-    Misfit(Misfit),
+    Incompatible(Incompatibility),
     /// The data directory cannot be used, and has no mark.
     Unreadable,
     /// The node's data is damaged, and the configuration has no node that could add it.

@@ -80,7 +80,7 @@ pub enum StorageError {
 
 impl StorageError {
     /// Whether the data has a format that only another program can read.
-    pub fn is_misfit(&self) -> bool {
+    pub fn is_incompatible(&self) -> bool {
         matches!(self, Self::Version { .. })
     }
 

@@ -149,7 +149,7 @@ impl SnapshotStore for DurableSnapshotStore {
     fn receive(&mut self, chunk: &Chunk) -> Result<Received, StorageError> {
         let Some(mut incoming) = self.incoming.take() else { return self.files.receive(chunk) };
         let is_near = chunk.number < incoming.next + EARLY_CHUNKS_MAX;
-        let received = if is_near { incoming.reception.judge(chunk) } else { Received::Refused(Refusal::Misfit) };
+        let received = if is_near { incoming.reception.judge(chunk) } else { Received::Refused(Refusal::Mismatch) };
         if received == Received::New {
             incoming.reception.insert(chunk.number);
             incoming.waiting.insert(chunk.number, chunk.clone());

@@ -8,7 +8,7 @@ use hovercraft_core::service::Interface;
 use r2p2::Instant;
 use r2p2::client::{ClientCounters, Completion, Event, Kind, Outcome, SubmitError, Ticket};
 
-use super::{ClientOptions, ConnectError, Obstacle, PipelinedClient};
+use super::{ClientOptions, ConnectError, LastError, PipelinedClient};
 
 /// A client of the service `S` that runs one operation at a time. Each call returns when its
 /// operation has ended, after [`ClientOptions::give_up`] at the latest.
@@ -82,8 +82,8 @@ impl<S: Interface> Client<S> {
 
     /// Why the client gets no replies, as far as it can see. Call this after an operation has ended
     /// without one, or after [`Event::ContactLost`].
-    pub fn obstacle(&self) -> Obstacle {
-        self.pipelined.obstacle()
+    pub fn last_error(&self) -> LastError {
+        self.pipelined.last_error()
     }
 
     /// Counters of the client.

@@ -5,7 +5,7 @@ use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::client::{Endpoint, EndpointOutput, Obstacle, Recipient};
+use hovercraft_core::client::{Endpoint, EndpointOutput, LastError, Recipient};
 use hovercraft_core::operator::Transport;
 use r2p2::client::{Completion, Event, Kind, SubmitError, Ticket};
 use r2p2::{Address, Instant};
@@ -223,8 +223,8 @@ impl Connection {
     }
 
     /// Why the client gets no replies.
-    pub fn obstacle(&self) -> Obstacle {
-        self.core.obstacle(self.clock.now())
+    pub fn last_error(&self) -> LastError {
+        self.core.last_error(self.clock.now())
     }
 
     /// Counters of the socket.

@@ -43,7 +43,7 @@ use r2p2_udp::SetupError;
 
 pub use blocking::Client;
 pub use connection::Connection;
-pub use hovercraft_core::client::Obstacle;
+pub use hovercraft_core::client::LastError;
 pub use hovercraft_core::operator::{Accepted, BackupError, Copied, OperatorError, TransferError};
 pub use operator::Operator;
 pub(crate) use operator::finish;

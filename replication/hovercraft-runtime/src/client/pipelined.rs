@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::client::{Obstacle, SearchCounters};
+use hovercraft_core::client::{LastError, SearchCounters};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::Interface;
 use r2p2::client::{ClientCounters, Completion, Event, Kind, SubmitError, Ticket};
@@ -119,8 +119,8 @@ impl<S: Interface> PipelinedClient<S> {
 
     /// Why the client gets no replies, as far as it can see. Call this after an operation has ended
     /// without one, or after [`Event::ContactLost`].
-    pub fn obstacle(&self) -> Obstacle {
-        self.connection.obstacle()
+    pub fn last_error(&self) -> LastError {
+        self.connection.last_error()
     }
 
     /// Sends and receives without waiting, and returns all complete operations.

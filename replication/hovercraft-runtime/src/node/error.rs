@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use hovercraft_core::applier::{ApplyPanic, RestoreError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::StopReason;
-use hovercraft_core::service::Misfit;
+use hovercraft_core::service::Incompatibility;
 use hovercraft_core::storage::StorageError;
 use hovercraft_multicast::fan_out::{JoinError, SenderError};
 use r2p2_udp::SetupError;
 
-use super::startup::DataMisfit;
+use super::startup::DataIncompatibility;
 use crate::client::ConnectError;
 use crate::config::ConfigError;
 use crate::keys::KeyError;
@@ -61,11 +61,11 @@ pub enum StartError {
     /// The program cannot execute the service that the running cluster has in force.
     #[error("{0}")]
     #[doc(hidden)]
-    Misfit(Misfit),
+    Incompatible(Incompatibility),
     /// The program cannot execute a version of the service that the node's stored data contains.
     #[error(transparent)]
     #[doc(hidden)]
-    Data(#[from] DataMisfit),
+    Data(#[from] DataIncompatibility),
     /// The program is another one than at the last start, and cannot load the node's snapshot.
     #[error("cannot restore the service from a snapshot: {0}. No file was changed; start the previous program again")]
     #[doc(hidden)]
@@ -106,13 +106,13 @@ pub enum StartError {
 
 impl StartError {
     /// Whether only another program can start the node, so that a repeated start fails again.
-    pub fn is_misfit(&self) -> bool {
+    pub fn is_incompatible(&self) -> bool {
         match self {
-            Self::Types(_) | Self::Misfit(_) | Self::Data(_) => true,
-            Self::Storage(error) => error.is_misfit(),
+            Self::Types(_) | Self::Incompatible(_) | Self::Data(_) => true,
+            Self::Storage(error) => error.is_incompatible(),
             // The same service fails again on the same snapshot.
             Self::Restore(RestoreError::Service(_) | RestoreError::StateHash { .. }) => true,
-            Self::Restore(error) => error.is_misfit(),
+            Self::Restore(error) => error.is_incompatible(),
             _ => false,
         }
     }
@@ -153,11 +153,11 @@ pub enum NodeError {
 
 impl NodeError {
     /// Whether only another program can continue with the node's data and its cluster.
-    pub fn is_misfit(&self) -> bool {
+    pub fn is_incompatible(&self) -> bool {
         match self {
-            Self::Start(error) => error.is_misfit(),
-            Self::Stopped(reason) => reason.is_misfit(),
-            Self::Restore(error) => error.is_misfit(),
+            Self::Start(error) => error.is_incompatible(),
+            Self::Stopped(reason) => reason.is_incompatible(),
+            Self::Restore(error) => error.is_incompatible(),
             _ => false,
         }
     }
@@ -179,19 +179,19 @@ mod tests {
 
     use super::*;
 
-    /// A supervisor does not restart a node after a misfit, so trouble with a disk must not be one.
+    /// A supervisor does not restart a node after an incompatibility, so trouble with a disk must not be one.
     #[test]
-    fn a_snapshot_of_a_later_program_is_a_misfit_and_a_damaged_one_is_not() {
-        for (error, is_misfit) in [
-            (RestoreError::from(Misfit::TooOld { has: 1, needed: 2 }), true),
+    fn a_snapshot_of_a_later_program_is_an_incompatibility_and_a_damaged_one_is_not() {
+        for (error, is_incompatible) in [
+            (RestoreError::from(Incompatibility::TooOld { has: 1, needed: 2 }), true),
             (SnapshotError::Version { found: 9, expected: 7 }.into(), true),
             (StorageError::Version { found: 2, known: 1 }.into(), true),
             (StorageError::Damaged("a page".into()).into(), false),
             (SnapshotError::Truncated.into(), false),
             (RestoreError::Read("no access".into()), false),
         ] {
-            assert_eq!(StartError::Restore(error.clone()).is_misfit(), is_misfit, "{error}");
-            assert_eq!(NodeError::Restore(error.clone()).is_misfit(), is_misfit, "{error}");
+            assert_eq!(StartError::Restore(error.clone()).is_incompatible(), is_incompatible, "{error}");
+            assert_eq!(NodeError::Restore(error.clone()).is_incompatible(), is_incompatible, "{error}");
         }
     }
 }

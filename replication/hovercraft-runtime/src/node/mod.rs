@@ -75,7 +75,7 @@ use hovercraft_platform::thread::may_be_realtime;
 pub use error::{NodeError, StartError};
 pub use role_watch::RoleChanges;
 pub use running::{Pulse, RunningNode, Stopper};
-pub use startup::{DataMisfit, RestoreNodeError, StoredState, TrialService, check_restore, rehearse, restore};
+pub use startup::{DataIncompatibility, RestoreNodeError, StoredState, TrialService, check_restore, rehearse, restore};
 
 use driver::Driver;
 use group::Group;

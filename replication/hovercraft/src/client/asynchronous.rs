@@ -24,7 +24,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::task::AbortHandle;
 
-use hovercraft_runtime::client::{ClientOptions, ConnectError, Connection, Obstacle, decode_event, decode_reply};
+use hovercraft_runtime::client::{ClientOptions, ConnectError, Connection, LastError, decode_event, decode_reply};
 
 /// Size of the events that wait in a subscription, from which it only counts further ones, in bytes.
 /// One repaired message can release the client's whole inbox at once.
@@ -180,8 +180,8 @@ impl<S: Interface> AsyncClient<S> {
 
     /// Why the client gets no replies, as far as it can see. Call this after an operation has ended
     /// without one, or after [`Event::ContactLost`].
-    pub fn obstacle(&self) -> Obstacle {
-        self.driver.shared.state().connection.obstacle()
+    pub fn last_error(&self) -> LastError {
+        self.driver.shared.state().connection.last_error()
     }
 
     /// The future owns everything that it needs, so that it can run in a task of its own.

@@ -11,7 +11,7 @@
 //!
 //! use hovercraft::ClusterConfig;
 //! use hovercraft::client::{
-//!     Client, ClientOptions, Completion, Event, KeyRefusal, Kind, NotExecuted, Obstacle, Outcome,
+//!     Client, ClientOptions, Completion, Event, KeyRefusal, Kind, NotExecuted, LastError, Outcome,
 //! };
 //!
 //! let config = ClusterConfig::load("cluster.toml".as_ref())?;
@@ -23,7 +23,7 @@
 //!     Outcome::Ok(reply) => println!("{reply:?} after {attempts} attempts"),
 //!     Outcome::NotExecuted(NotExecuted::Key(KeyRefusal::Expired)) => println!("get a new key"),
 //!     Outcome::NotExecuted(_) => println!("it is safe to send the request again"),
-//!     Outcome::Unknown if client.obstacle() == Obstacle::NoLeader => println!("no majority runs"),
+//!     Outcome::Unknown if client.last_error() == LastError::NoLeader => println!("no majority runs"),
 //!     other => println!("the request may have been executed: {other:?}"),
 //! }
 //! if let Some(Event::Message { body, .. }) = client.next_event(Duration::from_secs(1))? {
@@ -39,7 +39,7 @@ mod asynchronous;
 pub use asynchronous::{AsyncClient, Subscription};
 #[doc(inline)]
 pub use hovercraft_runtime::client::{
-    ActsFor, Client, ClientOptions, Completion, ConnectError, Event, KeyRefusal, Kind, NotExecuted, Obstacle, Outcome,
+    ActsFor, Client, ClientOptions, Completion, ConnectError, Event, KeyRefusal, Kind, LastError, NotExecuted, Outcome,
     PipelinedClient, SubmitError, Ticket,
 };
 #[doc(inline)]

@@ -195,7 +195,7 @@ pub struct Client {
     refusal: Option<KeyRefusal>,
     /// Body of the answer that has opened the last session: why the servers will refuse its
     /// operations, in detail. Usually it is empty.
-    objection: Bytes,
+    rejection: Bytes,
     /// Whether new operations are held, because the key is about to be replaced.
     is_changing_key: bool,
     /// Start of the current silence. This is the time of the latest answer, or the time when the
@@ -249,7 +249,7 @@ impl Client {
             cluster: 0,
             newest: None,
             refusal: None,
-            objection: Bytes::new(),
+            rejection: Bytes::new(),
             is_changing_key: false,
             heard: Instant::ZERO,
             answered: None,
@@ -1335,7 +1335,7 @@ impl Client {
     ) {
         let Some(request) = self.requests.find(id) else { return };
         let (role, sent, was_direct) = (request.role(), request.first_sent(), request.was_direct());
-        let (objection, request_max) = (std::mem::take(&mut self.objection), self.config.request_max);
+        let (rejection, request_max) = (std::mem::take(&mut self.rejection), self.config.request_max);
         let (mut ordered, mut has_expired) = (None, false);
         self.end(id, entry_index.filter(|_| role.nonce().is_none()), Some(from), |request| {
             let (at, status, body) = next(request)?;
@@ -1344,11 +1344,11 @@ impl Client {
                 ordered = Some(request.operations()[at].seq);
             }
             // The servers keep no details for each session, so only the first answer has them.
-            let has_details = status == Some(ReplyStatus::Refused) && objection.starts_with(&body);
-            let body = if has_details { objection.clone() } else { body };
+            let has_details = status == Some(ReplyStatus::Refused) && rejection.starts_with(&body);
+            let body = if has_details { rejection.clone() } else { body };
             Some((at, Outcome::of_reply(status, body, request_max)?))
         });
-        self.objection = objection;
+        self.rejection = rejection;
         match role {
             Role::Update { client, closes: false, .. } if has_expired => {
                 self.counters.sessions_expired += 1;
@@ -1601,7 +1601,7 @@ impl Client {
         }
         tracing::debug!(client, attempts = self.requests.find(id).map(Request::attempts), "session opened");
         self.counters.sessions_opened += 1;
-        self.objection = answer.body.clone();
+        self.rejection = answer.body.clone();
         self.updates.session_opened();
         self.end_request(id, &Outcome::Unknown);
     }

@@ -150,7 +150,7 @@ fn hold(s: &mut Scenario, held: u16, sound: u16) {
     let members = s.node(sound).map(|node| node.members_report());
     let statuses = s.all().into_iter().filter_map(|id| status(s, id)).collect();
     let overview = members.map(|members| Overview::new(members, statuses));
-    let may_stop = |id: &u16| overview.as_ref().is_some_and(|all| all.without(NodeId(*id)).objections.is_empty());
+    let may_stop = |id: &u16| overview.as_ref().is_some_and(|all| all.without(NodeId(*id)).reasons.is_empty());
     let stoppable = s.all().into_iter().find(may_stop);
     assert!(stoppable.is_none(), "node {stoppable:?} may stop while a repair is held");
     if s.chance(0.5) {

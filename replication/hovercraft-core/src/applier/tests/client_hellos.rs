@@ -121,17 +121,17 @@ fn a_client_that_does_not_fit_is_refused_and_told_the_difference() {
     for (client_hello, difference) in
         [(named("kv"), "`kv`"), (of::<swapped::Greeter>(), "Sessions"), (Bytes::from_static(b"junk"), "malformed")]
     {
-        let (session, objection) = group.introduce(client_hello);
+        let (session, rejection) = group.introduce(client_hello);
         let (effects, packets) = group.apply(group.operation((session, 1), Class::Write, &0_u8));
         let answer = only(packets);
         assert_eq!((effects, answer.extensions.status), (vec![Effect::Refused; 2], Some(ReplyStatus::Refused)));
         let reason = String::from_utf8(answer.body).unwrap();
         assert!(reason.contains("version 1 of the service `greeter`"), "{reason}");
-        assert!(objection.starts_with(&reason) && objection.contains(difference), "{objection}");
+        assert!(rejection.starts_with(&reason) && rejection.contains(difference), "{rejection}");
     }
     for client_hello in [Bytes::new(), named(NAME), of::<first::Greeter>(), of::<extended::Greeter>()] {
-        let (session, objection) = group.introduce(client_hello);
-        assert_eq!((objection.as_str(), group.status_of(session)), ("", None));
+        let (session, rejection) = group.introduce(client_hello);
+        assert_eq!((rejection.as_str(), group.status_of(session)), ("", None));
     }
     let counters = group.nodes[1].counters();
     assert_eq!((counters.sessions_of_other_services, counters.requests_refused), (3, 3));

@@ -32,7 +32,7 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     let mut newer = Group::with(|config| config.settings = config.settings.with_service_version(Text::VERSION + 1));
     newer.apply(newer.request(1, None, "append x"));
     let refused = node.restore(&mut &newer.nodes[0].snapshot()[..]).unwrap_err();
-    assert_eq!(refused, crate::service::Misfit::TooOld { needed: 2, has: 1 }.into());
+    assert_eq!(refused, crate::service::Incompatibility::TooOld { needed: 2, has: 1 }.into());
     assert!(refused.to_string().contains("version 2 of the service, but this program has only version 1"), "{refused}");
     // The layout is the same, but a later format is in force.
     let (has, needed) = (crate::Format::NEWEST, crate::Format::NEWEST.next());
@@ -43,7 +43,7 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     newer.found();
     newer.apply(newer.request(1, None, "append x"));
     let refused = node.restore(&mut &newer.nodes[0].snapshot()[..]);
-    assert_eq!(refused, Err(crate::service::Misfit::UnknownFormat { has, needed }.into()));
+    assert_eq!(refused, Err(crate::service::Incompatibility::UnknownFormat { has, needed }.into()));
     let mut later = Applier::new(Text::default(), ApplierConfig { format: needed, ..config(1) });
     assert_eq!(later.restore(&mut &newer.nodes[0].snapshot()[..]), Ok(()));
     assert_eq!(node.state_hash(), before);

@@ -1,9 +1,9 @@
-//! Elections: when a node suspects its leader, and when it stands for election (protocol.md §7.3).
+//! Elections: when a node suspects its leader, and when it campaigns (protocol.md §7.3).
 //!
 //! A suspicion does no harm: the node only becomes willing to vote, and asks the others whether
-//! they would vote for it. Nodes that could stand for election take turns. If two nodes ask each
+//! they would vote for it. Nodes that could campaign take turns. If two nodes ask each
 //! other, the one with the shorter log gives way, or else the one with the higher id. A node that
-//! is asked by one with a shorter log than its own stands for election at once.
+//! is asked by one with a shorter log than its own campaigns at once.
 
 mod failure_detector;
 mod transfer_pause;
@@ -80,12 +80,12 @@ pub(super) struct Election {
     suspected: Option<(Instant, SuspicionReason)>,
     /// Whether the suspected leader has not been heard again.
     is_suspected: bool,
-    /// When this node stands for election, unless it hears a leader or another candidate before.
-    stand_at: Option<Instant>,
+    /// When this node campaigns, unless it hears a leader or another candidate before.
+    campaign_at: Option<Instant>,
     /// Requests for pre-votes that came while this node still followed a leader.
     early: BTreeMap<MemberId, (Instant, Term, Vote)>,
-    /// The election for which this node stands.
-    standing: Option<Standing>,
+    /// The election for which this node campaigns.
+    campaign: Option<Campaign>,
     /// When this node was elected, if it leads the current term.
     elected: Option<Instant>,
     /// When this leader had committed the first entry of its term.
@@ -93,9 +93,9 @@ pub(super) struct Election {
     transfer_pause: TransferPause,
 }
 
-/// An election for which this node stands.
+/// An election for which this node campaigns.
 #[derive(Clone, Copy, Debug)]
-struct Standing {
+struct Campaign {
     since: Instant,
     /// When to repeat the requests for votes.
     again_at: Instant,
@@ -118,9 +118,9 @@ impl Election {
             alive: BTreeSet::new(),
             suspected: None,
             is_suspected: false,
-            stand_at: None,
+            campaign_at: None,
             early: BTreeMap::new(),
-            standing: None,
+            campaign: None,
             elected: None,
             committed: None,
             transfer_pause: TransferPause::default(),
@@ -154,7 +154,7 @@ impl Election {
             self.leader = heard;
         }
         self.is_suspected = false;
-        (self.heard_at, self.overdue_at, self.stand_at) = (now, None, None);
+        (self.heard_at, self.overdue_at, self.campaign_at) = (now, None, None);
     }
 
     /// Notes a packet of `from` that shows only that this member lives. A full link may drop or
@@ -241,7 +241,7 @@ impl Election {
         self.suspected = Some((now, reason));
     }
 
-    /// Suspects that the leader has failed, and waits for this node's turn to stand for election.
+    /// Suspects that the leader has failed, and waits for this node's turn to campaign.
     /// Returns the recent requests for pre-votes that this node has refused because of that leader.
     #[must_use]
     pub(super) fn suspect(
@@ -258,7 +258,7 @@ impl Election {
         (self.is_suspected, self.overdue_at) = (true, None);
         let is_earlier = |id: &MemberId| *id < self.config.me && Some(*id) != leader;
         let turns = replica.raft().membership().incoming().filter(is_earlier).count() as u32;
-        self.stand_at = Some(now + turn(&self.config.timing) * turns);
+        self.campaign_at = Some(now + turn(&self.config.timing) * turns);
         let is_recent = |at| now.since(at) <= self.config.timing.append_retry_max;
         let early = std::mem::take(&mut self.early).into_iter();
         early.filter_map(|(from, (at, term, vote))| is_recent(at).then_some((from, term, vote))).collect()
@@ -289,7 +289,7 @@ impl Election {
             Rivalry::Answer
         } else if (raft.last(), Reverse(self.config.me)) < ((vote.last_term, vote.last), Reverse(from)) {
             Rivalry::GiveWay
-        } else if self.standing.is_some_and(|standing| now.since(standing.since) < self.config.timing.tick) {
+        } else if self.campaign.is_some_and(|campaign| now.since(campaign.since) < self.config.timing.tick) {
             Rivalry::Withhold
         } else {
             Rivalry::Answer
@@ -314,9 +314,9 @@ impl Election {
         // A node with a shorter log cannot get this node's vote. Waiting until it has found that
         // out would only cost time.
         if raft.last() > (vote.last_term, vote.last) {
-            self.stand_at = Some(now);
+            self.campaign_at = Some(now);
         } else if is_question && self.is_suspected {
-            self.stand_at = Some(now + self.config.timing.tick);
+            self.campaign_at = Some(now + self.config.timing.tick);
         }
     }
 
@@ -328,21 +328,21 @@ impl Election {
         is_mine
     }
 
-    /// Whether it is this node's turn to stand for election. Each turn is reported once.
+    /// Whether it is this node's turn to campaign. Each turn is reported once.
     pub(super) fn take_turn(&mut self, now: Instant, raft: &Consensus) -> bool {
-        self.stand_at.take_if(|at| now >= *at).is_some() && raft.role() == Role::Follower && raft.leader().is_none()
+        self.campaign_at.take_if(|at| now >= *at).is_some() && raft.role() == Role::Follower && raft.leader().is_none()
     }
 
     /// Repeats the requests for votes, if they may have been lost.
     pub(super) fn repeat_requests(&mut self, now: Instant, replica: &Replica, out: &mut Outbox) {
         let raft = replica.raft();
         let timing = self.config.timing;
-        let Some(standing) = self.standing.as_mut().filter(|standing| now >= standing.again_at) else {
+        let Some(campaign) = self.campaign.as_mut().filter(|campaign| now >= campaign.again_at) else {
             return;
         };
-        standing.wait = (standing.wait * 2).min(timing.append_retry_max);
-        standing.again_at = now + standing.wait;
-        let is_transfer = standing.is_transfer;
+        campaign.wait = (campaign.wait * 2).min(timing.append_retry_max);
+        campaign.again_at = now + campaign.wait;
+        let is_transfer = campaign.is_transfer;
         // The first requests wait until the term is persisted, and have not been sent yet.
         if !replica.is_term_safe() {
             return;
@@ -353,11 +353,11 @@ impl Election {
         }
     }
 
-    /// Time at which this node suspects its leader, stands for election, or repeats its requests
+    /// Time at which this node suspects its leader, campaigns, or repeats its requests
     /// for votes.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        let again = self.standing.map(|standing| standing.again_at);
-        self.stand_at.into_iter().chain(again).chain(self.overdue_at).min()
+        let again = self.campaign.map(|campaign| campaign.again_at);
+        self.campaign_at.into_iter().chain(again).chain(self.overdue_at).min()
     }
 
     /// Begins the new term or role of this node. `before` are the former ones.
@@ -365,16 +365,16 @@ impl Election {
         let now = cx.now;
         let (term, role) = (cx.raft.term(), cx.raft.role());
         let wait = self.config.timing.tick;
-        // A candidate that has not asked first whether it could win was told to stand by the
+        // A candidate that has not asked first whether it could win was told to campaign by the
         // leader.
         let is_transfer = before.1 == Role::Follower && term > before.0;
-        self.standing =
-            (role == Role::Candidate).then_some(Standing { since: now, again_at: now + wait, wait, is_transfer });
+        self.campaign =
+            (role == Role::Candidate).then_some(Campaign { since: now, again_at: now + wait, wait, is_transfer });
         self.elected = (role == Role::Leader).then_some(now);
         (self.committed, self.overdue_at) = (None, None);
         self.alive.clear();
         if role != Role::Follower || term > before.0 {
-            self.stand_at = None;
+            self.campaign_at = None;
         }
         if role == Role::Leader {
             self.failure_detector.begin();
@@ -403,7 +403,11 @@ impl Election {
     /// Checks that the state fits the role.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let role = raft.role();
-        invariant!(self.standing.is_some() == (role == Role::Candidate), "a {role:?} stands for {:?}", self.standing);
+        invariant!(
+            self.campaign.is_some() == (role == Role::Candidate),
+            "a {role:?} campaigns for {:?}",
+            self.campaign
+        );
         invariant!(self.elected.is_some() == (role == Role::Leader), "a {role:?} was elected at {:?}", self.elected);
         invariant!(self.committed.is_none() || self.elected.is_some(), "a {role:?} has committed its own first entry");
         invariant!(!self.is_suspected || self.suspected.is_some(), "the leader is suspected without a reason");
@@ -416,7 +420,7 @@ fn is_question(term: Term, vote: &Vote, raft: &Consensus) -> bool {
     vote.pre && term == raft.term() + 1
 }
 
-/// Time between the turns of two nodes that could stand for election.
+/// Time between the turns of two nodes that could campaign.
 fn turn(timing: &Timing) -> Duration {
     timing.tick / 8
 }
@@ -437,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn voters_stand_in_the_order_of_their_ids_and_the_leader_has_no_turn() {
+    fn voters_campaign_in_the_order_of_their_ids_and_the_leader_has_no_turn() {
         assert_eq!(suspecting(1).1.next_due(), Some(START));
         let (parts, mut election) = suspecting(3);
         let second = START + turn(&parts.config.timing);

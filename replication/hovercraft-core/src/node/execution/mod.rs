@@ -41,7 +41,7 @@ use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Skip;
 use crate::message::StateHash;
 use crate::requests::unordered::Arrival;
-use crate::service::{Descriptor, Misfit};
+use crate::service::{Descriptor, Incompatibility};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::hashes::{ConfirmedHashes, Outcome};
 
@@ -671,8 +671,8 @@ fn skip_decision(at: LogIndex, raft: &Consensus) -> (LogIndex, Skip) {
 }
 
 /// Stops the node if its program does not fit, and returns whether it does.
-fn stop_unless(fits: Result<(), Misfit>, out: &mut Outbox) -> bool {
-    fits.map_err(|misfit| out.stop(StopReason::Misfit(misfit))).is_ok()
+fn stop_unless(fits: Result<(), Incompatibility>, out: &mut Outbox) -> bool {
+    fits.map_err(|incompatibility| out.stop(StopReason::Incompatible(incompatibility))).is_ok()
 }
 
 #[cfg(test)]

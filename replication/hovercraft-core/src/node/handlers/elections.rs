@@ -19,12 +19,12 @@ pub(crate) fn handle_exit(parts: &mut Parts, member: MemberId) {
 }
 
 /// Gives up the leader, answers the pre-votes that were refused because of it, and waits for the
-/// turn to stand for election.
+/// turn to campaign.
 pub(super) fn suspect_leader(parts: &mut Parts, reason: SuspicionReason) {
     for (from, term, vote) in parts.election.suspect(parts.now, reason, &mut parts.replica, &mut parts.out) {
         handle_vote(parts, from, term, &vote);
     }
-    stand_in_turn(parts);
+    campaign_in_turn(parts);
 }
 
 /// Handles a request for this node's vote, or the question whether it would vote for the sender.
@@ -38,10 +38,10 @@ pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &
     parts.election.note_vote(parts.now, from, term, vote, parts.replica.raft());
 }
 
-/// Stands for election if it is this node's turn, and repeats requests for votes that may have been
+/// Campaigns if it is this node's turn, and repeats requests for votes that may have been
 /// lost.
-pub(super) fn stand_in_turn(parts: &mut Parts) {
-    if parts.election.take_turn(parts.now, parts.replica.raft()) && parts.peers.may_stand(parts.now) {
+pub(super) fn campaign_in_turn(parts: &mut Parts) {
+    if parts.election.take_turn(parts.now, parts.replica.raft()) && parts.peers.may_campaign(parts.now) {
         parts.step(Consensus::campaign);
     }
     parts.election.repeat_requests(parts.now, &parts.replica, &mut parts.out);

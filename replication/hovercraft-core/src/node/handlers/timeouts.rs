@@ -1,7 +1,7 @@
 //! The timers of a running node, and the work of each tick.
 
 use super::commands::{check_time_of_day, try_change};
-use super::elections::{hand_over, stand_in_turn, suspect_leader};
+use super::elections::{campaign_in_turn, hand_over, suspect_leader};
 use super::snapshot_store;
 use crate::consensus::Consensus;
 use crate::node::context::context;
@@ -16,7 +16,7 @@ pub(crate) fn next_rare(parts: &Parts) -> Deadline {
         .or(parts.intake.forwarders().next_announcement(), "report to gateways or routers")
         .or(parts.time.wake_at(), "fire timers, or keep sessions alive")
         .or(Some(parts.next_tick), "tick")
-        .or(parts.election.next_due(), "suspect the leader, or stand for election")
+        .or(parts.election.next_due(), "suspect the leader, or campaign")
         .or(parts.bodies.next_due(), "ask for missing bodies")
         .or(parts.follower.next_overdue(parts.raft()), "give up on a missing Append")
         .or(parts.transfer.next_due(), "ask again for a snapshot")
@@ -69,7 +69,7 @@ pub(crate) fn handle(parts: &mut Parts) {
     {
         parts.step(|raft| raft.step_append(leader, raft.term(), append));
     }
-    stand_in_turn(parts);
+    campaign_in_turn(parts);
     let cx = context!(parts);
     parts.bodies.fetch(parts.peers.sources(), cx);
     if let Some(leader) = &mut parts.leader {
@@ -86,7 +86,7 @@ fn tick(parts: &mut Parts) {
     } else if parts.election.is_leader_silent(parts.replica.raft()) {
         suspect_leader(parts, SuspicionReason::Silence);
     }
-    if parts.peers.may_stand(now) {
+    if parts.peers.may_campaign(now) {
         parts.replica.step(Consensus::tick);
     }
     parts.advance();

@@ -258,7 +258,7 @@ r2p2::counters! {
     votes_unconfirmed,
     /// Answers that this leader has given in place of a failed replier.
     replies_taken_over,
-    /// Elections for which this node stood.
+    /// Elections for which this node has campaigned.
     elections_started,
     /// Elections won.
     elections_won,

@@ -15,7 +15,7 @@ pub(super) use self::outbox::Outbox;
 use crate::applier::Work;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::membership::Membership;
-use crate::service::Misfit;
+use crate::service::Incompatibility;
 use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{Persist, StorageError};
 
@@ -142,7 +142,7 @@ pub enum StopReason {
     /// The group executes a version of the service that this program does not fit (protocol.md
     /// §7.11).
     #[error(transparent)]
-    Misfit(Misfit),
+    Incompatible(Incompatibility),
     /// The group skips an entry on which the service has panicked here, but this node can no longer
     /// restore the state before that entry.
     #[error(
@@ -174,10 +174,10 @@ pub enum StopReason {
 
 impl StopReason {
     /// Whether only another program can continue with the node's data and its cluster.
-    pub fn is_misfit(&self) -> bool {
+    pub fn is_incompatible(&self) -> bool {
         match self {
-            Self::Misfit(_) | Self::ChangedReplies(_) => true,
-            Self::Storage(error) => error.is_misfit(),
+            Self::Incompatible(_) | Self::ChangedReplies(_) => true,
+            Self::Storage(error) => error.is_incompatible(),
             _ => false,
         }
     }

@@ -787,8 +787,8 @@ impl Peers {
 
     /// Whether this node may take part in elections. It may not if it continues from a stale
     /// store.
-    pub(super) fn may_stand(&mut self, now: Instant) -> bool {
-        self.stale_stores.may_stand(now)
+    pub(super) fn may_campaign(&mut self, now: Instant) -> bool {
+        self.stale_stores.may_campaign(now)
     }
 
     /// Returns the progress of other members' storage that is not on its way to the disk yet.

@@ -106,7 +106,7 @@ impl StaleStores {
 
     /// Whether this node may take part in elections. If not, and if it hears no leader for long, it
     /// reports how an operator can continue.
-    pub(super) fn may_stand(&mut self, now: Instant) -> bool {
+    pub(super) fn may_campaign(&mut self, now: Instant) -> bool {
         let Some(outdated) = &mut self.outdated else { return true };
         outdated.ticks = outdated.ticks.saturating_add(1);
         let has_waited = now.since(outdated.since) >= TIMEOUT && outdated.ticks >= TICKS_MIN;
@@ -133,7 +133,7 @@ mod tests {
     /// A process that has loaded 4 batches, after member 2 has said that it had stored 5.
     fn refused(parts: &mut Parts) -> StaleStores {
         let mut copies = StaleStores::new(START, member(1), 4, None);
-        assert!(copies.may_stand(START));
+        assert!(copies.may_campaign(START));
         copies.handle_refusal(NodeId(2), 5, context!(parts, START));
         copies
     }
@@ -142,9 +142,9 @@ mod tests {
     fn a_stale_store_takes_no_part_in_elections_until_an_operator_accepts_it() {
         let mut parts = Parts::new(|_| {});
         let (mut copies, vote) = (refused(&mut parts), Message::Vote(vote(false)));
-        assert!(!copies.may_stand(START) && !copies.may_handle(&vote, &mut parts.out));
+        assert!(!copies.may_campaign(START) && !copies.may_handle(&vote, &mut parts.out));
         copies.accept();
-        assert!(copies.may_stand(START) && copies.may_handle(&vote, &mut parts.out));
+        assert!(copies.may_campaign(START) && copies.may_handle(&vote, &mut parts.out));
     }
 
     #[test]

@@ -21,4 +21,4 @@ pub use client_hello::{ClientHello, Fit};
 pub(super) use descriptor::Schemas;
 pub use descriptor::{DESCRIPTOR_LEN_MAX, Descriptor};
 pub use migration::Migration;
-pub use versions::{Misfit, Versions};
+pub use versions::{Incompatibility, Versions};

@@ -166,7 +166,7 @@ fn a_program_fits_the_versions_that_it_extends_or_contains() {
 
 #[test]
 fn a_change_needs_the_migration_that_the_cluster_has_run() {
-    let (to, dropped) = (descriptor::<V3>(), Misfit::Migration { from: 2, to: 3 });
+    let (to, dropped) = (descriptor::<V3>(), Incompatibility::Migration { from: 2, to: 3 });
     assert_eq!([1, 2, 3].map(|from| versions::<V3>().check_change(from, &to)), [Ok(()), Ok(()), Ok(())]);
     assert_eq!([0, 2, 3].map(|from| versions::<V4>().check_change(from, &to)), [Ok(()), Err(dropped.clone()), Ok(())]);
     assert_eq!(versions::<V3>().check_change(2, &descriptor::<V4>().with_version(3)), Err(dropped));

@@ -20,7 +20,7 @@ pub struct Versions {
 /// Reason why a program cannot execute the version that is in force in a log, a snapshot or a
 /// cluster.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Misfit {
+pub enum Incompatibility {
     /// The names differ.
     #[error(
         "the cluster has the service `{theirs}`, but this program has `{ours}`. Start the program of that service, or \
@@ -198,40 +198,44 @@ impl Versions {
     ///
     /// # Errors
     /// The first reason why it cannot.
-    pub fn check(&self, in_force: &Descriptor) -> Result<(), Misfit> {
+    pub fn check(&self, in_force: &Descriptor) -> Result<(), Incompatibility> {
         let version = in_force.version();
         if version == 0 {
             return Ok(());
         }
         if in_force.format() > self.own().format() {
-            return Err(Misfit::UnknownFormat { has: self.own().format(), needed: in_force.format() });
+            return Err(Incompatibility::UnknownFormat { has: self.own().format(), needed: in_force.format() });
         }
         if in_force.name() != self.own().name() {
-            return Err(Misfit::OtherService {
+            return Err(Incompatibility::OtherService {
                 ours: self.own().name().to_owned(),
                 theirs: in_force.name().to_owned(),
             });
         }
         if in_force.engine() != self.own().engine() {
             let [ours, theirs] = [self.own().engine(), in_force.engine()].map(str::to_owned);
-            return Err(Misfit::OtherEngine { ours, theirs });
+            return Err(Incompatibility::OtherEngine { ours, theirs });
         }
         let ours = self.contained.iter().find(|ours| ours.version() >= version);
-        let ours = ours.ok_or(Misfit::TooOld { has: self.version(), needed: version })?;
+        let ours = ours.ok_or(Incompatibility::TooOld { has: self.version(), needed: version })?;
         if ours.partitions() != in_force.partitions() {
-            return Err(Misfit::Partitions { ours: ours.partitions(), theirs: in_force.partitions() });
+            return Err(Incompatibility::Partitions { ours: ours.partitions(), theirs: in_force.partitions() });
         }
         let is_same_version = ours.version() == version;
         let (old, new) = match (in_force.schemas(), ours.schemas()) {
             (Some(old), Some(new)) => (old, new),
             (None, None) => return Ok(()),
             (Some(_), None) if !is_same_version => return Ok(()),
-            _ => return Err(Misfit::OtherKind { version }),
+            _ => return Err(Incompatibility::OtherKind { version }),
         };
         let mut extended = None;
         for (((role, rules), old), (_, new)) in old.all().zip(new.all()) {
-            let incompatible =
-                |difference| Misfit::Incompatible { version, role, difference, is_raised: self.version() > version };
+            let incompatible = |difference| Incompatibility::Incompatible {
+                version,
+                role,
+                difference,
+                is_raised: self.version() > version,
+            };
             let mapping = compare(old, new, rules).map_err(incompatible)?;
             if let Some(removed) = mapping.removed() {
                 return Err(incompatible(format!("{removed} is gone; keep it")));
@@ -239,7 +243,7 @@ impl Versions {
             extended = extended.or(mapping.added().map(|added| (role, format!("{added} is new"))));
         }
         match extended.filter(|_| is_same_version) {
-            Some((role, difference)) => Err(Misfit::SameVersion { version, role: plural(role), difference }),
+            Some((role, difference)) => Err(Incompatibility::SameVersion { version, role: plural(role), difference }),
             None => Ok(()),
         }
     }
@@ -250,7 +254,7 @@ impl Versions {
     ///
     /// # Errors
     /// The first reason why it cannot.
-    pub fn check_change(&self, from: u32, to: &Descriptor) -> Result<(), Misfit> {
+    pub fn check_change(&self, from: u32, to: &Descriptor) -> Result<(), Incompatibility> {
         self.check(to)?;
         let executor = |version| self.contained.iter().position(|ours| ours.version() >= version);
         let is_change = (1..to.version()).contains(&from);
@@ -262,7 +266,7 @@ impl Versions {
         let is_other =
             || to.migrates(from) != (executor(from) != executor(to.version())) || moves_later_rows() == Some(true);
         if is_change && is_other() {
-            return Err(Misfit::Migration { from, to: to.version() });
+            return Err(Incompatibility::Migration { from, to: to.version() });
         }
         Ok(())
     }
@@ -271,7 +275,7 @@ impl Versions {
     ///
     /// # Errors
     /// The first reason why it cannot, for the latest version that has one.
-    pub fn check_log(&self, stored: &[Arc<Descriptor>]) -> Result<(), Misfit> {
+    pub fn check_log(&self, stored: &[Arc<Descriptor>]) -> Result<(), Incompatibility> {
         stored.iter().rev().try_for_each(|in_force| self.check(in_force))?;
         stored.windows(2).try_for_each(|pair| self.check_change(pair[0].version(), &pair[1]))
     }

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::service::audit::{Mistake, audited};
 use crate::service::schema::{Defaults, Rules, Schema, compare};
 use crate::service::{
-    Class, ClientId, Context, Descriptor, Effects, IntoStateMachine, MIGRATION_TIMER, Machine, Message, Migration,
-    Misfit, QueryContext, Reply, Service, StateMachine, Typed, encode,
+    Class, ClientId, Context, Descriptor, Effects, Incompatibility, IntoStateMachine, MIGRATION_TIMER, Machine,
+    Message, Migration, QueryContext, Reply, Service, StateMachine, Typed, encode,
 };
 use crate::table::{Table, copy_state};
 
@@ -281,7 +281,7 @@ fn a_migration_whose_previous_service_has_got_later_rows_is_refused() {
     let [same, longer] = [Typed::<Moved<v1::Item, 4, 2>>::versions, Typed::<Moved<v2::Item, 4, 2>>::versions]
         .map(|of| of("store").unwrap());
     assert_eq!(same.check_change(1, third.own()), Ok(()));
-    assert_eq!(longer.check_change(1, third.own()), Err(Misfit::Migration { from: 1, to: 3 }));
+    assert_eq!(longer.check_change(1, third.own()), Err(Incompatibility::Migration { from: 1, to: 3 }));
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -351,7 +351,7 @@ impl Group {
                     self.report_persisted(now, process);
                 }
                 Output::Stop(reason) => {
-                    if let (StopReason::Misfit(_), Some(stamp)) = (&reason, &self.stamp) {
+                    if let (StopReason::Incompatible(_), Some(stamp)) = (&reason, &self.stamp) {
                         stamp.remove();
                     }
                     return Err(reason.into());

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
-use hovercraft_core::service::{Descriptor, Machine, Misfit, Versions};
+use hovercraft_core::service::{Descriptor, Incompatibility, Machine, Versions};
 use r2p2::Address;
 
 use super::rehearsal::StoredState;
@@ -28,15 +28,15 @@ const STAMP: &str = ".program";
 
 /// The program cannot execute a version of the service that a node's stored data contains.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum DataMisfit {
+pub enum DataIncompatibility {
     /// The program does not fit the latest version in the data.
     #[error(transparent)]
-    Latest(Misfit),
+    Latest(Incompatibility),
     /// The program fits the latest version, but the node has to execute an earlier one first.
     #[error(
         "the node has no snapshot of version {latest} yet, and must first execute its log with version {earlier}. \
          Run it with the previous program until `hovercraft cluster upgrade` shows that no member needs version \
-         {earlier}. This program cannot execute that version: {misfit}"
+         {earlier}. This program cannot execute that version: {incompatibility}"
     )]
     Earlier {
         /// The latest version in the data.
@@ -44,18 +44,22 @@ pub enum DataMisfit {
         /// The earlier version.
         earlier: u32,
         /// Why the program cannot execute the earlier version.
-        misfit: Misfit,
+        incompatibility: Incompatibility,
     },
 }
 
-impl DataMisfit {
+impl DataIncompatibility {
     /// Checks that a program can execute all `stored` versions, of which the last is the latest.
     pub(super) fn find(versions: &Versions, stored: &[Arc<Descriptor>]) -> Result<(), Self> {
         let Some((latest, earlier)) = stored.split_last() else { return Ok(()) };
         versions.check(latest).map_err(Self::Latest)?;
         earlier.iter().try_for_each(|earlier| {
             let numbers = (latest.version(), earlier.version());
-            versions.check(earlier).map_err(|misfit| Self::Earlier { latest: numbers.0, earlier: numbers.1, misfit })
+            versions.check(earlier).map_err(|incompatibility| Self::Earlier {
+                latest: numbers.0,
+                earlier: numbers.1,
+                incompatibility,
+            })
         })?;
         versions.check_log(stored).map_err(Self::Latest)
     }

@@ -156,7 +156,7 @@ impl Files {
                 Some((path, _)) if self.has_got_data() => StartError::DataAppeared(path.clone()),
                 _ => return Ok(None),
             },
-            Refusal::Misfit(misfit) => StartError::Misfit(misfit),
+            Refusal::Incompatible(incompatibility) => StartError::Incompatible(incompatibility),
             Refusal::Unreadable => self.store.as_ref().expect_err("only an error makes data unreadable").clone().into(),
             Refusal::Alone { what } => StartError::DamagedAlone(what),
             Refusal::Host(error) => error,

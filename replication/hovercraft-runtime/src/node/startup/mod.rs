@@ -13,7 +13,7 @@ use hovercraft_core::storage::Stored;
 use hovercraft_core::table::DurableSnapshotStore;
 use hovercraft_core::table::load_newest;
 
-pub use fit::DataMisfit;
+pub use fit::DataIncompatibility;
 pub(super) use fit::{Stamp, check_data, versions_of};
 pub(super) use identity::Unidentified;
 pub use rehearsal::{StoredState, TrialService, rehearse};

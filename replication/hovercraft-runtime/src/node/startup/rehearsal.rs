@@ -15,7 +15,7 @@ use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
 use r2p2_udp::Clock;
 
-use super::fit::{DataMisfit, service_of_others};
+use super::fit::{DataIncompatibility, service_of_others};
 use super::restore::SNAPSHOTS;
 use super::{own_entry, stale_store, with_snapshot};
 use crate::config::{ClusterConfig, Durability, NodeEntry};
@@ -120,8 +120,11 @@ impl StoredState {
     ) -> Result<Arc<Descriptor>, String> {
         let versions = service.versions(name)?;
         let own = Arc::clone(versions.own());
-        self.running.iter().try_for_each(|running| versions.check(running)).map_err(|misfit| misfit.to_string())?;
-        DataMisfit::find(&versions, &self.stored).map_err(|misfit| misfit.to_string())?;
+        self.running
+            .iter()
+            .try_for_each(|running| versions.check(running))
+            .map_err(|incompatibility| incompatibility.to_string())?;
+        DataIncompatibility::find(&versions, &self.stored).map_err(|incompatibility| incompatibility.to_string())?;
         if let Some(source) = self.open().map_err(|error| error.to_string())? {
             let trial = || {
                 let mut applier = source.applier(Applier::new(service, config.applier_config(node)));
@@ -143,7 +146,7 @@ impl StoredState {
         service: Box<dyn Machine>,
         versions: &Versions,
     ) -> Result<Box<dyn Machine>, StartError> {
-        DataMisfit::find(versions, &self.stored)?;
+        DataIncompatibility::find(versions, &self.stored)?;
         let Some(source) = self.open()? else { return Ok(service) };
         tracing::info!(%node, "the program has changed; trying to load the snapshot before the start");
         let applier = source.applier(Applier::new(service, config.applier_config(node)));

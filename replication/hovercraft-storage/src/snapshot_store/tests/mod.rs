@@ -138,7 +138,7 @@ proptest! {
                     }
                     1 => {
                         chunk.number = info.chunks();
-                        Received::Refused(Refusal::Misfit)
+                        Received::Refused(Refusal::Mismatch)
                     }
                     2 => {
                         // Another source starts to send the same snapshot again.

@@ -144,7 +144,7 @@ impl Call {
             Kind::Read => client.read(&self.request).await,
             Kind::Write => client.write(&self.request).await,
         };
-        let reply = Problem::of(outcome, self.kind, || client.obstacle())?;
+        let reply = Problem::of(outcome, self.kind, || client.last_error())?;
         (self.codec.show_reply)(&reply).map_err(|why| {
             let detail = format!("{why}; run this server with the version of the service that is in force");
             Problem::new(StatusCode::BAD_GATEWAY, "this server cannot decode the reply", detail).executed(Executed::Yes)

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use hovercraft_core::applier::ONLY_READS;
 use hovercraft_core::service::KEY_REUSED;
-use hovercraft_runtime::client::{ConnectError, Kind, NotExecuted, Obstacle, Outcome};
+use hovercraft_runtime::client::{ConnectError, Kind, LastError, NotExecuted, Outcome};
 use hyper::header::{ALLOW, CONNECTION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use hyper::{Response, StatusCode};
 use serde_json::json;
@@ -97,10 +97,10 @@ impl Problem {
     }
 
     /// Explains why the cluster has not accepted a request, which was not executed.
-    pub(super) fn not_accepted(obstacle: Obstacle) -> Self {
-        match obstacle {
-            Obstacle::Key(refusal) => Self::forbidden("the cluster refuses the client key", refusal.to_string()),
-            Obstacle::NoReply => Self::unavailable(
+    pub(super) fn not_accepted(last_error: LastError) -> Self {
+        match last_error {
+            LastError::Key(refusal) => Self::forbidden("the cluster refuses the client key", refusal.to_string()),
+            LastError::NoReply => Self::unavailable(
                 "earlier requests got no reply in time",
                 "this request was not sent; repeat it later. `hovercraft doctor` checks the cluster, but not the link \
                  between this server and the nodes",
@@ -110,7 +110,7 @@ impl Problem {
     }
 
     /// Returns the reply, or explains any other outcome.
-    pub(super) fn of(outcome: Outcome, kind: Kind, obstacle: impl FnOnce() -> Obstacle) -> Result<Bytes, Self> {
+    pub(super) fn of(outcome: Outcome, kind: Kind, last_error: impl FnOnce() -> LastError) -> Result<Bytes, Self> {
         let unknown = |status, title, cause: &str| {
             let remedy = match kind {
                 Kind::Read => "Then try again",
@@ -122,8 +122,8 @@ impl Problem {
         };
         Err(match outcome {
             Outcome::Ok(reply) => return Ok(reply),
-            Outcome::NotExecuted(NotExecuted::NeverSent) => Self::not_accepted(obstacle()),
-            Outcome::NotExecuted(NotExecuted::Key(refusal)) => Self::not_accepted(Obstacle::Key(refusal)),
+            Outcome::NotExecuted(NotExecuted::NeverSent) => Self::not_accepted(last_error()),
+            Outcome::NotExecuted(NotExecuted::Key(refusal)) => Self::not_accepted(LastError::Key(refusal)),
             Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => {
                 Self::unavailable("the cluster is overloaded", "the request was not executed; repeat it later")
             }
@@ -147,8 +147,8 @@ impl Problem {
                 Self::new(StatusCode::BAD_GATEWAY, "the reply is lost", "the request was executed; read the state")
                     .executed(Executed::Yes)
             }
-            Outcome::Unknown => match obstacle() {
-                Obstacle::Key(refusal) => {
+            Outcome::Unknown => match last_error() {
+                LastError::Key(refusal) => {
                     unknown(StatusCode::FORBIDDEN, "the cluster refuses the client key", &refusal.to_string())
                 }
                 other => unknown(StatusCode::GATEWAY_TIMEOUT, "no reply in time", &other.to_string()),
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn an_overload_tells_the_caller_to_repeat_its_write_later() {
         let outcome = Outcome::NotExecuted(NotExecuted::Overloaded);
-        let problem = Problem::of(outcome, Kind::Write, || Obstacle::NoReply).unwrap_err();
+        let problem = Problem::of(outcome, Kind::Write, || LastError::NoReply).unwrap_err();
         assert_eq!((problem.title, problem.executed), ("the cluster is overloaded", Executed::No));
         let response = problem.response();
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);

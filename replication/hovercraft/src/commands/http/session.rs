@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::client::{AsyncClient, Subscription};
 use bytes::Bytes;
 use hovercraft_program::any_app::Codec;
-use hovercraft_runtime::client::{ActsFor, ClientOptions, Event, Frontend, Obstacle};
+use hovercraft_runtime::client::{ActsFor, ClientOptions, Event, Frontend, LastError};
 use hyper::StatusCode;
 use serde_json::json;
 use tokio::sync::{oneshot, watch};
@@ -48,7 +48,7 @@ pub(super) enum End {
     /// The cluster has ended the session.
     ByCluster,
     /// The cluster has not confirmed the session for its expiry time, or refuses its key.
-    Lost(Obstacle),
+    Lost(LastError),
     Stopping,
     /// Another stream has taken the place of this one.
     Replaced,
@@ -63,8 +63,8 @@ impl End {
             Self::Closed => ("closed", "the caller has closed the session"),
             Self::Silent => ("expired", "the caller has not kept the session alive"),
             Self::ByCluster => ("expired", "the cluster no longer knows the session"),
-            Self::Lost(Obstacle::Key(refusal)) => return ("refused", refusal.to_string()),
-            Self::Lost(obstacle) => return ("lost", format!("the server has lost the cluster: {obstacle}")),
+            Self::Lost(LastError::Key(refusal)) => return ("refused", refusal.to_string()),
+            Self::Lost(last_error) => return ("lost", format!("the server has lost the cluster: {last_error}")),
             Self::Stopping => ("stopping", "the server stops"),
             Self::Replaced => ("replaced", "another stream reads the events of this session"),
             Self::Unauthorized => ("refused", "the server no longer accepts the token"),
@@ -160,7 +160,7 @@ impl Session {
         });
         match is_open.await {
             Ok(()) => Ok(held),
-            Err(_) => Err(Problem::not_accepted(held.0.client.obstacle())),
+            Err(_) => Err(Problem::not_accepted(held.0.client.last_error())),
         }
     }
 
@@ -195,7 +195,7 @@ impl Session {
             End::Stopping if self.lifetime == Lifetime::Requests => {}
             _ => self.client.abandon().await,
         }
-        let is_confirmed = began.elapsed() < timeout && !matches!(self.client.obstacle(), Obstacle::Key(_));
+        let is_confirmed = began.elapsed() < timeout && !matches!(self.client.last_error(), LastError::Key(_));
         self.progress.send_modify(|progress| progress.is_end_confirmed = Some(is_confirmed));
     }
 
@@ -206,10 +206,14 @@ impl Session {
             Event::Message { number, body } => return Ok(self.keep(number, (codec.show_event)(&body))),
             Event::Unreadable { number, reason } => return Ok(self.keep(number, Err(reason))),
             Event::Missed { count } => self.progress.send_modify(|progress| progress.backlog.miss(count)),
-            Event::ContactLost { .. } => return Err(End::Lost(self.client.obstacle())),
+            Event::ContactLost { .. } => return Err(End::Lost(self.client.last_error())),
             Event::SessionEnded => {
-                let obstacle = self.client.obstacle();
-                return Err(if matches!(obstacle, Obstacle::Key(_)) { End::Lost(obstacle) } else { End::ByCluster });
+                let last_error = self.client.last_error();
+                return Err(if matches!(last_error, LastError::Key(_)) {
+                    End::Lost(last_error)
+                } else {
+                    End::ByCluster
+                });
             }
             _ => {}
         }
@@ -264,7 +268,7 @@ impl Session {
             _ = self.ended() => false,
         };
         self.check_open()?;
-        if is_confirmed { Ok(()) } else { Err(Problem::not_accepted(self.client.obstacle())) }
+        if is_confirmed { Ok(()) } else { Err(Problem::not_accepted(self.client.last_error())) }
     }
 
     /// Closes the session for its caller, and waits until the cluster has confirmed that.
@@ -276,7 +280,7 @@ impl Session {
         if self.wait(|progress| progress.is_end_confirmed).await {
             return Ok(());
         }
-        let detail = format!("{}. The session ends after its expiry time at the latest", self.client.obstacle());
+        let detail = format!("{}. The session ends after its expiry time at the latest", self.client.last_error());
         Err(Problem::new(StatusCode::GATEWAY_TIMEOUT, "no reply in time", detail).executed(Executed::Perhaps))
     }
 

@@ -1,7 +1,7 @@
-//! Whether the client of a session fits the version of the service in force: [`Standing`]
+//! Whether the client of a session fits the version of the service in force: [`Compatibility`]
 //! (protocol.md §3.3).
 //!
-//! A standing follows from the client's ClientHello and the descriptors in the log, never from the
+//! The compatibility follows from the client's ClientHello and the descriptors in the log, never from the
 //! program of a node. The table keeps no ClientHello, because one may have many kilobytes.
 
 use bytes::{Buf, BufMut};
@@ -12,7 +12,7 @@ use crate::service::{ClientHello, Descriptor, Fit};
 
 /// The verdict on the client of a session. The default is that of a client that states nothing.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct Compatibility {
     verdict: Verdict,
     /// Fingerprint of the client's ClientHello; 0 if that states no types.
     fingerprint: u64,
@@ -60,7 +60,7 @@ impl Change {
     }
 }
 
-impl Standing {
+impl Compatibility {
     /// Judges the body of a request for a session. Also returns the difference, if the client does
     /// not fit.
     pub(crate) fn of(client_hello: &[u8], in_force: &Descriptor) -> (Self, Option<String>) {
@@ -79,7 +79,7 @@ impl Standing {
         (Self { verdict, fingerprint }, difference)
     }
 
-    /// Returns the standing under the version `new`. `None` if the fingerprint is not enough to
+    /// Returns the compatibility under the version `new`. `None` if the fingerprint is not enough to
     /// tell, so that the client must introduce itself again.
     pub(super) fn after(self, change: Change, new: &Descriptor) -> Option<Self> {
         // The name of a service never changes.

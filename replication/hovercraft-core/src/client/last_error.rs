@@ -12,7 +12,7 @@ const RECENT: Duration = Duration::from_secs(3);
 /// Reason why a client gets no replies. The message says what the client has seen, and what to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Obstacle {
+pub enum LastError {
     /// The nodes refuse the client's key.
     #[error(transparent)]
     Key(KeyRefusal),
@@ -58,16 +58,16 @@ impl Observations {
         self.without_data = Some(now);
     }
 
-    /// Returns the obstacle that explains the recent observations.
-    pub(super) fn obstacle(&self, now: Instant) -> Obstacle {
+    /// Returns the error that explains the recent observations.
+    pub(super) fn last_error(&self, now: Instant) -> LastError {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) < RECENT);
         // Just after the loss of a majority, a node may still have named the former leader.
         let lacks_leader = self.without_leader > self.with_leader.map(|at| at + RECENT / 6);
         match is_recent(self.packet) {
-            false => Obstacle::NoNode,
-            true if is_recent(self.without_leader) && lacks_leader => Obstacle::NoLeader,
-            true if is_recent(self.without_data) && !is_recent(self.with_leader) => Obstacle::NoCluster,
-            true => Obstacle::NoReply,
+            false => LastError::NoNode,
+            true if is_recent(self.without_leader) && lacks_leader => LastError::NoLeader,
+            true if is_recent(self.without_data) && !is_recent(self.with_leader) => LastError::NoCluster,
+            true => LastError::NoReply,
         }
     }
 }
@@ -79,13 +79,13 @@ mod tests {
     #[test]
     fn only_recent_observations_explain_a_silence() {
         let (mut seen, at) = (Observations::default(), |seconds| Instant::ZERO + Duration::from_secs(seconds));
-        assert_eq!(seen.obstacle(at(0)), Obstacle::NoNode);
+        assert_eq!(seen.last_error(at(0)), LastError::NoNode);
         seen.note_packet(at(1));
         seen.note_report(at(1), true);
         seen.note_report(at(1), false);
-        assert_eq!(seen.obstacle(at(1)), Obstacle::NoReply, "one node without a leader proves nothing");
+        assert_eq!(seen.last_error(at(1)), LastError::NoReply, "one node without a leader proves nothing");
         seen.note_packet(at(2));
         seen.note_report(at(2), false);
-        assert_eq!([4, 5].map(|seconds| seen.obstacle(at(seconds))), [Obstacle::NoLeader, Obstacle::NoNode]);
+        assert_eq!([4, 5].map(|seconds| seen.last_error(at(seconds))), [LastError::NoLeader, LastError::NoNode]);
     }
 }
