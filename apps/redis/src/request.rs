@@ -159,7 +159,7 @@ impl Job {
     }
 
     /// Whether the job tells the service something that it has to learn even after an outage.
-    pub(crate) fn is_upkeep(&self) -> bool {
+    pub(crate) fn is_housekeeping(&self) -> bool {
         matches!(self, Self::Leave | Self::Collect)
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Part, Work};
 use hovercraft_core::log::entry::{Bundling, Entry, EntryKind, RequestHead};
-use hovercraft_core::log::upkeep::{SessionUpdate, Upkeep};
+use hovercraft_core::log::tick_entry::{SessionUpdate, TickEntry};
 use hovercraft_core::service::{
     BoxError, ClientHello, Needs, Parallel, ParallelService, Parts, Typed, encode, with_key,
 };
@@ -133,7 +133,7 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
             3..5 => {
                 let end = rng.random::<bool>().then_some(SessionEnd::Closed);
                 let update = SessionUpdate { client, key: 0, acknowledged: 1, end, address, rid, number: 0 };
-                (kind, body) = (EntryKind::Upkeep, Upkeep { updates: vec![update], ..Upkeep::default() }.emit());
+                (kind, body) = (EntryKind::Tick, TickEntry { updates: vec![update], ..TickEntry::default() }.emit());
             }
             5 => log.push(Work::Digest),
             6 => log.push(Work::Answer { request: head }),

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, Committed, Effect, Work};
 use hovercraft_core::log::entry::RequestHead;
-use hovercraft_core::log::upkeep::Upkeep;
+use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::session::{Lookup, REPLY_COST, Remembered};
 use hovercraft_core::{LogIndex, NodeId};
 use r2p2::wire::{MessageType, ReplyStatus, Session};
@@ -144,8 +144,8 @@ impl Answers {
         }
         let translated = self.translated.filter(|(at, _)| *at == index);
         self.owe(&request, translated.map_or(request.client, |(_, address)| address), contents);
-        if effect == Effect::Upkeep {
-            for update in Upkeep::parse(body).unwrap_or_default().updates {
+        if effect == Effect::Tick {
+            for update in TickEntry::parse(body).unwrap_or_default().updates {
                 let is_open = applier.sessions().owner(update.client).is_some_and(|(_, key)| key == update.key);
                 // The table no longer shows whether a session that ends here was open.
                 let status = update.end.is_none().then_some((!is_open).then_some(ReplyStatus::Expired));

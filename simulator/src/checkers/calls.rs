@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hovercraft_core::applier::{Agenda, Applier, Committed, Effect, MESSAGE_BYTES_MAX, MESSAGE_COST};
+use hovercraft_core::applier::{Applier, ApplyReport, Committed, Effect, MESSAGE_BYTES_MAX, MESSAGE_COST};
 use hovercraft_core::log::entry::EntryKind;
-use hovercraft_core::log::upkeep::Upkeep;
+use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::service::AgreedClock;
 use hovercraft_core::{LogIndex, QueryContext, UnixTime};
 use r2p2::{Instant, invariant};
@@ -36,7 +36,7 @@ pub(crate) struct Execution<'a> {
     pub(crate) calls: &'a [Made],
     /// The applier afterwards.
     pub(crate) applier: &'a Applier,
-    pub(crate) agenda: Agenda,
+    pub(crate) apply_report: ApplyReport,
 }
 
 /// The account after the last entry that any node has executed.
@@ -71,7 +71,7 @@ impl Calls {
         // The checker knows nothing of the state that a timeline inherits, so it begins behind the
         // first entry.
         if self.executed.replace(place).is_none() {
-            (self.clock, self.timer) = (execution.agenda.clock, applier.timers().iter().next());
+            (self.clock, self.timer) = (execution.apply_report.clock, applier.timers().iter().next());
             return Ok(());
         }
         let checked = self.check_calls(execution, sessions).and_then(|()| self.check_pending(execution, sessions));
@@ -94,8 +94,8 @@ impl Calls {
             self.follow(fired.ok_or_else(|| format!("timer {id} is due, and fires next"))?, execution, sessions)?;
         }
 
-        if entry.kind == EntryKind::Upkeep {
-            self.keep_up(&Upkeep::parse(body).unwrap_or_default(), sessions);
+        if entry.kind == EntryKind::Tick {
+            self.keep_up(&TickEntry::parse(body).unwrap_or_default(), sessions);
         }
         // The module `answers` checks the call of a request on every node.
         let is_request = usize::from(matches!(effect, Effect::Wrote | Effect::Queried));
@@ -110,14 +110,14 @@ impl Calls {
         Ok(())
     }
 
-    /// Follows the correction of the clock and the acknowledgements in an upkeep entry.
-    fn keep_up(&mut self, upkeep: &Upkeep, sessions: &SessionModel) {
-        if let Some(zero) = upkeep.clock {
-            let stands_still = self.clock.zero != UnixTime::EPOCH && !upkeep.goes_back;
+    /// Follows the correction of the clock and the acknowledgements in a tick entry.
+    fn keep_up(&mut self, tick_entry: &TickEntry, sessions: &SessionModel) {
+        if let Some(zero) = tick_entry.clock {
+            let stands_still = self.clock.zero != UnixTime::EPOCH && !tick_entry.goes_back;
             let floor = if stands_still { self.time_of_day(sessions.time()) } else { UnixTime::EPOCH };
             self.clock = AgreedClock { zero, floor };
         }
-        for update in upkeep.updates.iter().filter(|update| sessions.owner(update.client) == Some(update.key)) {
+        for update in tick_entry.updates.iter().filter(|update| sessions.owner(update.client) == Some(update.key)) {
             if let Some((acknowledged, sent)) = self.messages.get_mut(&update.client) {
                 *acknowledged = update.acknowledged.clamp(*acknowledged, *sent);
             }
@@ -145,7 +145,7 @@ impl Calls {
     }
 
     fn check_context(&mut self, context: &QueryContext, execution: &Execution<'_>, now: Instant) -> Holds {
-        let Execution { operation: Committed { index, entry, part, .. }, applier, agenda, .. } = *execution;
+        let Execution { operation: Committed { index, entry, part, .. }, applier, apply_report, .. } = *execution;
         invariant!(context.now() == now, "the service sees the log time of the entry");
         invariant!(context.wall_clock() == self.time_of_day(now), "the service sees the agreed time of day");
         // The calls of a settings entry see the former settings or the new ones.
@@ -154,7 +154,7 @@ impl Calls {
         invariant!(context.version() == applier.settings().service_version(), "the service sees the version in force");
         let offset = token.wrapping_sub(context.index());
         invariant!(*self.token_offset.get_or_insert(offset) == offset, "each operation takes one token");
-        let is_counted = token == timeline.first_token() + (index - first) + agenda.token_surplus;
+        let is_counted = token == timeline.first_token() + (index - first) + apply_report.token_surplus;
         invariant!(is_counted || !part.is_last, "the leader learns how far the tokens have come");
         let end = began + LEASE.max(Duration::from_secs(timeline.lease_wait_s()));
         let found = context.timeline().earlier_leases_end(LEASE);
@@ -163,21 +163,25 @@ impl Calls {
     }
 
     /// Compares the messages that the applier keeps, and the work that it reports to the leader.
-    fn check_pending(&mut self, Execution { applier, agenda, .. }: &Execution<'_>, sessions: &SessionModel) -> Holds {
+    fn check_pending(
+        &mut self,
+        Execution { applier, apply_report, .. }: &Execution<'_>,
+        sessions: &SessionModel,
+    ) -> Holds {
         self.messages.retain(|client, _| sessions.owner(*client).is_some());
         let count: u64 = self.messages.values().map(|(acknowledged, sent)| sent - acknowledged).sum();
         let kept = applier.messages().0 as u64;
         let is_kept = kept == count || kept < count && self.message_bytes > MESSAGE_BYTES_MAX;
         invariant!(is_kept, "the nodes keep the {count} unacknowledged messages, not {kept}");
         let due = self.timer.map(|(at, _)| at).into_iter().chain(sessions.next_expiry()).min();
-        let expected = Agenda {
+        let expected = ApplyReport {
             due: due.unwrap_or(Instant::FAR_FUTURE),
             clock: self.clock,
             has_messages: count > 0,
             has_timers: self.timer.is_some(),
-            ..*agenda
+            ..*apply_report
         };
-        invariant!(*agenda == expected, "the leader learns {expected:?}, not {agenda:?}");
+        invariant!(*apply_report == expected, "the leader learns {expected:?}, not {apply_report:?}");
         Ok(())
     }
 

@@ -582,8 +582,8 @@ impl Checkers {
             return Ok(());
         }
         let skips_callbacks = node.consensus().log().settings().skip(operation.index).covers(Skip::CALLBACKS);
-        let agenda = applier.agenda();
-        let execution = calls::Execution { operation, effect, skips_callbacks, calls, applier, agenda };
+        let apply_report = applier.apply_report();
+        let execution = calls::Execution { operation, effect, skips_callbacks, calls, applier, apply_report };
         self.calls.applied(&execution, &self.session_model)
     }
 

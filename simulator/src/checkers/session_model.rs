@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::{Entry, EntryKind};
-use hovercraft_core::log::upkeep::Upkeep;
+use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::service::{ClientHello, Descriptor, Fit};
 use hovercraft_core::session::{Lookup, SessionLimits, SessionTable};
 use hovercraft_core::{ClientId, LogIndex, SessionEnd};
@@ -219,8 +219,8 @@ impl SessionModel {
                 self.change_version(service);
                 return Ok(());
             }
-            (EntryKind::Upkeep, _) => {
-                for update in Upkeep::parse(body).unwrap_or_default().updates {
+            (EntryKind::Tick, _) => {
+                for update in TickEntry::parse(body).unwrap_or_default().updates {
                     let owned = |session: &&mut Session| session.owner == update.key;
                     let Some(session) = self.sessions.get_mut(&update.client).filter(owned) else { continue };
                     (session.used, session.address) = ((index, time), update.address);

@@ -298,7 +298,7 @@ impl Drill<'_> {
         let Some(leader) = world.leader() else { return Err("there is no leader any more".to_owned()) };
         // The request of a client in mode `raft` dies with its leader. A request that may only wait
         // for a short time does not always survive an election. A log that keeps fewer entries than
-        // these requests and their upkeep no longer says which answers the dead leader has owed.
+        // these requests and their tick entries no longer says which answers the dead leader has owed.
         let survive = self.options.mode.is_spread()
             && self.options.order_age_max >= Duration::from_secs(1)
             && self.options.retained_entries_max > 2 * AT_DEATH;

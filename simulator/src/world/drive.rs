@@ -752,7 +752,7 @@ impl Drive {
 /// Returns a batch with one entry of up to a page. Both are so far `ahead` of the last ones in `stored`.
 fn batch_after(stored: &Stored, ahead: u64, rng: &mut SmallRng) -> Persist {
     let body = Bytes::from(vec![0xff; rng.random_range(0..4096)]);
-    let entry = Entry::upkeep(NodeId(1), body.len(), Instant::ZERO);
+    let entry = Entry::tick(NodeId(1), body.len(), Instant::ZERO);
     let records = vec![(&LogRecord { term: stored.hard_state.term, entry, body, at: Instant::ZERO }).into()];
     Persist { number: stored.number + ahead, first: stored.log.last() + ahead, records, ..Persist::default() }
 }

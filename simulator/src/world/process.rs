@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{
-    Agenda, Applier, ApplyPanic, Committed, Effect, RestoreError, SLICE, StateDigest, Work,
+    Applier, ApplyPanic, ApplyReport, Committed, Effect, RestoreError, SLICE, StateDigest, Work,
 };
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::StopReason;
@@ -108,8 +108,8 @@ pub(super) struct Process {
     reports_late: bool,
     /// Since when such progress waits.
     report_left: Option<Instant>,
-    /// The agenda that the node knows.
-    agenda: Agenda,
+    /// The apply report that the node knows.
+    apply_report: ApplyReport,
     /// Whether each turn ends with a [full pass](Self::pass_again).
     passes_again: bool,
     /// Whether a report of the applier has shortened the log in memory since the last such pass.
@@ -142,7 +142,7 @@ impl Process {
             has_lost_state: false,
             reports_late: false,
             report_left: None,
-            agenda: Agenda::default(),
+            apply_report: ApplyReport::default(),
             passes_again: false,
             has_evicted: false,
         }
@@ -529,7 +529,9 @@ impl Process {
     /// Returns whether the node must learn of such entries before its next input.
     pub(super) fn is_report_due(&mut self) -> bool {
         self.owes_report()
-            && (!self.reports_late || self.node.awaits_applied() || self.applier.agenda().is_urgent_after(&self.agenda))
+            && (!self.reports_late
+                || self.node.awaits_applied()
+                || self.applier.apply_report().is_urgent_after(&self.apply_report))
     }
 
     /// Leaves a report that is owed for the next input.
@@ -546,8 +548,8 @@ impl Process {
 
     /// Tells the node how far the applier has come.
     pub(super) fn report_applied(&mut self, now: Instant) {
-        self.agenda = self.applier.agenda();
-        self.node.handle_agenda(self.agenda);
+        self.apply_report = self.applier.apply_report();
+        self.node.handle_apply_report(self.apply_report);
         let first = self.node.consensus().log().first();
         self.node.handle_applied_at(now, self.report_left.take().unwrap_or(now), self.applier.applied());
         self.has_evicted |= self.node.consensus().log().first() > first;

@@ -19,7 +19,7 @@ const PARTS: [(&str, &[&str], &str); 16] = [
     ("election", &["Election"], "suspicion of the leader, turns to campaign"),
     ("repair", &["Repair", "RepairSource"], "the search for what the disk has lost"),
     ("peers", &["Peers"], "who may speak, at which address"),
-    ("recall", &["Recall"], "reads of old entries from the journal"),
+    ("log_reader", &["LogReader"], "reads of old entries from the journal"),
     ("scrubber", &["Scrubber"], "the search for damage on the disk"),
     ("replica", &["Replica"], "Raft, its log, and what is persisted"),
     ("snapshots", &["Snapshots", "Transfer"], "taking, serving and receiving snapshots"),

@@ -185,7 +185,7 @@ impl Link {
     ///
     /// If there is a leader, its server only pauses, and parts wait for [`GIVE_UP`].
     pub(super) fn give_up_if_lost(&mut self, now: Instant) -> Option<News> {
-        let is_needed = |part: &Part| !part.job.is_upkeep();
+        let is_needed = |part: &Part| !part.job.is_housekeeping();
         if self.in_flight.is_empty() && !self.waiting.iter().any(is_needed) {
             self.stalled_since = None;
             return None;
@@ -282,7 +282,7 @@ impl Link {
                 sent.parts.reserve_exact(count);
             }
             sent.is_write = is_write;
-            sent.leaves.extend(part.job.is_upkeep().then_some(part.connection));
+            sent.leaves.extend(part.job.is_housekeeping().then_some(part.connection));
             sent.load += load;
             sent.output_len += part.output_len;
             sent.parts.push((part.connection, load.commands));
@@ -407,7 +407,7 @@ impl Link {
     /// Panics if a connection has two parts waiting, or the group commit has miscounted the load.
     pub(super) fn check(&self) {
         let mut connections = BTreeSet::new();
-        assert!(self.waiting.iter().all(|part| part.job.is_upkeep() || connections.insert(part.connection)));
+        assert!(self.waiting.iter().all(|part| part.job.is_housekeeping() || connections.insert(part.connection)));
         let (mut waiting, mut in_flight) = <(Load, Load)>::default();
         self.waiting.iter().for_each(|part| waiting += load(part));
         self.in_flight.values().for_each(|sent| in_flight += sent.load);

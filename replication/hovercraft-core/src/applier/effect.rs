@@ -14,8 +14,8 @@ pub enum Effect {
     /// An entry has set the settings of the cluster, or other work has changed how later entries
     /// are executed or answered.
     Settings,
-    /// An upkeep entry: it keeps sessions alive, acknowledges messages or sets the time of day.
-    Upkeep,
+    /// A tick entry: it keeps sessions alive, acknowledges messages or sets the time of day.
+    Tick,
     /// A session was opened.
     SessionOpened,
     /// A write was executed.
@@ -134,7 +134,7 @@ impl ApplierCounters {
     #[inline(always)]
     pub(super) fn count(&mut self, effect: Effect) {
         let counter = match effect {
-            Effect::TermStart | Effect::Membership | Effect::Settings | Effect::Upkeep => return,
+            Effect::TermStart | Effect::Membership | Effect::Settings | Effect::Tick => return,
             Effect::Repeated | Effect::Hashed => return,
             Effect::SessionOpened => &mut self.sessions_opened,
             Effect::Wrote => &mut self.writes_applied,

@@ -44,7 +44,7 @@ pub use crate::applier::digests::StateDigest;
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
-use crate::log::upkeep::Upkeep;
+use crate::log::tick_entry::TickEntry;
 use crate::membership::Membership;
 use crate::panics::catch;
 pub use crate::restore::RestoreError;
@@ -65,7 +65,7 @@ use health::Health;
 use pipeline::Pipeline;
 pub use r2p2::wire::MESSAGE_COST;
 pub use refusal::ONLY_READS;
-pub use replicated::Agenda;
+pub use replicated::ApplyReport;
 use replicated::{Replicated, Turn};
 pub use scheduler::{Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time};
 use scheduler::{Lender, Next, Retired, Scheduler, Started};
@@ -105,11 +105,11 @@ pub struct Applier {
     counters: ApplierCounters,
     /// The place for the tables of a snapshot.
     tables: Destination,
-    /// See [`Agenda::is_cold`].
+    /// See [`ApplyReport::is_cold`].
     is_cold: bool,
     /// Whether the last digest has found a [premature pair](Self::premature_pair).
     has_premature_pair: bool,
-    /// See [`Agenda::table_growth`].
+    /// See [`ApplyReport::table_growth`].
     table_growth: u64,
     /// See [`ApplierConfig::rounds_after`].
     rounds_after: Option<u64>,
@@ -309,7 +309,7 @@ impl Applier {
         }
     }
 
-    /// Whether the last [`prefetch`](Self::prefetch) has found the tables [cold](Agenda::is_cold). The driver
+    /// Whether the last [`prefetch`](Self::prefetch) has found the tables [cold](ApplyReport::is_cold). The driver
     /// should then pass it all the work that waits.
     pub fn is_cold(&self) -> bool {
         self.is_cold
@@ -460,7 +460,7 @@ impl Applier {
         Ok(match entry.kind {
             EntryKind::Request => unreachable!("the caller admits requests"),
             EntryKind::SessionOpen => self.open_session(turn, is_replier, entry, body, send)?,
-            EntryKind::Upkeep => self.update_clock_and_sessions(turn, is_replier, body, send)?,
+            EntryKind::Tick => self.update_clock_and_sessions(turn, is_replier, body, send)?,
             EntryKind::TermStart => Effect::TermStart,
             EntryKind::Membership => {
                 self.answering.raise_epoch(Membership::parse(body).map_or(0, |membership| membership.epoch));
@@ -600,7 +600,7 @@ impl Applier {
         Ok(Effect::SessionOpened)
     }
 
-    /// Executes an upkeep entry, and answers the clients whose session updates it contains.
+    /// Executes a tick entry, and answers the clients whose session updates it contains.
     fn update_clock_and_sessions(
         &mut self,
         turn: Turn,
@@ -608,11 +608,11 @@ impl Applier {
         body: &Bytes,
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
-        let upkeep = Upkeep::parse(body).expect("the node core has parsed the upkeep");
-        if let Some(zero) = upkeep.clock {
-            self.replicated.correct_clock(turn, zero, upkeep.goes_back);
+        let tick_entry = TickEntry::parse(body).expect("the node core has parsed the tick entry");
+        if let Some(zero) = tick_entry.clock {
+            self.replicated.correct_clock(turn, zero, tick_entry.goes_back);
         }
-        for update in upkeep.updates {
+        for update in tick_entry.updates {
             let was_open = self.replicated.update_session(turn.index, &update);
             if is_replier {
                 let session = Some(Session { client: update.client, seq: 0, first_unacked: update.number.into() });
@@ -629,7 +629,7 @@ impl Applier {
             }
         }
         self.replicated.close_sessions(turn, &mut self.counters)?;
-        Ok(Effect::Upkeep)
+        Ok(Effect::Tick)
     }
 
     /// Executes and answers a read that has no log entry of its own, on the present state.
@@ -878,9 +878,9 @@ impl Applier {
     }
 
     /// Returns the work for the leader that follows from the applied state. The driver passes it to
-    /// [`Node::handle_agenda`](crate::Node::handle_agenda) together with the applied index.
-    pub fn agenda(&mut self) -> Agenda {
-        Agenda { table_growth: self.table_growth, is_cold: self.is_cold, ..self.replicated.agenda() }
+    /// [`Node::handle_apply_report`](crate::Node::handle_apply_report) together with the applied index.
+    pub fn apply_report(&mut self) -> ApplyReport {
+        ApplyReport { table_growth: self.table_growth, is_cold: self.is_cold, ..self.replicated.apply_report() }
     }
 
     /// Returns the result of the last [`Work::Digest`], once. The driver passes it to

@@ -17,7 +17,7 @@ use crate::Format;
 use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
 use crate::log::settings::Settings;
-use crate::log::upkeep::SessionUpdate;
+use crate::log::tick_entry::SessionUpdate;
 use crate::mixing::{mix, mix_bytes};
 use crate::panics::catch;
 use crate::restore::RestoreError;
@@ -80,7 +80,7 @@ pub(super) struct Turn {
 
 /// Work for the leader that follows from the applied state: entries to order, clients to probe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Agenda {
+pub struct ApplyReport {
     /// Log time at which the next timer fires or the next session expires.
     pub due: Instant,
     /// The agreed time of day.
@@ -98,8 +98,8 @@ pub struct Agenda {
     pub is_cold: bool,
 }
 
-impl Agenda {
-    /// Whether the node must learn of this agenda at once, if it knows the one `before`. A later
+impl ApplyReport {
+    /// Whether the node must learn of this apply report at once, if it knows the one `before`. A later
     /// `due` can wait, because the node wakes at the earlier time anyway.
     pub fn is_urgent_after(&self, before: &Self) -> bool {
         self.due < before.due
@@ -108,7 +108,7 @@ impl Agenda {
     }
 }
 
-impl Default for Agenda {
+impl Default for ApplyReport {
     fn default() -> Self {
         Self {
             due: Instant::FAR_FUTURE,
@@ -196,9 +196,9 @@ impl Replicated {
     }
 
     /// Returns the work for the leader that follows from this state.
-    pub(super) fn agenda(&mut self) -> Agenda {
+    pub(super) fn apply_report(&mut self) -> ApplyReport {
         let due = self.sessions.next_expiry().into_iter().chain(self.effects.timers.next()).min();
-        Agenda {
+        ApplyReport {
             due: due.unwrap_or(Instant::FAR_FUTURE),
             clock: self.clock,
             has_messages: self.unacknowledged.is_awaiting(),
@@ -686,10 +686,10 @@ mod tests {
         let from = &mut &bytes[..];
         let (tables, version) = frozen::read_tables(from, &Default::default()).unwrap();
         restored.restore(Head::read((version, from), 0, &original).unwrap(), (tables, from)).unwrap();
-        assert_eq!((restored.digest(), restored.agenda()), (original.digest(), original.agenda()));
-        assert!(restored.agenda().has_messages && restored.agenda().due == DUE && restored.check().is_ok());
+        assert_eq!((restored.digest(), restored.apply_report()), (original.digest(), original.apply_report()));
+        assert!(restored.apply_report().has_messages && restored.apply_report().due == DUE && restored.check().is_ok());
         restored.reset().unwrap();
-        assert_eq!((restored.digest(), restored.agenda()), (new().digest(), Agenda::default()));
+        assert_eq!((restored.digest(), restored.apply_report()), (new().digest(), ApplyReport::default()));
     }
 
     #[test]

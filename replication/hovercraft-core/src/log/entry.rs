@@ -7,7 +7,7 @@ use r2p2::{Address, Digest, DigestKey, Instant};
 
 use crate::id::NodeId;
 use crate::log::settings::Settings;
-use crate::log::upkeep::Upkeep;
+use crate::log::tick_entry::TickEntry;
 use crate::membership::Membership;
 pub use crate::storage::ENTRY_LEN;
 
@@ -31,8 +31,8 @@ pub enum EntryKind {
     Settings = 4,
     /// Keeps time and sessions: it fires timers and expires sessions that are due, keeps others
     /// alive, acknowledges messages and sets the time of day. The body, a
-    /// [`crate::log::upkeep::Upkeep`], travels and is stored with the entry.
-    Upkeep = 5,
+    /// [`crate::log::tick_entry::TickEntry`], travels and is stored with the entry.
+    Tick = 5,
 }
 
 /// One record of the log: the request's head, the node that answers it, and the log time.
@@ -246,16 +246,16 @@ impl Entry {
         Self { kind: EntryKind::Settings, ..Self::membership(body_len, time) }
     }
 
-    /// An upkeep entry. `replier` answers the clients whose updates it has. `body_len` is the
+    /// A tick entry. `replier` answers the clients whose updates it has. `body_len` is the
     /// length of the encoded contents in bytes.
-    pub fn upkeep(replier: NodeId, body_len: usize, time: Instant) -> Self {
-        Self { kind: EntryKind::Upkeep, replier, ..Self::membership(body_len, time) }
+    pub fn tick(replier: NodeId, body_len: usize, time: Instant) -> Self {
+        Self { kind: EntryKind::Tick, replier, ..Self::membership(body_len, time) }
     }
 
     /// Whether the body always travels and is stored with the entry, in every mode, because no
     /// client has sent it.
     pub fn brings_body(&self) -> bool {
-        matches!(self.kind, EntryKind::Membership | EntryKind::Settings | EntryKind::Upkeep)
+        matches!(self.kind, EntryKind::Membership | EntryKind::Settings | EntryKind::Tick)
     }
 
     /// Whether `body` can be the body of this entry.
@@ -263,7 +263,7 @@ impl Entry {
         match self.kind {
             EntryKind::Membership => Membership::parse(body).is_some(),
             EntryKind::Settings => Settings::parse(body).is_some_and(|settings| settings.is_complete()),
-            EntryKind::Upkeep => Upkeep::parse(body).is_some(),
+            EntryKind::Tick => TickEntry::parse(body).is_some(),
             EntryKind::TermStart => body.is_empty(),
             EntryKind::Request | EntryKind::SessionOpen => true,
         }
@@ -329,7 +329,7 @@ impl Entry {
             2 => EntryKind::SessionOpen,
             3 => EntryKind::Membership,
             4 => EntryKind::Settings,
-            5 => EntryKind::Upkeep,
+            5 => EntryKind::Tick,
             _ => return None,
         };
         let flags = bytes[1];

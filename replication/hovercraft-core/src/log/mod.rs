@@ -4,18 +4,18 @@
 //! | entries | where | access |
 //! |---|---|---|
 //! | before [`Log::oldest`] | in a snapshot, or in the state | none |
-//! | from there to before [`Log::first`] | only in the journal; all are committed | [`Log::recall`] |
-//! | from there to [`Log::last`] | in memory | [`Log::get`] or [`Log::recall`] |
+//! | from there to before [`Log::first`] | only in the journal; all are committed | [`Log::read`] |
+//! | from there to [`Log::last`] | in memory | [`Log::get`] or [`Log::read`] |
 //!
 //! [`Log`] is also the storage of the `raft` crate, which sees only the terms of the entries and
 //! not their contents.
 
 mod config_history;
 pub mod entry;
-pub(crate) mod recalled;
+pub(crate) mod read_cache;
 pub(crate) mod request_index;
 pub mod settings;
-pub mod upkeep;
+pub mod tick_entry;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::config_history::ConfigHistory;
 use crate::log::entry::{ENTRY_LEN, Entry, EntryKind};
-use crate::log::recalled::Recalled;
+use crate::log::read_cache::ReadCache;
 use crate::log::request_index::RequestIndex;
 use crate::log::settings::Settings;
 use crate::membership::Membership;
@@ -88,7 +88,7 @@ pub struct Log {
     journaled: Terms,
     /// The journal has the entries behind this index; [`LogIndex::MAX`] if there is no journal.
     journal_base: LogIndex,
-    recalled: Recalled,
+    read_cache: ReadCache,
     /// Log time at the last entry before `records`.
     compacted_time: Instant,
     bytes: usize,
@@ -114,7 +114,7 @@ impl Log {
             records: VecDeque::new(),
             journaled: Terms::after(compacted),
             journal_base: LogIndex::MAX,
-            recalled: Recalled::default(),
+            read_cache: ReadCache::default(),
             compacted_time: Instant::ZERO,
             bytes: 0,
             len_peak: 0,
@@ -250,8 +250,8 @@ impl Log {
     /// The entry at `index`, if it is in memory or was read back from the journal. Otherwise, if
     /// the journal has it, the node reads it, and a later call finds it.
     #[inline]
-    pub fn recall(&self, index: LogIndex) -> Option<&LogRecord> {
-        self.get(index).or_else(|| self.is_only_in_journal(index).then(|| self.recalled.get(index)).flatten())
+    pub fn read(&self, index: LogIndex) -> Option<&LogRecord> {
+        self.get(index).or_else(|| self.is_only_in_journal(index).then(|| self.read_cache.get(index)).flatten())
     }
 
     /// Whether the journal has the entry at `index`, and the log in memory does not.
@@ -404,22 +404,22 @@ impl Log {
         }
     }
 
-    /// Takes the index of an entry that [`Self::recall`] has missed.
+    /// Takes the index of an entry that [`Self::read`] has missed.
     pub(crate) fn take_wish(&mut self) -> Option<LogIndex> {
         let readable = self.oldest()..self.first();
-        self.recalled.take_wish(|index| readable.contains(&index))
+        self.read_cache.take_wish(|index| readable.contains(&index))
     }
 
-    /// Whether [`Self::recall`] may have missed an entry without leaving a wish.
+    /// Whether [`Self::read`] may have missed an entry without leaving a wish.
     pub(crate) fn drops_wishes(&self) -> bool {
-        self.recalled.is_full()
+        self.read_cache.is_full()
     }
 
     /// Takes the records that the journal has returned from the index `first` on.
     ///
     /// # Errors
     /// [`storage::StorageError::Damaged`] if they are not those that were written.
-    pub(crate) fn put_recalled(
+    pub(crate) fn put_in_read_cache(
         &mut self,
         now: Instant,
         first: LogIndex,
@@ -434,19 +434,19 @@ impl Log {
                 "the entries from {first} on are not those that were written"
             )));
         }
-        self.recalled.insert(first, records);
+        self.read_cache.insert(first, records);
         Ok(())
     }
 
     /// Frees the entries that were read back, if none was used since the last call with this
     /// counter.
-    pub(crate) fn drop_recalled_if_idle(&mut self, uses_before: &mut u64) {
-        self.recalled.drop_if_idle(uses_before);
+    pub(crate) fn drop_read_cache_if_idle(&mut self, uses_before: &mut u64) {
+        self.read_cache.drop_if_idle(uses_before);
     }
 
     /// Number of runs of entries that were read back and are still in memory.
-    pub(crate) fn recalled_runs(&self) -> usize {
-        self.recalled.len()
+    pub(crate) fn read_cache_runs(&self) -> usize {
+        self.read_cache.len()
     }
 }
 
@@ -574,15 +574,15 @@ mod tests {
             |record: &LogRecord| StoredRecord { term: 7, entry: record.entry.to_bytes(), body: record.body.clone() };
         let records: Vec<_> = log.records.iter().map(stored).collect();
         log.compact(4, &Retention { entries_max: 2, bytes_max: usize::MAX, ..Retention::default() });
-        assert_eq!((log.oldest(), log.first(), log.term_at(1), log.recall(1)), (1, 3, Some(7), None));
+        assert_eq!((log.oldest(), log.first(), log.term_at(1), log.read(1)), (1, 3, Some(7), None));
         assert_eq!(log.take_wish(), Some(1));
         for wrong in [vec![], vec![StoredRecord { term: 6, ..records[0].clone() }]] {
-            assert!(log.put_recalled(Instant::ZERO, 1, wrong).is_err());
+            assert!(log.put_in_read_cache(Instant::ZERO, 1, wrong).is_err());
         }
-        log.put_recalled(Instant::ZERO, 1, records).unwrap();
-        assert_eq!(log.recall(2).map(|record| record.entry.request.identity), Some(Digest(2)));
+        log.put_in_read_cache(Instant::ZERO, 1, records).unwrap();
+        assert_eq!(log.read(2).map(|record| record.entry.request.identity), Some(Digest(2)));
         log.forget_journal_up_to(3);
-        assert_eq!((log.oldest(), log.recall(2)), (3, None));
+        assert_eq!((log.oldest(), log.read(2)), (3, None));
         log.compact(4, &Retention { entries_max: 0, bytes_max: usize::MAX, ..Retention::default() });
         assert_eq!((log.oldest(), log.first()), (4, 5));
     }

@@ -496,7 +496,7 @@ impl Changes<'_> {
             return Ok(Change::None);
         }
         let refused = |reason: String| Err(CommandError::CannotSkip { index, reason });
-        let record = self.raft().log().recall(index).filter(|_| index <= self.raft().commit());
+        let record = self.raft().log().read(index).filter(|_| index <= self.raft().commit());
         if index > 0 && self.raft().log().settings_at(index).version_since == index {
             let why = "it changes the version of the service; restart the nodes one by one with a corrected program";
             return refused(why.to_owned());

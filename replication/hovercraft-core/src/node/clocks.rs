@@ -85,7 +85,7 @@ pub(super) struct Reading {
 impl Reading {
     /// Decodes the result of [`OwnClock::stated`], which arrives at the log time `time`.
     pub(super) fn new(stated: u64, time: Instant) -> Self {
-        // An upkeep entry has 63 bits for a time.
+        // A tick entry has 63 bits for a time.
         let date = UnixTime::from_nanos((stated & !1).min(i64::MAX as u64));
         Self { zero: at_zero(date, time), refuses: stated & 1 == 1 }
     }

@@ -39,7 +39,7 @@
 //!   [`Node::handle_persisted`] or [`Node::handle_storage_error`]. Only nodes with
 //!   [`NodeConfig::durable`] return it.
 //! - [`Output::Apply`] is work for an [`Applier`](crate::applier::Applier), which may run on
-//!   another thread. Entries are reported to [`Node::handle_applied`] and [`Node::handle_agenda`]
+//!   another thread. Entries are reported to [`Node::handle_applied`] and [`Node::handle_apply_report`]
 //!   after their answers have been sent, at once if the node [awaits](Node::awaits_applied) them.
 //!   Hashes of the state are reported to [`Node::handle_digest`], and snapshots to
 //!   [`Node::handle_snapshot_store`].
@@ -74,7 +74,7 @@
 //! | `election` | suspicion of the leader, and turns to campaign |
 //! | `repair` | the search for what the disk has lost, and the answers to other members that search |
 //! | `peers` | which processes may speak, their addresses, the id of the cluster |
-//! | `recall` | reads of old entries from the journal |
+//! | `log_reader` | reads of old entries from the journal |
 //! | `scrubber` | the search for damage on the disk |
 //! | `replica` | Raft, its log, and their persistence |
 //! | `snapshots` | taking, keeping, serving and receiving snapshots, and the room on the disk |
@@ -107,11 +107,11 @@ mod histogram;
 mod intake;
 mod leader;
 mod load;
+mod log_reader;
 mod output;
 mod parts;
 mod peers;
 mod reads;
-mod recall;
 mod repair;
 mod replica;
 mod report;
@@ -143,7 +143,7 @@ use self::replica::Restoration;
 use self::report::Report;
 use crate::admin::{AdminCommand, Applicant, MembersReport, SnapshotsReport};
 use crate::applier::digests::StateDigest;
-use crate::applier::{Agenda, Halt};
+use crate::applier::{ApplyReport, Halt};
 use crate::config::{Mode, NodeConfig, StaleStore};
 use crate::consensus::{Consensus, Role};
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
@@ -504,19 +504,19 @@ impl Node {
     /// Whether the node waits for the applier to execute entries.
     ///
     /// Otherwise an applier on another thread need not wake the driver for its progress, unless it
-    /// has a hash, has halted, or its agenda [is urgent](Agenda::is_urgent_after). The driver reports
+    /// has a hash, has halted, or its apply report [is urgent](ApplyReport::is_urgent_after). The driver reports
     /// that progress before the next input.
     pub fn awaits_applied(&self) -> bool {
         self.parts.steady.is_none() || matches!(self.state, State::Running) && replication::awaits_applied(&self.parts)
     }
 
-    /// Handles the report of [`Applier::agenda`](crate::applier::Applier::agenda). The driver
+    /// Handles the result of [`Applier::apply_report`](crate::applier::Applier::apply_report). The driver
     /// passes it together with the applied index.
-    pub fn handle_agenda(&mut self, agenda: Agenda) {
-        self.parts.snapshots.handle_table_growth(agenda.table_growth);
-        self.parts.execution.backlog_mut().set_cold(agenda.is_cold);
-        let before = self.parts.time.set_agenda(agenda);
-        if agenda.is_urgent_after(&before) || agenda != before && self.parts.steady.is_none() {
+    pub fn handle_apply_report(&mut self, apply_report: ApplyReport) {
+        self.parts.snapshots.handle_table_growth(apply_report.table_growth);
+        self.parts.execution.backlog_mut().set_cold(apply_report.is_cold);
+        let before = self.parts.time.set_apply_report(apply_report);
+        if apply_report.is_urgent_after(&before) || apply_report != before && self.parts.steady.is_none() {
             self.parts.unsettle();
         }
     }

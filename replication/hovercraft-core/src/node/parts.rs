@@ -14,10 +14,10 @@ use super::follower::Follower;
 use super::intake::Intake;
 use super::leader::Leader;
 use super::load::{Load, Progress};
+use super::log_reader::LogReader;
 use super::output::Outbox;
 use super::peers::Peers;
 use super::reads::Reads;
-use super::recall::Recall;
 use super::repair::{Repair, RepairSource};
 use super::replica::{Duty, Replica, Restored};
 use super::report::Report;
@@ -55,7 +55,7 @@ pub(super) struct Parts {
     pub(super) election: Election,
     pub(super) repair_source: RepairSource,
     pub(super) peers: Peers,
-    pub(super) recall: Recall,
+    pub(super) log_reader: LogReader,
     pub(super) scrubber: Scrubber,
     pub(super) replica: Replica,
     pub(super) snapshots: Snapshots,
@@ -100,7 +100,7 @@ impl Parts {
             election: Election::new(config),
             repair_source: RepairSource::new(config),
             peers: Peers::new(now, config, &stored, starts, &mut replica, &mut out),
-            recall: Recall::new(now, config),
+            log_reader: LogReader::new(now, config),
             scrubber: Scrubber::new(now, config),
             snapshots: Snapshots::new(now, config, snapshot, stored.log.base().0, written),
             transfer: Transfer::new(config),
@@ -327,7 +327,7 @@ impl Parts {
     pub(super) fn queues(&self) -> impl Iterator<Item = Queue> {
         [self.replica.queue(), self.transfer.queue(), self.reads.queue(), self.time.queue()]
             .into_iter()
-            .chain([Recall::queue(self.raft().log())])
+            .chain([LogReader::queue(self.raft().log())])
             .chain(self.follower.queues())
             .chain(self.bodies.queues())
             .chain(self.intake.queues())

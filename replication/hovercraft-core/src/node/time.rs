@@ -3,7 +3,7 @@
 //! - Log time continues from the last heartbeat when a node begins to lead.
 //! - The agreed time of day is the median of the members' clocks, without their long jumps.
 //! - An idle durable cluster records log time, so that a restart loses little of it.
-//! - If a timer is due or a session has expired, and no entry comes, the leader orders an upkeep
+//! - If a timer is due or a session has expired, and no entry comes, the leader orders a tick
 //!   entry. The same entry has the updates of all sessions that have come in the meantime.
 //! - The leader repeats the messages that a client's SACK lacks, and probes silent clients.
 
@@ -24,7 +24,7 @@ use super::output::Outbox;
 use super::peers::Peers;
 use super::replica::Replica;
 use super::status::Queue;
-use crate::applier::{Agenda, Work};
+use crate::applier::{ApplyReport, Work};
 use crate::collections::fair_queue::FairQueue;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
@@ -32,7 +32,7 @@ use crate::id::{LogIndex, MemberId, Term};
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
-use crate::log::upkeep::{ENDS, SessionUpdate, UPDATES_MAX, Upkeep};
+use crate::log::tick_entry::{ENDS, SessionUpdate, TickEntry, UPDATES_MAX};
 use crate::message::{AppendEntry, Bodies, Message, NUMBER_MAX, Piece};
 use crate::requests::unordered::Arrival;
 use crate::service::{AgreedClock, SessionEnd, UnixTime};
@@ -66,7 +66,7 @@ const UNRECORDED_WITH_SESSIONS: Duration = Duration::from_secs(10);
 /// Interval at which the leader looks for clients to probe.
 const PROBE_EVERY: Duration = Duration::from_millis(20);
 
-/// A node's view of log time and time of day, and the work that waits for an upkeep entry.
+/// A node's view of log time and time of day, and the work that waits for a tick entry.
 #[derive(Debug)]
 pub(super) struct Timekeeper {
     config: Arc<NodeConfig>,
@@ -76,7 +76,7 @@ pub(super) struct Timekeeper {
     /// Term and log time of the last heartbeat, and when it came.
     heard: Option<(Term, Instant, Instant)>,
     /// The last report of the applier.
-    agenda: Agenda,
+    apply_report: ApplyReport,
     /// As a follower: recent session updates and SACKs, by session and number.
     seen: BTreeSet<(u64, u32)>,
     /// As the leader: when it was elected.
@@ -88,16 +88,16 @@ pub(super) struct Timekeeper {
     /// Whether a clock has confirmed the agreed time in this term. The agreed time stands still
     /// while there is no leader.
     is_checked: bool,
-    /// The correction that the next upkeep entry has, and whether the time goes back with it.
+    /// The correction that the next tick entry has, and whether the time goes back with it.
     correction: Option<(UnixTime, bool)>,
     /// When the leader began to refuse the median of the clocks.
     refusing_since: Option<Instant>,
     /// Seconds by which the refused median is ahead, once the refusal has lasted for a while.
     refused_median_s: Option<i64>,
     waiting: Waiting,
-    /// When to order the next upkeep entry, if nothing happens before.
+    /// When to order the next tick entry, if nothing happens before.
     wake: Option<Instant>,
-    /// Whether the time for an upkeep entry has passed, so that `wake` does not cover it.
+    /// Whether the time for a tick entry has passed, so that `wake` does not cover it.
     is_overdue: bool,
     /// When to look for clients to probe.
     probe_at: Instant,
@@ -114,7 +114,7 @@ enum SessionRequest {
     Sack(Work),
 }
 
-/// Session updates that wait for an upkeep entry.
+/// Session updates that wait for a tick entry.
 #[derive(Debug, Default)]
 struct Waiting {
     /// The updates, by session and client key.
@@ -167,7 +167,7 @@ impl Timekeeper {
             own: OwnClock::default(),
             confirmed_until: Instant::ZERO,
             heard: None,
-            agenda: Agenda::default(),
+            apply_report: ApplyReport::default(),
             seen: BTreeSet::new(),
             elected_at: Instant::ZERO,
             agreed_from: 0,
@@ -195,9 +195,10 @@ impl Timekeeper {
         let last = log.last();
         (self.is_checked, self.proposed, self.correction, self.waiting, self.wake) = Default::default();
         (self.elected_at, self.probe_all_after) = (now, Some(last));
-        // Only a snapshot and upkeep entries change the agreed time.
-        let is_upkeep = |index: &LogIndex| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Upkeep);
-        self.agreed_from = (log.first().max(applied + 1)..last).rfind(is_upkeep).unwrap_or(log.first() - 1);
+        // Only a snapshot and tick entries change the agreed time.
+        let is_tick_entry =
+            |index: &LogIndex| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Tick);
+        self.agreed_from = (log.first().max(applied + 1)..last).rfind(is_tick_entry).unwrap_or(log.first() - 1);
         // A later leader may have continued from an earlier time than that of the heartbeat.
         let heard = self.heard.filter(|(term, ..)| Some(*term) >= log.term_at(last - 1));
         let leaderless_max = self.config.timing.leaderless_max;
@@ -217,16 +218,16 @@ impl Timekeeper {
     }
 
     /// Takes the applier's report of its timers, sessions and clock. Returns the last one.
-    pub(super) fn set_agenda(&mut self, agenda: Agenda) -> Agenda {
-        std::mem::replace(&mut self.agenda, agenda)
+    pub(super) fn set_apply_report(&mut self, apply_report: ApplyReport) -> ApplyReport {
+        std::mem::replace(&mut self.apply_report, apply_report)
     }
 
-    /// Whether no upkeep entry and no probe of all clients waits for anything but [`Self::wake_at`].
+    /// Whether no tick entry and no probe of all clients waits for anything but [`Self::wake_at`].
     pub(super) fn is_steady(&self) -> bool {
         !self.is_overdue && self.correction.is_none() && self.probe_all_after.is_none() && self.waiting.since.is_none()
     }
 
-    /// When the next upkeep entry is due, if nothing happens before.
+    /// When the next tick entry is due, if nothing happens before.
     pub(super) fn wake_at(&self) -> Option<Instant> {
         self.wake
     }
@@ -358,22 +359,22 @@ impl Timekeeper {
             );
         }
         let timeline = is_confirmed.then(|| {
-            raft.settings().timeline.ahead_of(raft.log().last() + self.agenda.token_surplus, readings.median())
+            raft.settings().timeline.ahead_of(raft.log().last() + self.apply_report.token_surplus, readings.median())
         })??;
         Some(Settings { timeline, ..raft.settings().clone() })
     }
 
     /// The agreed time of day as the leader knows it.
     fn agreed(&self) -> AgreedClock {
-        self.proposed.unwrap_or(self.agenda.clock)
+        self.proposed.unwrap_or(self.apply_report.clock)
     }
 
     /// The agreed time of day, as far as this node has executed the log and knows log time.
     fn agreed_time(&self, now: Instant, leader: Option<&Leader>) -> Option<UnixTime> {
-        let Self { heard, agenda, .. } = self;
+        let Self { heard, apply_report, .. } = self;
         let heard = heard.map(|(_, time, at)| time + now.since(at));
         let time = leader.map(|leader| leader.time(now)).or(heard)?;
-        agenda.clock.is_set().then(|| agenda.clock.at(time))
+        apply_report.clock.is_set().then(|| apply_report.clock.at(time))
     }
 
     /// As the leader, returns the clock of a member, if it is known.
@@ -411,7 +412,7 @@ impl Timekeeper {
     }
 }
 
-/// Upkeep entries: timers, sessions, and messages to clients.
+/// Tick entries: timers, sessions, and messages to clients.
 impl Timekeeper {
     /// Parses a request with seq 0, and returns it with its session and number. A malformed one is
     /// counted.
@@ -478,24 +479,30 @@ impl Timekeeper {
     /// Lets the applier probe the clients that have not acknowledged their messages, if that is due.
     pub(super) fn probe_clients(&mut self, now: Instant, applied: LogIndex, out: &mut Outbox) {
         let all = self.probe_all_after.take_if(|last| applied >= *last).is_some();
-        if !self.agenda.has_messages || !all && now < self.probe_at {
+        if !self.apply_report.has_messages || !all && now < self.probe_at {
             return;
         }
         self.probe_at = now + PROBE_EVERY;
         out.apply(Work::Probe { now, all });
     }
 
-    /// As the leader, decides whether an upkeep entry is due, and when to look again. If one is
+    /// As the leader, decides whether a tick entry is due, and when to look again. If one is
     /// due, returns whether its replier has to answer clients or to send them messages.
-    fn upkeep_due(&mut self, now: Instant, leader: &Leader, raft: &Consensus, execution: &Execution) -> Option<bool> {
+    fn tick_entry_due(
+        &mut self,
+        now: Instant,
+        leader: &Leader,
+        raft: &Consensus,
+        execution: &Execution,
+    ) -> Option<bool> {
         let (time, has_requests) = (leader.time(now), leader.pending() > 0);
-        let due = self.agenda.due;
+        let due = self.apply_report.due;
         let collected = self.waiting.since.map(|at| at + COLLECT_FOR);
         let expires_in = (due > time && due != Instant::FAR_FUTURE).then(|| now + due.since(time));
         let is_collected = collected.is_some_and(|at| at <= now) || self.waiting.updates.len() >= UPDATES_MAX;
         let corrects = self.correction.is_some() && (has_requests || now < self.confirmed_until);
         let log = raft.log();
-        // No upkeep entry is needed if the last entry is late enough to fire the timer.
+        // No tick entry is needed if the last entry is late enough to fire the timer.
         let fires = due <= time && log.get(log.last()).is_none_or(|record| record.entry.time < due);
         let records_in = self.records_in(time.since(log.time_at(log.last()))).filter(|_| execution.halted().is_none());
         let (records, later) = (records_in == Some(Duration::ZERO), [collected, records_in.map(|wait| now + wait)]);
@@ -504,7 +511,7 @@ impl Timekeeper {
         (fires || is_collected || corrects || records).then_some(fires || is_collected)
     }
 
-    /// As the leader, makes the upkeep entry that is due, if it may propose one.
+    /// As the leader, makes the tick entry that is due, if it may propose one.
     ///
     /// An entry that has answers or messages for clients is announced to a replier. If no replier
     /// has room, the next tick tries again.
@@ -517,7 +524,7 @@ impl Timekeeper {
         execution: &Execution,
     ) -> Option<AppendEntry> {
         let (me, raft, applied) = (self.config.me.node(), replica.raft(), execution.applied());
-        let is_answered = self.upkeep_due(now, leader, raft, execution)?;
+        let is_answered = self.tick_entry_due(now, leader, raft, execution)?;
         if !leader.may_order(replica, peers)
             || raft.is_transferring()
             || !leader.may_propose_entry(now, replica, applied)
@@ -530,11 +537,11 @@ impl Timekeeper {
         let is_overdue = self.waiting.since.is_some_and(|at| now.since(at) >= OVERDUE_AFTER);
         let (replier, time) = (replier.or(is_overdue.then_some(me))?, leader.time(now));
         let body = self.take(now, time).emit();
-        Some(AppendEntry { entry: Entry::upkeep(replier, body.len(), time), body: Some(body) })
+        Some(AppendEntry { entry: Entry::tick(replier, body.len(), time), body: Some(body) })
     }
 
-    /// Takes the contents of the next upkeep entry, whose log time is `time`.
-    fn take(&mut self, now: Instant, time: Instant) -> Upkeep {
+    /// Takes the contents of the next tick entry, whose log time is `time`.
+    fn take(&mut self, now: Instant, time: Instant) -> TickEntry {
         let correction = self.correction.take();
         if let Some((zero, goes_back)) = correction {
             let mut agreed = self.agreed();
@@ -542,13 +549,13 @@ impl Timekeeper {
             self.proposed = Some(agreed);
         }
         let (clock, goes_back) = (correction.map(|(zero, _)| zero), correction.is_some_and(|(_, back)| back));
-        Upkeep { clock, goes_back, updates: self.waiting.take(now) }
+        TickEntry { clock, goes_back, updates: self.waiting.take(now) }
     }
 
     /// Time after which a durable cluster, whose last entry is `age` old, has to record log time.
     fn records_in(&self, age: Duration) -> Option<Duration> {
-        let age_max = if self.agenda.has_timers { UNRECORDED_WITH_TIMERS } else { UNRECORDED_WITH_SESSIONS };
-        (self.config.durable && self.agenda.due != Instant::FAR_FUTURE).then(|| age_max.saturating_sub(age))
+        let age_max = if self.apply_report.has_timers { UNRECORDED_WITH_TIMERS } else { UNRECORDED_WITH_SESSIONS };
+        (self.config.durable && self.apply_report.due != Instant::FAR_FUTURE).then(|| age_max.saturating_sub(age))
     }
 }
 
@@ -556,11 +563,11 @@ impl Timekeeper {
 impl Timekeeper {
     /// Fires the timers that are due, and probes clients.
     pub(super) fn keep_up_alone(&mut self, now: Instant, execution: &mut Execution, out: &mut Outbox) {
-        let (due, has_messages) = (self.agenda.due, self.agenda.has_messages);
+        let (due, has_messages) = (self.apply_report.due, self.apply_report.has_messages);
         self.probe_clients(now, execution.applied(), out);
-        // While a request or an upkeep entry is on its way, the next report of the applier decides.
+        // While a request or a tick entry is on its way, the next report of the applier decides.
         if due <= now && execution.dispatched() == execution.applied() {
-            self.execute_alone(now, &Upkeep::default(), execution, out);
+            self.execute_alone(now, &TickEntry::default(), execution, out);
         }
         self.is_overdue = due <= now;
         let probes = has_messages.then_some(self.probe_at);
@@ -576,8 +583,8 @@ impl Timekeeper {
         let Some(readings) = Readings::new([own].into_iter(), now) else { return };
         self.obey(now, readings.judge(self.agreed(), now < self.confirmed_until));
         if self.correction.is_some() {
-            let upkeep = self.take(now, now);
-            self.execute_alone(now, &upkeep, execution, out);
+            let tick_entry = self.take(now, now);
+            self.execute_alone(now, &tick_entry, execution, out);
         }
     }
 
@@ -592,22 +599,16 @@ impl Timekeeper {
     ) {
         match Self::parse(now, head, body, out) {
             Some((_, SessionRequest::Update(update))) => {
-                self.execute_alone(now, &Upkeep { updates: vec![update], ..Upkeep::default() }, execution, out);
+                self.execute_alone(now, &TickEntry { updates: vec![update], ..TickEntry::default() }, execution, out);
             }
             Some((_, SessionRequest::Sack(work))) => Self::retransmit(work, out),
             None => {}
         }
     }
 
-    fn execute_alone(&self, now: Instant, upkeep: &Upkeep, execution: &mut Execution, out: &mut Outbox) {
-        let body = upkeep.emit();
-        execution.dispatch_alone(
-            now,
-            Arrival::at(now),
-            Entry::upkeep(self.config.me.node(), body.len(), now),
-            body,
-            out,
-        );
+    fn execute_alone(&self, now: Instant, tick_entry: &TickEntry, execution: &mut Execution, out: &mut Outbox) {
+        let body = tick_entry.emit();
+        execution.dispatch_alone(now, Arrival::at(now), Entry::tick(self.config.me.node(), body.len(), now), body, out);
     }
 }
 
@@ -633,10 +634,10 @@ mod tests {
         time.take_update(via, head, vec![0; 9].into(), context!(parts, START));
     }
 
-    /// The upkeep entry that a leader makes at this time.
-    fn upkeep(parts: &Parts, leader: &mut Leader, time: &mut Timekeeper, millis: u64) -> Option<Upkeep> {
+    /// The tick entry that a leader makes at this time.
+    fn tick_entry(parts: &Parts, leader: &mut Leader, time: &mut Timekeeper, millis: u64) -> Option<TickEntry> {
         let entry = time.next_entry(at(millis), leader, &parts.replica, &parts.peers, &parts.execution)?;
-        Upkeep::parse(&entry.body?)
+        TickEntry::parse(&entry.body?)
     }
 
     #[test]
@@ -663,7 +664,8 @@ mod tests {
         let (mut parts, mut leader) = Parts::leading(|_| {});
         let mut time = Timekeeper::new(&parts.config);
         (0..2).for_each(|_| keep_alive(&mut parts, &mut time, Via::Group));
-        let updates = |millis| upkeep(&parts, &mut leader, &mut time, millis).map(|upkeep| upkeep.updates.len());
+        let updates =
+            |millis| tick_entry(&parts, &mut leader, &mut time, millis).map(|tick_entry| tick_entry.updates.len());
         assert_eq!([9, 10, 11].map(updates), [None, Some(1), None]);
     }
 
@@ -671,9 +673,9 @@ mod tests {
     fn a_timer_gets_an_entry_when_it_is_due_if_the_leader_has_a_quorum() {
         let (parts, mut leader) = Parts::leading(|_| {});
         let mut time = Timekeeper::new(&parts.config);
-        time.set_agenda(Agenda { due: at(20), has_timers: true, ..Agenda::default() });
-        assert!(upkeep(&parts, &mut leader, &mut time, 19).is_none() && time.wake_at() == Some(at(20)));
-        assert_eq!([101, 20].map(|millis| upkeep(&parts, &mut leader, &mut time, millis).is_some()), [false, true]);
+        time.set_apply_report(ApplyReport { due: at(20), has_timers: true, ..ApplyReport::default() });
+        assert!(tick_entry(&parts, &mut leader, &mut time, 19).is_none() && time.wake_at() == Some(at(20)));
+        assert_eq!([101, 20].map(|millis| tick_entry(&parts, &mut leader, &mut time, millis).is_some()), [false, true]);
     }
 
     #[test]

@@ -104,7 +104,7 @@ pub enum SnapshotStoreEvent {
     Saved {
         /// The checkpoint.
         info: SnapshotInfo,
-        /// The [growth](crate::applier::Agenda::table_growth) of the tables that it contains.
+        /// The [growth](crate::applier::ApplyReport::table_growth) of the tables that it contains.
         growth: u64,
     },
     /// No checkpoint was written: for this reason, or because a snapshot has replaced its state.

@@ -68,7 +68,7 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
         assert!(matches!(finish(&mut pipelined, 1)[0], Outcome::ServiceError(_)));
         assert_eq!(number(client.write(b"add a 1")), 201);
 
-        // The timer fires with one of the additions or with an upkeep entry. No addition is lost
+        // The timer fires with one of the additions or with a tick entry. No addition is lost
         // with it.
         pipelined.submit(Kind::Write, b"doom a").unwrap();
         let mut outcomes = Vec::new();

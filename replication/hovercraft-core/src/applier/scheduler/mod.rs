@@ -31,7 +31,7 @@ use super::health::Health;
 use super::{ApplierCounters, Committed, Work};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, EntryKind};
-use crate::log::upkeep::Upkeep;
+use crate::log::tick_entry::TickEntry;
 use crate::panics::catch;
 use crate::service::{Access, Class, ClientId, Partitions, QueryContext};
 use crate::session::SessionTable;
@@ -309,8 +309,8 @@ impl Scheduler {
                     let expiry = sessions.limits().session_expiry.min(own.unwrap_or(Duration::MAX));
                     self.expiry_of_new = self.expiry_of_new.min(self.last.1 + expiry);
                 }
-                (EntryKind::Upkeep, _) => {
-                    let updates = Upkeep::parse(body).into_iter().flat_map(|upkeep| upkeep.updates);
+                (EntryKind::Tick, _) => {
+                    let updates = TickEntry::parse(body).into_iter().flat_map(|tick_entry| tick_entry.updates);
                     // The end of a session excludes every seq.
                     for update in updates.filter(|update| update.end.is_some()) {
                         self.fences.push(
@@ -372,9 +372,9 @@ impl Scheduler {
                 return None;
             }
             EntryKind::SessionOpen => call_back(committed.index, None)?,
-            EntryKind::Upkeep => {
-                let upkeep = Upkeep::parse(&committed.body).filter(|upkeep| upkeep.clock.is_none())?;
-                for update in upkeep.updates.iter().filter(|update| update.end.is_some()) {
+            EntryKind::Tick => {
+                let tick_entry = TickEntry::parse(&committed.body).filter(|tick_entry| tick_entry.clock.is_none())?;
+                for update in tick_entry.updates.iter().filter(|update| update.end.is_some()) {
                     call_back(update.client, update.end)?;
                 }
             }

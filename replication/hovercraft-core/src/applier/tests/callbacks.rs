@@ -94,7 +94,7 @@ impl Node {
         self.applier.applied()
     }
 
-    fn upkeep(&mut self, millis: u64, replier: u16, updates: &[(u64, u64, bool)]) {
+    fn tick_entry(&mut self, millis: u64, replier: u16, updates: &[(u64, u64, bool)]) {
         let update = |&(client, acknowledged, closes): &(u64, u64, bool)| SessionUpdate {
             key: 0,
             client,
@@ -104,8 +104,8 @@ impl Node {
             rid: 3,
             number: 0,
         };
-        let body = Upkeep { updates: updates.iter().map(update).collect(), ..Upkeep::default() }.emit();
-        self.apply(millis, replier, Entry { kind: EntryKind::Upkeep, ..Entry::term_start() }, body).unwrap();
+        let body = TickEntry { updates: updates.iter().map(update).collect(), ..TickEntry::default() }.emit();
+        self.apply(millis, replier, Entry { kind: EntryKind::Tick, ..Entry::term_start() }, body).unwrap();
     }
 
     /// Takes the calls of the service that it has written down.
@@ -120,29 +120,29 @@ fn timers_that_are_due_fire_before_the_next_entry() {
     for request in ["timer 5 20", "timer 6 10", "timer 7 21", "timer 8 30"] {
         node.write(1, request).unwrap();
     }
-    assert_eq!(node.applier.agenda().due, Instant::from_nanos(10_000_000));
+    assert_eq!(node.applier.apply_report().due, Instant::from_nanos(10_000_000));
     node.write(20, "timer 7 50").unwrap();
     assert_eq!(node.diary(), "6@5 5@5 ");
-    node.upkeep(40, 1, &[]);
+    node.tick_entry(40, 1, &[]);
     assert_eq!(node.diary(), "8@6 ");
-    assert_eq!(node.applier.agenda().due, Instant::from_nanos(50_000_000));
+    assert_eq!(node.applier.apply_report().due, Instant::from_nanos(50_000_000));
 }
 
 #[test]
 fn a_timer_in_the_past_fires_once_with_a_later_entry() {
     let mut node = Node::new();
     node.write(10, "timer 5 1").unwrap();
-    assert_eq!((node.diary(), node.applier.agenda().due), (String::new(), Instant::from_nanos(10_000_001)));
+    assert_eq!((node.diary(), node.applier.apply_report().due), (String::new(), Instant::from_nanos(10_000_001)));
     // This entry was ordered in the same batch.
-    node.upkeep(10, 1, &[]);
+    node.tick_entry(10, 1, &[]);
     assert_eq!(node.diary(), "");
-    node.upkeep(11, 1, &[]);
-    node.upkeep(12, 1, &[]);
+    node.tick_entry(11, 1, &[]);
+    node.tick_entry(12, 1, &[]);
     assert_eq!(node.diary(), "5@3 ");
     // A timer that sets itself again in the past fires once with each entry.
     node.write(13, "timer 9 1").unwrap();
-    node.upkeep(14, 1, &[]);
-    node.upkeep(15, 1, &[]);
+    node.tick_entry(14, 1, &[]);
+    node.tick_entry(15, 1, &[]);
     assert_eq!(node.diary(), "9@6 9@7 ");
 }
 
@@ -150,16 +150,16 @@ fn a_timer_in_the_past_fires_once_with_a_later_entry() {
 fn the_service_learns_why_sessions_end() {
     let mut node = Node::new();
     let (short, long) = (node.open(0, 500), node.open(0, 0));
-    assert_eq!(node.applier.agenda().due, Instant::from_nanos(500_000_000));
-    node.upkeep(300, 1, &[(short, 0, false)]);
-    node.upkeep(799, 1, &[]);
+    assert_eq!(node.applier.apply_report().due, Instant::from_nanos(500_000_000));
+    node.tick_entry(300, 1, &[(short, 0, false)]);
+    node.tick_entry(799, 1, &[]);
     assert_eq!(node.diary(), "+1@1 +2@2 ");
     node.write(800, "timer 5 900").unwrap();
     assert_eq!(node.diary(), "Expired1@5 ");
     let third = node.open(900, 0);
     node.open(901, 0);
     assert_eq!((node.diary(), long), ("5@6 +6@6 Evicted2@7 +7@7 ".into(), 2));
-    node.upkeep(902, 1, &[(long, 0, false), (third, 0, true)]);
+    node.tick_entry(902, 1, &[(long, 0, false), (third, 0, true)]);
     assert_eq!(node.diary(), "Closed6@8 ");
     let status = |received: &Received| (received.extensions.session.unwrap().client, received.extensions.status);
     let answers: Vec<_> = node.sent.iter().map(status).collect();
@@ -193,10 +193,10 @@ fn the_replier_sends_the_messages_of_its_entry() {
         node.applier.handle(work, &mut |to, packet| sent.push(receive(1, to, &packet))).unwrap();
         messages(&mut node.sent)
     };
-    node.upkeep(3, 2, &[(session, 1, false)]);
+    node.tick_entry(3, 2, &[(session, 1, false)]);
     assert_eq!([5, 0].map(|key| repeat(&mut node, key)), [vec![], vec![(2, 2, b"here".to_vec())]]);
-    node.upkeep(4, 2, &[(session, 2, false)]);
-    assert!(!node.applier.agenda().has_messages);
+    node.tick_entry(4, 2, &[(session, 2, false)]);
+    assert!(!node.applier.apply_report().has_messages);
 }
 
 #[test]
@@ -210,6 +210,6 @@ fn a_timer_that_panics_can_be_skipped_with_its_entry() {
     node.applier.restore(&mut &snapshot[..]).unwrap();
     node.applier.handle(Work::Skip(2, Skip::FIRST), &mut |_, _| ()).unwrap();
     assert_eq!(node.write(6, "timer 5 100"), Ok(Effect::Skipped));
-    node.upkeep(200, 1, &[]);
+    node.tick_entry(200, 1, &[]);
     assert_eq!((node.diary(), node.applier.timers().len()), (String::new(), 0));
 }

@@ -20,7 +20,7 @@ use super::*;
 use crate::id::ClusterId;
 use crate::log::entry::identity;
 use crate::log::settings::Skip;
-use crate::log::upkeep::SessionUpdate;
+use crate::log::tick_entry::SessionUpdate;
 use crate::mixing::mix_bytes;
 use crate::service::{BoxError, Class, ClientId, Context, StateMachine};
 

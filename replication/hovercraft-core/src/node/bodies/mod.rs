@@ -345,7 +345,7 @@ impl Bodies {
         let mut len = 0;
         for item in &fetch.items {
             let Some(piece) = self.find(item, raft.log()) else {
-                if raft.log().is_only_in_journal(item.index) && raft.log().recall(item.index).is_none() {
+                if raft.log().is_only_in_journal(item.index) && raft.log().read(item.index).is_none() {
                     self.defer(to, *item);
                     continue;
                 }
@@ -409,7 +409,7 @@ impl Bodies {
 
     /// Looks for a piece that another member asks for, in the log and in the unordered set.
     fn find(&self, item: &FetchItem, log: &Log) -> Option<Piece> {
-        let in_log = |index| log.recall(index).filter(|record| record.entry.request.identity == item.identity);
+        let in_log = |index| log.read(index).filter(|record| record.entry.request.identity == item.identity);
         if let Some(record) = in_log(item.index).or_else(|| in_log(log.find(&item.identity)?)) {
             return Some(Piece::of(record.entry.request, &record.body, item.piece));
         }

@@ -48,7 +48,7 @@ pub(crate) struct Backlog {
     /// The value of `requests` before the present round.
     before: u64,
     busy: u64,
-    /// See [`Agenda::is_cold`](crate::applier::Agenda::is_cold).
+    /// See [`ApplyReport::is_cold`](crate::applier::ApplyReport::is_cold).
     is_cold: bool,
     capacity_min: u64,
     /// The end of the last round that is executed, and the number of requests up to it.

@@ -75,7 +75,7 @@ pub(super) struct Execution {
     owed: VecDeque<(LogIndex, u8)>,
     /// Index and body length of the unapplied entries that were read from the journal, and the sum
     /// of these lengths. The limits of the log do not cover them.
-    recalled: (VecDeque<(LogIndex, usize)>, usize),
+    from_journal: (VecDeque<(LogIndex, usize)>, usize),
     backlog: Backlog,
     reads_alone: ReadsAlone,
     lag: Lag,
@@ -102,7 +102,7 @@ impl Execution {
             installing: None,
             installs: 0..=0,
             owed: VecDeque::new(),
-            recalled: (VecDeque::new(), 0),
+            from_journal: (VecDeque::new(), 0),
             backlog: Backlog::new(config),
             reads_alone: ReadsAlone::default(),
             lag: Lag::default(),
@@ -225,9 +225,9 @@ impl Execution {
         self.backlog.applied(now, index);
         self.reads_alone.applied(index);
         self.bundles.applied(index);
-        while let Some((_, len)) = self.recalled.0.front().copied().filter(|(at, _)| *at <= index) {
-            self.recalled.0.pop_front();
-            self.recalled.1 -= len;
+        while let Some((_, len)) = self.from_journal.0.front().copied().filter(|(at, _)| *at <= index) {
+            self.from_journal.0.pop_front();
+            self.from_journal.1 -= len;
         }
         let mut answered = 0;
         while let Some(&(_, operations)) = self.owed.front().filter(|(owed, _)| *owed <= index) {
@@ -322,10 +322,10 @@ impl Execution {
         while self.dispatched < applicable && !self.is_window_full() {
             let index = self.dispatched + 1;
             let log = raft.log();
-            let Some(record) = log.recall(index) else {
+            let Some(record) = log.read(index) else {
                 return assert!(log.is_only_in_journal(index), "the log keeps entries until they are applied");
             };
-            if index < log.first() && self.recalled.1 >= self.config.limits.window_bytes_max {
+            if index < log.first() && self.from_journal.1 >= self.config.limits.window_bytes_max {
                 return;
             }
             // A recovery has kept this entry, but the lost majority may have replaced it, and granted
@@ -351,8 +351,8 @@ impl Execution {
             verify!(self.replay.next().is_none_or(|next| index <= next), "a replay waits at each stored hash");
             let body = record.body.clone();
             if index < log.first() {
-                self.recalled.0.push_back((index, body.len()));
-                self.recalled.1 += body.len();
+                self.from_journal.0.push_back((index, body.len()));
+                self.from_journal.1 += body.len();
             }
             let committed =
                 Committed { index, entry: record.entry, body, received: record.at, replayed, part: Part::WHOLE };
@@ -728,7 +728,7 @@ mod tests {
         let records = (1..=2).filter_map(|index| log.get(index)).map(stored).collect();
         parts.replica.compact(2, None);
         assert_eq!(entries(parts.commit()), []);
-        parts.replica.journaled_log().put_recalled(START, 1, records).unwrap();
+        parts.replica.journaled_log().put_in_read_cache(START, 1, records).unwrap();
         assert_eq!(entries(parts.commit()), [(1, false)]);
         parts.execution.handle_applied(START, 1);
         assert_eq!(entries(parts.commit()), [(2, false)]);

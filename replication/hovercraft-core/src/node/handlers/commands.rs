@@ -56,7 +56,7 @@ pub(super) fn try_change(parts: &mut Parts, decide: impl FnOnce(Changes<'_>) -> 
 }
 
 /// As the leader, proposes the entries that no client has asked for: the first settings, the next
-/// step of a change of the members, and upkeep.
+/// step of a change of the members, and tick entries.
 pub(super) fn propose_own_changes(parts: &mut Parts) {
     if let Some(change) = parts.changes().founding_settings(&parts.time) {
         _ = carry_out(parts, change);
@@ -73,7 +73,7 @@ pub(super) fn propose_own_changes(parts: &mut Parts) {
         return;
     };
     if parts.propose(vec![entry]) {
-        parts.out.counters_mut().upkeep_entries_proposed += 1;
+        parts.out.counters_mut().tick_entries_proposed += 1;
     } else if let Some(leader) = &mut parts.leader {
         leader.orderer_mut().retract(parts.replica.raft().log().last() + 1);
     }

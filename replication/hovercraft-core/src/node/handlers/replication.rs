@@ -124,7 +124,7 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
     // Reads that have lost their place to another leader's entry need a new one.
     parts.is_unsettled |= parts.out.counters().direct_reads_displaced > displaced;
     parts.replica.persist(&mut parts.snapshots, &parts.execution, &mut parts.out);
-    parts.is_unsettled |= parts.recall.read_if_wished(&mut parts.replica, &mut parts.out);
+    parts.is_unsettled |= parts.log_reader.read_if_wished(&mut parts.replica, &mut parts.out);
     parts.observe_load(parts.leader.as_ref().map(Leader::pending));
     is_checked && is_steady(parts)
 }

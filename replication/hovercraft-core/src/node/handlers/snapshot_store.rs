@@ -45,7 +45,7 @@ pub(crate) fn handle(parts: &mut Parts, event: SnapshotStoreEvent) {
             let taken = if parts.repair_source.awaits(first) {
                 parts.repair_source.handle_read(read, cx)
             } else {
-                parts.recall.handle_read(now, first, read, &mut parts.replica, execution, &mut parts.out)
+                parts.log_reader.handle_read(now, first, read, &mut parts.replica, execution, &mut parts.out)
             };
             taken.unwrap_or_else(|error| replace_journal(parts, &error));
             parts.bodies.answer_deferred(context!(parts));

@@ -108,7 +108,7 @@ fn tick(parts: &mut Parts) {
     snapshot_store::report_disk(parts);
     parts.snapshots.tick(now, &parts.execution, &mut parts.out);
     parts.scrubber.tick(now, parts.snapshots.restorable().last(), &mut parts.out);
-    parts.recall.tick(now, &mut parts.replica);
+    parts.log_reader.tick(now, &mut parts.replica);
     parts.repair_source.tick(now);
     parts.intake.set_acknowledging(parts.acknowledges_handshakes());
 }

@@ -459,7 +459,7 @@ impl Intake {
             }
             // A sessionless request is answered once, by its replier.
             (EntryKind::Request | EntryKind::SessionOpen, None)
-            | (EntryKind::TermStart | EntryKind::Membership | EntryKind::Settings | EntryKind::Upkeep, _) => false,
+            | (EntryKind::TermStart | EntryKind::Membership | EntryKind::Settings | EntryKind::Tick, _) => false,
         }
     }
 

@@ -15,10 +15,10 @@
 mod aggregation;
 mod catch_up;
 mod health;
-mod leeway;
 mod orderer;
 mod reach;
 mod replicator;
+mod throttle;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -251,11 +251,11 @@ impl Leader {
         }
     }
 
-    /// Chooses the replier of the next entry, which is an upkeep entry. `None` if no node
+    /// Chooses the replier of the next entry, which is a tick entry. `None` if no node
     /// has room.
     pub(super) fn announce_replier(&mut self, now: Instant, raft: &Consensus, applied: LogIndex) -> Option<NodeId> {
         let at = Position { last: raft.log().last(), applied, time: self.time(now) };
-        self.orderer.announce(now, orderer::Need::UPKEEP, at, &self.replicator)
+        self.orderer.announce(now, orderer::Need::TICK_ENTRY, at, &self.replicator)
     }
 
     /// Notes that this node has executed the entries up to `index`, and has sent its answers.
@@ -406,8 +406,8 @@ impl Leader {
     /// Decides at every tick whether clients must leave room for a follower that catches up, or for a
     /// transfer whose source `is_pressed` for room.
     pub(super) fn watch_catching_up(&mut self, now: Instant, is_pressed: bool, raft: &Consensus) {
-        self.orderer.leeway_mut().press(now, is_pressed);
-        self.orderer.leeway_mut().tick(now, raft.log().last(), self.replicator.lagging(now, raft.log()));
+        self.orderer.throttle_mut().press(now, is_pressed);
+        self.orderer.throttle_mut().tick(now, raft.log().last(), self.replicator.lagging(now, raft.log()));
     }
 
     /// Repeats the entries that were not acknowledged in time.

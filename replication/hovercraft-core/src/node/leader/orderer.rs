@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use r2p2::{Address, Digest, Instant};
 
-use super::leeway::Leeway;
 use super::replicator::Replicator;
+use super::throttle::CatchUpThrottle;
 use crate::collections::fair_queue::{FairQueue, Size};
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
@@ -35,7 +35,7 @@ pub(crate) struct Orderer {
     repliers: Repliers,
     /// Time that a client must have left for a request behind the last batch.
     time_needed: Duration,
-    leeway: Leeway,
+    throttle: CatchUpThrottle,
 }
 
 /// The state of the log when a batch is made.
@@ -63,8 +63,8 @@ pub(super) struct Need {
 }
 
 impl Need {
-    /// That of an upkeep entry.
-    pub(super) const UPKEEP: Self =
+    /// That of a tick entry.
+    pub(super) const TICK_ENTRY: Self =
         Self { writer: None, operations: 1, reads: 0, is_unheard: false, is_link_full: false };
 }
 
@@ -111,7 +111,7 @@ impl Orderer {
             window: ByteWindow::default(),
             repliers,
             time_needed: Duration::ZERO,
-            leeway: Leeway::default(),
+            throttle: CatchUpThrottle::default(),
         }
     }
 
@@ -131,8 +131,8 @@ impl Orderer {
     }
 
     /// The room that clients leave for a follower that catches up.
-    pub(super) fn leeway_mut(&mut self) -> &mut Leeway {
-        &mut self.leeway
+    pub(super) fn throttle_mut(&mut self) -> &mut CatchUpThrottle {
+        &mut self.throttle
     }
 
     /// Adapts the next batch to the speed of the service, which has yet to execute `unapplied`
@@ -228,7 +228,7 @@ impl Orderer {
             };
             last += 1;
             entry.replier = replier;
-            let queued = self.leeway.charge(now, len, waiting.arrival.queued);
+            let queued = self.throttle.charge(now, len, waiting.arrival.queued);
             entry.mark = backlog.mark(now, &waiting.head, queued, !self.pending.is_in_order());
             self.window.announce(last, len);
             entries.push(AppendEntry { entry, body: None });

@@ -17,8 +17,8 @@ use r2p2::{Digest, Instant};
 
 use super::aggregation::Aggregation;
 use super::catch_up::CatchUp;
-use super::leeway::Lagging;
 use super::reach::Reach;
+use super::throttle::Lagging;
 use super::upgrade::Offer;
 use crate::config::{Mode, NodeConfig, Timing};
 use crate::consensus::Consensus;
@@ -677,7 +677,7 @@ impl Replicator {
         // them for a gap, although they are in flight or not sent yet.
         let end = gap.index.min(follower.catch_up.flying_after().unwrap_or(follower.sent));
         // The lookup makes the node read the entry from its journal, for the next report of the gap.
-        let is_unread = || prev + 1 >= log.oldest() && log.recall(prev + 1).is_none();
+        let is_unread = || prev + 1 >= log.oldest() && log.read(prev + 1).is_none();
         if prev >= end || is_unread() || !follower.catch_up.begin_repair(now, end, follower.timeout()) {
             return;
         }
@@ -841,7 +841,7 @@ fn appends(
     let mut appends: Vec<Append> = Vec::with_capacity(1);
     let (mut len, mut total) = (0, 0);
     for index in log.oldest().max(*range.start())..=*range.end() {
-        let Some(record) = log.recall(index) else { break };
+        let Some(record) = log.read(index) else { break };
         let has_body = record.entry.needs_body() && brings_body(index, record) || record.entry.brings_body();
         let body = has_body.then(|| record.body.clone());
         let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);

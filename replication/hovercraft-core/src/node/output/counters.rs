@@ -46,8 +46,8 @@ r2p2::counters! {
     session_updates_ignored_not_leader,
     /// Updates of sessions refused because too many were waiting.
     session_updates_refused_full,
-    /// Upkeep entries proposed.
-    upkeep_entries_proposed,
+    /// Tick entries proposed.
+    tick_entries_proposed,
     /// Jumps of the time of day that this node has refused.
     clock_jumps_refused,
     /// Requests refused because the unordered set was full.

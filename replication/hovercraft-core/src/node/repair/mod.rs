@@ -39,7 +39,7 @@ use super::replica::{Needed, Replica, Restoration, Restored};
 use super::snapshots::Transfer;
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId};
-use crate::log::recalled;
+use crate::log::read_cache;
 use crate::message::{Holding, RepairReply};
 use crate::snapshot::{SnapshotInfo, SnapshotStoreWork};
 use crate::storage::{StorageError, Stored, StoredRecord};
@@ -148,7 +148,7 @@ impl Repair {
             }
             (None, Needed::Entry(first, _)) if self.reading.is_none() && unsafe_batches < BATCHES_MAX => {
                 self.reading = Some(first);
-                let bytes_max = recalled::run_bytes(&self.config.limits.retention);
+                let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
                 out.snapshot_store(SnapshotStoreWork::ReadJournal { first, bytes_max });
             }
             (None, Needed::Entry(..)) => {}

@@ -7,7 +7,7 @@ use r2p2::Instant;
 
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId};
-use crate::log::recalled;
+use crate::log::read_cache;
 use crate::message::{Holding, Message, PIECE_LEN, RepairFetch, RepairReply};
 use crate::node::context::Context;
 use crate::snapshot::SnapshotStoreWork;
@@ -65,7 +65,7 @@ impl RepairSource {
         } else {
             if self.waiting.is_none() {
                 self.waiting = Some((from, fetch, without_entry));
-                let bytes_max = recalled::run_bytes(&self.config.limits.retention);
+                let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
                 cx.out.snapshot_store(SnapshotStoreWork::ReadJournal { first: index, bytes_max });
             }
             return;

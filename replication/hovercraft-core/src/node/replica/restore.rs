@@ -11,7 +11,7 @@ use r2p2::Instant;
 
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, Term};
-use crate::log::{Log, LogRecord, recalled};
+use crate::log::{Log, LogRecord, read_cache};
 use crate::node::snapshots::{Growth, Meta};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::storage::{HardState, Journal, StorageError, Stored, StoredRecord};
@@ -109,7 +109,7 @@ impl Restoration {
     pub(crate) fn read(&mut self, now: Instant, journal: &mut dyn Journal) -> Result<(), StorageError> {
         self.restored.journal_bytes = journal.size();
         while let Some(Needed::Entry(index, _)) = self.needed() {
-            let read = journal.read(index, recalled::run_bytes(&self.config.limits.retention));
+            let read = journal.read(index, read_cache::run_bytes(&self.config.limits.retention));
             if self.append(now, &self.readable(index, read))? == 0 {
                 break;
             }

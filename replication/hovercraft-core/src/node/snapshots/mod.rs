@@ -508,7 +508,7 @@ impl Snapshots {
 
 /// Checkpoints, for a service with tables.
 impl Snapshots {
-    /// Notes the [growth](crate::applier::Agenda::table_growth) of the tables.
+    /// Notes the [growth](crate::applier::ApplyReport::table_growth) of the tables.
     pub(super) fn handle_table_growth(&mut self, growth: u64) {
         self.checkpoints.set_growth(growth);
     }

@@ -7,7 +7,7 @@ mod workers;
 
 use std::collections::VecDeque;
 
-use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Committed, Effect, Halt, StateDigest, Work};
+use hovercraft_core::applier::{Applier, ApplyPanic, ApplyReport, Committed, Effect, Halt, StateDigest, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::node::Histogram;
 use hovercraft_platform::machine::coarse_ticks;
@@ -121,7 +121,7 @@ pub(super) struct Progress {
     pub(super) applied: LogIndex,
     /// Time at which the replies were sent.
     pub(super) at: Instant,
-    pub(super) agenda: Agenda,
+    pub(super) apply_report: ApplyReport,
     /// The newest hash of the replicated state, unless it was reported before.
     pub(super) digest: Option<StateDigest>,
     /// The entry on which the service has panicked, until its state is restored.
@@ -130,8 +130,8 @@ pub(super) struct Progress {
 
 impl Progress {
     fn of(applier: &mut Applier, at: Instant) -> Self {
-        let (applied, agenda, halt) = (applier.applied(), applier.agenda(), applier.halt());
-        Self { applied, at, agenda, digest: applier.take_digest(), halt }
+        let (applied, apply_report, halt) = (applier.applied(), applier.apply_report(), applier.halt());
+        Self { applied, at, apply_report, digest: applier.take_digest(), halt }
     }
 }
 

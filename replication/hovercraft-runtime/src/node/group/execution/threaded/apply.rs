@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded, select_biased};
-use hovercraft_core::applier::{Agenda, Applier, Halt, Route, SLICE, Work};
+use hovercraft_core::applier::{Applier, ApplyReport, Halt, Route, SLICE, Work};
 use hovercraft_core::node::StopReason;
 use r2p2::Instant;
 use r2p2::wire::Mark;
@@ -85,8 +85,8 @@ pub(super) struct ApplyThread {
     last_flush: Instant,
     /// Whether work was executed since the last flush.
     is_unflushed: bool,
-    /// The agenda and the halt in the last progress.
-    published: (Agenda, Option<Halt>),
+    /// The apply report and the halt in the last progress.
+    published: (ApplyReport, Option<Halt>),
     load: Mark,
 }
 
@@ -289,8 +289,8 @@ impl ApplyThread {
     /// Publishes the progress, and wakes the network thread if it waits for that.
     fn publish(&mut self, now: Instant) {
         let mut new = Progress::of(&mut self.applier, now);
-        let (agenda, halt) = std::mem::replace(&mut self.published, (new.agenda, new.halt));
-        let mut is_urgent = new.digest.is_some() || new.halt != halt || new.agenda.is_urgent_after(&agenda);
+        let (apply_report, halt) = std::mem::replace(&mut self.published, (new.apply_report, new.halt));
+        let mut is_urgent = new.digest.is_some() || new.halt != halt || new.apply_report.is_urgent_after(&apply_report);
         let mut slot = self.shared.progress.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((old, was_urgent)) = slot.take() {
             // While the state before a panic is restored, the index is lower than before.

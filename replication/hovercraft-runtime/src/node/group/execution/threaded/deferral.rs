@@ -56,7 +56,7 @@ mod tests {
 
     /// The deferral of node 1 after writes with this replier and length.
     fn after(count: usize, replier: u16, len: usize) -> Deferral {
-        let entry = Entry { kind: EntryKind::Request, ..Entry::upkeep(NodeId(replier), len, Instant::ZERO) };
+        let entry = Entry { kind: EntryKind::Request, ..Entry::tick(NodeId(replier), len, Instant::ZERO) };
         let work = Work::Apply(Committed {
             index: 1,
             entry,

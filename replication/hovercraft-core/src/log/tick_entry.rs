@@ -1,4 +1,4 @@
-//! The contents of an upkeep entry, by which the leader keeps time and sessions (protocol.md §5.9).
+//! The contents of a tick entry, by which the leader keeps time and sessions (protocol.md §5.9).
 
 use bytes::{Buf, BufMut, Bytes};
 use hovercraft_multicast::message::NUMBER_MAX;
@@ -9,10 +9,10 @@ use crate::service::{SessionEnd, UnixTime};
 /// Maximum number of session updates in one entry. It fits the messages between nodes.
 pub const UPDATES_MAX: usize = 256;
 
-/// The contents of an upkeep entry. Even without contents it advances log time, so that timers fire
+/// The contents of a tick entry. Even without contents it advances log time, so that timers fire
 /// and sessions expire.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Upkeep {
+pub struct TickEntry {
     /// The agreed time of day at log time 0, if the entry corrects it.
     pub clock: Option<UnixTime>,
     /// Whether an operator has allowed that the agreed time goes back with this correction.
@@ -45,13 +45,13 @@ pub struct SessionUpdate {
 /// The values of [`SessionUpdate::end`] by their codes, in entries and in the updates of clients.
 pub(crate) const ENDS: [Option<SessionEnd>; 3] = [None, Some(SessionEnd::Closed), Some(SessionEnd::Expired)];
 
-/// The bit of the time of day that encodes [`Upkeep::goes_back`].
+/// The bit of the time of day that encodes [`TickEntry::goes_back`].
 const GOES_BACK: u64 = 1 << 63;
 
 const HEAD_LEN: usize = 8;
 const UPDATE_LEN: usize = 45;
 
-impl Upkeep {
+impl TickEntry {
     /// Encodes the contents, in network byte order.
     pub fn emit(&self) -> Bytes {
         let mut to = Vec::with_capacity(HEAD_LEN + self.updates.len() * UPDATE_LEN);
@@ -120,9 +120,9 @@ mod tests {
     #[test]
     fn contents_are_decoded_unchanged() {
         let clock = Some(UnixTime::from_nanos(1_800_000_000_000_000_000));
-        let full = Upkeep { clock, goes_back: true, updates: (1..=UPDATES_MAX as u64).map(update).collect() };
-        for upkeep in [full, Upkeep::default()] {
-            assert_eq!(Upkeep::parse(&upkeep.emit()), Some(upkeep));
+        let full = TickEntry { clock, goes_back: true, updates: (1..=UPDATES_MAX as u64).map(update).collect() };
+        for tick_entry in [full, TickEntry::default()] {
+            assert_eq!(TickEntry::parse(&tick_entry.emit()), Some(tick_entry));
         }
     }
 
@@ -130,22 +130,22 @@ mod tests {
     fn too_many_unordered_and_unknown_updates_are_refused() {
         let parse = |clients: &[u64]| {
             let updates = clients.iter().map(|client| update(*client)).collect();
-            Upkeep::parse(&Upkeep { updates, ..Upkeep::default() }.emit())
+            TickEntry::parse(&TickEntry { updates, ..TickEntry::default() }.emit())
         };
         let many: Vec<u64> = (1..=UPDATES_MAX as u64 + 1).collect();
         assert!(parse(&many[1..]).is_some());
         for wrong in [&many[..], &[3, 2], &[2, 2], &[0], &[NUMBER_MAX]] {
             assert_eq!(parse(wrong), None);
         }
-        let bytes = Upkeep { updates: vec![update(1)], ..Upkeep::default() }.emit();
-        assert_eq!(Upkeep::parse(&bytes[..bytes.len() - 1]), None);
+        let bytes = TickEntry { updates: vec![update(1)], ..TickEntry::default() }.emit();
+        assert_eq!(TickEntry::parse(&bytes[..bytes.len() - 1]), None);
     }
 
     proptest! {
         #[test]
         fn any_bytes_are_safe(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            if let Some(upkeep) = Upkeep::parse(&bytes) {
-                prop_assert_eq!(upkeep.emit(), bytes);
+            if let Some(tick_entry) = TickEntry::parse(&bytes) {
+                prop_assert_eq!(tick_entry.emit(), bytes);
             }
         }
     }

@@ -54,7 +54,7 @@ pub(super) struct Lagging {
 
 /// The room that clients leave for a follower that catches up.
 #[derive(Debug, Default)]
-pub(super) struct Leeway {
+pub(super) struct CatchUpThrottle {
     /// Start of the present period, and the last index of the log at that time.
     began: (Instant, LogIndex),
     /// The followers that were catching up at that time.
@@ -79,7 +79,7 @@ struct Help {
     failures: u32,
 }
 
-impl Leeway {
+impl CatchUpThrottle {
     /// Counts an ordered request of `len` bytes that was `queued` at that time. Returns an earlier
     /// time if the request has an imaginary wait.
     #[inline]
@@ -156,17 +156,17 @@ mod tests {
     /// Lets the log grow by 100 entries in each period, and a follower by `gain`. Returns the
     /// periods after which the follower is helped.
     fn helped(gain: u64, is_congested: bool) -> Vec<u64> {
-        let mut leeway = Leeway::default();
+        let mut throttle = CatchUpThrottle::default();
         let is_helped = |period: &u64| {
             let now = at(500 * period);
             let congested_at = is_congested.then_some(now);
-            leeway.charge(now, 1000, now);
-            leeway.tick(
+            throttle.charge(now, 1000, now);
+            throttle.tick(
                 now,
                 100 * period,
                 [Lagging { member: member(2), received: gain * period, congested_at }].into_iter(),
             );
-            leeway.help.is_some()
+            throttle.help.is_some()
         };
         (1..=70).filter(is_helped).collect()
     }

@@ -26,7 +26,7 @@ const RUN_BYTES_MAX: usize = 256 << 10;
 
 /// The runs of entries that were read lately, and the wishes for others.
 #[derive(Debug, Default)]
-pub(super) struct Recalled {
+pub(super) struct ReadCache {
     runs: Vec<Run>,
     wishes: RefCell<VecDeque<LogIndex>>,
     /// Number of uses so far, which orders the runs by their last use.
@@ -53,7 +53,7 @@ pub(crate) fn run_bytes(retention: &Retention) -> usize {
     (kept / 8).min(RUN_BYTES_MAX)
 }
 
-impl Recalled {
+impl ReadCache {
     /// The entry at `index`. In the second half of a run this wishes for the next run, so that a
     /// reader in sequence does not wait for the disk.
     pub(super) fn get(&self, index: LogIndex) -> Option<&LogRecord> {
@@ -137,25 +137,25 @@ mod tests {
 
     #[test]
     fn a_miss_and_the_middle_of_a_run_leave_a_wish() {
-        let mut recalled = Recalled::default();
-        assert!(recalled.get(5).is_none() && recalled.get(6).is_none());
-        assert_eq!(recalled.take_wish(|_| true), Some(5));
-        recalled.insert(5, run(4, 0));
-        assert!(recalled.get(6).is_some());
-        assert_eq!(recalled.take_wish(|_| true), None, "the run has fulfilled the second wish");
-        assert!(recalled.get(7).is_some());
-        assert_eq!(recalled.take_wish(|_| true), Some(9));
+        let mut read_cache = ReadCache::default();
+        assert!(read_cache.get(5).is_none() && read_cache.get(6).is_none());
+        assert_eq!(read_cache.take_wish(|_| true), Some(5));
+        read_cache.insert(5, run(4, 0));
+        assert!(read_cache.get(6).is_some());
+        assert_eq!(read_cache.take_wish(|_| true), None, "the run has fulfilled the second wish");
+        assert!(read_cache.get(7).is_some());
+        assert_eq!(read_cache.take_wish(|_| true), Some(9));
     }
 
     #[test]
     fn the_runs_that_were_used_last_stay_within_both_limits() {
         for (body_len, kept) in [(0, RUNS_MAX), (4 * RUN_BYTES_MAX - ENTRY_LEN, RUNS_MAX / 4), (8 << 20, RUNS_MIN)] {
-            let (mut recalled, records) = (Recalled::default(), run(1, body_len));
+            let (mut read_cache, records) = (ReadCache::default(), run(1, body_len));
             for first in 1..100 {
-                recalled.insert(first, records.clone());
-                assert!(recalled.get(1).is_some());
+                read_cache.insert(first, records.clone());
+                assert!(read_cache.get(1).is_some());
             }
-            assert_eq!(recalled.len(), kept);
+            assert_eq!(read_cache.len(), kept);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Reads old entries back from the journal (protocol.md §7.4): for the replay after a restart, and
 //! for followers that catch up.
 //!
-//! The parts ask the log for an entry ([`Log::recall`]), and try again in a later batch if it is
+//! The parts ask the log for an entry ([`Log::read`]), and try again in a later batch if it is
 //! missing. This part turns the wishes that they leave into reads, one at a time.
 
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::replica::Replica;
 use super::status::Queue;
 use crate::config::NodeConfig;
 use crate::id::LogIndex;
-use crate::log::{Log, recalled};
+use crate::log::{Log, read_cache};
 use crate::snapshot::SnapshotStoreWork;
 use crate::storage::{StorageError, StoredRecord};
 
@@ -25,14 +25,14 @@ const IDLE_AFTER: Duration = Duration::from_secs(2);
 
 /// The reads from the journal.
 #[derive(Debug)]
-pub(super) struct Recall {
+pub(super) struct LogReader {
     config: Arc<NodeConfig>,
     is_reading: bool,
     /// When to look next whether the entries are still used, and their uses at the last look.
     idle_check: (Instant, u64),
 }
 
-impl Recall {
+impl LogReader {
     /// Creates the part without a read.
     pub(super) fn new(now: Instant, config: &Arc<NodeConfig>) -> Self {
         Self { config: Arc::clone(config), is_reading: false, idle_check: (now, 0) }
@@ -49,7 +49,7 @@ impl Recall {
         let Some(first) = replica.journaled_log().take_wish() else { return was_full };
         self.is_reading = true;
         out.counters_mut().journal_reads += 1;
-        let bytes_max = recalled::run_bytes(&self.config.limits.retention);
+        let bytes_max = read_cache::run_bytes(&self.config.limits.retention);
         out.snapshot_store(SnapshotStoreWork::ReadJournal { first, bytes_max });
         false
     }
@@ -73,7 +73,7 @@ impl Recall {
         if !log.is_only_in_journal(first) {
             return Ok(());
         }
-        let Err(error) = read.and_then(|records| log.put_recalled(now, first, records)) else { return Ok(()) };
+        let Err(error) = read.and_then(|records| log.put_in_read_cache(now, first, records)) else { return Ok(()) };
         if first > execution.needs_after() {
             out.stop(error.into());
             return Ok(());
@@ -89,12 +89,12 @@ impl Recall {
     pub(super) fn tick(&mut self, now: Instant, replica: &mut Replica) {
         if now >= self.idle_check.0 {
             self.idle_check.0 = now + IDLE_AFTER;
-            replica.journaled_log().drop_recalled_if_idle(&mut self.idle_check.1);
+            replica.journaled_log().drop_read_cache_if_idle(&mut self.idle_check.1);
         }
     }
 
     /// The runs of entries that were read back, and their limit.
     pub(super) fn queue(log: &Log) -> Queue {
-        Queue::new("runs of entries read from the journal", log.recalled_runs(), recalled::RUNS_MAX)
+        Queue::new("runs of entries read from the journal", log.read_cache_runs(), read_cache::RUNS_MAX)
     }
 }
