@@ -38,7 +38,7 @@ pub(crate) enum Notice {
     Digest,
     /// Elements have come for blocked connections. They stay in their keys until the front end
     /// sends [`Job::Collect`](crate::request::Job::Collect).
-    Summoned,
+    WakeUp,
     /// A later process has claimed the place of this one, whose waits and subscriptions have ended.
     Replaced,
     /// The state of the service, for a front end that has asked or has changed a setting.

@@ -111,7 +111,7 @@ pub(crate) enum Job {
     },
     /// Ends the wait and the subscriptions of the connection.
     Leave,
-    /// Answers `Notice::Summoned`: the front end is alive, and takes elements for its waiters.
+    /// Answers `Notice::WakeUp`: the front end is alive, and takes elements for its waiters.
     Collect,
     /// Adds to the counters of `INFO`, and lists the front end for the others.
     Report(Box<Report>, Box<Listing>),

@@ -1,6 +1,6 @@
 //! The last phase of some runs: clients offer more than a cluster can do (protocol.md §9).
 //!
-//! The phase has a new cluster without any fault, so the overload is the only excuse for a missing
+//! The phase has a new cluster without any fault, so the overload is the only reason for a missing
 //! answer. Its capacity is low, which keeps the phase short.
 //!
 //! | step | the cluster and its clients must |

@@ -30,8 +30,8 @@ use simulator::swarm::{Options, Schemas};
 /// effect more than once.
 const UNCHECKED: u64 = 1 << 32;
 
-/// The register that only the drill uses.
-const DRILL: u64 = 1 << 40;
+/// The register that only the steady-state check uses.
+const STEADY_STATE: u64 = 1 << 40;
 /// Bit in the tag of a write that panics, after it has changed the state.
 const PANICS: u64 = 1 << 59;
 /// Mean number of such writes in a run that has any, if all its requests were writes.
@@ -74,7 +74,9 @@ pub fn check_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync + 'static) ->
             let options = options.clone();
             Box::new(move |rng, client| request(&options, rng, client))
         })
-        .probes(|kind| if kind == Kind::Read { Request::Get(DRILL) } else { Request::Add(DRILL, 1) }.encode())
+        .probes(|kind| {
+            if kind == Kind::Read { Request::Get(STEADY_STATE) } else { Request::Add(STEADY_STATE, 1) }.encode()
+        })
         .describe(describe_request, describe_reply)
         .model_by_part::<RegisterModel, u64>(
             |request| {
@@ -161,7 +163,7 @@ const REPLY_MAX: usize = 1 << 16;
 fn lengthen(request: &[u8], (hash, version): (u64, u32), reply: &mut Reply) {
     let wanted = request.len().checked_sub(16).and_then(|at| request[at..].first_chunk::<8>());
     let wanted = wanted.map_or(0, |len| u64::from_be_bytes(*len) as usize);
-    // Requests of the drill state no length.
+    // Requests of the steady-state check state no length.
     let wanted = if wanted > REPLY_MAX { REPLY_MIN } else { wanted.max(REPLY_MIN) };
     let words: Vec<[u8; 8]> =
         (1..wanted.div_ceil(8) as u64).map(|word| hash.wrapping_add(word * u64::from(version)).to_be_bytes()).collect();

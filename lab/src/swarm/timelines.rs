@@ -36,7 +36,7 @@ use super::ledger::{Audit, Ledger};
 use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;
 use simulator::streams::stream;
-use simulator::swarm::backups::is_excused;
+use simulator::swarm::backups::is_exempt;
 use simulator::swarm::random::Draw;
 use simulator::swarm::recovery::LOOK_EVERY;
 use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
@@ -475,7 +475,7 @@ impl Phase<'_> {
             if phase.world.now() >= repair_at {
                 phase.repair();
             }
-            copied = terminal.poll(phase.world).filter(|result| !result.as_ref().is_err_and(is_excused));
+            copied = terminal.poll(phase.world).filter(|result| !result.as_ref().is_err_and(is_exempt));
             copied.is_some()
         })?;
         self.repair();

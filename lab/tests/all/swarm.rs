@@ -69,7 +69,7 @@ fn every_feature_changes_some_run() {
 /// before the slow applier had opened it.
 #[test]
 fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
-    let case = "--seed 1084722218079 --mode hovercraft --with nodes=5,pipeline=16 --without bundles,catch-up,drill,\
+    let case = "--seed 1084722218079 --mode hovercraft --with nodes=5,pipeline=16 --without bundles,catch-up,steady-state check,\
                 timelines,idle,kills,logs,overload,rekeying,restarts,seals,small-limits,starts,upgrades";
     assert_eq!(registers().run(&Case::parse(&registers(), case).unwrap()).verdict, Verdict::Clean);
 }
@@ -161,7 +161,7 @@ fn recent_seeds_are_clean() {
         317_051_886_858,
         // The aggregator told all nodes of each late acknowledgement.
         426_848_803_214,
-        // The drill began before a node with a wrong clock had announced itself to a new gateway.
+        // The steady-state check began before a node with a wrong clock had announced itself to a new gateway.
         1_092_001_589_787,
         // A node deleted its damaged tables for those of the only other node that had some, which then died.
         890_606_916_409,
@@ -207,7 +207,7 @@ const KEPT_WITH_BUNDLES: &[u64] = &[
     766205884277,
     398488350659,
     18442242901801721075,
-    // The drill began before the lost messages of the last write had arrived, and paid for their repair.
+    // The steady-state check began before the lost messages of the last write had arrived, and paid for their repair.
     18442244645559382752,
 ];
 
@@ -216,7 +216,7 @@ const KEPT: &[u64] = &[
     18442251034987038639,
     // A release left out a node, and a check waited for the next incarnation of that node.
     132687130523,
-    // The budget of the drill had no price for new state hashes, for ForwardIds, and for a client's probe.
+    // The budget of the steady-state check had no price for new state hashes, for ForwardIds, and for a client's probe.
     18442242661490377430,
     // Clients with direct reads starved at the busy leader, while other clients used the followers.
     679914930718,
@@ -240,7 +240,7 @@ const KEPT: &[u64] = &[
     // A check waited for a timer that the service had cancelled.
     18442248292778773358,
     635007523603,
-    // A follower fetched an earlier long request while a check measured the traffic of the drill.
+    // A follower fetched an earlier long request while a check measured the traffic of the steady-state check.
     688658230936,
     // A witness restarted with an old commit index, forgot a newer member, and accepted its stale store.
     217903098191,
@@ -361,7 +361,7 @@ const KEPT: &[u64] = &[
     735101292931,
     // The swarm did not wait until a leader without a quorum had resigned.
     18442245892457014038,
-    // The drill expected an answer from a replier that needed a snapshot.
+    // The steady-state check expected an answer from a replier that needed a snapshot.
     361764953863,
     // The operator took a node for dead that it had just replaced.
     279528992417,

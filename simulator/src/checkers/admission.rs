@@ -343,7 +343,7 @@ mod tests {
 
     #[test]
     fn a_gateway_may_ignore_a_request_for_another_cluster_than_its_nodes_have_announced() {
-        for (announced, is_excused) in [(0, false), (5, false), (6, true)] {
+        for (announced, is_exempt) in [(0, false), (5, false), (6, true)] {
             let (mut records, mut packets) = (records(), Vec::new());
             let extensions = Extensions { cluster: Some(5), ..Extensions::default() };
             let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: 1, extensions };
@@ -353,7 +353,7 @@ mod tests {
                 records.check(at(0), 2, NODE, true, &write_nodes(announced, 1, 0, nodes.into_iter()), &[]),
                 Ok(())
             );
-            assert_eq!(records.check(at(0), 2, CLIENT, false, &packets[0], &[]).is_ok(), is_excused, "{announced}");
+            assert_eq!(records.check(at(0), 2, CLIENT, false, &packets[0], &[]).is_ok(), is_exempt, "{announced}");
         }
     }
 

@@ -344,8 +344,8 @@ impl Checkers {
     }
 
     /// Records that the state of a node may differ from that of the others.
-    pub fn excuse_state(&mut self, node: NodeId) {
-        self.same_state.excused.insert(node);
+    pub fn exempt_state(&mut self, node: NodeId) {
+        self.same_state.exempt.insert(node);
     }
 
     /// Records that an operator has told a node in a dispute to take the state of its leader.

@@ -12,7 +12,7 @@ use super::{Result, Violation, bound};
 pub struct SameState {
     hashes: BTreeMap<(LogIndex, u32), u64>,
     /// Nodes whose service a scenario damages on purpose.
-    pub(super) excused: BTreeSet<NodeId>,
+    pub(super) exempt: BTreeSet<NodeId>,
     /// Nodes that have had a state which a fault of the swarm has damaged.
     damaged: BTreeSet<NodeId>,
     /// Nodes that an operator has told to take the leader's state in a dispute.
@@ -27,7 +27,7 @@ impl SameState {
     /// # Errors
     /// Another node had a different hash at this index.
     pub fn applied(&mut self, (node, program): (NodeId, u32), index: LogIndex, hash: u64) -> Result {
-        if self.excused.contains(&node) {
+        if self.exempt.contains(&node) {
             return Ok(());
         }
         let known = *self.hashes.entry((index, program)).or_insert(hash);
@@ -60,7 +60,7 @@ impl SameState {
     /// No scenario has damaged a state, and a fault has damaged at most that of one other node. No operator
     /// has chosen that state for this node.
     pub fn distrusts(&self, node: NodeId, index: LogIndex) -> Result {
-        let may_differ = !self.excused.is_empty() || self.damaged.contains(&node) || self.damaged.len() > 1;
+        let may_differ = !self.exempt.is_empty() || self.damaged.contains(&node) || self.damaged.len() > 1;
         let may_differ = may_differ || !self.damaged.is_empty() && self.deferring.contains(&node);
         if may_differ { Ok(()) } else { Err(Violation::StateDistrusted { node, index }) }
     }
@@ -83,7 +83,7 @@ mod tests {
     fn a_node_may_distrust_its_state_only_if_a_scenario_has_damaged_one() {
         let mut checker = SameState::default();
         assert_eq!(checker.distrusts(N1, 5), Err(Violation::StateDistrusted { node: N1, index: 5 }));
-        checker.excused.insert(N2);
+        checker.exempt.insert(N2);
         assert_eq!(checker.distrusts(N1, 5), Ok(()));
     }
 

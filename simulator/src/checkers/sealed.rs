@@ -296,20 +296,20 @@ mod tests {
 
     #[test]
     fn an_answer_may_go_to_another_host_only_with_a_token_for_that_host_alone() {
-        for (hosts, is_excused) in [(&[][..], false), (&[1], false), (&[0], true), (&[0, 1], false)] {
+        for (hosts, is_exempt) in [(&[][..], false), (&[1], false), (&[0], true), (&[0, 1], false)] {
             let (mut checker, mut request) = (SealedPackets::default(), wire(Purpose::Request, 1).to_vec());
             // The request has a single packet.
             (request[3], request[7]) = (0xc0, 1);
             let [client, node] = [Party::Client(1), N1].map(|party| checker.started(party, NOW));
             hosts.iter().for_each(|host| checker.addressed(&wire(Purpose::Answer, 1), client_address(*host)));
             assert_eq!(checker.sealed(client, NOW, None, None, &request.clone().into()), Ok(()));
-            assert_eq!(checker.passed(node, client_address(0), &request).is_ok(), is_excused, "{hosts:?}");
+            assert_eq!(checker.passed(node, client_address(0), &request).is_ok(), is_exempt, "{hosts:?}");
         }
     }
 
     #[test]
     fn only_an_answer_or_a_packet_from_a_clock_that_is_ahead_may_be_older_than_its_receiver() {
-        for (purpose, lead, is_excused) in [
+        for (purpose, lead, is_exempt) in [
             (Purpose::Request, CLOCK_TOLERANCE, false),
             (Purpose::Request, CLOCK_TOLERANCE + 1, true),
             (Purpose::Answer, 0, true),
@@ -318,7 +318,7 @@ mod tests {
             let sender = checker.started(N1, NOW);
             assert_eq!(checker.sealed(sender, NOW + lead, None, None, &packet), Ok(()));
             let receiver = checker.started(N2, NOW);
-            assert_eq!(checker.passed(receiver, client_address(0), &packet).is_ok(), is_excused, "{purpose:?}, {lead}");
+            assert_eq!(checker.passed(receiver, client_address(0), &packet).is_ok(), is_exempt, "{purpose:?}, {lead}");
         }
     }
 }

@@ -72,7 +72,7 @@ impl Backups {
                 Ok(Some(backup)) => return drop(world.check_backup(from.0, backup)),
                 other => format!("the backup of {from} cannot be opened: {other:?}"),
             },
-            Some(Err(error)) if is_excused(&error) => return self.start(world, None),
+            Some(Err(error)) if is_exempt(&error) => return self.start(world, None),
             Some(Err(error)) => format!("`cluster backup` fails: {error}"),
         };
         world.report(Violation::RecipeFails { what });
@@ -80,7 +80,7 @@ impl Backups {
 }
 
 /// Returns whether faults can make a backup fail in this way. The operator then repeats it.
-pub fn is_excused(error: &BackupError) -> bool {
+pub fn is_exempt(error: &BackupError) -> bool {
     matches!(
         error,
         BackupError::NoLeader(_)

@@ -176,14 +176,14 @@ pub struct Options {
     pub only: Option<BTreeSet<FaultId>>,
     /// A fault that never ends, if the group can afford it.
     pub lasting: Option<LastingFault>,
-    /// Whether the run ends with a drill: a phase without faults, in which the network loses all
+    /// Whether the run ends with a steady-state check: a phase without faults, in which the network loses all
     /// retransmissions, and then the leader dies.
-    pub drill: bool,
+    pub steady_state: bool,
     /// Whether the initial members start at different times.
     pub late_starts: bool,
     /// See [`Launch::crashes`].
     pub launch_crashes: f64,
-    /// Whether the cluster must come to rest after the drill.
+    /// Whether the cluster must come to rest after the steady-state check.
     pub idle: bool,
     /// Unit of the intervals between faults; see [`FaultKind`](super::FaultKind).
     pub fault_every: Duration,
@@ -700,7 +700,7 @@ impl Options {
             stall_max: if draw.chance("stalls", 0.25) { draw.micros("stall", 1_000..=500_000) } else { Duration::ZERO },
             only: None,
             lasting: if draw.chance("lasting", 0.4) { *draw.pick("lasting fault", &LASTING) } else { None },
-            drill: true,
+            steady_state: true,
             late_starts: draw.chance("late starts", 0.15),
             launch_crashes: draw.share("launch crashes", 0.3),
             idle: true,

@@ -15,7 +15,7 @@ use super::options::Options;
 use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
 use super::verdict::{Report, Verdict};
 use super::workload::{Workload, age_of_client};
-use super::{background_work, budget, damage, drill};
+use super::{background_work, budget, damage, steady_state};
 use crate::check::executed::Logs;
 use crate::check::judge;
 use crate::check::observed::Observed;
@@ -161,10 +161,10 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
         return None;
     }
     end_slow_steps(options, world);
-    let mut result =
-        drill::meet_again(options, world, workload).and_then(|()| background_work::finish(options, world, workload));
-    if options.drill {
-        result = result.and_then(|()| drill::run(options, world, workload, injector.affected()));
+    let mut result = steady_state::meet_again(options, world, workload)
+        .and_then(|()| background_work::finish(options, world, workload));
+    if options.steady_state {
+        result = result.and_then(|()| steady_state::run(options, world, workload, injector.affected()));
     }
     if options.idle
         && result.is_ok()

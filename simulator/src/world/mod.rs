@@ -440,8 +440,8 @@ impl World {
 
     /// Lets the state of a node differ from that of the others without a violation. This is for
     /// scenarios in which the replicas have to find the difference themselves.
-    pub fn excuse_state(&mut self, id: u16) {
-        self.checkers[self.config.group_of(id)].excuse_state(NodeId(id));
+    pub fn exempt_state(&mut self, id: u16) {
+        self.checkers[self.config.group_of(id)].exempt_state(NodeId(id));
     }
 
     /// Ends the run with a violation that a checker outside the world has found.

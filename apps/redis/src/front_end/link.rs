@@ -214,7 +214,7 @@ impl Link {
     }
 
     /// Tells the service that a connection has ended, ahead of all waiting parts. With [`COLLECT`]
-    /// it answers a summons.
+    /// it answers a wake-up.
     pub(super) fn leave(&mut self, connection: u64) {
         let job = if connection == COLLECT { Job::Collect } else { Job::Leave };
         self.queue(Part { connection, mode: Mode::default(), job, output_len: 0 });

@@ -339,7 +339,7 @@ impl FrontEnd {
             News::MessagesLost { error } => {
                 let affected = self.connections.awaiting_messages(link, &self.links[link].without_messages());
                 affected.into_iter().for_each(|id| self.abandon(id, &error));
-                // A summons may be among the messages, and the service does not repeat it.
+                // A wake-up may be among the messages, and the service does not repeat it.
                 self.links[link].leave(COLLECT);
             }
         }
@@ -349,7 +349,7 @@ impl FrontEnd {
         let (id, exists) = match notice {
             Notice::Done { connection, answered } => return self.complete(connection, answered, payload),
             Notice::Digest => return,
-            Notice::Summoned => return self.links[link].leave(COLLECT),
+            Notice::WakeUp => return self.links[link].leave(COLLECT),
             Notice::Replaced => return self.handle_news(link, News::MessagesLost { error: UNKNOWN.to_owned() }),
             Notice::Status(status) => {
                 self.probe.note_status(status, link + 1 == self.links.len());

@@ -192,7 +192,7 @@ impl<'a> Follower<'a> {
                 ahead.push_back((self.importer.now(), sample));
             }
             if ahead.back().is_none_or(|(_, newest)| newest.offset <= position.offset) {
-                link.excuse_silence();
+                link.exempt_silence();
             }
 
             let bytes = link.next_bytes(self.importer.piece_len())?;

@@ -72,7 +72,7 @@ impl Connection {
     /// Sends a command, and returns the first line of its reply.
     pub(super) fn ask(&mut self, command: &[&[u8]], idle: Idle<'_>) -> Result<String, Error> {
         self.send(&write::array(command))?;
-        self.excuse_silence();
+        self.exempt_silence();
         let line = self.line(idle)?;
         let Some(error) = line.strip_prefix('-') else { return Ok(line) };
         let text = format!("the source {} has refused {}: {error:.200}", self.address, command[0].escape_ascii());
@@ -163,7 +163,7 @@ impl Connection {
     }
 
     /// Notes that the source has owed nothing until now.
-    pub(super) fn excuse_silence(&mut self) {
+    pub(super) fn exempt_silence(&mut self) {
         self.heard_at = self.clock.now();
     }
 

@@ -18,10 +18,10 @@ mod scripts;
 mod settings;
 mod state;
 mod subscriptions;
-mod summons;
 mod turn;
 mod uploads;
 mod waiters;
+mod wake_ups;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -14,9 +14,9 @@ use super::reply_size;
 use super::scripts::Scripts;
 use super::settings::Settings;
 use super::subscriptions::Subscriptions;
-use super::summons::Summons;
 use super::uploads::Uploads;
 use super::waiters::Waiters;
+use super::wake_ups::WakeUps;
 use crate::counters::Totals;
 use crate::notice::Status;
 use crate::request::{Job, Origin, Part, Request, comes_alone};
@@ -37,7 +37,7 @@ pub(super) struct State<S = Scripts, F = FrontEnds> {
     pub(super) expiries: Expiries,
     pub(super) scripts: S,
     pub(super) lengths: Lengths,
-    pub(super) summons: Summons,
+    pub(super) wake_ups: WakeUps,
     pub(super) front_ends: F,
     pub(super) totals: Totals,
     /// Time of the first report of a front end in microseconds since 1970.
@@ -50,7 +50,7 @@ pub(super) type StateV2 = State<BTreeSet<Blob>, (BTreeMap<ClientId, Origin>, u64
 impl From<StateV2> for State {
     fn from(old: StateV2) -> Self {
         let State { micros, import, changes, waiters, subscriptions, settings, uploads, expiries, .. } = old;
-        let State { scripts, lengths, summons, totals, began, .. } = old;
+        let State { scripts, lengths, wake_ups, totals, began, .. } = old;
         let (scripts, front_ends) = (scripts.into(), FrontEnds::default());
         Self {
             micros,
@@ -63,7 +63,7 @@ impl From<StateV2> for State {
             expiries,
             scripts,
             lengths,
-            summons,
+            wake_ups,
             front_ends,
             totals,
             began,

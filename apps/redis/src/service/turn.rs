@@ -323,7 +323,7 @@ impl Turn<'_> {
                 return self.post_done(owner, 1, b"+RESET\r\n");
             }
             (Job::Collect, _) => {
-                let keys = self.state.summons.take(owner.0);
+                let keys = self.state.wake_ups.take(owner.0);
                 self.revisit(keys);
                 Vec::new()
             }
@@ -493,7 +493,7 @@ impl Turn<'_> {
         self.state.front_ends.remove(client, self.context.index());
         self.state.import.session_closed(client);
         self.leave((client, 0)..=(client, u64::MAX));
-        let keys = self.state.summons.take(client);
+        let keys = self.state.wake_ups.take(client);
         self.revisit(keys);
     }
 
@@ -524,12 +524,12 @@ impl Turn<'_> {
 const RESUME: u64 = u64::MAX;
 /// Its delay, in which front ends take the replies of that entry.
 const RESUME_AFTER: Duration = Duration::from_millis(50);
-/// Id of the timer that ends the turn of a summoned front end.
+/// Id of the timer that ends the turn of a woken front end.
 const OVERDUE: u64 = u64::MAX - 1;
 
 /// Blocking commands. The server runs them in a transaction, where they return null instead of
 /// waiting. When one of their keys changes, the service runs them again. One that takes an element
-/// runs only in a request of its own front end; see [`summons`](super::summons).
+/// runs only in a request of its own front end; see [`wake_ups`](super::wake_ups).
 impl Turn<'_> {
     /// Executes a blocking command. Returns its reply, unless it waits.
     fn block(&mut self, owner: Owner, mode: Mode, command: &Command) -> Option<Vec<u8>> {
@@ -588,10 +588,10 @@ impl Turn<'_> {
                     let (front_end, name) = (waiter.owner.0, waiter.command.name);
                     if front_end != self.client() && name != "xread" {
                         // The type of a stream does not show whether a group has new entries. So all
-                        // front ends are summoned together, and only once for each change.
+                        // front ends are woken together, and only once for each change.
                         let is_stream = name == "xreadgroup";
                         let is_due = !(is_stream && self.is_revisiting);
-                        let has_turn = is_due && self.summon(front_end, (db, key.clone()));
+                        let has_turn = is_due && self.wake_up(front_end, (db, key.clone()));
                         if has_turn && !is_stream {
                             break;
                         }
@@ -610,15 +610,15 @@ impl Turn<'_> {
     }
 
     /// Tells a front end that a key has elements for it. Returns whether it has its turn.
-    fn summon(&mut self, front_end: ClientId, key: Key) -> bool {
-        if self.state.summons.add(front_end, key, self.context.now()) {
-            self.post(front_end, &Notice::Summoned, b"");
+    fn wake_up(&mut self, front_end: ClientId, key: Key) -> bool {
+        if self.state.wake_ups.add(front_end, key, self.context.now()) {
+            self.post(front_end, &Notice::WakeUp, b"");
             self.await_next_turn();
         }
-        self.state.summons.has_turn(front_end, self.context.now())
+        self.state.wake_ups.has_turn(front_end, self.context.now())
     }
 
-    /// Serves the waiters of keys for which a front end was summoned, because its turn has ended.
+    /// Serves the waiters of keys for which a front end was woken, because its turn has ended.
     fn revisit(&mut self, keys: BTreeSet<Key>) {
         self.ready.extend(keys);
         self.is_revisiting = true;
@@ -628,7 +628,7 @@ impl Turn<'_> {
     }
 
     fn await_next_turn(&mut self) {
-        match self.state.summons.next_end(self.context.now()) {
+        match self.state.wake_ups.next_end(self.context.now()) {
             Some(end) => self.set_timer(OVERDUE, end.since(self.context.now())),
             None => _ = self.context.cancel_timer(OVERDUE),
         }
@@ -636,7 +636,7 @@ impl Turn<'_> {
 
     pub(super) fn time_out(&mut self, id: u64) {
         if id == OVERDUE {
-            self.revisit(self.state.summons.overdue(self.context.now()).cloned().collect());
+            self.revisit(self.state.wake_ups.overdue(self.context.now()).cloned().collect());
         } else if id == RESUME {
             self.ready.extend(self.state.waiters.keys());
             self.wake();

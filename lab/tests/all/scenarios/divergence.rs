@@ -78,7 +78,7 @@ fn a_diverged_replica_answers_nothing() {
     // The client retransmits an executed write, which the leader would answer from its cache.
     let lost = s.lose("response");
     let transfers = s.lose("timeout_now");
-    s.excuse_state(leader);
+    s.exempt_state(leader);
     s.service::<Buggy>(leader).error.set(1);
     s.client(0).begin(Add(1, 1));
     until_diverged(&mut s, leader);
@@ -172,7 +172,7 @@ fn the_states_of_other_versions_of_the_service_are_not_compared() {
 /// Executes a write that damages the state of each of these replicas in another way.
 fn damage(s: &mut Scenario, replicas: &[u16]) {
     for id in replicas {
-        s.excuse_state(*id);
+        s.exempt_state(*id);
         s.service::<Buggy>(*id).error.set(u64::from(*id));
     }
     s.client(0).value(Add(1, 1));

@@ -306,7 +306,7 @@ impl Cluster {
         let setup = setup.with(|config| config.node.durable = true);
         let s = setup.of_programs(vec![Scaling::<1>::program(&factor), Scaling::<2>::program(&factor)]);
         let mut cluster = Self { s, factor };
-        cluster.all().for_each(|id| cluster.s.excuse_state(id));
+        cluster.all().for_each(|id| cluster.s.exempt_state(id));
         cluster.restart_all(1, None);
         cluster.s.elect();
         cluster

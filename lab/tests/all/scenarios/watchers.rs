@@ -209,7 +209,7 @@ fn a_deaf_leader_gets_sacks_from_its_followers() {
 
 /// §7.1: the leader hears the watcher, but not the writer.
 #[test]
-fn sacks_and_updates_do_not_excuse_a_deaf_leader() {
+fn sacks_and_updates_do_not_hide_a_deaf_leader() {
     let mut watch = Watch::new(13, |_| ());
     let leader = watch.world.elect();
     watch.world.block(Party::Client(WRITER), Party::Node(leader));

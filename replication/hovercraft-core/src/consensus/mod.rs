@@ -605,7 +605,7 @@ impl Consensus {
     }
 
     /// Makes a leader count all followers as heard in the present election timeout.
-    pub fn excuse_followers(&mut self) {
+    pub fn exempt_followers(&mut self) {
         for (_, progress) in self.raft.mut_prs().iter_mut() {
             progress.recent_active = true;
         }
@@ -613,7 +613,7 @@ impl Consensus {
 
     /// Counts the leader as heard, although neither a heartbeat nor an Append has come. Otherwise
     /// the crate would let this follower grant votes after an election timeout.
-    pub fn excuse_leader(&mut self) {
+    pub fn exempt_leader(&mut self) {
         if self.other_leader().is_some() {
             self.raft.election_elapsed = 0;
         }

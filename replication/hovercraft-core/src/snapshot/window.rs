@@ -38,7 +38,7 @@ pub struct ChunkWindow {
     fresh: u64,
     /// Turn of the latest chunk that has arrived, and the latest round trip that is certain.
     latest: (u64, Duration),
-    /// Number of recent arrivals that have not excused a loss.
+    /// Number of recent arrivals that have not explained a loss.
     arrivals: usize,
 }
 

@@ -116,7 +116,7 @@ pub(super) struct Sample {
     pub(super) operations: usize,
     pub(super) len: usize,
     /// Whether the request was sent more than once. If its first copy was lost, the round trip is
-    /// too long, which is a reason to slow down but does not excuse a missing answer.
+    /// too long, which is a reason to slow down but does not explain a missing answer.
     pub(super) was_repeated: bool,
     /// Number of further copies of each packet, for nodes that multicast does not reach.
     pub(super) copies: usize,

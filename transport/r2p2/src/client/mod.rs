@@ -893,7 +893,7 @@ impl Client {
     /// Sends the probes that are due, because a request goes to the group.
     fn send_due_probes(&mut self, now: Instant) {
         if self.congestion.sees_overload(now) {
-            self.paths.excuse_probe();
+            self.paths.exempt_probe();
         }
         let due = self.paths.take_due_probes(now, &self.config);
         if due.to_each_node {
@@ -1020,8 +1020,8 @@ impl Client {
             self.counters.timeouts += 1;
             // An inquiry finds out whether a packet was lost, so only its own timeout counts. [Every
             // answer of a distant replier takes half of a small window.]
-            let excused = matches!(part, Part::Inquiry).into();
-            if let Some(claim) = request.claim().filter(|_| request.timeouts() == excused) {
+            let exempt = matches!(part, Part::Inquiry).into();
+            if let Some(claim) = request.claim().filter(|_| request.timeouts() == exempt) {
                 self.congestion.timed_out(now, claim, request.left(), self.heard <= request.left());
             }
             request.timed_out(&mut self.rtt);

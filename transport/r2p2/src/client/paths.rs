@@ -106,7 +106,7 @@ impl Paths {
 
     /// Stops waiting for the answers to the last probe, because a full queue may have dropped them.
     /// Copies of all requests would only fill it further.
-    pub(super) fn excuse_probe(&mut self) {
+    pub(super) fn exempt_probe(&mut self) {
         self.awaited.clear();
     }
 

@@ -1,6 +1,6 @@
 //! Scenarios with random parameters: a small, quiet cluster meets one disturbance.
 //!
-//! During the faults of the swarm any election, delay or expired session has an excuse. Here the
+//! During the faults of the swarm any election, delay or expired session is exempt. Here the
 //! disturbance is the only cause, so the exact promises of protocol.md apply. Their bounds hold for
 //! all parameters that a scenario draws. `SCENARIO_SEEDS=1000` tries more seeds than usual.
 //!

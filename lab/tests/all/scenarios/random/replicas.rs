@@ -30,7 +30,7 @@ fn start(site: &mut Site, sizes: &[u16], is_durable: bool) -> Scenario {
     config.node.limits.snapshots.retry_after = 100 * MS;
     let mut s = site.launch(config, has_hash);
     println!("the service has a state hash: {has_hash}");
-    s.all().into_iter().for_each(|id| s.excuse_state(id));
+    s.all().into_iter().for_each(|id| s.exempt_state(id));
     open(&mut s);
     s
 }

@@ -165,7 +165,7 @@ impl Election {
         } else if replica.raft().leader() == Some(from) {
             self.failure_detector.heard(now.since(self.heard_at));
             (self.heard_at, self.overdue_at) = (now, None);
-            replica.excuse_leader();
+            replica.exempt_leader();
         }
     }
 
@@ -225,7 +225,7 @@ impl Election {
         // followers that do not run cannot elect another leader, and will answer the heartbeats
         // that wait in their sockets.
         if !failure_detector.is_exhausted() {
-            replica.excuse_followers();
+            replica.exempt_followers();
         }
         is_too_long
     }

@@ -120,7 +120,7 @@ fn handle_heartbeat(parts: &mut Parts, from: MemberId, term: Term, heartbeat: &H
         if parts.follower.must_answer(heartbeat, parts.replica.raft()) {
             parts.step(|raft| raft.step_heartbeat(from, term));
         } else {
-            parts.replica.excuse_leader();
+            parts.replica.exempt_leader();
         }
         parts.time.follow(parts.now, term, heartbeat.time);
         parts.follower.handle_heartbeat(parts.now, heartbeat, &mut parts.replica);

@@ -47,7 +47,7 @@ const FRUITLESS_MAX: u32 = 3;
 
 /// Number of waits in a row that unarmed Appends may end. The leader then arms again, because among
 /// many reads it would never notice that the aggregator has failed.
-const EXCUSED_MAX: u32 = 4;
+const EXEMPT_MAX: u32 = 4;
 
 /// Time after which the leader tries multicast to the aggregator again. A failed attempt delays one
 /// Append.
@@ -95,7 +95,7 @@ pub(crate) struct Aggregation {
     /// Until when the group counts as busy, so that single entries pass the aggregator too.
     busy_until: Instant,
     /// Number of waits for an AggCommit that an unarmed Append has ended, since the last AggCommit.
-    excused: u32,
+    exempt: u32,
 }
 
 /// How late the awaited AggCommit is.
@@ -147,7 +147,7 @@ impl Aggregation {
             fruitless: 0,
             unicast_until: None,
             busy_until: Instant::ZERO,
-            excused: 0,
+            exempt: 0,
         }
     }
 
@@ -262,7 +262,7 @@ impl Aggregation {
         self.state = State::Off { ask_at };
         self.awaited = None;
         self.lateness = Lateness::InTime;
-        (self.announced, self.excused) = (0, 0);
+        (self.announced, self.exempt) = (0, 0);
         self.figures.clear();
     }
 
@@ -296,9 +296,9 @@ impl Aggregation {
         }
         if is_direct || now >= self.busy_until {
             // These acknowledgements cover the earlier entries too, and the aggregator may get none.
-            self.excused += u32::from(self.awaited.take().is_some());
+            self.exempt += u32::from(self.awaited.take().is_some());
             self.lateness = Lateness::InTime;
-            if self.excused >= EXCUSED_MAX {
+            if self.exempt >= EXEMPT_MAX {
                 self.disarm(now);
             }
             return 0;
@@ -351,7 +351,7 @@ impl Aggregation {
             return false;
         }
         counters.agg_commits_received += 1;
-        self.excused = 0;
+        self.exempt = 0;
         if !self.config.has_keys() {
             self.announce(cx.now, commit.commit.min(raft.log().last()));
         }
@@ -517,7 +517,7 @@ mod tests {
     fn an_aggregator_that_is_always_overtaken_is_armed_again() {
         let (parts, mut aggregation) = armed();
         let last = parts.replica.raft().commit() + 2;
-        for _ in 0..EXCUSED_MAX {
+        for _ in 0..EXEMPT_MAX {
             assert_eq!(
                 [false, true].map(|direct| aggregation.arm_for(last, direct, START, parts.replica.raft())),
                 [9, 0]

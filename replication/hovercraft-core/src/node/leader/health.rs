@@ -81,7 +81,7 @@ struct Losses {
     /// The node's count of packets for all nodes, at the first miss of the window.
     packets_before: u64,
     /// Time until which followers may forward the ids of requests that were dropped under overload.
-    excused_until: Instant,
+    exempt_until: Instant,
 }
 
 impl Losses {
@@ -90,10 +90,10 @@ impl Losses {
     fn end_window(&mut self, now: Instant, packets: u64, kept_for: Duration) -> bool {
         let arrived = packets - self.packets_before;
         if self.missed.min(arrived) >= DEAF_MIN && arrived * 2 > self.packets_by_forward_ids {
-            self.excused_until = now + kept_for;
+            self.exempt_until = now + kept_for;
         }
         (self.missed, self.packets_by_forward_ids) = (0, 0);
-        now < self.excused_until
+        now < self.exempt_until
     }
 }
 
@@ -217,12 +217,11 @@ impl Health {
     }
 
     /// Ends a window, and decides whether this leader is deaf. Returns the follower that shall lead
-    /// instead. `is_excused` says that overload explains the ForwardIds messages.
-    fn deaf(&mut self, now: Instant, has_keys: bool, is_excused: bool) -> Option<MemberId> {
+    /// instead. `is_exempt` says that overload explains the ForwardIds messages.
+    fn deaf(&mut self, now: Instant, has_keys: bool, is_exempt: bool) -> Option<MemberId> {
         let by_forward_ids: u64 = self.by_forward_ids.values().sum();
-        let is_deaf_without = |some| {
-            !is_excused && by_forward_ids - some >= DEAF_MIN && (by_forward_ids - some) * 2 > self.ordered - some
-        };
+        let is_deaf_without =
+            |some| !is_exempt && by_forward_ids - some >= DEAF_MIN && (by_forward_ids - some) * 2 > self.ordered - some;
         let is_deaf = is_deaf_without(if has_keys { self.of_one_client() } else { 0 });
         if !is_deaf && is_deaf_without(0) && self.doubted.occurs(now) {
             tracing::warn!(
@@ -305,8 +304,8 @@ mod tests {
                 health.note_forward_ids(PEER, 1000);
                 health.ordered(Some(&RequestHead { body_len: 2000, ..RequestHead::NONE }));
             }
-            let excused = [0, 2999, 3000].map(|millis| health.losses.end_window(at(millis), 1000 + packets, kept_for));
-            assert_eq!(excused, [is_overloaded, is_overloaded, false]);
+            let exempt = [0, 2999, 3000].map(|millis| health.losses.end_window(at(millis), 1000 + packets, kept_for));
+            assert_eq!(exempt, [is_overloaded, is_overloaded, false]);
         }
     }
 

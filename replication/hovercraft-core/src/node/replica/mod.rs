@@ -314,13 +314,13 @@ impl Replica {
     }
 
     /// Makes a leader count all followers as heard in the present election timeout.
-    pub(super) fn excuse_followers(&mut self) {
-        self.raft.excuse_followers();
+    pub(super) fn exempt_followers(&mut self) {
+        self.raft.exempt_followers();
     }
 
-    /// Lets Raft count the leader as heard; see [`Consensus::excuse_leader`].
-    pub(super) fn excuse_leader(&mut self) {
-        self.raft.excuse_leader();
+    /// Lets Raft count the leader as heard; see [`Consensus::exempt_leader`].
+    pub(super) fn exempt_leader(&mut self) {
+        self.raft.exempt_leader();
     }
 
     /// Drops applied entries from the log, as far as its limits demand. A follower that receives a

@@ -1,10 +1,10 @@
 //! Front ends that were told of elements for their blocked clients, and have not yet answered.
 //!
 //! The service cannot know whether a front end is alive, except for the one whose request it
-//! executes. So it gives elements only to waiters of that front end. It *summons* any other, which
+//! executes. So it gives elements only to waiters of that front end. It sends a *wake-up* to any other, which
 //! then collects them with a request of its own. A dead front end never does, and loses nothing.
 //!
-//! To keep the order of the waiters, a summoned front end has its turn for [`TIMEOUT`]. After
+//! To keep the order of the waiters, a woken front end has its turn for [`TIMEOUT`]. After
 //! that, younger waiters pass it until it answers.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,14 +15,14 @@ use serde::{Deserialize, Serialize};
 
 use super::expiries::Key;
 
-/// Time for which younger waiters stay behind those of a summoned front end.
+/// Time for which younger waiters stay behind those of a woken front end.
 const TIMEOUT: Duration = Duration::from_millis(50);
 
 /// For each session, the end of its turn in nanoseconds of log time, and the keys with elements.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
-pub(super) struct Summons(BTreeMap<ClientId, (u64, BTreeSet<Key>)>);
+pub(super) struct WakeUps(BTreeMap<ClientId, (u64, BTreeSet<Key>)>);
 
-impl Summons {
+impl WakeUps {
     /// Notes that a key has elements for a waiter of `client`. Returns whether the front end has
     /// yet to be told.
     pub(super) fn add(&mut self, client: ClientId, key: Key, now: Instant) -> bool {
@@ -35,7 +35,7 @@ impl Summons {
         self.0.get(&client).is_some_and(|(end, _)| now.as_nanos() < *end)
     }
 
-    /// Ends the summons of a front end, and returns its keys.
+    /// Ends the wake-up of a front end, and returns its keys.
     pub(super) fn take(&mut self, client: ClientId) -> BTreeSet<Key> {
         self.0.remove(&client).unwrap_or_default().1
     }

@@ -1,4 +1,4 @@
-//! The last phase of a run: a drill. The cluster has recovered, and no fault disturbs it any more.
+//! The last phase of a run: a steady-state check. The cluster has recovered, and no fault disturbs it any more.
 //! From now on it must work as well as a new one, whatever has happened before.
 //!
 //! Clients hide many mistakes, because they send their requests again. So the network loses all
@@ -25,7 +25,7 @@ use crate::streams::stream;
 use crate::world::ExitDetectionConfig;
 use crate::{Party, World};
 
-/// Time without any operation before the drill, and after the leader has died.
+/// Time without any operation before the check, and after the leader has died.
 const REST: Duration = Duration::from_millis(60);
 
 /// Maximum distance between the agreed time of day and the median of the clocks.
@@ -44,14 +44,14 @@ const FOUND_WITHIN: Duration = Duration::from_secs(5);
 /// Number of clients that have an operation in flight when the leader dies.
 const AT_DEATH: usize = 3;
 
-/// Runs the drill. `affected` nodes have a fault that never ends. The error describes the first
+/// Runs the check. `affected` nodes have a fault that never ends. The error describes the first
 /// thing that is not as it should be.
 pub(super) fn run(options: &Options, world: &mut World, workload: &mut Workload, affected: &BTreeSet<u16>) -> Result {
-    // A slow disk delays answers for longer than the drill waits.
+    // A slow disk delays answers for longer than the check waits.
     if !affected.is_empty() && options.lasting == Some(LastingFault::SlowDisk) {
         return Ok(());
     }
-    Drill { options, workload, is_healthy: affected.is_empty(), losing: None }.all(world)
+    SteadyStateCheck { options, workload, is_healthy: affected.is_empty(), losing: None }.all(world)
 }
 
 /// Lets each client write once, with retransmissions. An idle client does not notice that nodes
@@ -60,10 +60,10 @@ pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Wo
     if !options.moves && !options.nats {
         return Ok(());
     }
-    let mut drill = Drill { options, workload, is_healthy: false, losing: None };
+    let mut steady_state = SteadyStateCheck { options, workload, is_healthy: false, losing: None };
     world.run_for(ANSWERED_WITHIN);
     for client in options.without_sessions()..world.clients().count() {
-        let is_sent = drill.workload.probe(world, client, Kind::Write).map_err(|error| error.to_string())?;
+        let is_sent = steady_state.workload.probe(world, client, Kind::Write).map_err(|error| error.to_string())?;
         if is_sent && options.nats && options.gateway.is_some() {
             // Only after a timeout does a client open its new NAT to all nodes (protocol.md
             // §7.16).
@@ -72,14 +72,14 @@ pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Wo
             world.run_until(FOUND_WITHIN, |world| world.client(client).counters().timeouts > before);
             world.remove_rule(rule);
         }
-        if is_sent && drill.outcome(world, client, FOUND_WITHIN).is_none() {
+        if is_sent && steady_state.outcome(world, client, FOUND_WITHIN).is_none() {
             return Err(format!("client {client} gets no answer after addresses have changed"));
         }
     }
     Ok(())
 }
 
-struct Drill<'a> {
+struct SteadyStateCheck<'a> {
     options: &'a Options,
     /// Draws the requests, and keeps the answers. They are checked at the end of the run.
     workload: &'a mut Workload,
@@ -91,7 +91,7 @@ struct Drill<'a> {
 
 type Result = std::result::Result<(), String>;
 
-impl Drill<'_> {
+impl SteadyStateCheck<'_> {
     fn all(&mut self, world: &mut World) -> Result {
         world.run_for(world.last_arrival().since(world.now()) + REST);
         if let Some(gateway) = &self.options.gateway {
@@ -105,7 +105,7 @@ impl Drill<'_> {
             world.run_until(gateway.credit_deadline, is_free);
         }
         // A node that was behind keeps old requests until they expire. As the next leader it would
-        // order them again, before those of the drill.
+        // order them again, before those of the check.
         let end = world.now() + self.options.order_age_max * 4 + ANSWERED_WITHIN;
         while let Some(id) = holds_requests(world)
             && self.is_healthy
@@ -117,7 +117,7 @@ impl Drill<'_> {
             world.run_for(REST);
         }
         // A follower may have yet to fetch a request that a ForwardIds message has just brought to the leader.
-        // That traffic, and the reply, do not belong to the drill.
+        // That traffic, and the reply, do not belong to the check.
         let has_followers = self.is_healthy && self.options.mode != Mode::Unreplicated;
         if has_followers && lagging(world, |leader| leader.consensus().log().last()).is_some() {
             world.run_for(REST);
@@ -126,7 +126,7 @@ impl Drill<'_> {
         }
         let before = elections(world);
         let start = (Meter::start(world), self.workload.operations.len(), setbacks(world, self.is_healthy));
-        // Nodes repeat no question for a read index. So the drill's reads release those that still wait.
+        // Nodes repeat no question for a read index. So the check's reads release those that still wait.
         let has_earlier_work = holds_direct_reads(world);
         // In mode `raft` a sessionless client does not find the leader, because it never sends
         // again.
