@@ -129,9 +129,9 @@ pub struct Aggregator {
     counters: Counters,
 }
 
-/// Limit on the waiting answers, which suffices for one batch. Leaders repeat their requests.
+/// Limit on the waiting answers, which suffices for one batch. Leaders retransmit their requests.
 const ANSWERS_MAX: usize = 64;
-/// Limit on the Appends that wait to be forwarded, which suffices for one batch. Leaders repeat
+/// Limit on the Appends that wait to be forwarded, which suffices for one batch. Leaders retransmit
 /// them.
 const RELAYED_MAX: usize = 512;
 

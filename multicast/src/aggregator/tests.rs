@@ -46,7 +46,7 @@ fn other_changes_are_forwarded_later_in_one_message() {
     assert_eq!(harness.next_commit(), None, "there are no changes since");
     harness.ack(5, 20, 13);
     harness.advance(1_000);
-    assert_eq!(harness.next_commit(), None, "a repeated acknowledgement is not a change");
+    assert_eq!(harness.next_commit(), None, "a retransmitted acknowledgement is not a change");
     assert_eq!((harness.core.counters.commits_announced, harness.core.counters.changes_forwarded), (1, 1));
 }
 

@@ -23,7 +23,7 @@ r2p2::counters! {
     packets_of_known_requests,
     /// Keep-alives, other session updates and SACKs, which need no credit.
     packets_of_session_updates,
-    /// SACKs for messages dropped because they were too many or too long. Clients repeat them.
+    /// SACKs for messages dropped because they were too many or too long. Clients retransmit them.
     sacks_dropped,
     /// Retransmissions that received another credit, because the first had returned at its
     /// deadline.

@@ -35,7 +35,7 @@ pub struct AppendAck {
     /// Fingerprint of that service's name, version and schemas, if there is no arm id. 0 with an
     /// arm id, and while the sender agrees to no change of the version.
     pub fingerprint: u64,
-    /// The message answers a Heartbeat. The leader may then repeat a lost probe.
+    /// The message answers a Heartbeat. The leader may then retransmit a lost probe.
     pub heartbeat: bool,
     /// That Heartbeat was a copy by unicast, and none to the group has arrived since the last
     /// answer.

@@ -139,7 +139,7 @@ fn all_packets_of_a_request_go_to_the_same_worker() {
     router.handle_packet(at(0), client(1), &packets[0]);
     router.handle_packet(at(0), client(1), &packets[1]);
     assert_eq!(drain(&mut router), [worker(0); 2]);
-    // A request that waits, with one repeated packet.
+    // A request that waits, with one retransmitted packet.
     let waits = request(2, 4000);
     for packet in [&waits[0], &waits[1], &waits[0]] {
         router.handle_packet(at(0), client(1), packet);

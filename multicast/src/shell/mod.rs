@@ -26,7 +26,7 @@ mod tests;
 /// Limit on the datagrams read from one socket before the next socket is read.
 const BUDGET: usize = 256;
 /// Limit on the status requests answered in one iteration. Further ones are dropped, and clients
-/// repeat them.
+/// retransmit them.
 const ADMIN_MAX: usize = 16;
 /// The socket at the role's own address, from which everything is sent.
 const OWN: SocketId = SocketId(0);

@@ -243,7 +243,7 @@ pub struct SnapshotLimits {
     /// Its window grows up to this number.
     pub chunks_in_flight_max: usize,
     /// Maximum number of chunks that are being read for other nodes. Further requests are ignored,
-    /// and the other node repeats them.
+    /// and the other node retransmits them.
     pub reads_in_flight_max: usize,
     /// How long a snapshot that this node does not need itself is kept after another node has last
     /// read from it, and how long the log is kept for a node whose transfer makes no progress.
@@ -326,7 +326,7 @@ pub struct Limits {
     /// behind those that the applier has.
     pub direct_reads_max: usize,
     /// Maximum number of session updates that wait for an entry. Further ones are dropped, and
-    /// their clients repeat them.
+    /// their clients retransmit them.
     pub session_updates_max: usize,
     /// Maximum number of pieces that other members have asked for, and that wait for the journal.
     /// Further ones count as lost, and are asked for again.

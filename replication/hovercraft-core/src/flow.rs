@@ -137,11 +137,11 @@ impl RoundTrip {
 
     /// Records an answer that came `elapsed` after the first copy of its message.
     ///
-    /// If the message was repeated, the round trip may be shorter. Such answers still raise the
+    /// If the message was retransmitted, the round trip may be shorter. Such answers still raise the
     /// longest wait step by step. Otherwise every message to a distant node would be repeated, and
     /// its round trip would never be measured.
-    pub(crate) fn answered(&mut self, elapsed: Duration, was_repeated: bool) {
-        if was_repeated {
+    pub(crate) fn answered(&mut self, elapsed: Duration, was_retransmitted: bool) {
+        if was_retransmitted {
             let before = self.bound.max(self.near_wait_max);
             self.bound = elapsed.min(before + before / 4);
         } else {

@@ -156,8 +156,8 @@ mutations! {
         "A session expires by the expiry time of the cluster, not by that of its client";
     AnonymousSessionShown "anonymous-session-shown" "§5.11" "The service sees the client of an anonymous session";
     KeepAliveIgnored "keep-alive-ignored" "§5.11" "A keep-alive does not extend the life of its session";
-    MessagesNotRepeated "messages-not-repeated" "§5.10"
-        "The leader does not repeat the messages that a client lacks";
+    MessagesNotRetransmitted "messages-not-retransmitted" "§5.10"
+        "The leader does not retransmit the messages that a client lacks";
     TimeOfDayGoesBack "time-of-day-goes-back" "§3.6"
         "The agreed time of day goes back when it is corrected";
     RecoveredTailAnswered "recovered-tail-answered" "§3.7" "A node that continues alone answers uncommitted entries";

@@ -1,6 +1,6 @@
 //! An applier sends exactly the answers that its work demands (protocol.md §3.3, §5.7, §7.8).
 //!
-//! Clients repeat their requests, so a missing answer or one from the wrong node only costs them
+//! Clients retransmit their requests, so a missing answer or one from the wrong node only costs them
 //! time. The checker derives each answer from the work, its effect and the reply of the service. The
 //! answer must leave by the next flush, and no other one may. [`super::session_model`] checks the
 //! effects, and the session table from which retransmissions are answered.

@@ -21,8 +21,8 @@ use r2p2::wire::{Header, MessageType, Packet, Policy, ReplyStatus, Sack};
 
 use super::{Result, Violation};
 
-/// Lower limit of the time after which a client must repeat a keep-alive.
-const REPEAT_AFTER: Duration = Duration::from_millis(20);
+/// Lower limit of the time after which a client must retransmit a keep-alive.
+const RETRANSMIT_AFTER: Duration = Duration::from_millis(20);
 
 /// The sessions of one client. All times are those of its clock.
 #[derive(Debug)]
@@ -191,7 +191,7 @@ impl SessionUse {
         let Some((used, expiry)) = session.used.zip(expiry) else { return Ok(()) };
         // Clocks may differ in speed by 0.2 %, and a timeout has up to a quarter of jitter.
         self.demand(core.session_until() <= Some(used + (expiry - expiry / 500)), id, "reports too long a lease")?;
-        let due = if core.is_updating() { now + (expiry / 8).max(REPEAT_AFTER) * 5 / 4 } else { used + expiry / 4 };
+        let due = if core.is_updating() { now + (expiry / 8).max(RETRANSMIT_AFTER) * 5 / 4 } else { used + expiry / 4 };
         self.demand(at <= due, id, "has no timer for its next keep-alive")
     }
 

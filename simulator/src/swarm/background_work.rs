@@ -24,7 +24,7 @@ pub(super) fn finish(options: &Options, world: &mut World, workload: &mut Worklo
     let owed: Vec<_> = open.map(|(number, id)| (number, id, workload.sessions.sent(id))).collect();
     let (mut end, mut left) = (world.now(), usize::MAX);
     while world.violation().is_none() {
-        // Nodes repeat few messages at a time, so the bound is for the next one.
+        // Nodes retransmit few messages at a time, so the bound is for the next one.
         let lacked = owed.iter().map(|&(_, id, count)| workload.sessions.lacks(id, count)).sum();
         if lacked < left {
             (end, left) = (world.now() + HEAL_BOUND, lacked);

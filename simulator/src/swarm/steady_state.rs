@@ -126,7 +126,7 @@ impl SteadyStateCheck<'_> {
         }
         let before = elections(world);
         let start = (Meter::start(world), self.workload.operations.len(), setbacks(world, self.is_healthy));
-        // Nodes repeat no question for a read index. So the check's reads release those that still wait.
+        // Nodes retransmit no question for a read index. So the check's reads release those that still wait.
         let has_earlier_work = holds_direct_reads(world);
         // In mode `raft` a sessionless client does not find the leader, because it never sends
         // again.
@@ -260,8 +260,8 @@ impl SteadyStateCheck<'_> {
         let is_by_forward_ids =
             !self.is_healthy || self.workload.operations.last().is_some_and(|last| self.needs_forward_ids(last));
         // The timeout of a direct read is longer too, and a client tries each dead member once.
-        let is_repeated = self.options.direct_reads && kind == Kind::Read && has_waited_for_dead_node;
-        if (is_by_forward_ids || is_repeated) && self.options.session_expiry < REST * 2 {
+        let is_retransmitted = self.options.direct_reads && kind == Kind::Read && has_waited_for_dead_node;
+        if (is_by_forward_ids || is_retransmitted) && self.options.session_expiry < REST * 2 {
             return Ok(());
         }
         Err(format!("the session of client {client} expires again and again"))
@@ -360,7 +360,7 @@ fn lose_retransmissions(world: &mut World) -> u64 {
             seen.remove(&(flight.to, header.rid));
             return false;
         }
-        // Questions for the members and session updates are repeated until they are answered.
+        // Questions for the members and session updates are retransmitted until they are answered.
         let is_update = header.extensions.session.is_some_and(|session| session.client != 0 && session.seq == 0);
         // A direct read that gets no answer becomes an ordered one, which has a first copy of its
         // own.
@@ -373,7 +373,7 @@ fn lose_retransmissions(world: &mut World) -> u64 {
 /// Counts, for each host, the events after which a client may have to retransmit. A replier that
 /// needs a snapshot never executes its entries. A lasting fault may cause a leader transfer, which
 /// drops old requests. A packet protector refuses a sender that has yet to prove itself, and the packet protector of that
-/// sender does not always repeat the packet (protocol.md §3.5). A client's packet protector with a small window
+/// sender does not always retransmit the packet (protocol.md §3.5). A client's packet protector with a small window
 /// takes an answer for a copy if a burst of the service's messages has overtaken it.
 fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let count = |node: &Node| {

@@ -86,7 +86,7 @@ pub(super) fn add_node(totals: &mut CounterTotals, node: &Node, applier: &Applie
         ("drops_sent", applier.drops_sent),
         ("timers_fired", applier.timers_fired),
         ("messages_sent", applier.messages_sent),
-        ("messages_repeated", applier.messages_repeated),
+        ("messages_retransmitted", applier.messages_retransmitted),
         ("message_probes_sent", applier.message_probes_sent),
         ("messages_dropped", applier.messages_dropped),
         ("messages_too_long", applier.messages_too_long),

@@ -103,7 +103,7 @@ fn the_group_works_without_a_dead_aggregator_and_arms_the_next() {
     let began = s.now();
     assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 2, "the write succeeds without a retransmission");
     let took = s.now().since(began);
-    // The first Append is repeated without an arm id after at most 1 ms, because round trips are
+    // The first Append is retransmitted without an arm id after at most 1 ms, because round trips are
     // short.
     assert!(took < Duration::from_millis(5), "{took:?}");
     s.until("the leader does without the aggregator", |world| {
@@ -372,7 +372,7 @@ fn the_aggregator_is_disarmed_while_the_membership_changes() {
     s.converge();
 }
 
-/// AggCommits are lost for all nodes, or only for the leader. The leader must repeat the first
+/// AggCommits are lost for all nodes, or only for the leader. The leader must retransmit the first
 /// Append, so that no client has to retransmit.
 #[test]
 fn lost_agg_commits_cause_no_client_retransmissions() {

@@ -15,7 +15,7 @@ fn cluster() -> Scenario {
     cluster.with(|config| (config.client.session_expiry, config.client.direct_reads) = (Some(EXPIRY), true)).registers()
 }
 
-/// §5.11 [After slow answers the client repeats its keep-alive only when the session has expired.]
+/// §5.11 [After slow answers the client retransmits its keep-alive only when the session has expired.]
 /// The swarm found this with seed 18442243200650684355.
 #[test]
 fn a_short_session_survives_a_deaf_leader_after_slow_answers() {

@@ -68,7 +68,7 @@ fn a_client_retransmits_its_request_when_its_pulls_get_no_answer() {
         is_from_first && sent >= 40
     });
     let measured = run(&mut experiment, &setup, Pace::InFlight(1), SECOND);
-    assert!(measured.answered() > 0 && sum(&experiment, |counters| counters.pulls_repeated) > 0, "{measured}");
+    assert!(measured.answered() > 0 && sum(&experiment, |counters| counters.pulls_retransmitted) > 0, "{measured}");
 }
 
 /// §3.2 [copies of requests that only wait keep a link full, at 80 % load]

@@ -49,7 +49,7 @@ fn a_commit_notice_commits_nothing_in_a_divergent_log() {
 /// Neither a later message nor a retransmission by the client makes up for the loss. The
 /// group must repair it within 100 ms.
 #[test]
-fn the_last_message_of_an_idle_group_is_repeated_if_it_is_lost() {
+fn the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost() {
     // Followers in a group of three commit early. In a group of five they wait for a notice.
     for nodes in [3, 5] {
         for what in ["append", "commit_notice", "append_ack"] {

@@ -32,7 +32,7 @@
 //! - §3.8, one operation of a bundle times out, is cancelled, panics or has a huge reply; the shared
 //!   answer is lost; the leader dies: `bundles`
 //! - §5.4, the last Append, notice or acknowledgement of an idle system is lost:
-//!   `messages::the_last_message_of_an_idle_group_is_repeated_if_it_is_lost`
+//!   `messages::the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost`
 //! - §5.3, 7.1, 7.2, 7.4, nodes are far away, links are narrow, or disks are slow: `windows`
 //! - §5.6, a replier waits for the commit index:
 //!   `messages::an_answer_does_not_wait_for_a_heartbeat`

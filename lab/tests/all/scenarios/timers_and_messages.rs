@@ -77,7 +77,7 @@ fn a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time() {
 }
 
 #[test]
-fn a_lost_message_is_repeated_until_the_client_has_it() {
+fn a_lost_message_is_retransmitted_until_the_client_has_it() {
     let mut world = office(5, |config| config.clients = 2);
     world.elect();
     call(&mut world, 0, &Request::Time);

@@ -153,7 +153,7 @@ fn a_watcher_without_loss_sends_no_sack_and_gets_no_probe() {
     watch.publish(200, 3, 20);
     watch.finish_complete();
     let sacks = watch.world.client(WATCHER).core().counters().sacks_sent;
-    assert_eq!((sacks, watch.count(|applier| applier.messages_repeated + applier.message_probes_sent)), (0, 0));
+    assert_eq!((sacks, watch.count(|applier| applier.messages_retransmitted + applier.message_probes_sent)), (0, 0));
 }
 
 #[test]
@@ -163,8 +163,8 @@ fn lost_messages_are_repaired_as_fast_as_they_flow() {
         watch.publish(400, per_milli, 20);
         let (median, longest) = watch.finish_complete();
         assert!(median < 10 * MS && longest < 200 * MS, "seed {seed}: {median:?}, at most {longest:?}");
-        let repeated = watch.count(|applier| applier.messages_repeated);
-        assert!(repeated < watch.published.len() as u64 / 3, "seed {seed}: {repeated} messages are repeated");
+        let repeated = watch.count(|applier| applier.messages_retransmitted);
+        assert!(repeated < watch.published.len() as u64 / 3, "seed {seed}: {repeated} messages are retransmitted");
     }
 }
 
@@ -178,8 +178,8 @@ fn a_distant_watcher_misses_nothing() {
     // A message waits for the repair of all earlier ones, and a few of those are lost three times.
     let (median, longest) = watch.finish_complete();
     assert!(median < 250 * MS && longest < 450 * MS, "{median:?}, at most {longest:?}");
-    let repeated = watch.count(|applier| applier.messages_repeated);
-    assert!(repeated < watch.published.len() as u64 / 10, "{repeated} messages are repeated");
+    let repeated = watch.count(|applier| applier.messages_retransmitted);
+    assert!(repeated < watch.published.len() as u64 / 10, "{repeated} messages are retransmitted");
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn a_deaf_leader_gets_sacks_from_its_followers() {
     watch.lose(0.05);
     watch.publish(100, 3, 20);
     watch.finish_complete();
-    assert!(watch.count(|applier| applier.messages_repeated) > 0 && watch.world.leader() == Some(leader));
+    assert!(watch.count(|applier| applier.messages_retransmitted) > 0 && watch.world.leader() == Some(leader));
 }
 
 /// §7.1: the leader hears the watcher, but not the writer.
@@ -229,8 +229,8 @@ fn long_messages_are_completed_by_packets_of_several_copies() {
     watch.publish(30, 1, LONG);
     watch.finish_complete();
     // Only one copy in nine has all its packets.
-    let repeated = watch.count(|applier| applier.messages_repeated);
-    assert!(repeated < 3 * 30, "{repeated} messages are repeated");
+    let repeated = watch.count(|applier| applier.messages_retransmitted);
+    assert!(repeated < 3 * 30, "{repeated} messages are retransmitted");
 }
 
 #[test]
@@ -274,7 +274,7 @@ fn a_watcher_that_takes_nothing_gets_what_it_has_room_for_and_learns_what_it_has
     watch.world.ignore_events(WATCHER, true);
     watch.publish(130, 10, LONG);
     watch.world.run_for(200 * MS);
-    assert_eq!((watch.count(|applier| applier.messages_repeated), watch.unacknowledged()), (0, 3 * kept));
+    assert_eq!((watch.count(|applier| applier.messages_retransmitted), watch.unacknowledged()), (0, 3 * kept));
     watch.world.ignore_events(WATCHER, false);
     assert_eq!(watch.finish().len(), held + kept);
 }

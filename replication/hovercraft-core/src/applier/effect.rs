@@ -44,7 +44,7 @@ pub enum Effect {
     /// A retransmission has no answer: the write has not been executed, or the client no longer
     /// waits for it.
     NothingToAnswer,
-    /// Clients were probed, or messages were repeated.
+    /// Clients were probed, or messages were retransmitted.
     Repeated,
     /// The state was hashed.
     Hashed,
@@ -80,7 +80,7 @@ r2p2::counters! {
     /// Messages of the service sent to clients for the first time.
     messages_sent,
     /// Messages sent again or late, because a SACK of their client has named them.
-    messages_repeated,
+    messages_retransmitted,
     /// Probes sent to clients with unacknowledged messages.
     message_probes_sent,
     /// Unacknowledged messages dropped because all together exceeded 64 MiB. Their clients learn that.

@@ -215,8 +215,8 @@ impl Applier {
             }
             Work::Retransmit { now, client, number, sack } => {
                 self.replicated.retransmit(now, client, (number, &sack), self.rounds_after, &mut |message, to| {
-                    let ApplierCounters { message_probes_sent, messages_repeated, .. } = &mut self.counters;
-                    *if message.number == 0 { message_probes_sent } else { messages_repeated } += 1;
+                    let ApplierCounters { message_probes_sent, messages_retransmitted, .. } = &mut self.counters;
+                    *if message.number == 0 { message_probes_sent } else { messages_retransmitted } += 1;
                     self.answering.send_message(message, to, send);
                 });
                 Effect::Repeated

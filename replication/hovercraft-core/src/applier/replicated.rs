@@ -491,7 +491,7 @@ impl Replicated {
         });
     }
 
-    /// Repeats the messages that a numbered SACK lacks, if `key` owns the session `client`. They
+    /// Retransmits the messages that a numbered SACK lacks, if `key` owns the session `client`. They
     /// go to the address that the log has for the session, and not to the SACK's source.
     pub(super) fn retransmit(
         &mut self,

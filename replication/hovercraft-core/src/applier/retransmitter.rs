@@ -1,9 +1,9 @@
-//! The leader's repetitions of the messages that one client lacks: [`Retransmitter`] (protocol.md §5.10).
+//! The leader's retransmissions of the messages that one client lacks: [`Retransmitter`] (protocol.md §5.10).
 //!
-//! The leader repeats a message only because a SACK names it, so a silent client gets none. The
-//! repetitions for one SACK are a *round*, and their packets have its label. A SACK returns
+//! The leader retransmits a message only because a SACK names it, so a silent client gets none. The
+//! retransmissions for one SACK are a *round*, and their packets have its label. A SACK returns
 //! the latest label that has arrived. That gives the round trip, and shows that a missing message of
-//! an earlier round is lost and not on its way. So no timeout can repeat a long message that still
+//! an earlier round is lost and not on its way. So no timeout can retransmit a long message that still
 //! crosses a narrow link.
 //!
 //! A SACK may lie, so the window does not bound the leader's work. A [`Budget`] does, with limits
@@ -32,23 +32,23 @@ const LABEL_BITS: u16 = 0x7fff;
 /// Maximum number of messages in one round. The applier executes no entry meanwhile.
 const ROUND_MAX: usize = 1024;
 
-/// Maximum number of repetitions in flight. Each SACK is compared with them.
+/// Maximum number of retransmissions in flight. Each SACK is compared with them.
 const FLIGHTS_MAX: usize = 8 * ROUND_MAX;
 
 /// Maximum number of SACKs that are followed in one [`PERIOD`]. A client sends half as many.
 const SACKS_MAX: u32 = 8;
 
-/// Time in which SACKs are counted. A client repeats a SACK only after a longer time.
+/// Time in which SACKs are counted. A client retransmits a SACK only after a longer time.
 const PERIOD: Duration = Duration::from_millis(4);
 
-/// Number of repetitions that a message adds to the budget. At a loss of 30 %, a message of 1 MiB
+/// Number of retransmissions that a message adds to the budget. At a loss of 30 %, a message of 1 MiB
 /// needs six.
 const REPEATS: usize = 8;
 
 /// Bytes that a second adds to the budget, so that a repair ends at any loss.
 const BYTES_PER_SECOND: f64 = 128_000.0;
 
-/// The bytes that the leader may still repeat to one client.
+/// The bytes that the leader may still retransmit to one client.
 #[derive(Clone, Debug)]
 struct Budget {
     /// It is negative after a message that cost more than was left.
@@ -78,12 +78,12 @@ impl Budget {
     }
 }
 
-/// The repetitions to one client that are in flight, and their window. It is not replicated.
+/// The retransmissions to one client that are in flight, and their window. It is not replicated.
 #[derive(Clone, Debug)]
 pub(super) struct Retransmitter {
     window: Window,
     path: PathDelay,
-    /// The repetitions in flight, in the order of their rounds.
+    /// The retransmissions in flight, in the order of their rounds.
     flights: VecDeque<Flight>,
     /// Numbers of the messages in `flights`.
     numbers: BTreeSet<u64>,
@@ -102,7 +102,7 @@ pub(super) struct Retransmitter {
     budget: Budget,
 }
 
-/// A repeated message that no SACK has shown to be received or lost.
+/// A retransmitted message that no SACK has shown to be received or lost.
 #[derive(Clone, Copy, Debug)]
 struct Flight {
     round: u64,
@@ -179,7 +179,7 @@ impl Retransmitter {
         }
         verify!(
             chosen.iter().all(|(number, _)| kept.contains(number) && !self.numbers.contains(number)),
-            "the leader repeats only kept messages that are not in flight"
+            "the leader retransmits only kept messages that are not in flight"
         );
         let (label, round) = (self.begin_round(now), self.round);
         for &(number, cost) in &chosen {
@@ -259,7 +259,7 @@ impl Retransmitter {
     /// Checks the sums against the flights. Returns the violated invariant.
     pub(super) fn check(&self) -> Result<(), String> {
         let bytes: usize = self.flights.iter().map(|flight| flight.cost).sum();
-        invariant!(bytes == self.bytes && self.flights.len() == self.numbers.len(), "each repetition counts once");
+        invariant!(bytes == self.bytes && self.flights.len() == self.numbers.len(), "each retransmission counts once");
         invariant!(
             self.flights.iter().all(|of| self.numbers.contains(&of.number)),
             "each flight is found by its number"
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_repeated_again_only_after_a_later_round_has_arrived() {
+    fn a_message_is_retransmitted_again_only_after_a_later_round_has_arrived() {
         let mut retransmitter = Retransmitter::new(Instant::ZERO);
         let (first, round) = follow(&mut retransmitter, 10, 0, 1..3, 100);
         assert_eq!((round, follow(&mut retransmitter, 14, first, 1..2, 100).1), (messages(1..3), messages(0..0)));
@@ -319,7 +319,7 @@ mod tests {
     /// The client confirms each round. It asks for the lower and the upper half of its messages in
     /// turn, so its window only grows.
     #[test]
-    fn false_sacks_cause_a_bounded_number_of_repetitions() {
+    fn false_sacks_cause_a_bounded_number_of_retransmissions() {
         let (count, cost, mut retransmitter) = (4000, 128, Retransmitter::new(Instant::ZERO));
         let (mut label, mut repeated) = (0, Vec::new());
         for millis in 0..500 {

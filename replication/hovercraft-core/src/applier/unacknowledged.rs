@@ -1,8 +1,8 @@
 //! Messages of the service to clients: [`Unacknowledged`] keeps them until the clients acknowledge
 //! them (protocol.md §5.10).
 //!
-//! The messages and their numbers are replicated state. Their repetition is not: only the leader
-//! repeats messages, when a SACK names them, and probes the clients that acknowledge nothing.
+//! The messages and their numbers are replicated state. Their retransmission is not: only the leader
+//! retransmits messages, when a SACK names them, and probes the clients that acknowledge nothing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -53,7 +53,7 @@ struct Queue {
     bytes: usize,
     /// Local time of the next probe, and the wait after that probe.
     probe: (Instant, Duration),
-    /// The repetitions of this node, from the first SACK until all messages are acknowledged.
+    /// The retransmissions of this node, from the first SACK until all messages are acknowledged.
     retransmitter: Option<Box<Retransmitter>>,
 }
 

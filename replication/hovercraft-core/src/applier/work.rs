@@ -214,7 +214,7 @@ pub enum Work {
         /// before it sent them.
         all: bool,
     },
-    /// Repeat the messages that a client lacks. Only the leader does so.
+    /// Retransmit the messages that a client lacks. Only the leader does so.
     Retransmit {
         /// Time at which the SACK arrived, on the clock of this node.
         now: Instant,

@@ -382,7 +382,7 @@ impl Consensus {
         self.step(message);
     }
 
-    /// Handles a probed peer's answer to a heartbeat: the crate may repeat the probe.
+    /// Handles a probed peer's answer to a heartbeat: the crate may retransmit the probe.
     pub fn step_heartbeat_ack(&mut self, from: MemberId, term: Term) {
         self.step(Message {
             msg_type: MessageType::MsgHeartbeatResponse,
@@ -404,7 +404,7 @@ impl Consensus {
         self.raft.prs().get(peer.raft()).map(|progress| progress.next_idx)
     }
 
-    /// Ends the probing of a peer that has repeated its acknowledgement of `matched`, which shows
+    /// Ends the probing of a peer that has retransmitted its acknowledgement of `matched`, which shows
     /// that its log matches.
     ///
     /// The crate waits for a *new* acknowledgement before it changes the peer to state Replicate.

@@ -13,7 +13,7 @@ pub const CHUNKS_MAX: u32 = 256;
 /// Request for consecutive chunks of a snapshot.
 ///
 /// The receiver answers with chunks or with [`SnapshotMissing`]. If it is overloaded, it answers in
-/// part or not at all, and the sender repeats the request.
+/// part or not at all, and the sender retransmits the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotFetch {
     /// Id of the snapshot; 0 for any snapshot with an index of at least `min`.

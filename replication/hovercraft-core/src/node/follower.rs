@@ -369,7 +369,7 @@ impl Follower {
     }
 
     /// Whether the log is full and cannot be compacted, because a slow service has not executed the
-    /// committed entries. The leader repeats refused Appends, and does not choose such a node as a
+    /// committed entries. The leader retransmits refused Appends, and does not choose such a node as a
     /// replier (§5.3, §7.4).
     ///
     /// Entries that are not known to be committed do not count. The leader's window limits them,
@@ -451,7 +451,7 @@ impl Follower {
         out: &mut Outbox,
     ) {
         // A notice is about the log of its own term. If it is dropped, the next Append or heartbeat
-        // repeats it.
+        // retransmits it.
         if term == replica.raft().term() && replica.raft().other_leader() == Some(from) {
             self.take_notice(commit, replica);
         } else {
@@ -798,7 +798,7 @@ impl Follower {
             .filter(|waiting| now < waiting.arrival.deadline)
             .filter(|waiting| !waiting.is_delivered(cx.raft.term()))
             .filter(|waiting| behind.is_none_or(|behind| waiting.at > behind + after))
-            .filter(|waiting| waiting.is_repeated || is_after_marks(waiting.at))
+            .filter(|waiting| waiting.is_retransmitted || is_after_marks(waiting.at))
             .take(crate::message::ITEMS_MAX)
             .map(|waiting| waiting.head.identity)
             .collect();
@@ -1052,18 +1052,18 @@ mod tests {
 
     #[test]
     fn after_the_marks_have_ended_a_forward_ids_message_names_retransmitted_requests() {
-        for (millis, is_repeated, forward_ids) in [(25, true, 0), (26, false, 0), (26, true, 1)] {
+        for (millis, is_retransmitted, forward_ids) in [(25, true, 0), (26, false, 0), (26, true, 1)] {
             let (mut parts, mut follower) = following(|_| {});
             parts.insert_request(1);
             parts.insert_request(2);
             let mut marked = entry(2, 2);
             marked.entry.mark = Mark::from_bits(1);
             take(&mut parts, &mut follower, append(0, vec![marked]));
-            if is_repeated {
+            if is_retransmitted {
                 parts.bodies.recognise(&request(1).0, context!(parts, at(10)));
             }
             follower.send_forward_ids(&parts.bodies, context!(parts, at(millis)));
-            assert_eq!(parts.out.counters().forward_ids_sent, forward_ids, "{millis} {is_repeated}");
+            assert_eq!(parts.out.counters().forward_ids_sent, forward_ids, "{millis} {is_retransmitted}");
         }
     }
 

@@ -470,7 +470,7 @@ mod tests {
         assert_eq!([1, 2].map(|before| reads.need(before, parts.replica.raft())), [PlaceNeed::Ready, PlaceNeed::Wait]);
         reads.assign_places(parts.replica.raft());
         assert_eq!(reads.take_answers(), [ReadIndex { node: NodeId(2), process: 5, number: 1 }]);
-        assert_eq!(reads.take_answers(), [], "a repeated Append answers no question");
+        assert_eq!(reads.take_answers(), [], "a retransmitted Append answers no question");
     }
 
     #[test]

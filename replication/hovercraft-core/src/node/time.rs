@@ -5,7 +5,7 @@
 //! - An idle durable cluster records log time, so that a restart loses little of it.
 //! - If a timer is due or a session has expired, and no entry comes, the leader orders a tick
 //!   entry. The same entry has the updates of all sessions that have come in the meantime.
-//! - The leader repeats the messages that a client's SACK lacks, and probes silent clients.
+//! - The leader retransmits the messages that a client's SACK lacks, and probes silent clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -431,10 +431,10 @@ impl Timekeeper {
         Some(((client, number), request?))
     }
 
-    /// Lets the applier repeat the messages that a SACK lacks.
+    /// Lets the applier retransmit the messages that a SACK lacks.
     fn retransmit(work: Work, out: &mut Outbox) {
         out.counters_mut().sacks_received += 1;
-        if !mutated!(MessagesNotRepeated) {
+        if !mutated!(MessagesNotRetransmitted) {
             out.apply(work);
         }
     }
@@ -445,8 +445,8 @@ impl Timekeeper {
     pub(super) fn take_update(&mut self, via: Via, head: RequestHead, body: Bytes, cx: &mut Context<'_>) {
         let Some((name, request)) = Self::parse(cx.now, &head, &body, cx.out) else { return };
         if !cx.raft.is_leader() {
-            let is_repeated = self.is_repeated(name);
-            let is_overdue = via == Via::Unicast || is_repeated;
+            let is_retransmitted = self.is_retransmitted(name);
+            let is_overdue = via == Via::Unicast || is_retransmitted;
             match cx.raft.leader().filter(|_| is_overdue) {
                 Some(leader) => {
                     let bodies = Bodies { found: vec![Piece::of(head, &body, 0)], missing: Vec::new() };
@@ -469,7 +469,7 @@ impl Timekeeper {
 
     /// Notes the session and the number of an update or a SACK that a follower receives. Returns
     /// whether it has received this one before.
-    fn is_repeated(&mut self, name: (u64, u32)) -> bool {
+    fn is_retransmitted(&mut self, name: (u64, u32)) -> bool {
         if self.seen.len() == SEEN_MAX {
             self.seen.clear();
         }
@@ -650,7 +650,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_passes_on_only_an_update_that_is_repeated_or_for_itself_alone() {
+    fn a_follower_passes_on_only_an_update_that_is_retransmitted_or_for_itself_alone() {
         let mut parts = Parts::following(|_| {});
         for (copies, passed) in [(&[Via::Group][..], 0), (&[Via::Group, Via::Group], 1), (&[Via::Unicast], 1)] {
             let mut time = Timekeeper::new(&parts.config);

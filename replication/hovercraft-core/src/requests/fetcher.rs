@@ -69,7 +69,7 @@ const PASSED_OVER_FOR: Duration = Duration::from_millis(500);
 const ASSUMED_LEN: usize = 1024;
 
 /// Returns the factor by which the waits for a body of `len` bytes are longer. Its client may be
-/// repeating a few packets, and its pieces wait behind each other on a narrow link.
+/// retransmitting a few packets, and its pieces wait behind each other on a narrow link.
 pub fn slowness(len: usize) -> u32 {
     len.div_ceil(PIECE_LEN).clamp(1, 16) as u32
 }
@@ -273,10 +273,13 @@ impl Fetcher {
             self.flow.forget(question.len);
             return true;
         };
-        let was_repeated = times.next().is_some();
-        source.round_trip.answered(now.since(sent), was_repeated);
-        let queue =
-            if was_repeated { Queueing::Begun } else { Queueing::observe(&mut source.delay, now, now.since(sent)) };
+        let was_retransmitted = times.next().is_some();
+        source.round_trip.answered(now.since(sent), was_retransmitted);
+        let queue = if was_retransmitted {
+            Queueing::Begun
+        } else {
+            Queueing::observe(&mut source.delay, now, now.since(sent))
+        };
         self.flow.arrived(now, sent, question.len, queue);
         // A node answers in order. So earlier pieces that are still missing after a quarter of the
         // round trip are lost, as in RACK (RFC 8985). Their timeout may be 16 times that of a short body.

@@ -73,7 +73,7 @@ pub struct Waiting {
     /// entry.
     pub is_ordered: bool,
     /// Whether a later copy has arrived.
-    pub is_repeated: bool,
+    pub is_retransmitted: bool,
     /// Whether a pending Append names the request, which is then executed even if it was given up.
     is_named: bool,
     /// Number of times that this node has sent the body to the leader since the client's last copy.
@@ -170,7 +170,7 @@ impl UnorderedSet {
             arrival,
             stay,
             is_ordered: false,
-            is_repeated: false,
+            is_retransmitted: false,
             is_named: false,
             sent: 0,
             sent_in: 0,
@@ -180,9 +180,9 @@ impl UnorderedSet {
     /// Notes a later copy of a request in the set. Its client may have given up other operations
     /// since the first copy.
     pub fn note_copy(&mut self, copy: &RequestHead) {
-        let Some(Waiting { head, sent, is_repeated, .. }) = self.get_mut(&copy.identity) else { return };
+        let Some(Waiting { head, sent, is_retransmitted, .. }) = self.get_mut(&copy.identity) else { return };
         // The client still has no answer, so the leader must learn of this copy too.
-        (*sent, *is_repeated) = (0, true);
+        (*sent, *is_retransmitted) = (0, true);
         // The client may have moved.
         head.client = copy.client;
         if let (Some(known), Some(copy)) = (&mut head.session, copy.session) {

@@ -47,7 +47,7 @@ struct Asked {
     at: Instant,
     /// Position among all questions.
     turn: u64,
-    is_repeated: bool,
+    is_retransmitted: bool,
 }
 
 impl ChunkWindow {
@@ -108,7 +108,7 @@ impl ChunkWindow {
             return;
         }
         self.turns += 1;
-        self.asked.insert(number, Asked { at: now, turn: self.turns, is_repeated: number < self.fresh });
+        self.asked.insert(number, Asked { at: now, turn: self.turns, is_retransmitted: number < self.fresh });
         self.order.insert(self.turns, number);
         self.fresh = self.fresh.max(number.saturating_add(1));
         self.flow.sent(now, CHUNK_LEN);
@@ -125,11 +125,11 @@ impl ChunkWindow {
         let asked = self.asked.remove(&number)?;
         self.order.remove(&asked.turn);
         self.arrivals = (self.arrivals + 1).min(TOLERANT_BELOW);
-        let round_trip = (!asked.is_repeated).then(|| now.since(asked.at));
-        // A repeated chunk may answer the earlier question. It counts unless it is faster than the
-        // path, because after a timeout a whole window of chunks is repeated.
+        let round_trip = (!asked.is_retransmitted).then(|| now.since(asked.at));
+        // A retransmitted chunk may answer the earlier question. It counts unless it is faster than the
+        // path, because after a timeout a whole window of chunks is retransmitted.
         let elapsed = now.since(asked.at);
-        let counts = !asked.is_repeated || self.path.base().is_some_and(|base| elapsed >= base);
+        let counts = !asked.is_retransmitted || self.path.base().is_some_and(|base| elapsed >= base);
         let queue = if counts { Queueing::observe(&mut self.path, now, elapsed) } else { Queueing::Begun };
         self.flow.arrived(now, asked.at, CHUNK_LEN, queue);
         if counts && asked.turn > self.latest.0 {

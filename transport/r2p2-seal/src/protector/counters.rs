@@ -33,7 +33,7 @@ r2p2::counters! {
     keys_derived,
     /// Challenges sent.
     challenges_sent,
-    /// Challenges, proofs and repeated requests dropped because too many were waiting.
+    /// Challenges, proofs and retransmitted requests dropped because too many were waiting.
     control_dropped_full,
     /// Challenges answered.
     challenges_answered,

@@ -180,14 +180,14 @@ impl PacketProtector {
 
 /// Body of the question with which a client begins.
 const MEMBERS: &[u8] = b"members";
-/// Number of its last packets that a client can repeat when a receiver demands a proof.
+/// Number of its last packets that a client can retransmit when a receiver demands a proof.
 const RECENT_MAX: usize = 64;
 /// The same after its start and after a challenge, when more challenges are likely. A client
 /// without a session never retransmits, so it would lose most of its first burst.
 const RECENT_AT_FIRST_MAX: usize = 4096;
-/// Time after which a request is not repeated. A stranger can provoke a challenge with a recorded
+/// Time after which a request is not retransmitted. A stranger can provoke a challenge with a recorded
 /// one.
-const REPEATABLE_FOR: WallTime = 3 * SECOND;
+const RETRANSMITTABLE_FOR: WallTime = 3 * SECOND;
 
 /// A request that a receiver may refuse until this client has proved itself.
 #[derive(Clone, Debug)]
@@ -197,8 +197,8 @@ struct Recent {
     socket: usize,
     to: Address,
     packet: Bytes,
-    /// 0 unless the protector itself has repeated the request.
-    repetition: u8,
+    /// 0 unless the protector itself has retransmitted the request.
+    retransmission: u8,
 }
 
 /// A datagram that a driver is about to send.
@@ -294,18 +294,18 @@ impl PacketProtector {
         to: Address,
         packet: &Bytes,
         shared: bool,
-        repetition: u8,
+        retransmission: u8,
     ) -> Option<Bytes> {
         let (token, options) = (*self.token(socket, to), self.addressed(to, shared));
         let pad = token == 0 && options.receiver != 0 && packet.get(usize::from(packet[1])..) == Some(MEMBERS);
         let sealer = self.requests.as_mut()?;
         let sealed = sealer.seal(batch, packet, Options { token, pad, ..options })?;
-        let is_unsure = batch.now.abs_diff(*self.unsure_since.get_or_insert(batch.now)) < REPEATABLE_FOR;
+        let is_unsure = batch.now.abs_diff(*self.unsure_since.get_or_insert(batch.now)) < RETRANSMITTABLE_FOR;
         while self.recent.len() >= if is_unsure { RECENT_AT_FIRST_MAX } else { RECENT_MAX } {
             self.recent.pop_front();
         }
         let (sealed_as, packet) = (sealer.last(), packet.clone());
-        self.recent.push_back(Recent { sealed_as, sent: batch.now, socket, to, packet, repetition });
+        self.recent.push_back(Recent { sealed_as, sent: batch.now, socket, to, packet, retransmission });
         Some(sealed)
     }
 
@@ -437,7 +437,7 @@ impl PacketProtector {
             }
         }
         // A request may have waited in a router while its client proved itself. A challenge gets it
-        // repeated.
+        // retransmitted.
         let is_overtaken = sealed.forwarded.is_some() && seal.number() < known.proved_at;
         if !is_overtaken && !known.window.is_new(seal.number().into()) {
             return refuse(&mut self.counters.packets_refused_copies);
@@ -538,9 +538,9 @@ fn is_plain_request(packet: &[u8]) -> bool {
 const CONTROL_MAX: usize = 1024;
 /// Time for which a challenge can be returned. A challenge of the period before is valid too.
 const PERIOD: WallTime = 10 * SECOND;
-/// Number of times that a protector repeats one request: for a gateway, a node, and a clock that is
+/// Number of times that a protector retransmits one request: for a gateway, a node, and a clock that is
 /// ahead.
-const REPETITIONS_MAX: u8 = 3;
+const RETRANSMISSIONS_MAX: u8 = 3;
 /// Header of challenges and proofs. Its type is ACK, on which no other process acts.
 const HEADER: [u8; HEADER_LEN] = [MAGIC, 8, (MessageType::Ack as u8) << 4 | 1, 0xc0, 0, 0, 0, 1];
 /// Length of a challenge in bytes. Its body has salt and number of the refused packet, the value to
@@ -561,7 +561,7 @@ enum Message {
     Challenge(KeyName, Seal),
     /// For the sender of a challenge under a key of this purpose.
     Proof(Purpose, u64),
-    /// A request, and the number of this repetition.
+    /// A request, and the number of this retransmission.
     Request(Bytes, u8),
     /// The last announcement.
     Announcement,
@@ -602,7 +602,7 @@ impl Challenges {
     }
 }
 
-/// Messages between protectors: a challenge, the proof that returns it, and the repetition of the
+/// Messages between protectors: a challenge, the proof that returns it, and the retransmission of the
 /// request that it was about.
 impl PacketProtector {
     /// Returns whether [`Self::poll_control`] has anything to do.
@@ -622,8 +622,8 @@ impl PacketProtector {
                     self.sealer_towards(purpose).and_then(|sealer| sealer.seal(batch, &HEADER, options))
                 }
                 Message::Announcement => self.seal_announcement(batch),
-                Message::Request(packet, repetition) => {
-                    self.seal_request(batch, socket, to, &packet, false, repetition)
+                Message::Request(packet, retransmission) => {
+                    self.seal_request(batch, socket, to, &packet, false, retransmission)
                 }
             };
             if let Some(packet) = sealed {
@@ -680,10 +680,11 @@ impl PacketProtector {
             *self.token(socket, from) = sealed.seal.token();
         }
         self.unsure_since = Some(arrival.now);
-        let is_awaited = |sent: WallTime| arrival.now.abs_diff(sent) < REPEATABLE_FOR;
-        let refused = refused.filter(|refused| refused.repetition < REPETITIONS_MAX && is_awaited(refused.sent))?;
+        let is_awaited = |sent: WallTime| arrival.now.abs_diff(sent) < RETRANSMITTABLE_FOR;
+        let refused =
+            refused.filter(|refused| refused.retransmission < RETRANSMISSIONS_MAX && is_awaited(refused.sent))?;
         let to = if purpose == Purpose::Refusal { self.config.frontend.filter(|to| *to == refused.to)? } else { from };
-        self.push_control(refused.socket, to, Message::Request(refused.packet, refused.repetition + 1));
+        self.push_control(refused.socket, to, Message::Request(refused.packet, refused.retransmission + 1));
         Some(())
     }
 

@@ -117,7 +117,7 @@ pub(super) struct Sample {
     pub(super) len: usize,
     /// Whether the request was sent more than once. If its first copy was lost, the round trip is
     /// too long, which is a reason to slow down but does not explain a missing answer.
-    pub(super) was_repeated: bool,
+    pub(super) was_retransmitted: bool,
     /// Number of further copies of each packet, for nodes that multicast does not reach.
     pub(super) copies: usize,
 }
@@ -271,7 +271,7 @@ impl Congestion {
     /// Takes the signals in an answer. A request for a session has no claim.
     #[inline]
     pub(super) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
-        let Sample { from, sent, arrived, timing, operations, len, was_repeated, copies } = sample;
+        let Sample { from, sent, arrived, timing, operations, len, was_retransmitted, copies } = sample;
         let of_all = |one: InFlight| InFlight { cost: one.cost * operations, ..one };
         let in_nodes = timing.and_then(|timing| timing.mark.excess());
         let bytes = claim.map_or(0, |claim| claim.bytes);
@@ -284,14 +284,14 @@ impl Congestion {
         if in_network.is_some() {
             self.link_queue = Some(now);
         }
-        if in_nodes.is_some() || in_network.is_some() && !was_repeated {
+        if in_nodes.is_some() || in_network.is_some() && !was_retransmitted {
             self.overloaded = Some(now);
         }
         if claim.is_some() || in_nodes.is_some() {
             self.nodes.acknowledged(now, of_all(self.in_nodes(sent)), in_nodes);
         }
         let Some(claim) = claim else { return };
-        if !was_repeated {
+        if !was_retransmitted {
             self.measured = arrived.since(sent + claim.paced);
         }
         self.round_trip = self.measured;

@@ -46,7 +46,7 @@ crate::counters! {
     /// Pulls sent, each for some packets of a long reply.
     pulls_sent,
     /// Times that packets of a reply were lost, and were pulled again.
-    pulls_repeated,
+    pulls_retransmitted,
     /// Sessions opened.
     sessions_opened,
     /// Sessions replaced because they were idle.
@@ -60,7 +60,7 @@ crate::counters! {
     /// Messages of the service received.
     messages_received,
     /// Messages received again, or without room for them.
-    messages_repeated,
+    messages_duplicated,
     /// SACKs sent, which name the messages that are missing.
     sacks_sent,
     /// Packets with messages for another session.

@@ -973,7 +973,7 @@ impl Client {
         match self.downloads.judge(now, id, self.rtt.timeout(), &mut self.reassembler) {
             Progress::Moving(wait) => return self.wake_after(now, id, wait.min(self.config.retransmit_max)),
             Progress::Stalled { pass, lost, wait } => {
-                self.counters.pulls_repeated += 1;
+                self.counters.pulls_retransmitted += 1;
                 request.claim().into_iter().for_each(|claim| self.congestion.packets_lost(now, claim, pass, lost));
                 return self.wake_after(now, id, wait.min(self.config.retransmit_max));
             }
@@ -987,7 +987,7 @@ impl Client {
         }
     }
 
-    /// Repeats a request, asks about it, or sends its next round, if the windows permit.
+    /// Retransmits a request, asks about it, or sends its next round, if the windows permit.
     fn handle_missing_answer(&mut self, now: Instant, id: RequestId) {
         // One stall of a process times out all requests at once. The copy of the oldest one finds out
         // whether any is lost.
@@ -1278,15 +1278,16 @@ impl Client {
             self.rtt.sample(round_trip);
         }
         if request.claim().is_some() || self.congestion.is_enabled() && matches!(role, Role::Open { .. }) {
-            let (timing, was_repeated) = (answer.timing, request.attempts() > 1);
+            let (timing, was_retransmitted) = (answer.timing, request.attempts() > 1);
             if timing.is_some_and(|timing| timing.mark != Mark::NONE) {
                 self.counters.answers_marked += 1;
             }
             let copies = if request.path() == Path::Full { self.paths.copies(&self.config) } else { 0 };
-            let sample = Sample { from, sent: request.left(), arrived, timing, operations, len, was_repeated, copies };
+            let sample =
+                Sample { from, sent: request.left(), arrived, timing, operations, len, was_retransmitted, copies };
             self.congestion.answered(now, request.claim(), sample, &mut self.rng);
             // [The oldest operation is repeated and then answered, and all that wait behind it look overtaken.]
-            let copy = if was_repeated && is_earlier_copy { sent } else { request.last_sent() };
+            let copy = if was_retransmitted && is_earlier_copy { sent } else { request.last_sent() };
             self.newest_answered = self.newest_answered.max(Some((copy, id)));
         }
         // [Each stall of a node looks like lost multicast, and the client sends four copies of everything.]
@@ -1466,7 +1467,7 @@ impl Client {
             self.counters.messages_ignored += 1;
             return;
         };
-        // The rid is a label. Without it, packets of different repetitions complete one message.
+        // The rid is a label. Without it, packets of different retransmissions complete one message.
         self.updates.note_label(now, header.rid);
         match self.reassembler.accept_parsed(now, from, &Header { rid: 0, ..*header }, payload) {
             Ok(Some(probe)) if session.seq == 0 => self.updates.receive_probe(now, session.first_unacked, &probe.body),
@@ -1475,7 +1476,7 @@ impl Client {
                 if self.updates.receive(now, session, header.rid, body) {
                     self.counters.messages_received += 1;
                 } else {
-                    self.counters.messages_repeated += 1;
+                    self.counters.messages_duplicated += 1;
                 }
             }
             Ok(None) => {}

@@ -14,11 +14,11 @@ use crate::wire::Sack;
 /// window, because it is a part of each round trip that the leader measures.
 const REORDERING: Duration = Duration::from_millis(1);
 
-/// Time after which a SACK is repeated for the first time, if a gap remains and nothing happens.
-const REPEAT_AFTER_MIN: Duration = Duration::from_millis(5);
+/// Time after which a SACK is retransmitted for the first time, if a gap remains and nothing happens.
+const RETRANSMIT_AFTER_MIN: Duration = Duration::from_millis(5);
 
-/// Longest wait for the repetition of a SACK. After it, the client waits for the leader's probe.
-const REPEAT_AFTER_MAX: Duration = Duration::from_millis(160);
+/// Longest wait for the retransmission of a SACK. After it, the client waits for the leader's probe.
+const RETRANSMIT_AFTER_MAX: Duration = Duration::from_millis(160);
 
 /// The schedule of the SACKs of one session.
 #[derive(Debug, Default)]
@@ -31,9 +31,9 @@ pub(super) struct Sacks {
     planned: Option<(Instant, u64)>,
     /// Whether the leader needs the planned SACK even if it names no new gap.
     has_news: bool,
-    /// When to repeat the last SACK, and the wait that ends then.
-    repeat: Option<(Instant, Duration)>,
-    /// Number of the last SACK. Its repetitions have the same one, so that followers pass them
+    /// When to retransmit the last SACK, and the wait that ends then.
+    retransmit: Option<(Instant, Duration)>,
+    /// Number of the last SACK. Its retransmissions have the same one, so that followers pass them
     /// to a deaf leader.
     number: u32,
 }
@@ -63,7 +63,7 @@ impl Sacks {
     /// Returns when [`take`](Self::take) has to be called next.
     #[inline]
     pub(super) fn due_at(&self) -> Option<Instant> {
-        self.planned.map(|(at, _)| at).or(self.repeat.map(|(at, _)| at))
+        self.planned.map(|(at, _)| at).or(self.retransmit.map(|(at, _)| at))
     }
 
     /// Returns the SACK that is due, with its number. `next_number` supplies that of a new one.
@@ -82,12 +82,12 @@ impl Sacks {
         let has_gaps = self.has_named_gaps(inbox);
         let wait = if is_new {
             self.number = next_number();
-            REPEAT_AFTER_MIN
+            RETRANSMIT_AFTER_MIN
         } else {
-            let (_, waited) = self.repeat.take_if(|(at, _)| *at <= now).filter(|_| has_gaps)?;
+            let (_, waited) = self.retransmit.take_if(|(at, _)| *at <= now).filter(|_| has_gaps)?;
             2 * waited
         };
-        self.repeat = (has_gaps && wait <= REPEAT_AFTER_MAX).then_some((now + wait, wait));
+        self.retransmit = (has_gaps && wait <= RETRANSMIT_AFTER_MAX).then_some((now + wait, wait));
         Some((self.number, Sack { label: self.label, ..inbox.sack(self.covered) }))
     }
 }
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sack_is_repeated_for_a_while_and_a_repair_is_confirmed_once() {
+    fn a_sack_is_retransmitted_for_a_while_and_a_repair_is_confirmed_once() {
         let mut client = Client::new();
         client.receive(0, 2, 0);
         let expected = [1, 6, 16, 36, 76, 156, 316].map(|millis| (1000 * millis, 1, 0, 1));

@@ -1,25 +1,25 @@
 //! The packets of a long request that servers lack (protocol.md §3.2).
 //!
-//! A client never repeats a long request blindly, because the first copy may still be in the queue
+//! A client never retransmits a long request blindly, because the first copy may still be in the queue
 //! of a link. After a timeout it sends an *inquiry*. Each server answers with an ACK that names the
 //! packets which it lacks, and repeats the time of the inquiry. A named packet is lost only if it
-//! was sent before that time, so it is repeated once for all servers.
+//! was sent before that time, so it is retransmitted once for all servers.
 //!
-//! Lost packets are repeated in *rounds* of one window. If more are wanted, an inquiry follows the
+//! Lost packets are retransmitted in *rounds* of one window. If more are wanted, an inquiry follows the
 //! round, and its ACK begins the next one. After [`SPARE_ROUNDS`] a timeout comes between them.
 //!
 //! A server forgets a request when it is complete. So if no server has a part of it, the answer may
-//! be under way, and the client waits a little longer before it repeats everything.
+//! be under way, and the client waits a little longer before it retransmits everything.
 
 use std::collections::BTreeSet;
 
 use crate::Instant;
 
-/// Number of rounds beyond one for each packet, after which some server evidently loses the repetitions
+/// Number of rounds beyond one for each packet, after which some server evidently loses the retransmissions
 /// too. Further rounds at the speed of the network would only take the link from others.
 const SPARE_ROUNDS: usize = 24;
 
-/// The repetitions of a request that has a session and several packets.
+/// The retransmissions of a request that has a session and several packets.
 #[derive(Debug)]
 pub(super) struct Upload {
     packets: Vec<Sent>,
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_packet_is_repeated_once_for_all_servers_and_all_earlier_inquiries() {
+    fn a_lost_packet_is_retransmitted_once_for_all_servers_and_all_earlier_inquiries() {
         let mut upload = Upload::new(at(1), 8);
         assert_eq!(ack(&mut upload, None, [2, 5, 900]), (2, Next::Round));
         assert_eq!(upload.take(at(10), Part::Round(32)), (vec![2, 5], false));

@@ -36,7 +36,7 @@ crate::counters! {
     /// Answered requests passed on.
     feedback_accepted,
     /// Answered requests that were passed on before, or that are older than the window.
-    feedback_repeated,
+    feedback_duplicated,
     /// Answered requests whose number left the window without having been received.
     feedback_lost,
     /// FEEDBACK packets whose body is not a list of items, or has more items than their count
@@ -103,7 +103,7 @@ impl Inbox {
                 counters.feedback_accepted += 1;
                 take(item);
             } else {
-                counters.feedback_repeated += 1;
+                counters.feedback_duplicated += 1;
             }
         }
         self.forget_streams(from);

@@ -48,7 +48,7 @@ fn one_packet_has_all_new_items_and_repeats_old_ones() {
     assert_eq!(accept(&mut inbox, SERVER, &packets[0]), [item(40)]);
     assert_eq!(
         *inbox.counters(),
-        InboxCounters { feedback_accepted: 41, feedback_repeated: 16, ..InboxCounters::default() }
+        InboxCounters { feedback_accepted: 41, feedback_duplicated: 16, ..InboxCounters::default() }
     );
 }
 

@@ -26,7 +26,7 @@ pub use reject::{Reject, Rejects};
 pub(crate) use slot::Arrived;
 use slot::{Key, Piece, SLOT_COST, Slot};
 
-/// Time within which a repeated first packet of a message without a session counts as a copy made
+/// Time within which a retransmitted first packet of a message without a session counts as a copy made
 /// by the network. After this time the sender has retransmitted the message, or reused the rid for
 /// another message. Packets received before that are then discarded.
 pub const COPY_AGE_MAX: Duration = Duration::from_millis(20);
@@ -91,7 +91,7 @@ impl Reassembler {
     }
 
     /// Processes a UDP payload from `from`, and returns the message if this packet completes it.
-    /// Repeated packets are not an error.
+    /// Retransmitted packets are not an error.
     ///
     /// # Errors
     ///

@@ -23,7 +23,7 @@ crate::counters! {
     /// First packets received through the group while this server does not acknowledge.
     handshakes_unacknowledged,
     /// First packets repeated shortly after their acknowledgement.
-    handshakes_repeated,
+    handshakes_retransmitted,
     /// ACK packets sent.
     acks_sent,
     /// Packets of a type that servers do not receive.

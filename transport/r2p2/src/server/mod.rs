@@ -50,7 +50,7 @@ pub const TOO_LONG_MAX: usize = 64;
 /// group the caller decides ([`ServerEvent::Handshake`]), because only one server may acknowledge
 /// it.
 ///
-/// An RPC id is acknowledged once, and again only if its first packet is repeated after
+/// An RPC id is acknowledged once, and again only if its first packet is retransmitted after
 /// [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX). A second ACK aborts a client of the C
 /// implementation, which never retransmits. A client that retransmits must get another ACK if the
 /// first one was lost. The id is free earlier when its request and a later one of the same host are
@@ -346,7 +346,7 @@ impl Server {
                 return;
             }
             if self.acknowledged.is_recent(self.now, (from, header.rid)) {
-                self.counters.handshakes_repeated += 1;
+                self.counters.handshakes_retransmitted += 1;
                 return;
             }
         }

@@ -74,7 +74,7 @@ fn a_copy_of_the_first_packet_is_not_acknowledged_again() {
     world.request();
     world.receive_at(NOW + COPY_AGE_MAX, Via::Unicast, &packets[0]);
     world.assert_quiet();
-    assert_eq!(world.0.counters().handshakes_repeated, 2);
+    assert_eq!(world.0.counters().handshakes_retransmitted, 2);
     assert_eq!(world.0.reassembler().held_messages(), 0, "a late copy must not create a slot");
 }
 

@@ -185,7 +185,7 @@ fn the_replier_sends_the_messages_of_its_entry() {
     assert_eq!(messages(&mut node.sent), [(2, 1, b"here".to_vec())]);
     let counters = *node.applier.counters();
     assert_eq!((counters.messages_sent, counters.messages_without_session), (1, 1));
-    // The leader repeats no message that is acknowledged, and none for another key.
+    // The leader retransmits no message that is acknowledged, and none for another key.
     let repeat = |node: &mut Node, key| {
         let (sent, gap) = (&mut node.sent, 1..3);
         let sack = r2p2::wire::Sack { newest: 2, room: 1000, gaps: vec![gap], ..Default::default() };

@@ -97,7 +97,7 @@ pub(super) struct Election {
 #[derive(Clone, Copy, Debug)]
 struct Campaign {
     since: Instant,
-    /// When to repeat the requests for votes.
+    /// When to retransmit the requests for votes.
     again_at: Instant,
     /// The wait that ends at `again_at`.
     wait: Duration,
@@ -300,7 +300,7 @@ impl Election {
     ///
     /// While this node still follows a leader, it keeps a request for a pre-vote. If it suspects
     /// that leader a moment later, [`Self::suspect`] returns the request, and the candidate need
-    /// not repeat it.
+    /// not retransmit it.
     pub(super) fn note_vote(&mut self, now: Instant, from: MemberId, term: Term, vote: &Vote, raft: &Consensus) {
         let is_question = is_question(term, vote, raft);
         if raft.leader().is_some() {
@@ -333,8 +333,8 @@ impl Election {
         self.campaign_at.take_if(|at| now >= *at).is_some() && raft.role() == Role::Follower && raft.leader().is_none()
     }
 
-    /// Repeats the requests for votes, if they may have been lost.
-    pub(super) fn repeat_requests(&mut self, now: Instant, replica: &Replica, out: &mut Outbox) {
+    /// Retransmits the requests for votes, if they may have been lost.
+    pub(super) fn retransmit_requests(&mut self, now: Instant, replica: &Replica, out: &mut Outbox) {
         let raft = replica.raft();
         let timing = self.config.timing;
         let Some(campaign) = self.campaign.as_mut().filter(|campaign| now >= campaign.again_at) else {
@@ -353,7 +353,7 @@ impl Election {
         }
     }
 
-    /// Time at which this node suspects its leader, campaigns, or repeats its requests
+    /// Time at which this node suspects its leader, campaigns, or retransmits its requests
     /// for votes.
     pub(super) fn next_due(&self) -> Option<Instant> {
         let again = self.campaign.map(|campaign| campaign.again_at);

@@ -38,13 +38,13 @@ pub(super) fn handle_vote(parts: &mut Parts, from: MemberId, term: Term, vote: &
     parts.election.note_vote(parts.now, from, term, vote, parts.replica.raft());
 }
 
-/// Campaigns if it is this node's turn, and repeats requests for votes that may have been
+/// Campaigns if it is this node's turn, and retransmits requests for votes that may have been
 /// lost.
 pub(super) fn campaign_in_turn(parts: &mut Parts) {
     if parts.election.take_turn(parts.now, parts.replica.raft()) && parts.peers.may_campaign(parts.now) {
         parts.step(Consensus::campaign);
     }
-    parts.election.repeat_requests(parts.now, &parts.replica, &mut parts.out);
+    parts.election.retransmit_requests(parts.now, &parts.replica, &mut parts.out);
 }
 
 /// Begins a leader transfer to `successor`, if there is one. Raft completes it as soon as that member

@@ -31,7 +31,7 @@ pub(crate) fn next_of_operations(parts: &Parts, deadline: Deadline) -> Deadline 
     };
     let aggregator_due = parts.out.aggregator().and_then(|_| leader.aggregator_due(parts.raft()));
     deadline
-        .or(leader.replicator().next_repeat(), "repeat an unacknowledged Append")
+        .or(leader.replicator().next_retransmission(), "retransmit an unacknowledged Append")
         .or(aggregator_due, "arm the aggregator, or continue without it")
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn handle(parts: &mut Parts) {
     let cx = context!(parts);
     parts.bodies.fetch(parts.peers.sources(), cx);
     if let Some(leader) = &mut parts.leader {
-        leader.repeat_unacknowledged(cx);
+        leader.retransmit_unacknowledged(cx);
     }
     parts.transfer.advance(&parts.execution, cx);
 }

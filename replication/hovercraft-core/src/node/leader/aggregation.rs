@@ -4,7 +4,7 @@
 //! # The leader
 //! The leader arms the aggregator after its election, and again whenever it may and the aggregator
 //! is not armed. It never does so while the membership changes. While the aggregator is armed,
-//! *new* entries go out with the arm id. Repeated entries go out without it and are acknowledged
+//! *new* entries go out with the arm id. Retransmitted entries go out without it and are acknowledged
 //! directly, so nothing ever depends on the aggregator. If no [`AggCommit`] covers an armed Append
 //! in time, new entries go out without an arm id too. The leader then arms again later, and more
 //! and more rarely while that fails.
@@ -114,7 +114,7 @@ enum Lateness {
 enum State {
     /// Followers acknowledge to the leader. The leader arms at `ask_at`.
     Off { ask_at: Instant },
-    /// The leader has sent an Arm message, and repeats it at `again_at`.
+    /// The leader has sent an Arm message, and retransmits it at `again_at`.
     Asked { again_at: Instant },
     /// Followers acknowledge to the aggregator under this arm id.
     Armed { id: u64 },
@@ -166,7 +166,7 @@ impl Aggregation {
     }
 
     /// Arms the aggregator, or continues without it if it does not answer. Returns whether
-    /// unacknowledged entries must be repeated now, without an arm id.
+    /// unacknowledged entries must be retransmitted now, without an arm id.
     pub(crate) fn maintain(&mut self, has_deaf_follower: bool, peers: &Peers, cx: &mut Context<'_>) -> bool {
         let now = cx.now;
         let may_arm = may_arm(cx.raft);
@@ -540,11 +540,11 @@ mod tests {
     fn an_agg_commit_is_missed_only_at_the_second_timeout_after_its_deadline() {
         let (mut parts, mut aggregation) = armed();
         let due = aggregation.next_due(parts.replica.raft()).unwrap();
-        let must_repeat = |now| {
+        let must_retransmit = |now| {
             aggregation.check_deadline(now);
             aggregation.maintain(false, &parts.peers, context!(parts, now))
         };
-        assert_eq!([due - Duration::from_nanos(1), due, due].map(must_repeat), [false, false, true]);
+        assert_eq!([due - Duration::from_nanos(1), due, due].map(must_retransmit), [false, false, true]);
         assert_eq!(aggregation.arm(), None);
     }
 

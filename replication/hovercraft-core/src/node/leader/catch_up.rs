@@ -2,7 +2,7 @@
 //!
 //! An Append is *in flight* until the follower reports that it or a later one has arrived. That
 //! report waits neither for the follower's disk nor for a gap in its log, so it measures the path
-//! alone. The follower reports its gaps separately, and the leader repeats only those.
+//! alone. The follower reports its gaps separately, and the leader retransmits only those.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -56,7 +56,7 @@ struct Sent {
     len: usize,
     at: Instant,
     /// Whether the entries were sent before, so that a report may be about the earlier copy.
-    is_repeated: bool,
+    is_retransmitted: bool,
     /// Whether the follower reports the arrival. It cannot tell some Appends from shared ones.
     is_reported: bool,
 }
@@ -119,7 +119,7 @@ impl CatchUp {
     /// the follower will report its arrival.
     pub(super) fn sent(&mut self, now: Instant, append: &Append, is_reported: bool) {
         let (prev, last, len) = (append.prev, append.last(), append.encoded_len());
-        self.flying.push_back(Sent { prev, last, len, at: now, is_repeated: prev < self.highest, is_reported });
+        self.flying.push_back(Sent { prev, last, len, at: now, is_retransmitted: prev < self.highest, is_reported });
         self.highest = self.highest.max(last);
         self.unacknowledged.push_back((last, len));
         self.unacknowledged_len += len;
@@ -140,7 +140,7 @@ impl CatchUp {
             return false;
         }
         let named = self.flying.binary_search_by_key(&arrived, |sent| sent.last).ok().map(|at| self.flying[at]);
-        let timed = named.filter(|sent| !sent.is_repeated);
+        let timed = named.filter(|sent| !sent.is_retransmitted);
         let queue = timed.map_or(Queueing::None, |sent| Queueing::observe(&mut self.path, now, now.since(sent.at)));
         if let Queueing::Standing(_) = queue {
             self.congested_at = Some(now);
@@ -151,7 +151,7 @@ impl CatchUp {
             self.flow.arrived(now, sent.at, sent.len, queue);
             self.arrived_sent = sent.at;
             // The report may be about an earlier copy, and would make the path look too short.
-            let least = self.round_trip.filter(|_| sent.is_repeated).unwrap_or_default();
+            let least = self.round_trip.filter(|_| sent.is_retransmitted).unwrap_or_default();
             self.round_trip = Some(now.since(sent.at).max(least));
         }
         count > 0

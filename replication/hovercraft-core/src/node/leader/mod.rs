@@ -386,7 +386,7 @@ impl Leader {
     /// Arms the aggregator, or continues without it.
     pub(super) fn maintain_aggregator(&mut self, peers: &Peers, cx: &mut Context<'_>) {
         if cx.out.aggregator().is_some() && self.aggregation.maintain(self.replicator.has_deaf_follower(), peers, cx) {
-            self.replicator.repeat_now(&self.aggregation, cx);
+            self.replicator.retransmit_now(&self.aggregation, cx);
         }
     }
 
@@ -410,9 +410,9 @@ impl Leader {
         self.orderer.throttle_mut().tick(now, raft.log().last(), self.replicator.lagging(now, raft.log()));
     }
 
-    /// Repeats the entries that were not acknowledged in time.
-    pub(super) fn repeat_unacknowledged(&mut self, cx: &mut Context<'_>) {
-        self.replicator.repeat_unacknowledged(&self.aggregation, cx);
+    /// Retransmits the entries that were not acknowledged in time.
+    pub(super) fn retransmit_unacknowledged(&mut self, cx: &mut Context<'_>) {
+        self.replicator.retransmit_unacknowledged(&self.aggregation, cx);
     }
 
     /// Notes an acknowledgement of this term. Returns the acknowledgement that Raft must count;

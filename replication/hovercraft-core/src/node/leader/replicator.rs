@@ -217,9 +217,9 @@ impl Replicator {
         self.followers.iter().any(|follower| follower.reach.is_deaf())
     }
 
-    /// Earliest time at which unacknowledged entries are repeated.
-    pub(crate) fn next_repeat(&self) -> Option<Instant> {
-        self.followers.iter().filter_map(|follower| follower.repeat_at).min()
+    /// Earliest time at which unacknowledged entries are retransmitted.
+    pub(crate) fn next_retransmission(&self) -> Option<Instant> {
+        self.followers.iter().filter_map(|follower| follower.retransmit_at).min()
     }
 
     /// The followers that are in step and were heard lately.
@@ -284,7 +284,7 @@ impl Replicator {
     }
 
     /// Notes that the process of a follower has ended. Until that member is heard again, nothing is
-    /// repeated for it and it is not chosen as a replier.
+    /// retransmitted for it and it is not chosen as a replier.
     pub(crate) fn note_exit(&mut self, member: MemberId) {
         if let Some(follower) = self.follower_mut(member) {
             (follower.heard, follower.present_since) = (None, Instant::FAR_FUTURE);
@@ -352,7 +352,7 @@ impl Replicator {
             follower.program = Some(Offer { version: ack.version, format: ack.format, fingerprint: ack.fingerprint });
         }
         // Once a follower's log is known to match up to some index, a rejection only means that
-        // entries behind that index are missing. The leader repeats them from there. If Raft saw
+        // entries behind that index are missing. The leader retransmits them from there. If Raft saw
         // the rejection, it would probe again, with one datagram per round trip.
         let is_replicating = raft.peer(from).is_some_and(|(_, replicating)| replicating);
         let is_gap = is_replicating && ack.reject.is_some();
@@ -459,7 +459,7 @@ impl Replicator {
         let beyond = self.followers.iter().find(|follower| follower.matched.max(follower.sent) > last);
         invariant!(beyond.is_none(), "the log ends at {last}, but a follower has more: {beyond:?}");
         let mut in_step = self.followers.iter().filter(|follower| follower.in_step);
-        let forgotten = in_step.find(|follower| follower.sent > follower.matched && follower.repeat_at.is_none());
+        let forgotten = in_step.find(|follower| follower.sent > follower.matched && follower.retransmit_at.is_none());
         invariant!(forgotten.is_none(), "no timer watches the entries in flight to {forgotten:?}");
         Ok(())
     }
@@ -569,8 +569,9 @@ impl Replicator {
         // Under load, every second heartbeat needs no answer of a follower that acknowledges entries.
         // A lost answer must not make that follower look silent. After a lost Append, multicast may have
         // failed, and only unanswered heartbeats show that.
-        let is_prompt =
-            |of: &Progress| of.reach.has_answered() && of.timed.is_none_or(|(.., was_repeated)| !was_repeated);
+        let is_prompt = |of: &Progress| {
+            of.reach.has_answered() && of.timed.is_none_or(|(.., was_retransmitted)| !was_retransmitted)
+        };
         let (commit, timing) = (cx.raft.commit(), &self.config.timing);
         let is_optional = self.answered_at_commit.is_some_and(|before| before < commit)
             && self.followers.iter().all(|follower| !follower.in_step || is_prompt(follower))
@@ -613,7 +614,7 @@ impl Replicator {
                 prev + 1..=raft.log().last(),
                 1,
                 entries_budget(&self.config, cx.out),
-                |_, record| self.is_repeated_with(record),
+                |_, record| self.is_retransmitted_with(record),
                 raft,
             );
             let append = appends.into_iter().next().unwrap_or_else(|| append_after(prev, raft));
@@ -637,7 +638,7 @@ impl Replicator {
             if follower.needs_snapshot {
                 continue;
             }
-            if follower.repeat_at.is_none() {
+            if follower.retransmit_at.is_none() {
                 // No timeout watches the entries of a probe, so they do not count as sent.
                 follower.fall_out_of_step();
             }
@@ -664,7 +665,7 @@ impl Replicator {
         }
     }
 
-    /// Repeats the entries of a gap that a follower reports. If they exceed its window, the follower
+    /// Retransmits the entries of a gap that a follower reports. If they exceed its window, the follower
     /// catches up from its last acknowledgement instead.
     fn repair(&mut self, to: MemberId, gap: Reject, cx: &mut Context<'_>) {
         let now = cx.now;
@@ -698,18 +699,18 @@ impl Replicator {
         appends.into_iter().for_each(|append| send_append_to(to.node(), append, cx));
     }
 
-    /// Repeats the entries that were not acknowledged in time: by one Append for all if several
+    /// Retransmits the entries that were not acknowledged in time: by one Append for all if several
     /// followers miss them, else by unicast.
-    pub(crate) fn repeat_unacknowledged(&mut self, aggregation: &Aggregation, cx: &mut Context<'_>) {
+    pub(crate) fn retransmit_unacknowledged(&mut self, aggregation: &Aggregation, cx: &mut Context<'_>) {
         let (now, raft) = (cx.now, cx.raft);
         let (first, count_max) = (raft.log().oldest(), self.config.limits.catch_up_entries_max);
         let fresh = self.config.timing.fresh;
         let mut due = Vec::new();
         for (position, follower) in self.followers.iter_mut().enumerate() {
-            if follower.repeat_at.is_none_or(|at| now < at) {
+            if follower.retransmit_at.is_none_or(|at| now < at) {
                 continue;
             }
-            // A timeout repeats only entries that are in memory, and catching up reads the others.
+            // A timeout retransmits only entries that are in memory, and catching up reads the others.
             let needs_journal = follower.in_step && raft.log().is_only_in_journal(follower.matched + 1);
             if !follower.is_fresh(now, fresh) || follower.matched + 1 < first || needs_journal {
                 // A silent follower catches up after it is heard again.
@@ -733,7 +734,7 @@ impl Replicator {
         }
         let members: Vec<MemberId> = shared.iter().map(|(at, _)| self.followers[*at].member).collect();
         if let Some(entries) = shared.into_iter().map(|(_, entries)| entries).reduce(Entries::merge) {
-            // Repetitions carry no arm id, so that they never depend on the aggregator.
+            // Retransmissions carry no arm id, so that they never depend on the aggregator.
             self.send_entries(
                 |follower| members.contains(&follower.member),
                 entries,
@@ -744,12 +745,12 @@ impl Replicator {
         }
     }
 
-    /// Repeats all unacknowledged entries at once.
-    pub(crate) fn repeat_now(&mut self, aggregation: &Aggregation, cx: &mut Context<'_>) {
-        for follower in self.followers.iter_mut().filter(|follower| follower.repeat_at.is_some()) {
-            follower.repeat_at = Some(cx.now);
+    /// Retransmits all unacknowledged entries at once.
+    pub(crate) fn retransmit_now(&mut self, aggregation: &Aggregation, cx: &mut Context<'_>) {
+        for follower in self.followers.iter_mut().filter(|follower| follower.retransmit_at.is_some()) {
+            follower.retransmit_at = Some(cx.now);
         }
-        self.repeat_unacknowledged(aggregation, cx);
+        self.retransmit_unacknowledged(aggregation, cx);
     }
 
     /// Sends entries to the followers that `is_receiver` accepts: by one shared Append, or in mode
@@ -764,7 +765,7 @@ impl Replicator {
     ) {
         let is_spread = self.config.mode.is_spread();
         let brings_body =
-            |index, record: &LogRecord| !is_spread && (index >= self.next || self.is_repeated_with(record));
+            |index, record: &LogRecord| !is_spread && (index >= self.next || self.is_retransmitted_with(record));
         let budget = entries_budget(&self.config, cx.out).saturating_sub(answers.len() * READ_INDEX_LEN);
         let mut appends = appends(range, bytes_max, budget, brings_body, cx.raft);
         if let Some(last) = appends.last_mut() {
@@ -815,7 +816,7 @@ impl Replicator {
             let is_short = !follower.in_step && record.body.len() <= SHORT_BODY_MAX;
             // Other nodes may have dropped the entries that are kept only for a follower with a
             // snapshot, so the follower would ask them in vain.
-            self.is_repeated_with(record) || follower.hold.is_some() || is_missed || is_waiting || is_short
+            self.is_retransmitted_with(record) || follower.hold.is_some() || is_missed || is_waiting || is_short
         };
         let appends = appends(range, bytes_max, entries_budget(&self.config, out), brings_body, raft);
         self.followers[at].fetched = fetched;
@@ -823,7 +824,7 @@ impl Replicator {
     }
 
     /// Whether every Append with this entry has its body, and not only the first one.
-    fn is_repeated_with(&self, record: &LogRecord) -> bool {
+    fn is_retransmitted_with(&self, record: &LogRecord) -> bool {
         self.config.mode == Mode::Raft && record.body.len() <= PIECE_LEN
     }
 }
@@ -933,13 +934,13 @@ pub(crate) struct Progress {
     fetched: LogIndex,
     /// Whether the follower receives new entries by the shared Append.
     in_step: bool,
-    /// When to repeat the entries that the follower has not acknowledged.
-    repeat_at: Option<Instant>,
-    /// The wait that ends at `repeat_at`.
+    /// When to retransmit the entries that the follower has not acknowledged.
+    retransmit_at: Option<Instant>,
+    /// The wait that ends at `retransmit_at`.
     wait: Duration,
     /// Time from an Append to its acknowledgement, which includes the follower's disk.
     round_trip: RoundTrip,
-    /// The index whose acknowledgement is being timed, when it was sent, and whether it was repeated.
+    /// The index whose acknowledgement is being timed, when it was sent, and whether it was retransmitted.
     timed: Option<(LogIndex, Instant, bool)>,
     /// Time for which entries wait for the follower's service, as it has stated last.
     service_wait: Duration,
@@ -1002,7 +1003,7 @@ impl Progress {
             sent: 0,
             fetched: 0,
             in_step: false,
-            repeat_at: None,
+            retransmit_at: None,
             wait: min,
             round_trip: RoundTrip::new(min * 4, min, timing.append_retry_max),
             timed: None,
@@ -1031,7 +1032,7 @@ impl Progress {
     /// because later entries may have been lost.
     fn fall_out_of_step(&mut self) {
         (self.in_step, self.sent) = (false, self.matched);
-        (self.repeat_at, self.timed) = (None, None);
+        (self.retransmit_at, self.timed) = (None, None);
         self.catch_up.go_back(self.matched);
     }
 
@@ -1041,7 +1042,7 @@ impl Progress {
         if self.timed.is_none() {
             self.timed = Some((last, now, false));
         }
-        if self.repeat_at.is_none() {
+        if self.retransmit_at.is_none() {
             self.start_waiting(now);
         }
     }
@@ -1056,17 +1057,17 @@ impl Progress {
     fn start_waiting(&mut self, now: Instant) {
         let least = if self.in_step { Duration::ZERO } else { self.catch_up.timeout() };
         self.wait = self.timeout().max(least);
-        self.repeat_at = Some(now + self.wait);
+        self.retransmit_at = Some(now + self.wait);
     }
 
     /// Notes that the follower has acknowledged nothing in time. Returns how many bytes of the
-    /// unacknowledged entries to repeat.
+    /// unacknowledged entries to retransmit.
     fn time_out(&mut self, now: Instant) -> usize {
-        if let Some((.., was_repeated)) = &mut self.timed {
-            *was_repeated = true;
+        if let Some((.., was_retransmitted)) = &mut self.timed {
+            *was_retransmitted = true;
         }
         self.wait = self.round_trip.timed_out(self.wait);
-        self.repeat_at = Some(now + self.wait);
+        self.retransmit_at = Some(now + self.wait);
         let is_catching_up = !self.in_step && self.catch_up.is_under_way();
         // The window sends the Appends in flight again. Of those that have arrived, one is enough to
         // make the follower ask for missing bodies again.
@@ -1079,10 +1080,10 @@ impl Progress {
     /// Notes that the follower has acknowledged the entries up to `matched`, and has received an
     /// Append that ends at `arrived`.
     fn acknowledged(&mut self, now: Instant, matched: LogIndex, arrived: LogIndex) {
-        if let Some((index, at, was_repeated)) = self.timed
+        if let Some((index, at, was_retransmitted)) = self.timed
             && matched >= index
         {
-            self.round_trip.answered(now.since(at), was_repeated);
+            self.round_trip.answered(now.since(at), was_retransmitted);
             self.timed = None;
         }
         if self.catch_up.acknowledged(now, matched, arrived) || matched > self.matched {
@@ -1092,7 +1093,7 @@ impl Progress {
             }
         }
         if self.matched >= self.sent {
-            self.repeat_at = None;
+            self.retransmit_at = None;
         }
     }
 }
@@ -1130,9 +1131,9 @@ mod tests {
             parts.extend(blanks(1));
             parts.replicate(START, &mut leader);
             acknowledging.into_iter().for_each(|from| parts.acknowledge(START, &mut leader, from));
-            let due = leader.replicator.next_repeat().unwrap();
+            let due = leader.replicator.next_retransmission().unwrap();
             for (now, expected) in [(due - Duration::from_nanos(1), vec![]), (due, vec![(to, 1, 2)])] {
-                leader.repeat_unacknowledged(context!(parts, now));
+                leader.retransmit_unacknowledged(context!(parts, now));
                 assert_eq!(appends(parts.sent()), expected);
             }
         }
@@ -1158,10 +1159,10 @@ mod tests {
 
     #[test]
     fn a_silence_that_the_appends_in_flight_explain_repeats_nothing() {
-        for (millis, is_repeated) in [(250, false), (251, true)] {
+        for (millis, is_retransmitted) in [(250, false), (251, true)] {
             let (mut parts, mut leader, sent) = catching_up(100);
             let again = answer(&mut parts, &mut leader, at(millis), AppendAck::default());
-            assert_eq!(again, if is_repeated { sent } else { Vec::new() });
+            assert_eq!(again, if is_retransmitted { sent } else { Vec::new() });
         }
     }
 
@@ -1176,8 +1177,8 @@ mod tests {
     fn a_timeout_repeats_one_append_if_all_have_arrived_and_wait_for_the_disk() {
         let (mut parts, mut leader, sent) = catching_up(100);
         answer(&mut parts, &mut leader, at(1), AppendAck { arrived: 101, ..AppendAck::default() });
-        leader.repeat_unacknowledged(&mut Context::new(
-            leader.replicator.next_repeat().unwrap(),
+        leader.retransmit_unacknowledged(&mut Context::new(
+            leader.replicator.next_retransmission().unwrap(),
             parts.replica.raft(),
             &mut parts.out,
         ));

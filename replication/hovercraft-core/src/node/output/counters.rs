@@ -88,7 +88,7 @@ r2p2::counters! {
     replies_assigned,
     /// Appends sent to all followers in step at once.
     appends_shared,
-    /// Appends sent to one follower: probes, entries that let it catch up, and repetitions.
+    /// Appends sent to one follower: probes, entries that let it catch up, and retransmissions.
     appends_unicast,
     /// Appends repeated because an acknowledgement did not arrive in time.
     appends_retransmitted,

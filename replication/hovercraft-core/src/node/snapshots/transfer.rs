@@ -107,7 +107,7 @@ impl Transfer {
             return;
         }
         // The next transfer waits until the last snapshot is installed. Otherwise the applier would
-        // have to install one after the other and would never execute an entry. The leader repeats
+        // have to install one after the other and would never execute an entry. The leader retransmits
         // its message.
         let Some(leader) = cx.raft.other_leader().filter(|_| execution.installing().is_none()) else { return };
         let is_useless = |receiver: &Receiver| receiver.chunks.as_ref().is_some_and(|chunks| chunks.info.index < min);
@@ -212,7 +212,7 @@ impl Transfer {
                 return self.wait_for_room(now, info, budget, cx.out);
             }
             receiver.needed_room = None;
-            receiver.chunks = Some(Chunks::new(receiver.asked_at, receiver.has_repeated, info, chunks_max));
+            receiver.chunks = Some(Chunks::new(receiver.asked_at, receiver.has_retransmitted, info, chunks_max));
             cx.out.snapshot_store(SnapshotStoreWork::Begin(info));
         }
         let Some(chunks) = &mut receiver.chunks else { return };
@@ -548,7 +548,7 @@ struct Receiver {
     asked_at: Instant,
     /// Whether a question to this source has timed out, so that an answer may belong to an earlier
     /// question than the last.
-    has_repeated: bool,
+    has_retransmitted: bool,
     /// Whether nothing may be asked for before `ask_at`.
     is_resting: bool,
     /// When the search for a snapshot has begun.
@@ -580,7 +580,7 @@ impl Receiver {
             rtt,
             ask_at: now,
             asked_at: now,
-            has_repeated: false,
+            has_retransmitted: false,
             is_resting: true,
             began: now,
             needed_room: None,
@@ -658,7 +658,7 @@ impl Receiver {
 
     /// Notes that the source has not answered in time.
     fn failed(&mut self) {
-        (self.attempts, self.has_repeated) = (self.attempts + 1, true);
+        (self.attempts, self.has_retransmitted) = (self.attempts + 1, true);
         let doubled = self.rtt.timed_out(self.wait);
         if self.attempts > 1 {
             self.wait = doubled;
@@ -678,7 +678,7 @@ impl Receiver {
             let asked = chunks.window.change_source(chunks.max);
             chunks.ask_again(asked);
         }
-        (self.rtt, self.has_repeated) = (initial_rtt(), false);
+        (self.rtt, self.has_retransmitted) = (initial_rtt(), false);
         self.wait = self.rtt.timeout();
         if self.vain < self.sources.len() {
             self.rest(now);
@@ -723,10 +723,10 @@ struct Chunks {
 impl Chunks {
     /// State after the first answer to a question for any snapshot, which has also asked for the
     /// chunks of a first window.
-    fn new(asked_at: Instant, has_repeated: bool, info: SnapshotInfo, max: usize) -> Self {
+    fn new(asked_at: Instant, has_retransmitted: bool, info: SnapshotInfo, max: usize) -> Self {
         let mut window = ChunkWindow::new(max);
         let next = info.chunks().min(window.room() as u64);
-        if has_repeated {
+        if has_retransmitted {
             window.note_asked_earlier(next);
         }
         (0..next).for_each(|number| window.ask(asked_at, number));

@@ -158,7 +158,7 @@ fn a_bundle_has_one_packet_and_respects_the_limit_of_requests() {
 }
 
 #[test]
-fn a_bundle_is_repeated_once_and_then_dissolves() {
+fn a_bundle_is_retransmitted_once_and_then_dissolves() {
     let mut world = World::bundling(3);
     world.submit_all(&[Kind::Write; 3]);
     let first = world.only_sent();

@@ -9,7 +9,7 @@ use crate::wire::tests::{any_extensions, plausible_packet};
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The reassembled message equals the original, whatever the order and repetition of its
+    /// The reassembled message equals the original, whatever the order and retransmission of its
     /// packets.
     #[test]
     fn shuffled_and_repeated_packets_give_the_same_message(
